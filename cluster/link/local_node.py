@@ -41,7 +41,7 @@ def _reject_discovery(cluster: str, candidate: Member | None) -> HandshakeReject
     return HandshakeRejected("Discovery is not supported by this node")
 
 
-@dataclass(frozen=True, kw_only=True, slots=True)
+@dataclass(kw_only=True, slots=True)
 class LocalNode:
     """The settings and callbacks that all peer connections need from the node that they belong to."""
 

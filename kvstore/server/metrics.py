@@ -16,21 +16,14 @@ from importlib.metadata import version
 from itertools import accumulate, pairwise
 from operator import add, sub
 
-from prometheus_client import (
-    CONTENT_TYPE_LATEST,
-    CollectorRegistry,
-    Counter,
-    Histogram,
-    ProcessCollector,
-    disable_created_metrics,
-    generate_latest,
-)
+import prometheus_client
+from prometheus_client import CollectorRegistry, Counter, Histogram, ProcessCollector
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
 from prometheus_client.registry import Collector
 
 VERSION = version("kvstore")
 """The version of the running kvstore package, read from its installed metadata."""
-CONTENT_TYPE = CONTENT_TYPE_LATEST
+CONTENT_TYPE = prometheus_client.CONTENT_TYPE_LATEST
 LATENCY_BOUNDS_S = (
     *(0.00005, 0.0001, 0.00025, 0.0005, 0.00075, 0.001, 0.0015, 0.0025, 0.0035, 0.005, 0.0075),
     *(0.01, 0.015, 0.025, 0.035, 0.05, 0.075, 0.1, 0.15, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 60.0),
@@ -49,8 +42,9 @@ an unlimited number of series.
 SeriesKey = tuple[str, str, int]
 """The HTTP method, consistency level and status code that identify a series of requests."""
 Family = type[GaugeMetricFamily] | type[CounterMetricFamily]
-MetricValue = float | Mapping[tuple[str, ...], float]
-"""The current value of a metric: a number, or a number for each tuple of label values."""
+ValuesByLabel = Mapping[tuple[str, ...], float]
+"""The values of a metric with labels. Each key is a tuple of label values."""
+MetricValue = float | ValuesByLabel
 
 
 @dataclass(slots=True)
@@ -98,13 +92,9 @@ class Metrics(Collector):
         self._registry = CollectorRegistry(auto_describe=False)
         self._registry.register(self)
         # Without this call, prometheus_client adds a `_created` series to each of its counters and histograms.
-        disable_created_metrics()  # type: ignore[no-untyped-call]
-        self.counter(
-            "kvstore_requests",
-            "The number of finished HTTP requests, by method, consistency level and status code.",
-            self._request_counts,
-            ("method", "level", "status"),
-        )
+        prometheus_client.disable_created_metrics()  # type: ignore[no-untyped-call]
+        help_text = "The number of finished HTTP requests, by method, consistency level and status code."
+        self.counter("kvstore_requests", help_text, self._request_counts, ("method", "level", "status"))
         help_text = "The number of lock, election and vote requests, by operation and outcome."
         self.lock_requests = Counter(
             "kvstore_lock_requests", help_text, ("operation", "outcome"), registry=self._registry
@@ -114,12 +104,8 @@ class Metrics(Collector):
         self.lock_waits = Histogram(
             "kvstore_lock_wait_seconds", help_text, registry=self._registry, buckets=WAIT_BOUNDS_S
         )
-        self.gauge(
-            "kvstore_build_info",
-            "Always 1. The label shows the kvstore version that this node runs.",
-            lambda: {(VERSION,): 1},
-            ("version",),
-        )
+        help_text = "Always 1. The label shows the kvstore version that this node runs."
+        self.gauge("kvstore_build_info", help_text, lambda: {(VERSION,): 1}, ("version",))
         ProcessCollector(registry=self._registry)
 
     def count_request(self, method: str, level: str, status: int, seconds: float | None) -> None:
@@ -150,18 +136,15 @@ class Metrics(Collector):
 
     def exposition(self) -> bytes:
         """Return all metrics in the Prometheus text format, whose media type is CONTENT_TYPE."""
-        return generate_latest(self._registry)
+        return prometheus_client.generate_latest(self._registry)
 
     def collect(self) -> Iterator[Metric]:
         """Yield the current metric families. The Prometheus registry calls this method once for each scrape."""
         for family in self._registered.values():
             yield family()
         yield self._latencies()
-        yield _histogram(
-            "kvstore_commit_seconds",
-            "The time taken to commit a batch of writes to disk, including fsync.",
-            {(): self.commits},
-        )
+        help_text = "The time taken to commit a batch of writes to disk, including fsync."
+        yield _histogram("kvstore_commit_seconds", help_text, {(): self.commits})
 
     def _register(
         self, kind: Family, name: str, help: str, read: Callable[[], MetricValue], labels: tuple[str, ...]

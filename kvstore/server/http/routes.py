@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any
 
@@ -30,7 +29,6 @@ from kvstore.server.http.handlers.batch import post_batch
 from kvstore.server.http.handlers.calls import begin_calls, post_calls
 from kvstore.server.http.handlers.kv import KeyHandlers
 from kvstore.server.http.handlers.listing import count_keys, list_keys
-from kvstore.server.http.handlers.locks import Handler, with_metrics
 from kvstore.server.http.handlers.reference.document import MethodsByPath
 from kvstore.server.http.handlers.reference.handler import ReferenceHandlers
 from kvstore.server.http.handlers.renewals import renewable
@@ -42,14 +40,18 @@ from kvstore.server.http.parsing.conditions import reject_fence
 from kvstore.server.http.parsing.key_path import decode_key, decode_name
 from kvstore.server.http.parsing.lock_bodies import VOTE_BODY_BYTES_MAX
 from kvstore.server.http.parsing.media_types import reject_content_encoding, require_acceptable, require_json
-from kvstore.server.http.pipeline.context import HeaderCheck, RequestContext, Route
-from kvstore.server.http.pipeline.route_table import RoutesByMethod, RouteTable
+from kvstore.server.http.pipeline.context import Handler, HeaderCheck, RequestContext, Route, Serve
+from kvstore.server.http.pipeline.route_table import RouteTable
 from kvstore.server.http.pipeline.service import HttpService
 from kvstore.server.http.request_types import Headers
 from kvstore.server.http.responses.response import Response
+from kvstore.server.metrics import Metrics
 
-KEY_PREFIXES = (paths.KEYS, *ATOMIC_PATHS, f"{paths.HISTORY}/")
-"""The path prefixes that are followed by a key. The other prefixes are followed by a name, such as a lock name."""
+KEY_HISTORY, ONE_SNAPSHOT, ONE_TOKEN = f"{paths.HISTORY}/", f"{paths.SNAPSHOTS}/", f"{paths.TOKENS}/"
+KEY_PREFIXES = (paths.KEYS, *ATOMIC_PATHS, KEY_HISTORY)
+"""The path prefixes that are followed by a key."""
+NAME_PREFIXES = (paths.LOCKS, paths.BREAK_LOCK, paths.VOTES, paths.ELECTIONS, ONE_SNAPSHOT, ONE_TOKEN)
+"""The path prefixes that are followed by a name, such as a lock name."""
 
 LOCK = Requirement(Scope.NAME, (Permission.LOCK,))
 ADMIN_NAME = Requirement(Scope.NAME, (Permission.ADMIN,))
@@ -69,252 +71,6 @@ ANY_TOKEN = Requirement(Scope.NOTHING, allows_offline=True)
 HEALTH = Requirement(Scope.HEALTH, allows_offline=True)
 METRICS = Requirement(Scope.METRICS, allows_offline=True)
 PUBLIC = Requirement(Scope.ANYBODY)
-
-RouteGroup = dict[str, RoutesByMethod]
-"""Routes by path or path prefix, and then by HTTP method."""
-
-
-def build_route_table(service: HttpService, streams: WatchStreams) -> RouteTable:
-    """Return the table of all routes that a node serves."""
-    reference = ReferenceHandlers(service, lambda: _methods_by_path(table))
-    table: RouteTable = RouteTable(
-        by_prefix=_key_routes(service) | _lock_routes(service) | _named_admin_routes(service),
-        by_path=(
-            _multi_key_routes(service, streams)
-            | _policy_routes(service)
-            | _copy_routes(service)
-            | _cluster_routes(service)
-            | _snapshot_and_token_routes(service)
-            | _node_routes(service, reference)
-        ),
-    )
-    return table
-
-
-def _methods_by_path(table: RouteTable) -> MethodsByPath:
-    """Return the methods of each route, with its path written as in the OpenAPI document."""
-    variable = {
-        prefix + ("{key}" if prefix in KEY_PREFIXES else "{name}"): methods
-        for prefix, methods in table.by_prefix.items()
-    }
-    return {**variable, **table.by_path}
-
-
-def _key_routes(service: HttpService) -> RouteGroup:
-    """Return the routes that read or write the single key in their path."""
-    parsers = service.query_parsers
-    kv = KeyHandlers(service)
-
-    def requires(spec: OperationSpec[Any]) -> Requirement:
-        return Requirement(Scope.NAME, permissions_of(spec), allows_offline=spec in (GET, PUT, DELETE, *CHANGES))
-
-    def write(
-        spec: OperationSpec[Any], serve: Callable[[RequestContext], Awaitable[Response | None]], **more: Any
-    ) -> dict[str, Route]:
-        replay = replaying(partial(atomic_operations.look_up, spec))
-        return {
-            spec.method: Route(serve, requires(spec), "write", parsers[spec.name], decode_key, replay=replay, **more)
-        }
-
-    get = renewable(Route(kv.get, requires(GET), "read", parsers["read"], decode_key, serve_fast=kv.begin_get))
-    routes: RouteGroup = {
-        paths.KEYS: _get_and_head(get) | write(PUT, kv.put, serve_fast=kv.begin_put) | write(DELETE, kv.delete)
-    }
-    for spec in ATOMIC:
-        serve = partial(weak_changes.serve if spec in CHANGES else atomic_operations.serve, spec)
-        begin = partial(weak_changes.begin, spec) if spec in CHANGES else None
-        routes[spec.path] = write(spec, serve, check_headers=_accepts_json, serve_fast=begin)
-    routes[TOUCH.path] = {TOUCH.method: renewable(routes[TOUCH.path][TOUCH.method])}
-    routes[f"{paths.HISTORY}/"] = {
-        **_get_and_head(Route(history.list_entries, READ_NAME, "page", parsers["history"], decode_key, _no_body)),
-        "DELETE": Route(history.erase, ADMIN_NAME, "batch", parsers["erase"], decode_key, _no_body),
-    }
-    return routes
-
-
-def _policy_routes(service: HttpService) -> RouteGroup:
-    """Return the routes that manage policies, and those for the history of a prefix."""
-    parsers = service.query_parsers
-    return {
-        paths.POLICIES: {
-            **_get_and_head(Route(history.list_policies, ADMIN_SOME, NODE, parsers["policies"], None, _no_body)),
-            "PUT": Route(history.set_policy, ADMIN_PREFIX, NODE, parsers["policy"], None, _json_body),
-            "DELETE": Route(history.remove_policy, ADMIN_PREFIX, NODE, parsers["policy"], None, _no_body),
-        },
-        paths.HISTORY: {
-            **_get_and_head(Route(history.plan_rollback, READ_PREFIX, "page", parsers["rollback"], None, _no_body)),
-            "DELETE": Route(history.erase_prefix, ADMIN_PREFIX, "batch", parsers["erase prefix"], None, _no_body),
-        },
-        paths.CHANGES: _get_and_head(
-            Route(history.list_changes, READ_PREFIX, "page", parsers["changes"], None, _no_body)
-        ),
-    }
-
-
-def _copy_routes(service: HttpService) -> RouteGroup:
-    """Return the routes with which `kvstore copy` recognises its source. They need a quorum, so no offline token."""
-    parser = service.query_parsers["copy"]
-    read_some = Requirement(Scope.PREFIX, (Permission.READ,))
-    write_prefix = Requirement(Scope.WHOLE_PREFIX, (Permission.WRITE,))
-    return {
-        paths.COPY_MARKS: {
-            **_get_and_head(Route(copies.show_marks, read_some, "page", parser, None, _no_body)),
-            "POST": Route(copies.add_mark, read_some, "batch", parser, None, _json_body),
-        },
-        paths.COPY_SOURCES: {
-            **_get_and_head(Route(copies.list_records, READ_PREFIX, "page", parser, None, _no_body)),
-            "PUT": Route(copies.save_record, write_prefix, "batch", parser, None, _json_body),
-        },
-    }
-
-
-def _lock_routes(service: HttpService) -> RouteGroup:
-    """Return the routes for one lock, vote or election."""
-
-    def route(
-        operation: str,
-        serve: Handler,
-        parser: str,
-        check: HeaderCheck = _no_body,
-        kind: str = "lock",
-        requires: Requirement = LOCK,
-    ) -> Route:
-        counted_serve = with_metrics(service.metrics, operation, idempotent(serve, VOTE_BODY_BYTES_MAX))
-        replay = replaying(partial(look_up_recorded, VOTE_BODY_BYTES_MAX))
-        return Route(counted_serve, requires, kind, service.query_parsers[parser], decode_name, check, replay=replay)
-
-    return {
-        paths.LOCKS: {
-            **_get_and_head(route("show", locks.LOCKS.show, "lock")),
-            "POST": route("acquire", locks.LOCKS.acquire, "lock", _json_body),
-            "PUT": route("renew", locks.LOCKS.renew, "lock", _json_body, VITAL),
-            "DELETE": route("release", locks.LOCKS.release, "lock", kind=VITAL),
-        },
-        paths.BREAK_LOCK: {"POST": route("break", locks.break_lock, "lock", _json_body, VITAL, ADMIN_NAME)},
-        paths.VOTES: {
-            **_get_and_head(route("decision", locks.show_vote, "vote")),
-            "POST": route("propose", locks.propose_in_vote, "vote", _json_body),
-        },
-        paths.ELECTIONS: {
-            **_get_and_head(route("leader", locks.ELECTIONS.show, "election")),
-            "POST": route("campaign", locks.ELECTIONS.acquire, "election", _json_body),
-            "PUT": route("renew-term", locks.ELECTIONS.renew, "election", _json_body, VITAL),
-            "DELETE": route("resign", locks.ELECTIONS.release, "election", kind=VITAL),
-        },
-    }
-
-
-def _named_admin_routes(service: HttpService) -> RouteGroup:
-    """Return the routes for the single snapshot or access token that is named in their path."""
-    parsers = service.query_parsers
-    return {
-        f"{paths.SNAPSHOTS}/": {
-            "POST": Route(snapshots.read, READ_ALL, NODE, parsers["none"], decode_name, _json_body),
-            "DELETE": Route(snapshots.drop, READ_ALL, VITAL, parsers["snapshot"], decode_name, _no_body),
-        },
-        f"{paths.TOKENS}/": {
-            "DELETE": Route(tokens.revoke, ADMIN_SOME, VITAL, parsers["token"], decode_name, _no_body)
-        },
-    }
-
-
-def _multi_key_routes(service: HttpService, streams: WatchStreams) -> RouteGroup:
-    """Return the routes that work on many keys or locks: listings, watches, batches and transactions."""
-    parsers = service.query_parsers
-
-    def get(serve: Handler, requires: Requirement, parser: str, kind: str = "page") -> RoutesByMethod:
-        return _get_and_head(Route(serve, requires, kind, parsers[parser], check_headers=_no_body))
-
-    def recorded(serve: Handler, bytes_max: int, requires: Requirement, parser: str, check: HeaderCheck) -> Route:
-        serve, replay = idempotent(serve, bytes_max), replaying(partial(look_up_recorded, bytes_max))
-        return Route(serve, requires, "batch", parsers[parser], check_headers=check, replay=replay)
-
-    watch = Route(streams.serve, READ_SOME, "watch", parsers["watch"], check_headers=reject_fence)
-    calls = Route(post_calls, ANY_TOKEN, VITAL, parsers["none"], check_headers=_json_body, serve_fast=begin_calls)
-    delete_prefix = recorded(prefixes.delete, 0, READ_WRITE_PREFIX, "sweep", _no_body)
-    txn = Route(post_txn, PER_OPERATION, "batch", parsers["txn"], None, _json_body, replay=replaying(look_up_txn))
-    return {
-        paths.LISTING: {**get(list_keys, READ_SOME, "listing"), "DELETE": delete_prefix},
-        paths.COUNT: get(count_keys, READ_SOME, "count"),
-        paths.REPLICAS: get(replicas.list_compared, READ_SOME, "replicas"),
-        f"{paths.REPLICAS}/values": get(replicas.show_values, READ_KEY, "values"),
-        paths.WATCH: _get_and_head(watch),
-        paths.CALLS: {"POST": calls},
-        paths.TXN: {"POST": txn},
-        paths.HELD_LOCKS: get(with_metrics(service.metrics, "list", locks.LOCKS.list_held), LOCK_SOME, "locks", "lock"),
-        paths.BATCH: {"POST": recorded(post_batch, BATCH_BODY_BYTES_MAX, PER_BATCH_OPERATION, "batch", _json_body)},
-    }
-
-
-def _cluster_routes(service: HttpService) -> RouteGroup:
-    """Return the routes that show the state of the cluster, repair it or change its membership."""
-    parsers = service.query_parsers
-
-    def get(serve: Handler, requires: Requirement = ANY_TOKEN, parser: str = "none") -> RoutesByMethod:
-        return _get_and_head(Route(serve, requires, NODE, parsers[parser], check_headers=_accepts_json))
-
-    def discovery(serve: Handler) -> RoutesByMethod:
-        """Return a route from which clients learn the members. A client at its rate limit must be able to fail over."""
-        return _get_and_head(Route(serve, ANY_TOKEN, NODE, parsers["none"], None, _accepts_json, is_rate_limited=False))
-
-    def admin(serve: Handler) -> Route:
-        return Route(serve, ADMIN, NODE, parsers["none"], check_headers=_optional_body)
-
-    return {
-        "/v1/repair": {"POST": Route(status.repair, ADMIN, NODE, parsers["repair"], check_headers=_accepts_json)},
-        paths.CLUSTER: discovery(status.overview),
-        f"{paths.CLUSTER}/homes": discovery(status.preference_lists),
-        f"{paths.CLUSTER}/partitions": get(status.placement, READ_KEY, "placement"),
-        **{
-            f"{paths.CLUSTER}/{name}": {"POST": admin(partial(membership.stage, kind))}
-            for name, kind in membership.STEPS.items()
-        },
-        paths.STATS: get(status.stats),
-        f"{paths.STATS}/history": get(status.recent_traffic),
-        f"{paths.STATS}/tokens": get(tokens.stats, ADMIN),
-        paths.PLAN: _get_and_head(admin(membership.plan)),
-        paths.COMMIT: {"POST": admin(membership.commit)},
-        paths.PROGRESS: _get_and_head(admin(membership.progress)),
-        paths.ABORT: {"POST": admin(membership.abort)},
-        paths.RECOVER: {"POST": admin(membership.recover)},
-    }
-
-
-def _snapshot_and_token_routes(service: HttpService) -> RouteGroup:
-    """Return the routes that take and restore snapshots, and that list and create access tokens."""
-
-    def route(serve: Handler, requires: Requirement, check: HeaderCheck, parser: str = "none") -> Route:
-        return Route(serve, requires, NODE, service.query_parsers[parser], check_headers=check)
-
-    return {
-        paths.SNAPSHOTS: {"POST": route(snapshots.take, READ_ALL, _optional_body)},
-        paths.RESTORE: {"POST": route(snapshots.restore, ADMIN, _json_body)},
-        paths.ACCEPT_PARTIAL: {"POST": route(snapshots.accept_partial, ADMIN, _optional_body)},
-        paths.TOKENS: {
-            **_get_and_head(route(tokens.list_all, ADMIN_SOME, _no_body, "token")),
-            "POST": route(tokens.create, ADMIN_SOME, _json_body, "token"),
-        },
-        paths.WHOAMI: _get_and_head(route(tokens.whoami, ANY_TOKEN, _no_body)),
-    }
-
-
-def _node_routes(service: HttpService, reference: ReferenceHandlers) -> RouteGroup:
-    """Return the routes for health checks, metrics, the API reference and the web console."""
-    no_query = service.query_parsers["none"]
-    return {
-        "/livez": _get_and_head(Route(status.live, HEALTH, VITAL, no_query)),
-        "/readyz": _get_and_head(Route(status.ready, HEALTH, VITAL, no_query)),
-        "/readyz/weak": _get_and_head(Route(status.ready_for_weak, HEALTH, VITAL, no_query)),
-        "/metrics": _get_and_head(Route(status.metrics, METRICS, VITAL, no_query)),
-        "/": _get_and_head(Route(reference.home, ANY_TOKEN, NODE, no_query)),
-        "/openapi.json": _get_and_head(Route(reference.openapi, ANY_TOKEN, NODE, no_query)),
-        **{path: _get_and_head(Route(serve, PUBLIC, VITAL, no_query)) for path, serve in console.pages().items()},
-        "*": {"OPTIONS": Route(_options, ANY_TOKEN, NODE, no_query)},
-    }
-
-
-def _get_and_head(route: Route) -> dict[str, Route]:
-    return {"GET": route, "HEAD": route}
 
 
 def _accepts_json(headers: Headers) -> None:
@@ -339,6 +95,189 @@ def _optional_body(headers: Headers) -> None:
     """Check the headers of a request with an optional body: it must accept JSON and must not carry a fencing token."""
     _no_body(headers)
     reject_content_encoding(headers)
+
+
+class _Routes:
+    """Collects the routes of a node."""
+
+    def __init__(self, service: HttpService) -> None:
+        self._parsers = service.query_parsers
+        self.by_prefix: dict[str, dict[str, Route]] = {}
+        self.by_path: dict[str, dict[str, Route]] = {}
+
+    def add(
+        self,
+        method: str,
+        path: str,
+        serve: Serve,
+        requires: Requirement,
+        kind: str,
+        parser: str = "none",
+        check: HeaderCheck | None = _no_body,
+        *,
+        is_renewable: bool = False,
+        **options: Any,
+    ) -> None:
+        """Add a route. A GET route also serves HEAD. `parser` names a query parser, and Route describes the rest."""
+        parse_name = decode_key if path in KEY_PREFIXES else decode_name if path in NAME_PREFIXES else None
+        route = Route(serve, requires, kind, self._parsers[parser], parse_name, check, **options)
+        by_method = (self.by_prefix if parse_name else self.by_path).setdefault(path, {})
+        by_method[method] = renewable(route) if is_renewable else route
+        if method == "GET":
+            by_method["HEAD"] = by_method[method]
+
+    def methods_by_path(self) -> MethodsByPath:
+        """Return the methods of each route, with its path written as in the OpenAPI document."""
+        keys = {f"{prefix}{{key}}": self.by_prefix[prefix] for prefix in KEY_PREFIXES}
+        return self.by_path | keys | {f"{prefix}{{name}}": self.by_prefix[prefix] for prefix in NAME_PREFIXES}
+
+
+def build_route_table(service: HttpService, streams: WatchStreams) -> RouteTable:
+    """Return the table of all routes that a node serves."""
+    routes = _Routes(service)
+    _add_key_routes(routes, KeyHandlers(service))
+    _add_multi_key_routes(routes, streams)
+    _add_history_routes(routes)
+    _add_lock_routes(routes, service.metrics)
+    _add_cluster_routes(routes)
+    _add_admin_routes(routes)
+    _add_node_routes(routes, ReferenceHandlers(service, routes.methods_by_path))
+    return RouteTable(routes.by_prefix, routes.by_path)
+
+
+def _add_key_routes(routes: _Routes, kv: KeyHandlers) -> None:
+    """Add the routes that read or write the single key in their path."""
+
+    def requires(spec: OperationSpec[Any]) -> Requirement:
+        return Requirement(Scope.NAME, permissions_of(spec), allows_offline=spec in (GET, PUT, DELETE, *CHANGES))
+
+    def write(spec: OperationSpec[Any], serve: Serve, check: HeaderCheck | None, **options: Any) -> None:
+        replay = replaying(partial(atomic_operations.look_up, spec))
+        routes.add(spec.method, spec.path, serve, requires(spec), "write", spec.name, check, replay=replay, **options)
+
+    read_key = requires(GET)
+    routes.add("GET", paths.KEYS, kv.get, read_key, "read", "read", None, is_renewable=True, serve_fast=kv.begin_get)
+    write(PUT, kv.write, None, serve_fast=kv.begin_put)
+    write(DELETE, kv.write, None)
+    for spec in ATOMIC:
+        if spec in CHANGES:
+            write(spec, partial(weak_changes.serve, spec), _accepts_json, serve_fast=partial(weak_changes.begin, spec))
+        else:
+            write(spec, partial(atomic_operations.serve, spec), _accepts_json, is_renewable=spec is TOUCH)
+
+
+def _add_multi_key_routes(routes: _Routes, streams: WatchStreams) -> None:
+    """Add the routes that work on many keys: listings, watches, batches, transactions and the data of copies."""
+    add = routes.add
+    add("GET", paths.LISTING, list_keys, READ_SOME, "page", "listing")
+    delete, replay = idempotent(prefixes.delete, 0), replaying(partial(look_up_recorded, 0))
+    add("DELETE", paths.LISTING, delete, READ_WRITE_PREFIX, "batch", "sweep", replay=replay)
+    add("GET", paths.COUNT, count_keys, READ_SOME, "page", "count")
+    add("GET", paths.REPLICAS, replicas.list_compared, READ_SOME, "page", "replicas")
+    add("GET", f"{paths.REPLICAS}/values", replicas.show_values, READ_KEY, "page", "values")
+    add("GET", paths.WATCH, streams.serve, READ_SOME, "watch", "watch", reject_fence)
+    add("POST", paths.CALLS, post_calls, ANY_TOKEN, VITAL, "none", _json_body, serve_fast=begin_calls)
+    add("POST", paths.TXN, post_txn, PER_OPERATION, "batch", "txn", _json_body, replay=replaying(look_up_txn))
+    batch = idempotent(post_batch, BATCH_BODY_BYTES_MAX)
+    replay = replaying(partial(look_up_recorded, BATCH_BODY_BYTES_MAX))
+    add("POST", paths.BATCH, batch, PER_BATCH_OPERATION, "batch", "batch", _json_body, replay=replay)
+
+    # `kvstore copy` recognises its source with these routes. They need a quorum, so they accept no offline token.
+    read_some = Requirement(Scope.PREFIX, (Permission.READ,))
+    write_prefix = Requirement(Scope.WHOLE_PREFIX, (Permission.WRITE,))
+    add("GET", paths.COPY_MARKS, copies.show_marks, read_some, "page", "copy")
+    add("POST", paths.COPY_MARKS, copies.add_mark, read_some, "batch", "copy", _json_body)
+    add("GET", paths.COPY_SOURCES, copies.list_records, READ_PREFIX, "page", "copy")
+    add("PUT", paths.COPY_SOURCES, copies.save_record, write_prefix, "batch", "copy", _json_body)
+
+
+def _add_history_routes(routes: _Routes) -> None:
+    """Add the routes that manage policies, and those for the history of a key or a prefix."""
+    add = routes.add
+    add("GET", paths.POLICIES, history.list_policies, ADMIN_SOME, NODE, "policies")
+    add("PUT", paths.POLICIES, history.set_policy, ADMIN_PREFIX, NODE, "policy", _json_body)
+    add("DELETE", paths.POLICIES, history.remove_policy, ADMIN_PREFIX, NODE, "policy")
+    add("GET", KEY_HISTORY, history.list_entries, READ_NAME, "page", "history")
+    add("DELETE", KEY_HISTORY, history.erase, ADMIN_NAME, "batch", "erase")
+    add("GET", paths.HISTORY, history.plan_rollback, READ_PREFIX, "page", "rollback")
+    add("DELETE", paths.HISTORY, history.erase_prefix, ADMIN_PREFIX, "batch", "erase prefix")
+    add("GET", paths.CHANGES, history.list_changes, READ_PREFIX, "page", "changes")
+
+
+def _add_lock_routes(routes: _Routes, metrics: Metrics) -> None:
+    """Add the routes for locks, votes and elections. `operation` is a label of the metric kvstore_lock_requests."""
+
+    def add(
+        method: str, path: str, operation: str, serve: Handler, requires: Requirement, parser: str, kind: str = "lock"
+    ) -> None:
+        serve = locks.with_metrics(metrics, operation, idempotent(serve, VOTE_BODY_BYTES_MAX))
+        check = _json_body if method in ("POST", "PUT") else _no_body
+        replay = replaying(partial(look_up_recorded, VOTE_BODY_BYTES_MAX))
+        routes.add(method, path, serve, requires, kind, parser, check, replay=replay)
+
+    add("GET", paths.LOCKS, "show", locks.LOCKS.show, LOCK, "lock")
+    add("POST", paths.LOCKS, "acquire", locks.LOCKS.acquire, LOCK, "lock")
+    add("PUT", paths.LOCKS, "renew", locks.LOCKS.renew, LOCK, "lock", VITAL)
+    add("DELETE", paths.LOCKS, "release", locks.LOCKS.release, LOCK, "lock", VITAL)
+    add("POST", paths.BREAK_LOCK, "break", locks.break_lock, ADMIN_NAME, "lock", VITAL)
+    add("GET", paths.VOTES, "decision", locks.show_vote, LOCK, "vote")
+    add("POST", paths.VOTES, "propose", locks.propose_in_vote, LOCK, "vote")
+    add("GET", paths.ELECTIONS, "leader", locks.ELECTIONS.show, LOCK, "election")
+    add("POST", paths.ELECTIONS, "campaign", locks.ELECTIONS.acquire, LOCK, "election")
+    add("PUT", paths.ELECTIONS, "renew-term", locks.ELECTIONS.renew, LOCK, "election", VITAL)
+    add("DELETE", paths.ELECTIONS, "resign", locks.ELECTIONS.release, LOCK, "election", VITAL)
+    list_held = locks.with_metrics(metrics, "list", locks.LOCKS.list_held)
+    routes.add("GET", paths.HELD_LOCKS, list_held, LOCK_SOME, "lock", "locks")
+
+
+def _add_cluster_routes(routes: _Routes) -> None:
+    """Add the routes that show the state of the cluster, repair it or change its membership."""
+    add = partial(routes.add, kind=NODE, check=_accepts_json)
+    # Clients learn the members from these two routes, and a client at its rate limit must be able to fail over.
+    add("GET", paths.CLUSTER, status.overview, ANY_TOKEN, is_rate_limited=False)
+    add("GET", f"{paths.CLUSTER}/homes", status.preference_lists, ANY_TOKEN, is_rate_limited=False)
+    add("GET", f"{paths.CLUSTER}/partitions", status.placement, READ_KEY, parser="placement")
+    add("POST", "/v1/repair", status.repair, ADMIN, parser="repair")
+    add("GET", paths.STATS, status.stats, ANY_TOKEN)
+    add("GET", f"{paths.STATS}/history", status.recent_traffic, ANY_TOKEN)
+    add("GET", f"{paths.STATS}/tokens", tokens.stats, ADMIN)
+
+    add = partial(routes.add, kind=NODE, check=_optional_body)
+    for name, body_type in membership.STEPS.items():
+        add("POST", f"{paths.CLUSTER}/{name}", partial(membership.stage, body_type), ADMIN)
+    add("GET", paths.PLAN, membership.plan, ADMIN)
+    add("POST", paths.COMMIT, membership.commit, ADMIN)
+    add("GET", paths.PROGRESS, membership.progress, ADMIN)
+    add("POST", paths.ABORT, membership.abort, ADMIN)
+    add("POST", paths.RECOVER, membership.recover, ADMIN)
+
+
+def _add_admin_routes(routes: _Routes) -> None:
+    """Add the routes for snapshots, restores and access tokens."""
+    add = routes.add
+    add("POST", paths.SNAPSHOTS, snapshots.take, READ_ALL, NODE, check=_optional_body)
+    add("POST", ONE_SNAPSHOT, snapshots.read, READ_ALL, NODE, check=_json_body)
+    add("DELETE", ONE_SNAPSHOT, snapshots.drop, READ_ALL, VITAL, "snapshot")
+    add("POST", paths.RESTORE, snapshots.restore, ADMIN, NODE, check=_json_body)
+    add("POST", paths.ACCEPT_PARTIAL, snapshots.accept_partial, ADMIN, NODE, check=_optional_body)
+    add("GET", paths.TOKENS, tokens.list_all, ADMIN_SOME, NODE, "token")
+    add("POST", paths.TOKENS, tokens.create, ADMIN_SOME, NODE, "token", _json_body)
+    add("DELETE", ONE_TOKEN, tokens.revoke, ADMIN_SOME, VITAL, "token")
+    add("GET", paths.WHOAMI, tokens.whoami, ANY_TOKEN, NODE)
+
+
+def _add_node_routes(routes: _Routes, reference: ReferenceHandlers) -> None:
+    """Add the routes for health checks, metrics, the API reference and the web console."""
+    add = partial(routes.add, check=None)
+    add("GET", "/livez", status.live, HEALTH, VITAL)
+    add("GET", "/readyz", status.ready, HEALTH, VITAL)
+    add("GET", "/readyz/weak", status.ready_for_weak, HEALTH, VITAL)
+    add("GET", "/metrics", status.metrics, METRICS, VITAL)
+    add("GET", "/", reference.home, ANY_TOKEN, NODE)
+    add("GET", "/openapi.json", reference.openapi, ANY_TOKEN, NODE)
+    for path, serve in console.pages().items():
+        add("GET", path, serve, PUBLIC, VITAL)
+    add("OPTIONS", "*", _options, ANY_TOKEN, NODE)
 
 
 async def _options(context: RequestContext) -> Response:

@@ -172,7 +172,7 @@ class HttpServer:
         self._streams.stop()
         dispatcher = self._dispatcher
         clock = dispatcher.clock
-        dispatcher.draining = True
+        dispatcher.announce_shutdown()
         dispatcher.last_data_request_s = clock()
         end_s = clock() + min(timeout_s, max(NOTICE_S, NOTICE_SHARE * timeout_s))
         while (left_s := min(end_s, dispatcher.last_data_request_s + NOTICE_S) - clock()) > 0:  # noqa: ASYNC110
@@ -188,7 +188,7 @@ class HttpServer:
         sockets = self._sockets
         self._sockets = None
         self.service.overload.lag.stop()
-        self._dispatcher.draining = True
+        self._dispatcher.announce_shutdown()
         self.service.overload.waiters.is_stopping = True
         self.service.locks.stop_waiting()
         self._streams.stop()

@@ -2,16 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 
 from kvstore.server.http.admission.rate_limits import TokenUsage
 from kvstore.server.http.connections.listener import HttpListener
 from kvstore.server.http.handlers.watch import WatchStreams
 from kvstore.server.http.pipeline.dispatcher import Dispatcher
 from kvstore.server.http.pipeline.service import HttpService
-from kvstore.server.metrics import Metrics
-
-_ValuesByLabel = Mapping[tuple[str, ...], float]
+from kvstore.server.metrics import Metrics, ValuesByLabel
 
 
 def register_admission_metrics(dispatcher: Dispatcher, requests_max: int) -> None:
@@ -24,13 +22,13 @@ def register_admission_metrics(dispatcher: Dispatcher, requests_max: int) -> Non
     def active_requests() -> int:
         return overload.active_requests(dispatcher.in_flight)
 
-    def limits() -> _ValuesByLabel:
+    def limits() -> ValuesByLabel:
         return {(kind,): min(admission.limit, requests_max) for kind, admission in overload.kinds.items()}
 
-    def expected_waits() -> _ValuesByLabel:
+    def expected_waits() -> ValuesByLabel:
         return {(kind,): admission.expected_s() for kind, admission in overload.kinds.items()}
 
-    def rejections() -> _ValuesByLabel:
+    def rejections() -> ValuesByLabel:
         """Return this node's count of rejected requests by reason. A key's primary counts forwarded writes itself."""
         return {(reason,): count for reason, count in {**overload.rejected, "bodies": bodies.rejected}.items()}
 
@@ -49,17 +47,11 @@ def register_connection_metrics(metrics: Metrics, listener: HttpListener) -> Non
     """Register the metrics for open connections and for clients that read slowly."""
     buffers = listener.send_buffers
     metrics.gauge("kvstore_unread_answer_bytes", "Response bytes that clients have not read", lambda: buffers.bytes)
-    metrics.counter(
-        "kvstore_slow_readers_cut_off",
-        "Connections closed to limit the memory used by unread responses",
-        lambda: buffers.disconnected,
-    )
+    help_text = "Connections closed to limit the memory used by unread responses"
+    metrics.counter("kvstore_slow_readers_cut_off", help_text, lambda: buffers.disconnected)
     metrics.gauge("kvstore_http_connections", "Open HTTP connections", lambda: len(listener.open))
-    metrics.counter(
-        "kvstore_http_connections_refused",
-        "HTTP connections closed because the connection limit was reached",
-        lambda: listener.evicted,
-    )
+    help_text = "HTTP connections closed because the connection limit was reached"
+    metrics.counter("kvstore_http_connections_refused", help_text, lambda: listener.evicted)
 
 
 def register_watch_metrics(metrics: Metrics, streams: WatchStreams) -> None:
@@ -74,28 +66,17 @@ def register_security_metrics(service: HttpService) -> None:
     access = service.access
     audit = service.audit
 
-    def failures() -> _ValuesByLabel:
+    def failures() -> ValuesByLabel:
         return {} if access is None else {(reason,): count for reason, count in access.failures.items()}
 
-    def by_token(count: Callable[[TokenUsage], int]) -> _ValuesByLabel:
+    def by_token(count: Callable[[TokenUsage], int]) -> ValuesByLabel:
         used = {} if service.rates is None else service.rates.usage_by_name()
         return {(name,): count(usage) for name, usage in used.items()}
 
-    metrics.counter(
-        "kvstore_token_requests",
-        "Requests and operations of each access token",
-        lambda: by_token(lambda usage: usage.requests),
-        ("token",),
-    )
-    metrics.counter(
-        "kvstore_token_rejections",
-        "Requests and operations that exceeded the rate limit of their access token",
-        lambda: by_token(lambda usage: usage.rejected),
-        ("token",),
-    )
+    help_text = "Requests and operations of each access token"
+    metrics.counter("kvstore_token_requests", help_text, lambda: by_token(lambda usage: usage.requests), ("token",))
+    help_text = "Requests and operations that exceeded the rate limit of their access token"
+    metrics.counter("kvstore_token_rejections", help_text, lambda: by_token(lambda usage: usage.rejected), ("token",))
     metrics.counter("kvstore_auth_failures", "Requests that failed a token or permission check", failures, ("reason",))
-    metrics.counter(
-        "kvstore_audit_lines_lost",
-        "Audit log lines that could not be written",
-        lambda: audit.lost_lines if audit else 0,
-    )
+    help_text = "Audit log lines that could not be written"
+    metrics.counter("kvstore_audit_lines_lost", help_text, lambda: audit.lost_lines if audit else 0)

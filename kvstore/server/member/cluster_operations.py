@@ -16,23 +16,15 @@ from kvstore.cluster.model.history import Author
 from kvstore.cluster.model.locks.register import NotChanged, Register
 from kvstore.cluster.model.outbox import ChangeRequest
 from kvstore.cluster.model.policies import POLICIES_KEY
-from kvstore.cluster.model.requests import (
-    ListOutcome,
-    ListRequest,
-    ReadRequest,
-    ReplicasUnavailable,
-    WriteOutcomes,
-    WriteRequest,
-)
+from kvstore.cluster.model.requests import ListRequest, ReadRequest, ReplicasUnavailable, WriteRequest
 from kvstore.cluster.node import ClusterNode, version_of
 from kvstore.cluster.protocol.messages.repair import PartitionRepaired
-from kvstore.cluster.rebalancing.admin import MembershipAdmin
 from kvstore.cluster.runtime.tasks import set_result_once
 from kvstore.cluster.snapshots.errors import TooFewReplicas
 from kvstore.cluster.snapshots.listings import SnapshotListings
 from kvstore.cluster.snapshots.restore import BackupRestorer
 from kvstore.cluster.snapshots.service import SnapshotService
-from kvstore.cluster.transactions.outcomes import TransactionOutcome, TransactionRequest
+from kvstore.cluster.transactions.outcomes import TransactionRequest
 from kvstore.cluster.watching.events import WatchSubscriber, WatchUnavailable
 from kvstore.cluster.watching.service import WatchSubscription
 from kvstore.server.config.node_config import NodeConfig
@@ -44,7 +36,48 @@ STILL_FORMING = "the cluster is still starting: not all initial members have rep
 """The reason for rejecting requests before a new cluster has agreed on its first topology."""
 
 Unreachable = Literal["unreachable"]
+OnOutcome = Callable[[Any], None]
 T = TypeVar("T")
+
+
+class _NotServing:
+    """Takes the place of ClusterNode and its ValueSizes while this node is not a serving member.
+
+    Reads and writes fail as unavailable without contacting any replica, and no key has a value.
+    """
+
+    def __init__(self, state: MembershipState) -> None:
+        self._state = state
+
+    def unavailable(self, needed: int) -> ReplicasUnavailable:
+        return ReplicasUnavailable(needed, 0, (), self._state.not_serving_reason() or "")
+
+    def begin_read(self, request: ReadRequest, on_outcome: OnOutcome) -> None:
+        on_outcome(self.unavailable(request.needed))
+
+    def begin_write(self, request: WriteRequest, on_outcome: OnOutcome, author: Author | None = None) -> None:
+        on_outcome(self.unavailable(request.needed))
+
+    def begin_change(self, request: ChangeRequest, on_outcome: OnOutcome) -> None:
+        on_outcome(self.unavailable(1))
+
+    def begin_writes(self, writes: Sequence[WriteRequest], timeout_s: float, report: OnOutcome, author: Author) -> None:
+        report([(index, self.unavailable(write.needed)) for index, write in enumerate(writes)])
+
+    async def transact(self, request: TransactionRequest, author: Author | None = None) -> ReplicasUnavailable:
+        return self.unavailable(request.needed)
+
+    async def page(self, request: ListRequest) -> ReplicasUnavailable:
+        return self.unavailable(request.needed)
+
+    def size_bound(self, key: bytes) -> int:
+        return 0
+
+    def cached_sizes(self, keys: Sequence[bytes]) -> list[int]:
+        return [0] * len(keys)
+
+    async def look_up(self, keys: Collection[bytes], timeout_s: float, *, quorum: bool) -> SizeEntries:
+        return {}
 
 
 class ClusterOperations:
@@ -54,30 +87,31 @@ class ClusterOperations:
     call does not undo the messages that it has sent. The caller must have validated the consistency level, the quorum
     size, and the sizes of keys and values.
 
-    While the node is not a serving member of a cluster, reads and writes fail as unavailable without contacting any
-    replica. Requests for locks and votes go directly to cluster/locks/service.py.
+    Reads and writes go straight to the methods of ClusterNode, or to those of _NotServing. The attributes for them
+    change with the node's membership, so do not keep their values. Locks and votes use cluster/locks/service.py.
     """
 
     def __init__(self, config: NodeConfig, state: MembershipState, cluster: ClusterNode) -> None:
         self._config = config
         self._state = state
         self._cluster = cluster
-        self._policies = cluster.policies
+        self._not_serving = _NotServing(state)
+        self.admin = cluster.admin
+        self.token_store = NodeTokenStore(state, cluster)
         self.limit_append = cluster.enforcer.limit_append
         self.violation_of = cluster.enforcer.violation_of
         self.write_above = cluster.write_above
+        state.subscribe(self._choose_target)
 
-    @property
-    def admin(self) -> MembershipAdmin:
-        """The service that plans and commits membership changes."""
-        return self._cluster.admin
-
-    @property
-    def token_store(self) -> NodeTokenStore:
-        return NodeTokenStore(self._state, self._cluster)
-
-    def _unavailable(self, needed: int) -> ReplicasUnavailable:
-        return ReplicasUnavailable(needed, 0, (), self._state.not_serving_reason() or "")
+    def _choose_target(self) -> None:
+        target = self._cluster if self._state.is_serving else self._not_serving
+        self.begin_read = target.begin_read
+        self.begin_write = target.begin_write
+        self.begin_writes = target.begin_writes
+        self.begin_change = target.begin_change
+        self.transact = target.transact
+        self.list = target.page
+        self.sizes = self._cluster.sizes if self._state.is_serving else self._not_serving
 
     @property
     def snapshots(self) -> SnapshotService:
@@ -103,14 +137,14 @@ class ClusterOperations:
         """Return an object that atomically reads and updates an internal key. Raises NotChanged if not serving."""
         registers = self._cluster.locks.registers
         if not self._state.is_serving:
-            raise NotChanged(self._unavailable(registers.majority))
+            raise NotChanged(self._not_serving.unavailable(registers.majority))
         return registers.of(key)
 
     @property
     def policies(self) -> Policies:
         """The service that changes policies. Raises NotChanged if this node is not a serving member."""
         self.register(POLICIES_KEY)
-        return self._policies
+        return self._cluster.policies
 
     @property
     def history(self) -> HistoryService:
@@ -119,7 +153,7 @@ class ClusterOperations:
         return self._cluster.history
 
     def has_history_under(self, prefix: bytes) -> bool:
-        return self._policies.table.has_history_under(prefix)
+        return self._cluster.policies.table.has_history_under(prefix)
 
     async def members_without(self, protocol: int) -> tuple[Sequence[str], Sequence[str]]:
         """Return the names of the members that are down, and of those whose peer protocol is below `protocol`."""
@@ -128,71 +162,6 @@ class ClusterOperations:
         is_alive = self._cluster.context.transport.is_alive
         down = [node_id for node_id in topology.by_node_id if not is_alive(node_id)]
         return topology.names(down), topology.names(older)
-
-    def begin_read(self, request: ReadRequest, on_outcome: Callable[[Any], None]) -> None:
-        """Start a read. `on_outcome` gets the outcome or an exception once, possibly before this method returns."""
-        if not self._state.is_serving:
-            on_outcome(self._unavailable(request.needed))
-        else:
-            self._cluster.begin_read(request, on_outcome)
-
-    def begin_write(
-        self, request: WriteRequest, on_outcome: Callable[[Any], None], author: Author | None = None
-    ) -> None:
-        """Start a write. `on_outcome` gets the outcome or an exception once, possibly before this method returns.
-
-        `author` identifies the caller in the key's history.
-        """
-        if not self._state.is_serving:
-            on_outcome(self._unavailable(request.needed))
-        else:
-            self._cluster.begin_write(request, on_outcome, author)
-
-    def begin_change(self, request: ChangeRequest, on_outcome: Callable[[Any], None]) -> None:
-        """Store a weak or eventual increment or append in the outbox. `on_outcome` is called as by begin_write()."""
-        if not self._state.is_serving:
-            on_outcome(self._unavailable(1))
-        else:
-            self._cluster.begin_change(request, on_outcome)
-
-    def begin_writes(
-        self,
-        requests: Sequence[WriteRequest],
-        timeout_s: float,
-        on_outcomes: Callable[[WriteOutcomes], None],
-        author: Author | None = None,
-    ) -> None:
-        """Start several independent strong writes, as RequestRouter.begin_writes does."""
-        if not self._state.is_serving:
-            on_outcomes([(index, self._unavailable(request.needed)) for index, request in enumerate(requests)])
-        else:
-            self._cluster.begin_writes(requests, timeout_s, on_outcomes, author)
-
-    async def transact(self, request: TransactionRequest, author: Author | None = None) -> TransactionOutcome:
-        if not self._state.is_serving:
-            return self._unavailable(request.needed)
-        return await self._cluster.transact(request, author)
-
-    def known_size(self, key: bytes) -> int | None:
-        """Return the size of a key's value if this node knows it without a lookup, or None."""
-        return self._cluster.sizes.cached_size(key) if self._state.is_serving else 0
-
-    def size_bound(self, key: bytes) -> int | None:
-        """Return the size of a key's value or a small upper bound, if this node knows one without a lookup."""
-        return self._cluster.sizes.size_bound(key) if self._state.is_serving else 0
-
-    def known_sizes(self, keys: Sequence[bytes]) -> Sequence[int | None]:
-        """Return what known_size() returns for each of the keys, which is cheaper than one call for each."""
-        return self._cluster.sizes.cached_sizes(keys) if self._state.is_serving else [0] * len(keys)
-
-    async def look_up_sizes(self, keys: Collection[bytes], timeout_s: float, *, quorum: bool) -> SizeEntries:
-        """Ask replicas for the sizes of the keys' stored values. With `quorum`, ask a majority of the replicas."""
-        return await self._cluster.sizes.look_up(keys, timeout_s, quorum=quorum) if self._state.is_serving else {}
-
-    async def list(self, request: ListRequest) -> ListOutcome:
-        if not self._state.is_serving:
-            return self._unavailable(request.needed)
-        return await self._cluster.page(request)
 
     async def watch(self, prefix: bytes, after: str, watcher: WatchSubscriber, timeout_s: float) -> WatchSubscription:
         """Start sending changes to the keys under a prefix to `watcher`. If `after` is an event id, resume after it.
@@ -229,7 +198,7 @@ class ClusterOperations:
         return await self._cluster.repair(partition, timeout_s)
 
 
-async def await_outcome(begin: Callable[[T, Callable[[Any], None]], None], request: T) -> Any:
+async def await_outcome(begin: Callable[[T, OnOutcome], None], request: T) -> Any:
     """Call a callback-based method of ClusterOperations, such as begin_read, and wait for its outcome."""
     outcome: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
     begin(request, partial(set_result_once, outcome))

@@ -26,10 +26,6 @@ PEER_WAIT_S = 1.5
 Nodes that see different peers disagree about which node is a key's primary. Strong writes to that key could then
 conflict with each other instead of waiting in one queue.
 """
-OFFER_CHECK_MS = 200
-"""How long the node caches the finding that all members support client-generated request ids, which make writes safe to
-retry.
-"""
 
 MemberState = Literal["self", "alive", "suspect", "down"]
 """A member's state as one node sees it: the node itself, heard from recently, silent for a while, or considered down.
@@ -60,6 +56,9 @@ class MemberView(msgspec.Struct, frozen=True):
 class ClusterView:
     """This node's current view of the cluster. Every method returns from memory and never blocks."""
 
+    topology: Topology
+    """The topology under which this node serves requests."""
+
     def __init__(
         self,
         config: NodeConfig,
@@ -78,41 +77,23 @@ class ClusterView:
         self.node_name = config.name
         self.cluster_name = config.cluster_name
         self._peer_wait_deadline_s = float("inf")
-        self._offers_ids = False
-        self._offer_checked_ms = 0
+        self.restore_status = cluster.restore_status
+        self.older_members = cluster.peer_health.older_members
+        self.cluster_time_ms = cluster.ballots.now_ms
+        state.subscribe(self._follow_topology)
+
+    def _follow_topology(self) -> None:
+        self.topology = self._membership.topology
 
     def mark_started(self) -> None:
         """Begin the PEER_WAIT_S seconds after startup in which this node is ready only if all peers are connected."""
         self._peer_wait_deadline_s = self._clock.monotonic_s() + PEER_WAIT_S
 
-    @property
-    def topology(self) -> Topology:
-        """The topology under which this node serves requests."""
-        return self._membership.topology
-
-    @property
-    def is_restore_unfinished(self) -> bool:
-        """True if a restore is running or was interrupted, so that the cluster has only part of its data."""
-        return self._cluster.restore_status.is_unfinished
-
-    def supports_request_ids(self) -> bool:
-        """Return True if every member's release can detect a retried write by its client-generated request id."""
-        return not self._cluster.peer_health.older_members(self.topology.by_node_id.keys(), REQUEST_LOG_PROTOCOL)
-
-    def request_time_ms(self) -> int | None:
-        """Return the timestamp for clients to put into the ids that make their writes safe to retry.
-
-        Return None if this node's clock is wrong or a member does not support such ids. This method runs for every
-        response, so a successful check is cached for OFFER_CHECK_MS.
-        """
+    def offers_request_ids(self) -> bool:
+        """Return True if clients may put this node's time into request ids, which make their writes safe to retry."""
         cluster = self._cluster
-        now_ms = cluster.ballots.now_ms()
-        if abs(now_ms - self._offer_checked_ms) > OFFER_CHECK_MS:
-            protocols = [cluster.peer_health.protocols.get(node_id, 0) for node_id in self.topology.by_node_id]
-            is_clock_right = not cluster.health.flags & HealthFlag.BAD_CLOCK
-            self._offers_ids = is_clock_right and min(protocols, default=0) >= REQUEST_LOG_PROTOCOL
-            self._offer_checked_ms = now_ms if self._offers_ids else 0
-        return now_ms if self._offers_ids else None
+        protocols = [cluster.peer_health.protocols.get(node_id, 0) for node_id in self.topology.by_node_id]
+        return not cluster.health.flags & HealthFlag.BAD_CLOCK and min(protocols, default=0) >= REQUEST_LOG_PROTOCOL
 
     @property
     def members(self) -> Sequence[MemberView]:
@@ -164,10 +145,10 @@ class ClusterView:
         if node_id == self.node_id:
             return tuple(self._own_health_problems())
         clock_problem = cluster.clock_monitor.rejection_reason(node_id)
-        flags = cluster.peer_health.flags.get(node_id, HealthFlag(0)) & ~(
-            HealthFlag.BAD_CLOCK if clock_problem else HealthFlag(0)
-        )
-        return (*(() if clock_problem is None else (clock_problem,)), *(FLAG_DESCRIPTIONS[flag] for flag in flags))
+        flags = cluster.peer_health.flags.get(node_id, HealthFlag(0))
+        if clock_problem is None:
+            return tuple(FLAG_DESCRIPTIONS[flag] for flag in flags)
+        return (clock_problem, *(FLAG_DESCRIPTIONS[flag] for flag in flags & ~HealthFlag.BAD_CLOCK))
 
     def _own_health_problems(self) -> list[str]:
         """Return the reasons why this node is unhealthy. If there are any, also include why its peers reject it."""
@@ -181,7 +162,7 @@ class ClusterView:
 
     def primary(self, partition: int) -> str:
         """Return the name of a partition's primary, or of its first replica if no replica can act as primary."""
-        topology = self._membership.topology
+        topology = self.topology
         node_ids = topology.replica_ids[partition]
         node_id = self._cluster.peer_health.primary_of(node_ids)
         return topology.by_node_id[node_ids[0] if node_id is None else node_id].name
@@ -223,7 +204,7 @@ class ClusterView:
             reasons.append("this node is stopping and is finishing the requests in progress")
         if self._not_serving_reason() is not None:
             return reasons
-        if self.is_restore_unfinished:
+        if self.restore_status.is_unfinished:
             reasons.append(UNFINISHED)
         if not self._membership.is_formed:
             waiting = ", ".join(self._membership.unknown_zones)
@@ -237,8 +218,7 @@ class ClusterView:
         reasons = self._own_health_problems() + self._lifecycle_problems()
         if self._not_serving_reason() is not None:
             return reasons
-        members = self._membership.topology.members
-        missing = [member.name for member in members if self._state(member.node_id) == "down"]
+        missing = [member.name for member in self.topology.members if self._state(member.node_id) == "down"]
         if missing and self._clock.monotonic_s() < self._peer_wait_deadline_s:
             reasons.append(f"this node has just started and is still connecting to {', '.join(missing)}")
         if not missing and self._cluster.first_balance.is_pending:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import secrets
+from collections.abc import Callable
 
 from kvstore.api.addresses import HostPort
 from kvstore.cluster.link.discovery import DiscoveryFailure
@@ -48,6 +49,7 @@ class MembershipState:
         self._joiner = Joiner(config, self.identity, tls)
         self._ownership = {MEMBER: config.name.encode(), CLUSTER: config.cluster_name.encode()}
         self._admission_task: asyncio.Task[None] | None = None
+        self._subscribers: list[Callable[[], None]] = []
         self.is_serving = False
         """True if this node accepts client requests."""
         self.admission: asyncio.Future[Topology] = asyncio.get_running_loop().create_future()
@@ -95,10 +97,8 @@ class MembershipState:
             return Topology(config.cluster_name, FORMING, alone, config.replicas, config.partitions), {config.name}
         zones = {member.name: member.zone for member in config.members} | {config.name: config.zone}
         addresses = {member.name: (member.host, member.port) for member in config.members}
-        name = config.cluster_name
-        is_of_copies = config.new_cluster
         topology = initial_topology(
-            name, addresses, zones, config.replicas, config.partitions, is_of_copies=is_of_copies
+            config.cluster_name, addresses, zones, config.replicas, config.partitions, is_of_copies=config.new_cluster
         )
         return topology, {name for name, zone in zones.items() if config.zone and not zone}
 
@@ -171,6 +171,20 @@ class MembershipState:
 
     # -- topology changes --------------------------------------------------------------------------------------
 
+    def subscribe(self, on_change: Callable[[], None]) -> None:
+        """Call `on_change` now, and whenever the topology or `is_serving` may have changed.
+
+        Such changes are rare, so subscribers keep what they derive from them instead of asking for each request.
+        """
+        self._subscribers.append(on_change)
+        on_change()
+
+    def check_peer(self, name: str, zone: str) -> str | None:
+        """Return the reason to reject a peer, or None. While the cluster forms, the peer's zone enters the topology."""
+        rejection = self.membership.check_peer(name, zone)
+        self._notify()
+        return rejection
+
     def keeps_node_id_in(self, topology: Topology) -> bool:
         """Return True if this node can adopt a peer's topology without changing its node id.
 
@@ -203,6 +217,11 @@ class MembershipState:
         self.is_serving = self.membership.is_formed and self.not_serving_reason() is None
         if not self.is_member and self._admission_task is None:
             self._admission_task = self._tasks.spawn(self._wait_for_admission(), "wait to be admitted")
+        self._notify()
+
+    def _notify(self) -> None:
+        for on_change in self._subscribers:
+            on_change()
 
     async def _wait_for_admission(self) -> None:
         set_result_once(

@@ -12,8 +12,7 @@ from kvstore.cluster.link.span_recorder import WaitRecorder
 from kvstore.cluster.recovery.quarantine import mark_database_corrupt
 from kvstore.cluster.recovery.startup_check import RECOVERY
 from kvstore.server.config.node_config import NodeConfig
-from kvstore.server.node.timed_engine import TimedEngine
-from kvstore.server.stats.node_stats import CommitTimer
+from kvstore.server.stats.disk_timing import CommitTimer, TimedEngine
 from kvstore.storage.engine import CommitFailed, CommitHitCorruption, DataDirectoryCorrupt, StorageBatch
 from kvstore.storage.group_commit import GroupCommit
 from kvstore.storage.sqlite.engine import SqliteEngine

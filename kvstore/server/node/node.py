@@ -39,9 +39,10 @@ from kvstore.server.metrics import Metrics
 from kvstore.server.node.database import NodeDatabase
 from kvstore.server.node.encryption import start_tls
 from kvstore.server.node.file_birth_time import file_birth_time
-from kvstore.server.node.metrics import ClusterMetrics, register_health, register_tls
+from kvstore.server.node.metrics import NodeParts, register_node_metrics
 from kvstore.server.node.prerequisites import ListenAddresses
-from kvstore.server.stats.node_stats import CommitTimer, NodeStats
+from kvstore.server.stats.disk_timing import CommitTimer
+from kvstore.server.stats.node_stats import NodeStats
 from kvstore.server.tls.files import HTTP, PEER
 from kvstore.storage.sqlite.data_directory import DATABASE_NAME
 
@@ -111,6 +112,7 @@ class Node:
         topology = self._state.topology()
         self._transport = self._create_transport(tls)
         self._cluster = self._create_cluster_node(directory_identity)
+        self._state.subscribe(self._serve_peers_once_formed)
         database.commits.start()
         await self._cluster.load()
         self._view = ClusterView(config, self._state, self._cluster, self._transport, lambda: self._is_draining)
@@ -170,8 +172,8 @@ class Node:
             clock=self._clock,
             random=self._random,
             topology=self._state.topology,
-            check_peer=self._state.membership.check_peer,
-            on_request=self._on_peer_request,
+            check_peer=self._state.check_peer,
+            on_request=self._serve_while_forming,
             rejection_reason=self._rejection_reason,
             commit_position=lambda: self._cluster.state_loss.commit_position(),  # noqa: PLW0108
             on_replies=lambda *position: self._cluster.state_loss.peers.note_commit_sequence(*position),  # noqa: PLW0108
@@ -213,9 +215,7 @@ class Node:
         stats = NodeStats(cluster, self._commit_timer, self._metrics, self._config.data)
         cluster.attach_stats(stats.record_round_trip, stats.sample)
         self._tasks.spawn(stats.run(), "measure event loop lag")
-        ClusterMetrics(cluster).register(self._metrics)
-        register_health(self._metrics, self._view, stats)
-        register_tls(self._metrics, tls)
+        register_node_metrics(self._metrics, NodeParts(cluster, self._view, stats, tls))
 
     async def _connect_to_peers(self, topology: Topology) -> None:
         """Open the peer port and start the cluster components. A restarting member then waits briefly to be ready."""
@@ -246,8 +246,14 @@ class Node:
         if (reason := self._state.not_serving_reason()) is not None:
             self._cluster.locks.proxy.stop_waiting(reason)
 
-    def _on_peer_request(self, request: PeerRequest, age_ms: int, respond: Respond, token: int) -> None:
-        if self._state.membership.is_formed or isinstance(request, Heartbeat):
+    def _serve_peers_once_formed(self) -> None:
+        """Let the transport call the cluster components directly, as soon as they may serve every request."""
+        if self._state.membership.is_formed:
+            self._transport.local.on_request = self._cluster.on_request
+            self._transport.local.on_replies = self._cluster.state_loss.peers.note_commit_sequence
+
+    def _serve_while_forming(self, request: PeerRequest, age_ms: int, respond: Respond, token: int) -> None:
+        if isinstance(request, Heartbeat):
             self._cluster.on_request(request, age_ms, respond, token)
         else:
             respond(token, Unhealthy(STILL_FORMING))

@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import defaultdict, deque
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from contextlib import suppress
 from itertools import cycle
 from pathlib import Path
@@ -17,6 +17,7 @@ from typing import NamedTuple
 from kvstore.cluster.model.stats import LatencyStats, StatsSample
 from kvstore.cluster.node import ClusterNode
 from kvstore.server.metrics import VERSION, LatencySeries, Metrics, SeriesKey
+from kvstore.server.stats.disk_timing import CommitTimer
 from kvstore.server.stats.recent_traffic import RecentTraffic
 from kvstore.server.stats.windows import (
     RECENT_S,
@@ -46,28 +47,6 @@ class _CounterSnapshot(NamedTuple):
     at_s: float
     cpu_s: float
     requests: Mapping[SeriesKey, LatencySeries]
-
-
-class CommitTimer:
-    """A reusable context manager that times each commit."""
-
-    def __init__(self, now_s: Callable[[], float], metrics: Metrics) -> None:
-        self._now_s = now_s
-        self.samples = DurationSamples(now_s)
-        """The durations of recent successful commits."""
-        self._metrics = metrics
-        self.since_s: float | None = None
-        """The monotonic time at which the current commit started, or None if no commit is in progress."""
-
-    def __enter__(self) -> None:
-        self.since_s = self._now_s()
-
-    def __exit__(self, failure: type[BaseException] | None, *_: object) -> None:
-        if failure is None and self.since_s is not None:
-            seconds = self._now_s() - self.since_s
-            self.since_s = None
-            self.samples.add(seconds)
-            self._metrics.commits.observe(seconds)
 
 
 class NodeStats:

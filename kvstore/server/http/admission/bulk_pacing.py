@@ -35,23 +35,22 @@ class BulkPacer:
     """Measures the rate of single requests, and makes the steps of bulk work take turns while that rate is high."""
 
     def __init__(self) -> None:
-        self._single_requests = 0
-        self._window_start_s = 0.0
+        self.single_requests = 0
+        """The number of requests for a single key or lock in the current window. OverloadController counts them."""
+        self.window_start_s = 0.0
         self._was_busy = False
         self._turn = asyncio.Lock()
 
     @property
     def is_busy(self) -> bool:
         """True if single requests have recently arrived at a high rate."""
-        return self._was_busy and asyncio.get_running_loop().time() < self._window_start_s + 2 * WINDOW_S
+        return self._was_busy and asyncio.get_running_loop().time() < self.window_start_s + 2 * WINDOW_S
 
-    def note_single_request(self, now_s: float) -> None:
-        """Count a request for a single key or lock."""
-        self._single_requests += 1
-        if (elapsed_s := now_s - self._window_start_s) >= WINDOW_S:
-            self._was_busy = self._single_requests >= BUSY_REQUESTS_PER_S * elapsed_s
-            self._window_start_s = now_s
-            self._single_requests = 0
+    def close_window(self, now_s: float) -> None:
+        """Decide whether the node is busy, from a window that has lasted for at least WINDOW_S."""
+        self._was_busy = self.single_requests >= BUSY_REQUESTS_PER_S * (now_s - self.window_start_s)
+        self.window_start_s = now_s
+        self.single_requests = 0
 
     @asynccontextmanager
     async def step(self, keys: int, timeout_s: float) -> AsyncIterator[float]:

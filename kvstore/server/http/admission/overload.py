@@ -29,7 +29,7 @@ from functools import lru_cache
 
 from kvstore.cluster.admission.controller import AdmissionController
 from kvstore.cluster.model.consistency import Level
-from kvstore.server.http.admission.bulk_pacing import BulkPacer
+from kvstore.server.http.admission import bulk_pacing
 from kvstore.server.http.admission.loop_lag import LoopLagMonitor
 from kvstore.server.http.admission.rejection_delay import RejectionDelay
 from kvstore.server.http.parsing.bodies import BodyReader
@@ -133,9 +133,14 @@ class OverloadController:
         """
         self.waiters = LockWaiters(min(WAITERS_MAX, int(connections_max * WAITERS_SHARE)), self.locks)
         self.starting_watches = 0
-        self.rejection_delay = RejectionDelay(connections_opened)
-        self.hot_keys = HotKeys()
-        self.bulk = BulkPacer()
+        self.served = 0
+        """The number of responses with a status other than 429 and 503. The dispatcher counts them."""
+        self.rejection_delay = RejectionDelay(connections_opened, lambda: self.served)
+        self.hot_keys: dict[bytes, tuple[float, float]] = {}
+        """For each overloaded key, the time until which this node rejects writes to it, and the queue wait that the
+        key's primary reported.
+        """
+        self.bulk = bulk_pacing.BulkPacer()
         self.rejected = Counter(slow=0, full=0, deadline=0, key=0)
         """The number of rejected requests for each `reason` label of the metric kvstore_requests_refused."""
 
@@ -168,12 +173,29 @@ class OverloadController:
             self.rejected["slow"] += 1
             raise OverloadRejection(admission.expected_s(), admission)
         if kind in _SINGLE_KINDS:
-            self.bulk.note_single_request(now_s)
+            self.bulk.single_requests += 1
+            if now_s - self.bulk.window_start_s >= bulk_pacing.WINDOW_S:
+                self.bulk.close_window(now_s)
         return admission
 
+    def note_hot_key(self, key: bytes, wait_s: float, timeout_s: float) -> None:
+        """Record that the key's primary rejected an unconditional write, which would have waited `wait_s` seconds.
+
+        This node then rejects further writes to the key itself. Otherwise the primary would spend all its time
+        rejecting the writes that the other nodes forward to it.
+        """
+        if wait_s >= timeout_s:
+            return  # The write's own timeout was too short. Writes with a longer timeout may still be accepted.
+        if len(self.hot_keys) >= HOT_KEYS_MAX:
+            self.hot_keys.clear()
+        self.hot_keys[key] = asyncio.get_running_loop().time() + min(HOT_S, HOT_SHARE * wait_s), wait_s
+
     def check_hot_key(self, key: bytes, now_s: float) -> None:
-        """Raise OverloadRejection for an unconditional write if too many writes are already queued for its key."""
-        if wait_s := self.hot_keys.wait_s(key, now_s):
+        """Raise OverloadRejection for an unconditional write to one of `hot_keys`, unless its entry has expired."""
+        until_s, wait_s = self.hot_keys[key]
+        if now_s >= until_s:
+            del self.hot_keys[key]
+        elif wait_s:
             self.rejected["key"] += 1
             raise OverloadRejection(wait_s)
 
@@ -201,38 +223,6 @@ class OverloadController:
         self.rejected["slow"] += 1
         self.rejection_delay.on_rejection(now_s)
         return True
-
-
-class HotKeys:
-    """Remembers the keys whose primary has recently rejected a write because too many writes were queued.
-
-    The node that receives further writes to such a key rejects them itself. Otherwise the primary would spend all its
-    time rejecting the writes that the other nodes forward to it.
-    """
-
-    def __init__(self) -> None:
-        self._waits: dict[bytes, tuple[float, float]] = {}
-        """For each overloaded key, the time until which this node rejects writes to it, and the queue wait that the
-        key's primary reported.
-        """
-
-    def record_rejection(self, key: bytes, wait_s: float, timeout_s: float) -> None:
-        """Record that the key's primary rejected an unconditional write, which would have waited `wait_s` seconds."""
-        if wait_s >= timeout_s:
-            return  # The write's own timeout was too short. Writes with a longer timeout may still be accepted.
-        if len(self._waits) >= HOT_KEYS_MAX:
-            self._waits.clear()
-        self._waits[key] = asyncio.get_running_loop().time() + min(HOT_S, HOT_SHARE * wait_s), wait_s
-
-    def wait_s(self, key: bytes, now_s: float) -> float:
-        """Return the queue wait that an overloaded key's primary has reported, or 0 if the key is not overloaded."""
-        if not self._waits or (entry := self._waits.get(key)) is None:
-            return 0.0
-        until_s, wait_s = entry
-        if now_s < until_s:
-            return wait_s
-        del self._waits[key]
-        return 0.0
 
 
 class LockWaiters:

@@ -10,6 +10,7 @@ rate_limits.py uses a further instance for the 429 responses of each access toke
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import dataclass
 from enum import Enum, auto
 
 WINDOW_S = 0.1
@@ -82,15 +83,13 @@ class _Stage(Enum):
     DELAYING = auto()
 
 
+@dataclass(slots=True)
 class _WindowCounts:
     """The number of rejected and served requests in a period of time."""
 
-    __slots__ = ("rejections", "responses", "seconds")
-
-    def __init__(self) -> None:
-        self.rejections = 0
-        self.responses = 0
-        self.seconds = 0.0
+    rejections: int = 0
+    responses: int = 0
+    seconds: float = 0.0
 
     def add(self, other: _WindowCounts) -> None:
         self.rejections += other.rejections
@@ -119,18 +118,16 @@ class RejectionDelay:
     This class does no I/O. Callers pass in monotonic times in seconds.
     """
 
-    __slots__ = ("_backoff_s", "_connections_opened", "_counts", "_ends_s", "_ineffective_windows", "_next_trial_s",
-                 "_observe_s", "_opened_before", "_rate_before_trial", "_stage", "_stage_counts", "delay_s",
-                 "delayed_count")  # fmt: skip
-
-    def __init__(self, connections_opened: Callable[[], int]) -> None:
-        """Start without a delay. `connections_opened` returns how many connections the node has accepted so far."""
+    def __init__(self, connections_opened: Callable[[], int], served: Callable[[], int] = lambda: 0) -> None:
+        """Start without a delay. The functions return the node's totals of accepted connections and served requests."""
         self._connections_opened = connections_opened
         self._opened_before = 0
+        self._served = served
+        self._served_before = 0
         self._ends_s = float("-inf")
         self._next_trial_s = float("-inf")
-        self._counts = _WindowCounts()
-        """The numbers of rejected and served requests in the current measurement interval."""
+        self._rejections = 0
+        """The number of rejected requests in the current measurement interval."""
         self._observe_s = OBSERVE_S
         self._backoff_s = BACKOFF_S
         self._rate_before_trial = 0.0
@@ -146,12 +143,8 @@ class RejectionDelay:
             self._close_window(now_s)
         elif self._stage is _Stage.TRIAL and self._opened > OPENED_PER_S_MAX * WINDOW_S:
             self._give_up(now_s)  # Every further connection would slow down the requests that the node serves.
-        self._counts.rejections += 1
+        self._rejections += 1
         return self.delay_s
-
-    def on_response(self) -> None:
-        """Count a request that was served, with any status other than 503."""
-        self._counts.responses += 1
 
     def _enter(self, stage: _Stage, delay_s: float) -> None:
         self._stage = stage
@@ -173,9 +166,10 @@ class RejectionDelay:
 
         This method runs only when a request is rejected, so the interval may have lasted longer than planned.
         """
-        counts = self._counts
-        self._counts = _WindowCounts()
-        counts.seconds = now_s - self._ends_s + self._window_s
+        served = self._served() - self._served_before
+        counts = _WindowCounts(self._rejections, served, now_s - self._ends_s + self._window_s)
+        self._rejections = 0
+        self._served_before += served
         opened = self._opened
         self._opened_before += opened
         if now_s - self._ends_s > STALE_S:

@@ -89,7 +89,10 @@ class ValueBudget:
 
     def try_reserve(self, context: BudgetedRequest, key: bytes, sent: int = 0) -> bool:
         """Reserve memory for a request on one key if that needs no wait. Return whether the request may start."""
-        stored = self._cluster.size_bound(key)
+        return self.try_reserve_sizes(context, self._cluster.sizes.size_bound(key), sent)
+
+    def try_reserve_sizes(self, context: BudgetedRequest, stored: int | None, sent: int) -> bool:
+        """Do what try_reserve() does, for a key whose value has at most `stored` bytes, or an unknown size if None."""
         if stored is None:
             return self._try_reserve_bytes(context, sent, unknown_keys=1)
         return stored + sent <= SMALL_BYTES or self._try_reserve_bytes(context, stored + sent, unknown_keys=0)
@@ -136,16 +139,13 @@ class ValueBudget:
             sent += (await self._sizes(context, (record,)))[record]
         if len(edits) == 1:
             return None, {}, await self.reserve_key(context, edits[0][0], sent)
-        known = {key: self._cluster.known_size(key) for key, _ in edits}
+        known = self._cached_sizes([key for key, _ in edits])
         may_exceed = len(known) * self._value_bytes_max > UNVERIFIED_BYTES_MAX or isinstance(
             check_transaction(edits, lambda _: self._value_bytes_max), OperationFailed
         )
         unknown = list(known.values()).count(None)
-        if (
-            unknown
-            and not may_exceed
-            and self._try_reserve_bytes(context, sent + sum(filter(None, known.values())), unknown)
-        ):
+        known_bytes = sent + sum(filter(None, known.values()))
+        if unknown and not may_exceed and self._try_reserve_bytes(context, known_bytes, unknown):
             return None, {}, context.params.timeout_s
         sizes = await self._sizes(context, known, quorum=may_exceed)
         read = check_transaction(edits, sizes.__getitem__)
@@ -179,12 +179,15 @@ class ValueBudget:
         With `quorum`, ask a majority of replicas instead of the cache.
         """
         keys = list(keys)
-        sizes = dict.fromkeys(keys) if quorum else dict(zip(keys, self._cluster.known_sizes(keys), strict=True))
+        sizes = dict.fromkeys(keys) if quorum else self._cached_sizes(keys)
         unknown = [key for key, size in sizes.items() if size is None]
         if unknown:
             found = await self._look_up(context, unknown, quorum=quorum)
             sizes |= {key: found[key].size if key in found else 0 for key in unknown}
         return cast(Sizes, sizes)
+
+    def _cached_sizes(self, keys: Sequence[bytes]) -> dict[bytes, int | None]:
+        return dict(zip(keys, self._cluster.sizes.cached_sizes(keys), strict=True))
 
     async def _live_sizes(self, context: BudgetedRequest, keys: Collection[bytes], began_s: float) -> Sizes:
         """Return the sizes of the keys' values as read from a majority of replicas, counting an expired value as 0.
@@ -207,7 +210,7 @@ class ValueBudget:
         return sizes
 
     async def _look_up(self, context: BudgetedRequest, keys: Collection[bytes], *, quorum: bool) -> SizeEntries:
-        return await self._cluster.look_up_sizes(keys, LOOKUP_SHARE * context.params.timeout_s, quorum=quorum)
+        return await self._cluster.sizes.look_up(keys, LOOKUP_SHARE * context.params.timeout_s, quorum=quorum)
 
 
 def release_when_sent(

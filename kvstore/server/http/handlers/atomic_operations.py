@@ -52,7 +52,6 @@ from kvstore.cluster.transactions.outcomes import (
     TxnCompleted,
     TxnKeyReused,
 )
-from kvstore.server.http.handlers.history import author_of
 from kvstore.server.http.idempotency import atomic_writes, keys
 from kvstore.server.http.idempotency.atomic_writes import Edits
 from kvstore.server.http.idempotency.replays import Replay
@@ -64,7 +63,7 @@ from kvstore.server.http.parsing.conditions import (
     retry_condition,
     write_condition,
 )
-from kvstore.server.http.parsing.media_types import content_type_to_store, reject_content_encoding
+from kvstore.server.http.parsing.media_types import content_type_to_store
 from kvstore.server.http.pipeline import sessions
 from kvstore.server.http.pipeline.context import RequestContext
 from kvstore.server.http.pipeline.service import HttpService
@@ -87,10 +86,7 @@ async def parse_action(spec: OperationSpec[Any], context: RequestContext) -> Act
 
 
 def content_type_of(spec: OperationSpec[Any], context: RequestContext) -> str:
-    if not spec.has_value:
-        return ""
-    reject_content_encoding(context.request.headers)
-    return content_type_to_store(context.request.headers)
+    return content_type_to_store(context.request.headers) if spec.has_value else ""
 
 
 def action_of(spec: OperationSpec[Any], context: RequestContext, body: bytes, content_type: str) -> Action:
@@ -230,7 +226,7 @@ async def transact(
     protocol = max((spec_of_action(edit.action).protocol for _, edit in edits if edit.action is not None), default=0)
     request = TransactionRequest(edits, needed, left_s, idempotency_key, [], too_large, sizes, protocol)
     context.traced_keys = chain((key for key, _ in edits), request.record_keys)
-    match recorded or await context.service.cluster.transact(request, author_of(context)):
+    match recorded or await context.service.cluster.transact(request, context.author):
         case TxnKeyReused() as found:
             return atomic_writes.replay(context, found, fingerprints, len(edits))
         case TxnCompleted(txn_result, replicas, is_replay):

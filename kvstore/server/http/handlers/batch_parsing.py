@@ -7,7 +7,7 @@ from functools import lru_cache
 from typing import Annotated, Any
 
 import msgspec
-from msgspec import UNSET, Meta, Raw, Struct
+from msgspec import UNSET, Raw, Struct
 
 from kvstore.api import validation
 from kvstore.api.limits import DEFAULT_CONTENT_TYPE
@@ -28,7 +28,7 @@ from kvstore.server.http.handlers.operation_fields import (
     parse_value,
     reject_fields,
 )
-from kvstore.server.http.parsing.json_bodies import decode_json, reject_duplicate_fields
+from kvstore.server.http.parsing.json_bodies import decode_json, documented, reject_duplicate_fields
 from kvstore.server.http.parsing.json_outline import outline_of
 from kvstore.server.http.parsing.parameters import QueryParams, parse_ttl
 from kvstore.server.http.responses.problems import Problem
@@ -50,7 +50,7 @@ whole batch.
 class RawBatchBody(Struct, forbid_unknown_fields=True):
     """A batch whose operations are not parsed yet, so that an invalid operation does not fail the other ones."""
 
-    operations: Annotated[list[Raw], Meta(extra_json_schema={"override": {"items": _OPERATION_SCHEMA}})]
+    operations: Annotated[list[Raw], documented(override={"items": _OPERATION_SCHEMA})]
 
 
 ReceivedOperation = BatchOperation | Raw

@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
 from functools import partial
 from importlib import resources
 from pathlib import PurePath
 
 from kvstore.api.paths import CONSOLE
-from kvstore.server.http.pipeline.context import RequestContext
+from kvstore.server.http.pipeline.context import Handler, RequestContext
 from kvstore.server.http.responses.response import NOSNIFF, Response
 
 MEDIA_TYPES = {".html": "text/html", ".css": "text/css", ".js": "text/javascript", ".svg": "image/svg+xml"}
@@ -21,7 +20,7 @@ inserting strings as HTML.
 """
 
 
-def pages() -> dict[str, Callable[[RequestContext], Awaitable[Response]]]:
+def pages() -> dict[str, Handler]:
     """Return a handler for each path of the web console.
 
     All files are read at start-up, so that upgrading the package on disk cannot mix the files of two releases.

@@ -11,16 +11,16 @@ from msgspec import Meta, Struct
 from kvstore.api.durations import shortest_duration_text
 from kvstore.api.error_mapping import rfc3339
 from kvstore.api.limits import TTL_S_MAX, VALUE_BYTES_CEILING
-from kvstore.api.paths import REGISTRATION, value_fields
+from kvstore.api.paths import value_fields
 from kvstore.api.validation import invalid_parameter
 from kvstore.cluster.history.policies import TooManyPolicies
-from kvstore.cluster.model.history import Author, Entry
+from kvstore.cluster.model.history import Entry
 from kvstore.cluster.model.locks.register import MayBeChanged, RegisterError
 from kvstore.cluster.model.policies import KEEP_VERSIONS_MAX, POLICIES_KEY, POLICIES_MAX, Policy, PolicyTable
 from kvstore.cluster.model.timeline import RollbackStep
 from kvstore.cluster.protocol.versions import POLICY_PROTOCOL
 from kvstore.server.auth.permissions import NameRange, Permission
-from kvstore.server.http.parsing.json_bodies import decode_strictly
+from kvstore.server.http.parsing.json_bodies import decode_strictly, documented
 from kvstore.server.http.parsing.parameters import duration_ms
 from kvstore.server.http.pipeline.context import RequestContext
 from kvstore.server.http.responses.failures import register_problem
@@ -37,24 +37,20 @@ class PolicyBody(Struct, forbid_unknown_fields=True):
 
     keep_versions: Annotated[
         Annotated[int, Meta(ge=1, le=KEEP_VERSIONS_MAX)] | None,
-        Meta(description="The number of history entries to keep for each key, including the current value."),
+        documented("The number of history entries to keep for each key, including the current value."),
     ] = None
     keep_for: Annotated[
         str | None,
-        Meta(
-            description="How long to keep an entry after a newer one has replaced it, such as `30d`, up to ten years. "
+        documented(
+            "How long to keep an entry after a newer one has replaced it, such as `30d`, up to ten years. "
             "Without `keep_versions`, up to 1,000 entries are kept.",
-            extra_json_schema={"override": {"anyOf": [{"use": "token lifetime"}, {"type": "null"}]}},
+            override={"anyOf": [{"use": "token lifetime"}, {"type": "null"}]},
         ),
     ] = None
     value_bytes_max: Annotated[
         Annotated[int, Meta(ge=1, le=VALUE_BYTES_CEILING)] | None,
-        Meta(description="The largest value that may be written. The node's own limit applies too."),
+        documented("The largest value that may be written. The node's own limit applies too."),
     ] = None
-
-
-def author_of(context: RequestContext) -> Author:
-    return Author(context.caller.name, REGISTRATION in context.request.headers)
 
 
 async def list_policies(context: RequestContext) -> Response:

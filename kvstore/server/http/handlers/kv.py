@@ -17,6 +17,7 @@ from kvstore.api.paths import VALUE_LENGTH
 from kvstore.api.request_ids import LOGGED
 from kvstore.api.validation import invalid_parameter
 from kvstore.cluster.model.consistency import Level
+from kvstore.cluster.model.history import Author
 from kvstore.cluster.model.operations import SetAction
 from kvstore.cluster.model.requests import (
     Condition,
@@ -32,8 +33,8 @@ from kvstore.cluster.model.requests import (
     WriteOutcome,
     WriteRequest,
 )
+from kvstore.server.http.admission.value_budget import SMALL_BYTES
 from kvstore.server.http.handlers import atomic_operations
-from kvstore.server.http.handlers.history import author_of
 from kvstore.server.http.idempotency import keys
 from kvstore.server.http.parsing.conditions import (
     IDEMPOTENCY_KEY,
@@ -45,15 +46,15 @@ from kvstore.server.http.parsing.conditions import (
     retry_condition,
     write_condition,
 )
-from kvstore.server.http.parsing.media_types import content_type_to_store, reject_content_encoding, require_acceptable
+from kvstore.server.http.parsing.media_types import content_type_to_store, require_acceptable
 from kvstore.server.http.pipeline import sessions
 from kvstore.server.http.pipeline.context import RequestContext
 from kvstore.server.http.pipeline.service import HttpService
-from kvstore.server.http.request_types import Headers
 from kvstore.server.http.responses.failures import key_problem, version_lost_problem
 from kvstore.server.http.responses.problems import Problem
 from kvstore.server.http.responses.receipts import ESTIMATE, HINTED, age_field, format_receipt
 from kvstore.server.http.responses.response import JSON_HEADERS, NOSNIFF, Response, http_date
+from kvstore.server.member.cluster_operations import OnOutcome
 from kvstore.storage.ballot import unix_ms_of, version_text
 from kvstore.storage.record import Record
 
@@ -88,6 +89,7 @@ class _WriteHeaders(NamedTuple):
     fence: FencingToken | None
     content_type: str
     queue_ticket: int | None
+    author: Author
 
 
 def reparse_query(context: RequestContext) -> None:
@@ -112,6 +114,7 @@ class KeyHandlers:
         self._view = service.view
         self._value_bytes_max = service.value_bytes_max
         self._budget = service.budget
+        self._overload = service.overload
 
     async def get(self, context: RequestContext) -> None:
         sessions.attach(context, context.name)
@@ -128,58 +131,42 @@ class KeyHandlers:
             context.parse_cache[cache_key] = parsed
         condition, fence = parsed
         read = ReadRequest(context.name, params.level, params.reads_needed, params.timeout_s, fence, params.at_least)
+        respond = partial(context.build_and_send, self._read_response, context, read, condition)
         if self._budget.try_reserve(context, context.name):
-            self._cluster.begin_read(
-                read, partial(context.build_and_send, self._read_response, context, read, condition)
-            )
+            self._cluster.begin_read(read, respond)
         else:
-            context.run_in_task(self._read_after_waiting(context, read, condition))
+            context.run_in_task(self._read_after_waiting(context, read, respond))
 
-    async def _read_after_waiting(
-        self, context: RequestContext, read: ReadRequest, condition: Preconditions | None
-    ) -> None:
+    async def _read_after_waiting(self, context: RequestContext, read: ReadRequest, respond: OnOutcome) -> None:
         """Wait until memory can be reserved for the value, then start the read."""
         left_s = await self._budget.reserve_key(context, read.key)
-        read = replace(read, timeout_s=left_s)
-        self._cluster.begin_read(read, partial(context.build_and_send, self._read_response, context, read, condition))
+        self._cluster.begin_read(replace(read, timeout_s=left_s), respond)
 
-    async def put(self, context: RequestContext) -> None:
-        """Handle PUT of a key. A request with invalid headers is rejected before its body is read."""
-        write_headers = self._cached_write_headers(context)
-        self._reject_if_hot_key(context, write_headers)
-        value = await context.read_body(self._value_bytes_max)
+    async def write(self, context: RequestContext) -> None:
+        """Handle PUT or DELETE of a key. A request with invalid headers is rejected before its body is read."""
+        is_put = context.request.method == "PUT"
+        write_headers = self._check_headers(context)
+        body = await context.read_body(self._value_bytes_max if is_put else 0)
         reparse_query(context)
         sessions.attach(context, context.name)
-        self._write(context, write_headers, value)
+        self._write(context, write_headers, body if is_put else None)
 
     def begin_put(self, context: RequestContext, body: bytes) -> None:
         """Handle a PUT of a key whose whole body has already arrived, without creating an asyncio task."""
-        write_headers = self._cached_write_headers(context)
-        self._reject_if_hot_key(context, write_headers)
+        write_headers = self._check_headers(context)
         context.body_bytes = self._service.bodies.account_for(body, self._value_bytes_max)
         self._write(context, write_headers, body)
 
-    async def delete(self, context: RequestContext) -> None:
-        write_headers = _parse_write_headers(context.request.headers, context.params.level, has_value=False)
-        self._reject_if_hot_key(context, write_headers)
-        await context.read_body(0)
-        reparse_query(context)
-        sessions.attach(context, context.name)
-        self._write(context, write_headers, None)
-
-    def _cached_write_headers(self, context: RequestContext) -> _WriteHeaders:
-        cache_key = ("put", context.query)
+    def _check_headers(self, context: RequestContext) -> _WriteHeaders:
+        """Return a write's parsed headers. Reject an unconditional strong write if its key's queue is too long."""
+        cache_key = (context.request.method, context.query, context.caller.name)
         parsed: _WriteHeaders | None = context.parse_cache.get(cache_key)
         if parsed is None:
-            parsed = context.parse_cache[cache_key] = _parse_write_headers(
-                context.request.headers, context.params.level, has_value=True
-            )
+            parsed = context.parse_cache[cache_key] = _parse_write_headers(context)
+        is_hot = context.name in self._overload.hot_keys
+        if is_hot and context.params.level is Level.STRONG and not parsed.condition.kind:
+            self._overload.check_hot_key(context.name, context.started_s)
         return parsed
-
-    def _reject_if_hot_key(self, context: RequestContext, write_headers: _WriteHeaders) -> None:
-        """Reject an unconditional strong write as overloaded if too many writes are already queued for its key."""
-        if context.params.level is Level.STRONG and not write_headers.condition.kind:
-            self._service.overload.check_hot_key(context.name, context.started_s)
 
     def _write(self, context: RequestContext, write_headers: _WriteHeaders, value: bytes | None) -> None:
         """Start a put, or a delete if `value` is None.
@@ -187,7 +174,7 @@ class KeyHandlers:
         A write that keeps the TTL, or that needs an idempotency record, runs as an atomic operation.
         """
         params = context.params
-        condition, preconditions, fence, content_type, queue_ticket = write_headers
+        condition, preconditions, fence, content_type, queue_ticket, _ = write_headers
         above = self._cluster.write_above(params.at_least) if params.at_least else 0
         has_key = bool(params.idempotency) or IDEMPOTENCY_KEY in context.request.headers
         request_id = None
@@ -198,9 +185,6 @@ class KeyHandlers:
             context.body = value or b""
             context.run_in_task(atomic_operations.write(context, SetAction(value, content_type, params.keep_ttl)))
             return
-        level = params.level
-        needed = params.writes_needed
-        timeout_s = params.timeout_s
         if condition.kind:
             remembered_ticket = context.client.queue_tickets.pop(context.name, 0)
             queue_ticket = remembered_ticket if queue_ticket is None else queue_ticket
@@ -208,9 +192,9 @@ class KeyHandlers:
             context.name,
             value,
             content_type,
-            level,
-            needed,
-            timeout_s,
+            params.level,
+            params.writes_needed,
+            params.timeout_s,
             condition,
             params.ttl_ms,
             fence,
@@ -219,38 +203,36 @@ class KeyHandlers:
             False,
             above,
         )
-        if self._budget.try_reserve(context, context.name, len(value or b"")):
-            self._begin_write(context, write, preconditions)
+        stored, sent = self._cluster.sizes.size_bound(write.key), len(value or b"")
+        is_small = stored is not None and stored + sent <= SMALL_BYTES
+        if is_small or self._budget.try_reserve_sizes(context, stored, sent):
+            self._begin_write(context, write, write_headers)
         else:
-            context.run_in_task(self._write_after_waiting(context, write, preconditions))
+            context.run_in_task(self._write_after_waiting(context, write, write_headers))
 
-    async def _write_after_waiting(
-        self, context: RequestContext, write: WriteRequest, preconditions: Preconditions | None
-    ) -> None:
+    async def _write_after_waiting(self, context: RequestContext, write: WriteRequest, headers: _WriteHeaders) -> None:
         """Wait until memory can be reserved for the value, then start the write."""
         left_s = await self._budget.reserve_key(context, write.key, len(write.value or b""))
-        self._begin_write(context, replace(write, timeout_s=left_s), preconditions)
+        self._begin_write(context, replace(write, timeout_s=left_s), headers)
 
-    def _begin_write(self, context: RequestContext, write: WriteRequest, preconditions: Preconditions | None) -> None:
+    def _begin_write(self, context: RequestContext, write: WriteRequest, headers: _WriteHeaders) -> None:
         """Send a put or delete to the cluster.
 
-        With `preconditions`, the first attempt only finds out the current version. If that version satisfies the
+        With preconditions, the first attempt only finds out the current version. If that version satisfies the
         preconditions, a second attempt writes on the condition that the key still has it.
         """
-        if preconditions is None:
-            respond = partial(context.build_and_send, self._write_response, context, write)
-            self._cluster.begin_write(write, respond, author_of(context))
+        respond = partial(context.build_and_send, self._write_response, context, write)
+        if (preconditions := headers.preconditions) is None:
+            self._cluster.begin_write(write, respond, headers.author)
             return
 
         def on_first_outcome(outcome: WriteOutcome) -> None:  # not recursive, which would be a reference cycle
             if (found := retry_condition(preconditions, outcome)) is None:
-                context.build_and_send(self._write_response, context, write, outcome)
+                respond(outcome)
             else:
-                again = replace(write, condition=found)
-                respond = partial(context.build_and_send, self._write_response, context, write)
-                self._cluster.begin_write(again, respond, author_of(context))
+                self._cluster.begin_write(replace(write, condition=found), respond, headers.author)
 
-        self._cluster.begin_write(write, on_first_outcome, author_of(context))
+        self._cluster.begin_write(write, on_first_outcome, headers.author)
 
     def _write_response(self, context: RequestContext, write: WriteRequest, outcome: WriteOutcome) -> Response:
         """Build the response to a write from its outcome. Raises Problem if the write failed."""
@@ -262,7 +244,7 @@ class KeyHandlers:
             problem = key_problem(view, write, outcome)
             context.idempotency.has_record = write.request_id is not None and isinstance(outcome, Conflict)
             if isinstance(outcome, NodeOverloaded) and not write.condition.kind:
-                self._service.overload.hot_keys.record_rejection(write.key, outcome.retry_after_s, write.timeout_s)
+                self._overload.note_hot_key(write.key, outcome.retry_after_s, write.timeout_s)
             if isinstance(outcome, Conflict) and outcome.queue_ticket:
                 if len(context.client.queue_tickets) >= QUEUE_TICKETS_MAX:
                     context.client.queue_tickets.clear()
@@ -338,17 +320,15 @@ def _version_headers(record: Record, now_ms: int) -> str:
     return lines if left_s is None else f"{lines}KV-Expires-In: {left_s:.1f}\r\n"
 
 
-def _parse_write_headers(headers: Headers, level: Level, *, has_value: bool) -> _WriteHeaders:
+def _parse_write_headers(context: RequestContext) -> _WriteHeaders:
     """Parse and validate the headers of a PUT or DELETE request. Raises Problem."""
+    headers, level = context.request.headers, context.params.level
     require_acceptable(headers, "application/json")
     condition, preconditions = write_condition(headers, level)
     fence = fence_from_headers(headers, level, is_read=False)
-    if not has_value:
-        return _WriteHeaders(condition, preconditions, fence, "", queue_ticket_from_headers(headers))
-    reject_content_encoding(headers)
-    return _WriteHeaders(
-        condition, preconditions, fence, content_type_to_store(headers), queue_ticket_from_headers(headers)
-    )
+    content_type = content_type_to_store(headers) if context.request.method == "PUT" else ""
+    ticket = queue_ticket_from_headers(headers)
+    return _WriteHeaders(condition, preconditions, fence, content_type, ticket, context.author)
 
 
 def _precondition_failed(version: int | None) -> Problem:

@@ -8,7 +8,7 @@ docs/guides/locks.md states the guarantees.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, cast
@@ -29,7 +29,7 @@ from kvstore.server.http.connections.connection import ServerConnection, track_c
 from kvstore.server.http.connections.waiting_client import WaitingClient
 from kvstore.server.http.handlers.lease_errors import ELECTION_MESSAGES, LOCK_MESSAGES, LeaseMessages
 from kvstore.server.http.parsing import lock_bodies
-from kvstore.server.http.pipeline.context import RequestContext
+from kvstore.server.http.pipeline.context import Handler, RequestContext
 from kvstore.server.http.responses.failures import failure_problem
 from kvstore.server.http.responses.problems import Problem
 from kvstore.server.http.responses.response import Response, json_response
@@ -48,7 +48,6 @@ PROPOSE_UNKNOWN = (
 )
 
 JsonObject = dict[str, Any]
-Handler = Callable[[RequestContext], Awaitable[Response]]
 
 
 def with_metrics(metrics: Metrics, operation: str, serve: Handler) -> Handler:

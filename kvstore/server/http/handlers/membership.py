@@ -9,14 +9,14 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Annotated, TypeVar
 
-from msgspec import UNSET, Meta, Struct, UnsetType
+from msgspec import UNSET, Struct, UnsetType
 
 from kvstore.api.addresses import parse_address, parse_name
 from kvstore.api.validation import invalid_parameter
 from kvstore.cluster.membership import steps
 from kvstore.cluster.rebalancing.outcomes import ChangeRefused, ChangeUnavailable, ChangeUnknown
 from kvstore.server.config.settings import REPLICAS_MAX
-from kvstore.server.http.parsing.json_bodies import decode_strictly
+from kvstore.server.http.parsing.json_bodies import decode_strictly, documented
 from kvstore.server.http.parsing.media_types import require_json
 from kvstore.server.http.pipeline.context import RequestContext
 from kvstore.server.http.responses.problems import Problem
@@ -30,6 +30,10 @@ escaped.
 T = TypeVar("T")
 
 
+MemberName = Annotated[str, documented("The name of the member.", use="node name")]
+CandidateName = Annotated[str, documented("The name of the node that is waiting to join.", use="node name")]
+
+
 class EmptyBody(Struct, forbid_unknown_fields=True):
     """A JSON body without fields, and the base class of the other bodies. An absent body is treated as `{}`."""
 
@@ -37,9 +41,7 @@ class EmptyBody(Struct, forbid_unknown_fields=True):
 class JoinBody(EmptyBody):
     """The body of POST /v1/cluster/join."""
 
-    name: Annotated[
-        str, Meta(description="The name of the node that is waiting to join.", extra_json_schema={"use": "node name"})
-    ]
+    name: CandidateName
 
     def step(self) -> steps.MembershipStep:
         """Return the membership change step that adds the node. Raises BadRequest."""
@@ -49,7 +51,7 @@ class JoinBody(EmptyBody):
 class LeaveBody(EmptyBody):
     """The body of POST /v1/cluster/leave."""
 
-    name: Annotated[str, Meta(description="The name of the member to remove.", extra_json_schema={"use": "node name"})]
+    name: Annotated[str, documented("The name of the member to remove.", use="node name")]
 
     def step(self) -> steps.MembershipStep:
         """Return the membership change step that removes the member. Raises BadRequest."""
@@ -59,16 +61,8 @@ class LeaveBody(EmptyBody):
 class ReplaceBody(EmptyBody):
     """The body of POST /v1/cluster/replace."""
 
-    old: Annotated[
-        str,
-        Meta(
-            description="The name of the member to replace, whether it is running or not.",
-            extra_json_schema={"use": "node name"},
-        ),
-    ]
-    new: Annotated[
-        str, Meta(description="The name of the node that is waiting to join.", extra_json_schema={"use": "node name"})
-    ]
+    old: Annotated[str, documented("The name of the member to replace, whether it is running or not.", use="node name")]
+    new: CandidateName
 
     def step(self) -> steps.MembershipStep:
         """Return the membership change step that replaces the old member with the new node. Raises BadRequest."""
@@ -78,12 +72,12 @@ class ReplaceBody(EmptyBody):
 class AddressBody(EmptyBody):
     """The body of POST /v1/cluster/address."""
 
-    name: Annotated[str, Meta(description="The name of the member.", extra_json_schema={"use": "node name"})]
+    name: MemberName
     address: Annotated[
         str,
-        Meta(
-            description="The new peer address as HOST:PORT, with IPv6 in brackets. It must not be 0.0.0.0 or [::].",
-            extra_json_schema={"pattern": r"^([A-Za-z0-9._-]{1,253}|\[.+\]):[0-9]{1,5}$"},
+        documented(
+            "The new peer address as HOST:PORT, with IPv6 in brackets. It must not be 0.0.0.0 or [::].",
+            pattern=r"^([A-Za-z0-9._-]{1,253}|\[.+\]):[0-9]{1,5}$",
         ),
     ]
 
@@ -101,12 +95,12 @@ class AddressBody(EmptyBody):
 class ZoneBody(EmptyBody):
     """The body of POST /v1/cluster/zone."""
 
-    name: Annotated[str, Meta(description="The name of the member.", extra_json_schema={"use": "node name"})]
+    name: MemberName
     zone: Annotated[
         str,
-        Meta(
-            description="The new zone, in the same format as a node name, or an empty string for no zone.",
-            extra_json_schema={"pattern": "^([a-z0-9][a-z0-9.-]{0,62})?$"},
+        documented(
+            "The new zone, in the same format as a node name, or an empty string for no zone.",
+            pattern="^([a-z0-9][a-z0-9.-]{0,62})?$",
         ),
     ]
 
@@ -122,10 +116,7 @@ class ReplicasBody(EmptyBody):
 
     replicas: Annotated[
         int,
-        Meta(
-            description=f"The number of replicas of each key, from 1 to {REPLICAS_MAX}.",
-            extra_json_schema={"minimum": 1, "maximum": REPLICAS_MAX},
-        ),
+        documented(f"The number of replicas of each key, from 1 to {REPLICAS_MAX}.", minimum=1, maximum=REPLICAS_MAX),
     ]
 
     def step(self) -> steps.MembershipStep:
@@ -148,10 +139,10 @@ class CommitBody(EmptyBody):
 
     plan_id: Annotated[
         str | UnsetType,
-        Meta(
-            description="The `id` of the plan that you reviewed. No other plan is committed, so the request is safe to "
+        documented(
+            "The `id` of the plan that you reviewed. No other plan is committed, so the request is safe to "
             "retry. Without this field, whatever is staged is committed.",
-            extra_json_schema={"minLength": 1},
+            minLength=1,
         ),
     ] = UNSET
 
@@ -160,13 +151,12 @@ class RecoverBody(EmptyBody):
     """The body of POST /v1/cluster/recover."""
 
     accept_data_loss: Annotated[
-        bool, Meta(description="Must be true to carry out the recovery. Otherwise nothing is changed.")
+        bool, documented("Must be true to carry out the recovery. Otherwise nothing is changed.")
     ] = False
     loss_id: Annotated[
         str | UnsetType,
-        Meta(
-            description="The `id` of the preview that you reviewed. Only the members listed in it are removed.",
-            extra_json_schema={"minLength": 1},
+        documented(
+            "The `id` of the preview that you reviewed. Only the members listed in it are removed.", minLength=1
         ),
     ] = UNSET
 

@@ -81,7 +81,7 @@ async def overview(context: RequestContext) -> Response:
             "placement": view.topology.placement,
             "moving": view.topology.moving_partitions,
             "authentication": context.service.access is not None,
-            "restore_unfinished": view.is_restore_unfinished,
+            "restore_unfinished": view.restore_status.is_unfinished,
             "convergence": view.convergence,
         }
     )

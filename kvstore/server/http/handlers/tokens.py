@@ -25,7 +25,7 @@ from kvstore.server.auth.keyring import Caller
 from kvstore.server.auth.permissions import Permission, PermissionGrant
 from kvstore.server.auth.rates import RATE_PATTERN, parse_rate, rate_text
 from kvstore.server.auth.tokens import TokenRecord
-from kvstore.server.http.parsing.json_bodies import decode_strictly
+from kvstore.server.http.parsing.json_bodies import decode_strictly, documented
 from kvstore.server.http.parsing.parameters import duration_ms
 from kvstore.server.http.pipeline.context import RequestContext
 from kvstore.server.http.responses.failures import register_problem
@@ -50,9 +50,9 @@ _ADMIN_OF_ALL = PermissionGrant(Permission.ADMIN, "")
 class NewTokenBody(Struct, forbid_unknown_fields=True):
     """The body of POST /v1/tokens."""
 
-    name: Annotated[str, Meta(extra_json_schema={"use": "token name"})]
+    name: Annotated[str, documented(use="token name")]
     allow: Annotated[
-        tuple[Annotated[str, Meta(extra_json_schema={"pattern": "^(read|write|lock|admin)(:.*)?$"})], ...],
+        tuple[Annotated[str, documented(pattern="^(read|write|lock|admin)(:.*)?$")], ...],
         Meta(
             max_length=GRANTS_MAX,
             description="The permissions. Each is `read`, `write`, `lock` or `admin`, then a colon and a key prefix. "
@@ -61,28 +61,28 @@ class NewTokenBody(Struct, forbid_unknown_fields=True):
     ] = ()
     expires: Annotated[
         str | None,
-        Meta(
-            description="The lifetime of the token, such as `90d`, up to ten years. By default it never expires. "
+        documented(
+            "The lifetime of the token, such as `90d`, up to ten years. By default it never expires. "
             "A token never expires later than the token that created it.",
-            extra_json_schema={"override": {"anyOf": [{"use": "token lifetime"}, {"type": "null"}]}},
+            override={"anyOf": [{"use": "token lifetime"}, {"type": "null"}]},
         ),
     ] = None
     offline: Annotated[
         str | None,
-        Meta(
-            description="For how long a node that cannot reach a majority keeps accepting the token for weak and "
+        documented(
+            "For how long a node that cannot reach a majority keeps accepting the token for weak and "
             "eventual requests, such as `24h`, up to ten years. A revocation can take that long to reach such a node. "
             "Without `admin` for all keys, the caller can grant at most its own offline time.",
-            extra_json_schema={"override": {"anyOf": [{"use": "token lifetime"}, {"type": "null"}]}},
+            override={"anyOf": [{"use": "token lifetime"}, {"type": "null"}]},
         ),
     ] = None
     rate: Annotated[
         str | None,
-        Meta(
-            description="The most requests per second that each node serves for the token, from `1/s` to `1000000/s`. "
+        documented(
+            "The most requests per second that each node serves for the token, from `1/s` to `1000000/s`. "
             "By default there is no limit. Without `admin` for all keys, a caller that has a rate limit must set one, "
             "and can grant at most its own.",
-            extra_json_schema={"pattern": f"^{RATE_PATTERN}$"},
+            pattern=f"^{RATE_PATTERN}$",
         ),
     ] = None
 

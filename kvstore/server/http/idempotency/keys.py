@@ -13,6 +13,7 @@ from kvstore.api.operations import GETSET
 from kvstore.api.paths import GENERATED_KEY_PREFIX
 from kvstore.api.validation import invalid_parameter
 from kvstore.cluster.model.consistency import Level
+from kvstore.cluster.protocol.versions import REQUEST_LOG_PROTOCOL
 from kvstore.cluster.transactions.outcomes import TxnIdempotencyKey
 from kvstore.server.http.access.authorization import secret_from_authorization
 from kvstore.server.http.parsing.conditions import IDEMPOTENCY_KEY
@@ -61,11 +62,11 @@ def request_id_of(context: RequestContext, operation: bytes, value: bytes | None
     key = context.request.headers.get(IDEMPOTENCY_KEY, "").strip('"')
     if (request_id := request_ids.parse(key, zlib.crc32(value or b"", zlib.crc32(operation)))) is None:
         return None
-    view = context.service.view
     if context.params.level is not Level.STRONG:
         reject_weak_automatic_key(context)
         context.upgrade_to_strong()
-    if not view.supports_request_ids():
+    view = context.service.view
+    if view.older_members(view.topology.by_node_id.keys(), REQUEST_LOG_PROTOCOL):
         raise invalid_parameter(
             "idempotency",
             "a member runs an older release that does not support request ids; use another Idempotency-Key",

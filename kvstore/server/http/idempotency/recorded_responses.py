@@ -33,9 +33,9 @@ from kvstore.cluster.model.keys import REGISTER_PREFIX
 from kvstore.cluster.transactions.outcomes import RECORD_NEEDS_SPACE
 from kvstore.errors import KvstoreError
 from kvstore.server.http.idempotency.keys import has_key, idempotency_key_of, reject_weak_automatic_key
-from kvstore.server.http.idempotency.replays import Handler, Replay, read_record
+from kvstore.server.http.idempotency.replays import Replay, read_record
 from kvstore.server.http.parsing.conditions import IF_ABSENT
-from kvstore.server.http.pipeline.context import RequestContext
+from kvstore.server.http.pipeline.context import Handler, RequestContext
 from kvstore.server.http.responses.failures import failure_problem
 from kvstore.server.http.responses.problems import Problem, idempotency_key_reused
 from kvstore.server.http.responses.response import REPLAYED, Response

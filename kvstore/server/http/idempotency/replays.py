@@ -30,7 +30,6 @@ _BUSY = frozenset({"quorum-unavailable", "overloaded"})
 _TEMPORARY = _BUSY | {"disk-full", "not-yet-supported"}
 _PERSISTENT = frozenset({"too-large", "needs-strong", "quorum-too-small", "quorum-too-large", "bad-fence", "fenced"})
 
-Handler = Callable[[RequestContext], Awaitable[Response]]
 Replay = Callable[[], Response]
 """Compares a request with the record that was found for it, and returns the stored response. Raises Problem if the
 record holds an error, is unfinished, or belongs to a different request.

@@ -20,6 +20,14 @@ _NOT_UTF8 = "the body is not UTF-8"
 _TOO_DEEP = "the body is nested too deeply"
 
 
+def documented(description: str | None = None, **schema: Any) -> msgspec.Meta:
+    """Return the annotation that describes a body's field in the OpenAPI document. It does not affect decoding.
+
+    `schema` has further keywords for the field's JSON Schema. See handlers/reference/body_schemas.py.
+    """
+    return msgspec.Meta(description=description, extra_json_schema=schema or None)
+
+
 def decode_json(body: bytes | msgspec.Raw, target_type: type[T]) -> T:
     """Decode a JSON body as `target_type`, usually a struct that forbids unknown fields.
 

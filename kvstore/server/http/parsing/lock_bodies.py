@@ -15,7 +15,7 @@ from multidict import istr
 from kvstore.api import validation
 from kvstore.cluster.model.locks.state import PERMITS_MAX
 from kvstore.cluster.model.locks.vote import VALUE_BYTES_MAX, Proposal
-from kvstore.server.http.parsing.json_bodies import decode_json, decode_strictly
+from kvstore.server.http.parsing.json_bodies import decode_json, decode_strictly, documented
 from kvstore.server.http.parsing.parameters import duration_ms
 from kvstore.server.http.request_types import Headers
 
@@ -48,20 +48,18 @@ class AcquireBody(Struct, forbid_unknown_fields=True):
     """The body of POST /v1/locks/{name}."""
 
     owner: Annotated[
-        str,
-        Meta(
-            description="A name for the holder that is shown to other clients, up to 256 bytes.",
-            extra_json_schema={"use": "owner"},
-        ),
+        str, documented("A name for the holder that is shown to other clients, up to 256 bytes.", use="owner")
     ]
-    ttl: Annotated[Any, Meta(extra_json_schema={"use": "lease"})] = DEFAULT_TTL
-    wait: Annotated[Any, Meta(extra_json_schema={"use": "wait"})] = "0"
+    ttl: Annotated[Any, documented(use="lease")] = DEFAULT_TTL
+    wait: Annotated[Any, documented(use="wait")] = "0"
     permits: Annotated[
         float,
-        Meta(
-            description=f"How many clients may hold the lock at the same time, from 1 to {PERMITS_MAX}. The default is "
+        documented(
+            f"How many clients may hold the lock at the same time, from 1 to {PERMITS_MAX}. The default is "
             "1. The first client to acquire the lock sets the number of permits.",
-            extra_json_schema={"override": {"type": "integer"}, "minimum": 1, "maximum": PERMITS_MAX},
+            override={"type": "integer"},
+            minimum=1,
+            maximum=PERMITS_MAX,
         ),
     ] = 1
     """How many clients may hold the lock at once. The type is float because JSON Schema counts 2.0 as an integer."""
@@ -70,21 +68,15 @@ class AcquireBody(Struct, forbid_unknown_fields=True):
 class CampaignBody(Struct, forbid_unknown_fields=True):
     """The body of POST /v1/elections/{name}."""
 
-    candidate: Annotated[
-        str,
-        Meta(
-            description="The name of the candidate that wants to lead, up to 256 bytes.",
-            extra_json_schema={"use": "owner"},
-        ),
-    ]
-    ttl: Annotated[Any, Meta(extra_json_schema={"use": "lease"})] = DEFAULT_TTL
-    wait: Annotated[Any, Meta(extra_json_schema={"use": "wait"})] = "0"
+    candidate: Annotated[str, documented("The name of the candidate that wants to lead, up to 256 bytes.", use="owner")]
+    ttl: Annotated[Any, documented(use="lease")] = DEFAULT_TTL
+    wait: Annotated[Any, documented(use="wait")] = "0"
 
 
 class RenewBody(Struct, forbid_unknown_fields=True):
     """The body of a PUT that renews the lease of a lock or an election."""
 
-    token: Annotated[str, Meta(extra_json_schema={"use": "token"})]
+    token: Annotated[str, documented(use="token")]
 
 
 class BreakBody(Struct, forbid_unknown_fields=True):
@@ -102,34 +94,21 @@ class BreakBody(Struct, forbid_unknown_fields=True):
 class ProposalBody(Struct, forbid_unknown_fields=True):
     """The body of POST /v1/votes/{name}."""
 
-    candidate: Annotated[
-        str, Meta(description="The proposed winner of the vote, up to 256 bytes.", extra_json_schema={"use": "owner"})
-    ]
-    value: Annotated[Raw, Meta(extra_json_schema={"use": "vote value"})] = field(
-        default_factory=lambda: Raw(b"null")
-    )  # msgspec cannot put a Raw default into a schema
+    candidate: Annotated[str, documented("The proposed winner of the vote, up to 256 bytes.", use="owner")]
+    # msgspec cannot put a Raw default into a schema.
+    value: Annotated[Raw, documented(use="vote value")] = field(default_factory=lambda: Raw(b"null"))
 
 
 def parse_acquire(body: bytes) -> LeaseRequest:
     """Parse the body of a request to acquire a lock: `{"owner", "ttl", "wait", "permits"}`. Raises BadRequest."""
     fields = decode_strictly(body, AcquireBody)
-    return LeaseRequest(
-        validation.owner("owner", fields.owner),
-        validation.lease_ms(duration_ms("ttl", fields.ttl)),
-        _wait_s(fields.wait),
-        validation.permits(fields.permits),
-    )
+    return _lease_request(validation.owner("owner", fields.owner), fields.ttl, fields.wait, fields.permits)
 
 
 def parse_campaign(body: bytes) -> LeaseRequest:
     """Parse the body of a request to campaign in an election: `{"candidate", "ttl", "wait"}`. Raises BadRequest."""
     fields = decode_strictly(body, CampaignBody)
-    return LeaseRequest(
-        validation.owner("candidate", fields.candidate),
-        validation.lease_ms(duration_ms("ttl", fields.ttl)),
-        _wait_s(fields.wait),
-        1,
-    )
+    return _lease_request(validation.owner("candidate", fields.candidate), fields.ttl, fields.wait, 1)
 
 
 def parse_token(body: bytes) -> str:
@@ -176,5 +155,7 @@ def waited_s(headers: Headers) -> float:
     return duration_ms(KV_WAITED, values[0]) / 1000
 
 
-def _wait_s(wait: object) -> float:
-    return 0.0 if wait == "0" else validation.wait_s(duration_ms("wait", wait))
+def _lease_request(owner: str, ttl: object, wait: object, permits: float) -> LeaseRequest:
+    ttl_ms = validation.lease_ms(duration_ms("ttl", ttl))
+    wait_s = 0.0 if wait == "0" else validation.wait_s(duration_ms("wait", wait))
+    return LeaseRequest(owner, ttl_ms, wait_s, validation.permits(permits))

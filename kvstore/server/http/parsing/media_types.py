@@ -54,7 +54,8 @@ def _is_zero_weight(parameter: str) -> bool:
 
 
 def content_type_to_store(headers: Headers) -> str:
-    """Return the content type to store with the request's value. Raises BadRequest if the header is invalid."""
+    """Return the content type to store with the request's value. Raises a KvstoreError if the headers are invalid."""
+    reject_content_encoding(headers)
     return validation.content_type(headers.get(hdrs.CONTENT_TYPE) or DEFAULT_CONTENT_TYPE)
 
 

@@ -13,13 +13,14 @@ from aiohttp import web
 from multidict import istr
 
 from kvstore.api import sessions
+from kvstore.api.paths import REGISTRATION
 from kvstore.cluster.admission.controller import AdmissionController
+from kvstore.cluster.model.history import Author
 from kvstore.cluster.runtime.byte_pool import Reservation
 from kvstore.errors import KvstoreError
 from kvstore.server.auth.keyring import Caller
 from kvstore.server.http.access.authorization import InvalidToken, Requirement
 from kvstore.server.http.admission.value_budget import release_when_sent
-from kvstore.server.http.parsing.bodies import BodyReader
 from kvstore.server.http.parsing.conditions import IDEMPOTENCY_KEY
 from kvstore.server.http.parsing.parameters import QueryParams, QueryParser
 from kvstore.server.http.pipeline.errors import PATHS_WITH_RECEIPT, render_problem, unexpected_error_problem
@@ -37,6 +38,9 @@ DEADLINE_EXCEEDED = 504
 T = TypeVar("T")
 HeaderCheck = Callable[[Headers], None]
 OnResponse = Callable[[Response], None]
+Serve = Callable[["RequestContext"], Awaitable[Response | None]]
+Handler = Callable[["RequestContext"], Awaitable[Response]]
+"""A handler that always returns its response."""
 
 
 @dataclass(slots=True)
@@ -58,7 +62,7 @@ class ClientInfo:
 class Route:
     """The handler for one HTTP method of one path, and the checks that a request must pass before the handler runs."""
 
-    serve: Callable[[RequestContext], Awaitable[Response | None]]
+    serve: Serve
     """The handler. It returns the response, or None if it will send the response through the RequestContext."""
     requires: Requirement
     """The permission that the caller needs if authentication is on."""
@@ -88,20 +92,17 @@ class RequestOwner(Protocol):
     """The interface through which a request's context calls the Dispatcher. See Dispatcher for the attributes."""
 
     service: HttpService
-    bodies: BodyReader
     anonymous_caller: Caller
     clock: Callable[[], float]
     in_flight: int
     draining: bool
+    reject: Callable[[RequestContext, Exception], None]
 
     def next_request_id(self) -> str:
         """Return a new id for a request that has no valid X-Request-Id header."""
 
-    def dispatch_call(self, request: FastRequest, body: bytes, client: ClientInfo, on_response: OnResponse) -> None:
-        """Handle one of the sub-requests in a `POST /v1/calls` request."""
-
-    def reject(self, context: RequestContext, error: Exception) -> None:
-        """End a request with the response for an exception. Every exception of a handler must end up here."""
+    def start(self, context: RequestContext, body: bytes) -> None:
+        """Admit a request whose whole body has arrived, and call its handler."""
 
     def finish(self, context: RequestContext, response: Response | None) -> None:
         """Do the bookkeeping for a request that has ended. `response` is None if the client has disconnected."""
@@ -113,7 +114,7 @@ class RequestContext:
     __slots__ = ("_dispatcher", "_idempotency", "_on_response", "_received_s", "_reservation", "admission",
                  "audit_entries", "body", "body_bytes", "caller", "client", "counts_as_latency", "ended_s", "is_call",
                  "is_offline", "level", "name", "params", "parse_cache", "query", "request", "request_id", "route",
-                 "session", "started_s", "token_refresh_succeeded", "traced_keys")  # fmt: skip
+                 "service", "session", "started_s", "token_refresh_succeeded", "traced_keys")  # fmt: skip
 
     name: Any
     """The decoded key or name in the path. The dispatcher sets it only for routes that have `parse_name`."""
@@ -130,6 +131,7 @@ class RequestContext:
     ) -> None:
         """Create the context, and count the request as in flight. `on_response` is called at most once."""
         self._dispatcher = dispatcher
+        self.service = dispatcher.service
         self.request = request
         self.parse_cache = parse_cache
         """Values that were derived from the headers. Requests with equivalent headers share this dictionary."""
@@ -175,9 +177,9 @@ class RequestContext:
         dispatcher.in_flight += 1
 
     @property
-    def service(self) -> HttpService:
-        """The components of the node that all handlers share."""
-        return self._dispatcher.service
+    def author(self) -> Author:
+        """The caller, as the history of a key records it."""
+        return Author(self.caller.name, REGISTRATION in self.request.headers)
 
     @property
     def idempotency(self) -> IdempotencyState:
@@ -207,8 +209,13 @@ class RequestContext:
         return (self.ended_s if self._received_s is None else self._received_s) - self.started_s
 
     def dispatch_call(self, request: FastRequest, body: bytes, on_response: OnResponse) -> None:
-        """Run one sub-request of this `POST /v1/calls` request, as a separate request from the same client."""
-        self._dispatcher.dispatch_call(request, body, self.client, on_response)
+        """Run one sub-request of this `POST /v1/calls` request, as a separate request from the same client.
+
+        Its response is never served from the cache of serialized rejections.
+        """
+        call = RequestContext(self._dispatcher, request, request.parse_cache, self.client, on_response)
+        call.is_call = True
+        self._dispatcher.start(call, body)
 
     def exclude_from_latency(self) -> None:
         """Hide the request's duration from admission control, the latency metrics and the log of slow requests.
@@ -243,16 +250,14 @@ class RequestContext:
         """
         if self.body is not None:
             if isinstance(self.request, FastRequest) and not self.body_bytes:
-                self.body_bytes = self._dispatcher.bodies.account_for(self.body, limit)
+                self.body_bytes = self.service.bodies.account_for(self.body, limit)
             return self.body
-        body = await self._dispatcher.bodies.read(self.aiohttp_request, limit)
+        body = await self.service.bodies.read(self.aiohttp_request, limit)
         self.body_bytes = len(body)
         if IDEMPOTENCY_KEY in self.request.headers:
             if len(body) != self.aiohttp_request.content.total_bytes:
-                raise Problem(
-                    "bad-request",
-                    "Incomplete request body: the node discarded part of it when it rejected the request.",
-                )
+                detail = "Incomplete request body: the node discarded part of it when it rejected the request."
+                raise Problem("bad-request", detail)
             self.body = body
         if self._received_s is None:
             self.reauthenticate()
@@ -267,7 +272,7 @@ class RequestContext:
         try:
             return parse(await self.read_body(limit))
         finally:
-            self._dispatcher.bodies.bytes_in_flight -= self.body_bytes
+            self.service.bodies.bytes_in_flight -= self.body_bytes
             self.body_bytes = 0
 
     def mark_received(self) -> None:
@@ -361,7 +366,7 @@ class RequestContext:
             error.__traceback__ = None
         else:
             problem = unexpected_error_problem(error, request, self.request_id)
-        view = self._dispatcher.service.view
+        view = self.service.view
         problem = adjust_for_overload(problem, view, self._dispatcher.clock() - self.started_s)
         is_final = problem.explicit_outcome == "unknown" or problem.code == "idempotency-key-reused"
         if self.idempotency.may_be_unannounced_retry and not (is_final or self.idempotency.has_record):

@@ -2,7 +2,8 @@
 
 Requests arrive in two ways. Those that bypass aiohttp's parser enter at `Dispatcher.dispatch_fast`, and all others at
 `Dispatcher.handle`. Both run the same checks in `Dispatcher.admit`, and both end in `Dispatcher.finish`, which adds the
-common response headers and updates the metrics and the audit log.
+common response headers and updates the metrics. Features that need to see finished requests, such as the audit log,
+attach to `Dispatcher.finish_hooks` while they are in use.
 """
 
 from __future__ import annotations
@@ -18,7 +19,6 @@ import structlog
 from aiohttp import web
 
 from kvstore.api import request_ids, sessions
-from kvstore.api.paths import KEYS
 from kvstore.api.rate_limits import RENEWAL
 from kvstore.cluster.admission.controller import SHORT_QUEUE
 from kvstore.cluster.runtime.tasks import call_safely
@@ -27,9 +27,10 @@ from kvstore.server.auth.keyring import AUTH_DISABLED, UNAUTHENTICATED
 from kvstore.server.http.access.authorization import TokenRefreshNeeded
 from kvstore.server.http.access.guard import RequestGuard, to_origin_form
 from kvstore.server.http.admission.overload import NODE, VITAL
+from kvstore.server.http.admission.rate_limits import RateLimiter
 from kvstore.server.http.parsing.malformed import parse_error_problem, recover_request_line
 from kvstore.server.http.pipeline import event_source
-from kvstore.server.http.pipeline.audit import audit_lines
+from kvstore.server.http.pipeline.audit import audit_request
 from kvstore.server.http.pipeline.context import ClientInfo, OnResponse, RequestContext, Route
 from kvstore.server.http.pipeline.errors import loggable_path, render_problem
 from kvstore.server.http.pipeline.rejections import RETRY_LATER_STATUSES, RejectionSender
@@ -40,6 +41,14 @@ from kvstore.server.http.responses.problems import Problem
 from kvstore.server.http.responses.response import Response, http_date
 from kvstore.server.metrics import VERSION
 from kvstore.server.tracing import request_trace
+
+OFFER_CHECK_MS = 200
+"""How long the dispatcher trusts its finding that clients may use this node's time in their request ids."""
+_GUARD_PASSED = "guard passed"
+"""The key in a parse cache which says that RequestGuard has accepted these headers."""
+
+FinishHook = Callable[[RequestContext, Response | None], None]
+"""Gets each request that has ended, before its response is sent. The response is None after a disconnect."""
 
 log = structlog.get_logger()
 
@@ -72,15 +81,13 @@ class Dispatcher:
         self._guard = guard
         self._routes = routes
         self._observer = observer
-        self._log_requests = log_requests
         self._view = service.view
         self._metrics = service.metrics
         self._wall_ms = service.wall_ms
         self._overload = service.overload
-        self.bodies = service.bodies
+        self._bodies = service.bodies
         self._access = service.access
         self._rates = service.rates
-        self._audit = service.audit
         self.anonymous_caller = AUTH_DISABLED if service.access is None else UNAUTHENTICATED
         """The identity of a request until its access token is checked. It has all permissions if authentication is off.
         """
@@ -90,6 +97,7 @@ class Dispatcher:
         self._last_id = 0
         self._time_headers_ms = -1
         self._time_headers = ""
+        self._offer_checked_ms = 0
         self._idle = asyncio.Event()
         self.in_flight = 0
         """The number of requests that have arrived and not yet ended."""
@@ -97,7 +105,15 @@ class Dispatcher:
         """True while the node shuts down. Every response then has a KV-Stopping header and closes its connection."""
         self.last_data_request_s = float("-inf")
         """When the draining node last served a request for keys or locks, as opposed to a health or status request."""
-        self._rejections = RejectionSender(self, log_requests)
+        self._rejections: RejectionSender = RejectionSender(self, log_requests)
+        self.reject: Callable[[RequestContext, Exception], None] = self._rejections.reject
+        """Ends a request with the response for an exception. Every exception of a handler must end up here."""
+        self.finish_hooks: list[FinishHook] = []
+        """The optional features that are in use. The list is empty by default, so that they cost a request nothing."""
+        if service.audit is not None:
+            self.finish_hooks.append(partial(audit_request, service.audit, routes))
+        if log_requests:
+            self.finish_hooks.append(_log_request)
 
     def admit(self, context: RequestContext, request: AnyRequest) -> Route:
         """Run the checks that every request must pass, and return the request's route. The checks are, in order:
@@ -112,7 +128,9 @@ class Dispatcher:
 
         Raises KvstoreError, OverloadRejection or TokenRefreshNeeded.
         """
-        self._guard.check(request)
+        is_guarded = _GUARD_PASSED in context.parse_cache
+        if not is_guarded:
+            self._guard.check(request)
         path, _, query = request.raw_path.partition("?")
         by_method, name = self._routes.find(path)
         route = by_method.get(request.method)
@@ -122,14 +140,10 @@ class Dispatcher:
         if self._access is not None:
             self._access.check(context, route, name)
             if self._rates is not None and route.is_rate_limited and route.kind != VITAL:
-                is_limited = context.caller.rate_per_s is not None
-                if is_limited and route.renewal is not None and RENEWAL in request.headers:
-                    route = route.renewal
-                elif is_limited and route.kind == "watch" and "Last-Event-ID" in request.headers:
-                    self._rates.admit_reconnect(context.caller, context.started_s)
-                else:
-                    self._rates.admit(context.caller, context.started_s)
-        if self._view.is_restore_unfinished and route.kind not in (NODE, VITAL):
+                route = _limit_rate(self._rates, context, route)
+        if not is_guarded:  # This follows access control, which takes an empty cache to mean that the headers are new.
+            context.parse_cache[_GUARD_PASSED] = True
+        if self._view.restore_status.is_unfinished and route.kind not in (NODE, VITAL):
             raise Problem("restore-unfinished", f"Restore unfinished: {UNFINISHED}. Nothing was done.")
         admission = self._overload.admit(route.kind, self.in_flight, context.started_s)
         context.admission = admission
@@ -154,24 +168,11 @@ class Dispatcher:
         `on_response` is called once, possibly before this returns.
         """
         cached = request.parse_cache.get(request.method)
-        if (
-            cached is not None
-            and request.raw_path.startswith(KEYS)
-            and self._rejections.send_cached(cached, request, on_response)
-        ):
-            return
-        self._start(RequestContext(self, request, request.parse_cache, client, on_response), body)
+        if cached is None or not self._rejections.send_cached(cached, request, on_response):
+            self.start(RequestContext(self, request, request.parse_cache, client, on_response), body)
 
-    def dispatch_call(self, request: FastRequest, body: bytes, client: ClientInfo, on_response: OnResponse) -> None:
-        """Handle one sub-request of `POST /v1/calls`.
-
-        Its response is never served from the cache of serialized rejections.
-        """
-        context = RequestContext(self, request, request.parse_cache, client, on_response)
-        context.is_call = True
-        self._start(context, body)
-
-    def _start(self, context: RequestContext, body: bytes, token_refresh: asyncio.Future[bool] | None = None) -> None:
+    def start(self, context: RequestContext, body: bytes, token_refresh: asyncio.Future[bool] | None = None) -> None:
+        """Admit a request whose whole body has arrived, and call its handler."""
         if token_refresh is not None:
             context.token_refresh_succeeded = token_refresh.result()
         try:
@@ -183,7 +184,7 @@ class Dispatcher:
             else:
                 route.serve_fast(context, body)
         except TokenRefreshNeeded as needed:
-            needed.refresh.add_done_callback(partial(self._start, context, body))
+            needed.refresh.add_done_callback(partial(self.start, context, body))
         except Exception as error:
             if (replay := context.begin_replay(error)) is not None:
                 context.body = body
@@ -252,52 +253,37 @@ class Dispatcher:
 
     # -- The end of a request ----------------------------------------------------------------------------------------
 
-    def reject(self, context: RequestContext, error: Exception) -> None:
-        self._rejections.reject(context, error)
-
     def finish(self, context: RequestContext, response: Response | None) -> None:
         """Update the counters, metrics and logs for an ended request, and add the common headers to its response.
 
         `response` is None if the client has disconnected.
         """
         self.in_flight -= 1
-        self.bodies.bytes_in_flight -= context.body_bytes
-        if self.draining and not self.in_flight:
-            self._idle.set()
-        if self._audit is not None:
-            self._audit.write(audit_lines(context, self._routes, response))
-        if response is None:
-            return
-        request = context.request
-        status = response.status
-        response.common_headers = self._common_headers(context.request_id)
-        if context.session is not None:
-            response.common_headers += f"{sessions.HEADER}: {context.session}\r\n"
-        if status not in RETRY_LATER_STATUSES:
-            self._overload.rejection_delay.on_response()
-        if self.draining:
-            response.keep_alive = False
-            response.common_headers += "KV-Stopping: true\r\n"
-            if context.admission is not None:
-                self.last_data_request_s = self.clock()
-        context.ended_s = self.clock()
-        took_s = context.ended_s - context.started_s
-        latency_s = took_s if context.counts_as_latency else None
-        self._metrics.count_request(request.method, context.level, status, latency_s)
-        if self._observer is not None and took_s >= self._observer.threshold_s:
-            call_safely(self._observer.request_finished, context, response)
-        if self._log_requests:
-            log.debug(
-                "request", method=request.method, path=loggable_path(request), status=status, id=context.request_id
-            )
+        self._bodies.bytes_in_flight -= context.body_bytes
+        if response is not None:
+            response.common_headers = self._common_headers(context.request_id)
+            if context.session is not None:
+                response.common_headers += f"{sessions.HEADER}: {context.session}\r\n"
+            if response.status not in RETRY_LATER_STATUSES:
+                self._overload.served += 1
+            context.ended_s = self.clock()
+            took_s = context.ended_s - context.started_s
+            latency_s = took_s if context.counts_as_latency else None
+            self._metrics.count_request(context.request.method, context.level, response.status, latency_s)
+            if self._observer is not None and took_s >= self._observer.threshold_s:
+                call_safely(self._observer.request_finished, context, response)
+        for hook in self.finish_hooks:
+            hook(context, response)
 
     def _common_headers(self, request_id: str) -> str:
         """Return the header lines that every response has. The lines with a time are formatted once per millisecond."""
         wall_ms = self._wall_ms()
         if wall_ms != self._time_headers_ms:
             self._time_headers_ms = wall_ms
-            now_ms = self._view.request_time_ms()
-            time_line = "" if now_ms is None else f"{request_ids.CLUSTER_TIME}: {now_ms}\r\n"
+            now_ms = self._view.cluster_time_ms()
+            if abs(now_ms - self._offer_checked_ms) > OFFER_CHECK_MS:
+                self._offer_checked_ms = now_ms if self._view.offers_request_ids() else 0
+            time_line = f"{request_ids.CLUSTER_TIME}: {now_ms}\r\n" if self._offer_checked_ms else ""
             self._time_headers = f"Server: kvstore/{VERSION}\r\nDate: {http_date(wall_ms // 1000)}\r\n{time_line}"
         return f"X-Request-Id: {request_id}\r\n{self._time_headers}"
 
@@ -306,9 +292,43 @@ class Dispatcher:
         self._last_id += 1
         return f"{self._id_prefix}-{self._last_id:012x}"
 
+    # -- Shutdown ----------------------------------------------------------------------------------------------------
+
+    def announce_shutdown(self) -> None:
+        """Make every further response announce the shutdown and close its connection."""
+        if not self.draining:
+            self.draining = True
+            self.finish_hooks.append(self._finish_while_draining)
+
+    def _finish_while_draining(self, context: RequestContext, response: Response | None) -> None:
+        if not self.in_flight:
+            self._idle.set()
+        if response is not None:
+            response.keep_alive = False
+            response.common_headers += "KV-Stopping: true\r\n"
+            if context.admission is not None:
+                self.last_data_request_s = self.clock()
+
     async def drain(self) -> None:
-        """Make every further response close its connection, and wait until no request is in flight."""
-        self.draining = True
+        """Wait until no request is in flight. Call announce_shutdown() first."""
         while self.in_flight:
             self._idle.clear()
             await self._idle.wait()
+
+
+def _limit_rate(rates: RateLimiter, context: RequestContext, route: Route) -> Route:
+    """Count a request against its token's rate limit, and return the route that serves it. Raises RateLimited."""
+    is_limited = context.caller.rate_per_s is not None
+    if is_limited and route.renewal is not None and RENEWAL in context.request.headers:
+        return route.renewal
+    if is_limited and route.kind == "watch" and "Last-Event-ID" in context.request.headers:
+        rates.admit_reconnect(context.caller, context.started_s)
+    else:
+        rates.admit(context.caller, context.started_s)
+    return route
+
+
+def _log_request(context: RequestContext, response: Response | None) -> None:
+    if response is not None:
+        path = loggable_path(context.request)
+        log.debug("request", method=context.request.method, path=path, status=response.status, id=context.request_id)

@@ -75,7 +75,8 @@ class RejectionSender:
         """Send a cached rejection if it still applies, without creating a RequestContext. Return whether it did."""
         dispatcher = self._dispatcher
         now_s = dispatcher.clock()
-        if now_s > cached.until_s or dispatcher.draining or not cached.rejects_again(now_s):
+        is_usable = now_s <= cached.until_s and request.raw_path.startswith(KEYS) and not dispatcher.draining
+        if not (is_usable and cached.rejects_again(now_s)):
             return False
         self._metrics.count_request(request.method, "", cached.status, None)
         response = PrebuiltResponse(dispatcher.next_request_id().encode().join(cached.parts))
@@ -140,9 +141,7 @@ class RejectionSender:
 
         Rejections are most frequent when the node has the least CPU time to spare, so they must be cheap.
         """
-        if self._dispatcher.draining or self._is_every_request_logged:
-            return
-        if REQUEST_ID in request.headers:
+        if self._dispatcher.draining or self._is_every_request_logged or REQUEST_ID in request.headers:
             return
         if IDEMPOTENCY_KEY in request.headers or not request.raw_path.startswith(KEYS):
             return  # Other routes and other idempotency keys share the parse cache, and must not get this response.

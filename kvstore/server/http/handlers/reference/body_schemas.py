@@ -1,8 +1,8 @@
 """Generates the OpenAPI schemas of JSON request bodies from the msgspec structs that validate those bodies.
 
-A field is documented with `Meta(description=...)` on its struct. If a handler checks a rule by hand to give a better
-error message, the field states that rule in `Meta(extra_json_schema=...)`, which does not affect decoding. msgspec
-ignores an extra keyword that it generates itself, such as `type`. To replace one, put it under the key `override`.
+A field is described with `documented()` of parsing/json_bodies.py. If a handler checks a rule by hand to give a better
+error message, the field states that rule there as a schema keyword, which does not affect decoding. msgspec ignores an
+extra keyword that it generates itself, such as `type`. To replace one, put it under the key `override`.
 """
 
 from __future__ import annotations

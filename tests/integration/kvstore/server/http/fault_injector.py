@@ -60,8 +60,7 @@ class FaultInjector:
 
     def __getattr__(self, name: str) -> Any:
         attribute = getattr(self.real, name)
-        # A size lookup is a preliminary step of another request, so it must not use up that request's outcome.
-        return partial(self._call, name) if iscoroutinefunction(attribute) and name != "look_up_sizes" else attribute
+        return partial(self._call, name) if iscoroutinefunction(attribute) else attribute
 
     async def _call(self, name: str, *arguments: Any, **options: Any) -> Any:
         injected = self._record(name, *arguments, *options.values())

@@ -184,14 +184,15 @@ async def test_rejection_delay_is_limited_by_the_timeout_of_the_request(
 
 
 async def test_rejections_are_not_counted_as_responses(saturated_node: HttpNode) -> None:
-    rejection_delay = set_rejection_delay(saturated_node, 0.0)
+    set_rejection_delay(saturated_node, 0.0)
+    overload = saturated_node.server.service.overload
     stream = await connect(saturated_node)
-    before = rejection_delay._counts.responses
+    before = overload.served
     for request in (PUT, put(b"k", b"v", b"X-New: 1\r\n"), b"DELETE /v1/kv/k" + VERSION_AND_HOST + b"\r\n"):
         assert (await send(stream, request)).status == 503
-    assert rejection_delay._counts.responses == before
+    assert overload.served == before
     assert (await send(stream, LIVEZ)).status == 200
-    assert rejection_delay._counts.responses == before + 1
+    assert overload.served == before + 1
 
 
 async def test_stopping_node_sends_its_delayed_rejections(saturated_node: HttpNode) -> None:

@@ -12,7 +12,6 @@ from msgspec.structs import replace
 
 from kvstore.cluster.membership import steps
 from kvstore.cluster.rebalancing.outcomes import ChangePlan, ChangeRefused, ChangeUnavailable, ChangeUnknown
-from kvstore.server.member.cluster_view import ClusterView
 from tests.integration.kvstore.server.http.fault_injector import FaultInjector
 from tests.integration.kvstore.server.http.in_process_node import HttpNode
 
@@ -84,7 +83,7 @@ async def test_quorum_size_is_computed_after_the_body_has_arrived(
     node_of_three: HttpNode, monkeypatch: pytest.MonkeyPatch, method: str, path: str
 ) -> None:
     node = node_of_three
-    monkeypatch.setattr(ClusterView, "topology", replace(node.view.topology, replicas=1))
+    monkeypatch.setattr(node.view, "topology", replace(node.view.topology, replicas=1))
 
     async def late_body() -> AsyncIterator[bytes]:
         monkeypatch.undo()

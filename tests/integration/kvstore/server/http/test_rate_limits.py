@@ -15,6 +15,7 @@ import kvstore
 from kvstore.backends.cluster import nodes
 from kvstore.cluster.protocol.versions import POLICY_PROTOCOL
 from kvstore.server.http.admission.rejection_delay import TRIAL_DELAY_S
+from kvstore.server.http.pipeline import paced_responses
 from tests.integration.kvstore.server.http.in_process_node import HttpNode, HttpResponse, StartNode
 from tests.integration.kvstore.server.http.probes import metric, wait_until
 from tests.integration.kvstore.server.http.raw_http import send
@@ -69,6 +70,27 @@ async def test_requests_beyond_the_rate_are_rejected_and_counted_for_their_token
     assert metric(node, 'kvstore_token_rejections_total{token="job"}') == 6
     await call(node, ROOT, "DELETE", "/v1/tokens/job")
     assert b'token="job"' not in node.metrics.exposition()
+
+
+async def test_repeated_rejection_waits_for_the_pace_unless_its_timeout_is_short(
+    node: HttpNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    token = await create_token(node, *ALL, name="job", rate="1/s")
+    set_clock(node, time.monotonic())
+    stream = await asyncio.open_connection("127.0.0.1", node.port)
+
+    async def status(query: str) -> int:
+        raw = f"GET /v1/kv/k{query} HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer {token}\r\n\r\n"
+        async with asyncio.timeout(10):
+            return (await send(stream, raw.encode())).status
+
+    monkeypatch.setattr(paced_responses, "TICK_S", 600)
+    assert [await status("?timeout=100ms") for _ in range(4)][1:] == [429] * 3
+    monkeypatch.setattr(paced_responses, "TICK_S", 0.2)
+    sent_s = time.monotonic()
+    assert await status("") == 429
+    assert time.monotonic() - sent_s > 0.15
+    stream[1].close()
 
 
 @pytest.mark.extended

@@ -28,7 +28,7 @@ class SimulatedNode:
     def __init__(self) -> None:
         self.opened = 0
         self.now_s = 100.0
-        self.rejection_delay = RejectionDelay(lambda: self.opened)
+        self.rejection_delay = RejectionDelay(lambda: self.opened, lambda: int(self._responses))
         self.delays: list[tuple[float, float]] = []
         """The time and the delay of each rejection."""
         self._responses = 0.0
@@ -66,9 +66,6 @@ class SimulatedNode:
     def _advance(self, seconds: float, responses_per_s: float) -> None:
         self.now_s += seconds
         self._responses += seconds * responses_per_s
-        while self._responses >= 1:
-            self._responses -= 1
-            self.rejection_delay.on_response()
 
     def _reject(self) -> float:
         delay_s = self.rejection_delay.on_rejection(self.now_s)
@@ -156,6 +153,15 @@ def test_trial_ends_at_once_if_clients_open_more_connections() -> None:
         node.steady_load(0.01, rejections_per_s=8_000, responses_per_s=1_000)
     node.steady_load(0.12, rejections_per_s=8_000, responses_per_s=1_000, opened_per_s=OPENED_PER_S_MAX * 4)
     assert not node.rejection_delay.delay_s
+
+
+def test_trial_ends_within_a_measurement_interval_after_a_burst_of_connections() -> None:
+    node = SimulatedNode()
+    while not node.rejection_delay.delay_s:
+        node.steady_load(0.01, rejections_per_s=8_000, responses_per_s=1_000)
+    assert node.rejection_delay.on_rejection(node.now_s)
+    node.opened += int(OPENED_PER_S_MAX)
+    assert not node.rejection_delay.on_rejection(node.now_s)
 
 
 def pauses(node: SimulatedNode, since_s: float) -> list[float]:

@@ -18,10 +18,9 @@ def long_window(monkeypatch):
 def pacer_after(single_requests):
     pacer = BulkPacer()
     now_s = asyncio.get_running_loop().time()
-    pacer._window_start_s = now_s - 31
-    for _ in range(single_requests):
-        pacer.note_single_request(now_s - 30)
-    pacer.note_single_request(now_s)
+    pacer.window_start_s = now_s - 31
+    pacer.single_requests = single_requests
+    pacer.close_window(now_s)
     return pacer
 
 

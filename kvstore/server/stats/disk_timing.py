@@ -1,4 +1,4 @@
-"""A storage engine that records how long its disk operations take, for the traces of slow requests."""
+"""Times the node's disk operations, for its statistics and metrics and for the traces of slow requests."""
 
 from __future__ import annotations
 
@@ -8,12 +8,36 @@ from time import monotonic
 from typing import TypeVar
 
 from kvstore.cluster.link.span_recorder import COMMIT, LOAD, RecordedWait, WaitRecorder, join_keys
+from kvstore.server.metrics import Metrics
+from kvstore.server.stats.windows import DurationSamples
 from kvstore.storage.engine import CorruptState, ScanPage, StorageBatch
 from kvstore.storage.ranges import RangeBlock, RangeQuery
 from kvstore.storage.record import ReplicaState
 from kvstore.storage.sqlite.engine import SqliteEngine
 
 T = TypeVar("T")
+
+
+class CommitTimer:
+    """A reusable context manager that times each commit."""
+
+    def __init__(self, now_s: Callable[[], float], metrics: Metrics) -> None:
+        self._now_s = now_s
+        self.samples = DurationSamples(now_s)
+        """The durations of recent successful commits."""
+        self._metrics = metrics
+        self.since_s: float | None = None
+        """The monotonic time at which the current commit started, or None if no commit is in progress."""
+
+    def __enter__(self) -> None:
+        self.since_s = self._now_s()
+
+    def __exit__(self, failure: type[BaseException] | None, *_: object) -> None:
+        if failure is None and self.since_s is not None:
+            seconds = self._now_s() - self.since_s
+            self.since_s = None
+            self.samples.add(seconds)
+            self._metrics.commits.observe(seconds)
 
 
 class TimedEngine(SqliteEngine):
