@@ -53,6 +53,9 @@ class NodeServices:
         """Return the node ids of the partition's replicas, without this node."""
         return tuple(node_id for node_id in self.topology().replica_ids[partition] if node_id != self.node_id)
 
+    def down_members(self, topology: Topology) -> list[int]:
+        return [node_id for node_id in topology.by_node_id if not self.context.transport.is_alive(node_id)]
+
     def older_members(self, protocol: int) -> list[int]:
         return self.context.peer_health.older_members(self.topology().by_node_id.keys(), protocol)
 

@@ -70,6 +70,7 @@ def begin_change(
         [draft.replacements.get(name, name) for name in map(topology.name_of, node_ids)] for node_ids in topology.owners
     ]
     joining = [member for member in members if member.node_id not in topology.by_node_id]
+    leaving = [member.node_id for member in topology.members if member.name not in draft.members]
     empty = {member.name for member in joining} - set(draft.replacements.values())
     change = MembershipChange(
         topology.epoch + 1,
@@ -80,20 +81,14 @@ def begin_change(
         replicas=draft.replicas,
         placement=_compute_placement(sets, members, draft.replicas, empty, balance=Balance() in steps),
         joining=tuple(member.node_id for member in joining),
-        given_up=tuple(
-            member.node_id for member in topology.members if member.node_id in dead and member.name not in draft.members
-        ),
+        given_up=tuple(node_id for node_id in leaving if node_id in dead),
     )
     # A new address applies at once, because the member may be unreachable at its old one. A new zone applies only after
     # the partitions have moved.
-    current_members = (
-        *(replace(draft.members.get(member.name, member), zone=member.zone) for member in topology.members),
-        *joining,
-    )
-    _check_unique_addresses([member for member in current_members if member.node_id not in change.given_up])
-    return replace(
-        topology, epoch=change.number, members=current_members, placement=topology.owners, last_change=change
-    )
+    readdressed = (replace(draft.members.get(member.name, member), zone=member.zone) for member in topology.members)
+    current = (*readdressed, *joining)
+    _check_unique_addresses([member for member in current if member.node_id not in change.given_up])
+    return replace(topology, epoch=change.number, members=current, placement=topology.owners, last_change=change)
 
 
 def advance_change(topology: Topology, keys: int = 0, size_bytes: int = 0) -> Topology:
@@ -109,24 +104,14 @@ def advance_change(topology: Topology, keys: int = 0, size_bytes: int = 0) -> To
         phase = ChangePhase.JOINT if change.phase is ChangePhase.ADMITTING else ChangePhase.STREAMING
         return replace(next_epoch, last_change=replace(change, phase=phase))
     if change.phase is ChangePhase.STREAMING:
-        staying = tuple(member.node_id for member in change.members)
-        switched = replace(
-            change,
-            phase=ChangePhase.SWITCHED,
-            voters=staying,
-            placement=topology.owners,
-            keys_copied=keys,
-            bytes_copied=size_bytes,
-        )
+        copied = replace(change, keys_copied=keys, bytes_copied=size_bytes)
+        switched = replace(copied, phase=ChangePhase.SWITCHED, voters=change.member_ids, placement=topology.owners)
         return replace(next_epoch, replicas=change.replicas, placement=change.placement, last_change=switched)
-    removed = (
-        RemovedMember(topology.name_of(node_id), node_id, node_id in change.given_up)
-        for node_id in sorted(topology.leaving)
-    )
+    leaving = sorted(topology.leaving)
+    removed = (RemovedMember(topology.name_of(node_id), node_id, node_id in change.given_up) for node_id in leaving)
     phase = ChangePhase.DONE if change.phase is ChangePhase.SWITCHED else ChangePhase.ABORTED
-    ended = replace(
-        change, phase=phase, voters=(), members=(), placement=(), partitions=len(topology.moving_partitions)
-    )
+    moved = len(topology.moving_partitions)
+    ended = replace(change, phase=phase, voters=(), members=(), placement=(), partitions=moved)
     return replace(next_epoch, members=change.members, removed=(*topology.removed, *removed), last_change=ended)
 
 
@@ -138,9 +123,8 @@ def abort_change(topology: Topology) -> Topology:
     change = topology.change
     assert change is not None, "no membership change is in progress"
     members = tuple(member for member in topology.members if member.node_id not in change.joining)
-    return replace(
-        topology, epoch=topology.epoch + 1, last_change=replace(change, phase=ChangePhase.RETURNING, members=members)
-    )
+    returning = replace(change, phase=ChangePhase.RETURNING, members=members)
+    return replace(topology, epoch=topology.epoch + 1, last_change=returning)
 
 
 def surviving_replicas(topology: Topology, intact: Collection[int]) -> dict[int, tuple[int, ...]]:
@@ -172,9 +156,8 @@ def force_change(
     members = tuple(member for member in topology.members if member.node_id in survivors)
     surviving = surviving_replicas(topology, intact)
     owners = [surviving.get(partition, node_ids) for partition, node_ids in enumerate(topology.owners)]
-    placement = _compute_placement(
-        [list(map(topology.name_of, node_ids)) for node_ids in owners], members, topology.replicas, ()
-    )
+    sets = [list(map(topology.name_of, node_ids)) for node_ids in owners]
+    placement = _compute_placement(sets, members, topology.replicas, ())
     dead = tuple(node_id for node_id in topology.by_node_id if node_id not in survivors)
     change = MembershipChange(
         topology.epoch + FORCED_EPOCH_GAP * (by_node_id + 1),
@@ -264,9 +247,8 @@ class _ChangeDraft:
             raise InvalidChange(f"{name} is already staged to join the cluster")
         found = [candidate for candidate in self._waiting if candidate.name == name]
         if not found:
-            others = (
-                f" (waiting nodes: {', '.join(candidate.name for candidate in self._waiting)})" if self._waiting else ""
-            )
+            names = ", ".join(candidate.name for candidate in self._waiting)
+            others = f" (waiting nodes: {names})" if self._waiting else ""
             raise InvalidChange(
                 f"Node not found: no node called {name} is waiting to join{others}. Start it with `kvstore serve "
                 f"--name {name} --join HOST:PORT`. Its /readyz shows whether it reaches the cluster"

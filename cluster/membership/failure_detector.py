@@ -51,10 +51,9 @@ class FailureDetector:
 
     def record_activity(self, node_id: int, now_s: float) -> None:
         """Record that data arrived from a peer at this monotonic time."""
-        last = self._heard_s.get(node_id)
-        if last is not None and node_id in self.half_rate_peers:
-            last += HEARTBEAT_INTERVAL_S
-        if last is not None:
+        if (last := self._heard_s.get(node_id)) is not None:
+            if node_id in self.half_rate_peers:
+                last += HEARTBEAT_INTERVAL_S
             mean = self._mean_s.get(node_id, HEARTBEAT_INTERVAL_S)
             mean += _WEIGHT * (now_s - last - mean)
             self._mean_s[node_id] = min(max(mean, HEARTBEAT_INTERVAL_S), MEAN_S_MAX)

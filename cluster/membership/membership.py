@@ -17,12 +17,10 @@ from collections.abc import Callable, Mapping
 
 from msgspec import structs
 
-from kvstore.cluster.membership.topology import RemovedMember, Topology, cluster_id_of
+from kvstore.cluster.membership.topology import PeerAddresses, RemovedMember, Topology, cluster_id_of
 
 FORMING = 0
 """The placeholder epoch number of a new cluster's topology until all zones are known. The first real epoch is 1."""
-PeerAddresses = Mapping[str, tuple[str, int]]
-"""Maps each member's name to the host and port at which the other members reach it."""
 
 
 class Membership:
@@ -135,12 +133,9 @@ def topology_from_copies(known: Topology, cluster_name: str, configured: PeerAdd
     copied = topology.by_node_id
     if known.is_changed:  # The epoch must be later than the one that a new node builds from the same settings.
         owners = tuple(tuple(node_id for node_id in node_ids if node_id in copied) for node_ids in known.owners)
-        removed = (
-            RemovedMember(member.name, member.node_id, True) for member in known.members if member.node_id not in copied
-        )
-        topology = structs.replace(
-            topology, epoch=known.epoch + 1, placement=owners, removed=(*known.removed, *removed)
-        )
+        left_out = (member for member in known.members if member.node_id not in copied)
+        removed = (*known.removed, *(RemovedMember(member.name, member.node_id, True) for member in left_out))
+        topology = structs.replace(topology, epoch=known.epoch + 1, placement=owners, removed=removed)
     sets = zip(known.owners, topology.owners, strict=True)
     if replicas != known.replicas or any(len(now) < n or not set(now) <= set(before) for before, now in sets):
         raise ValueError(

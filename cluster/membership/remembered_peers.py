@@ -138,27 +138,26 @@ class RememberedPeers:
         early_boot, early_sequence = self._early.get(node_id, (0, 0))
         if early_boot == boot:
             commit_sequence = max(commit_sequence, early_sequence)
-        if record is None:
-            self._records[node_id] = PeerRecord(PeerRun(incarnation, boot, commit_sequence))
-        elif record.last.boot == boot and record.last.has_only_asked:
-            self._records[node_id] = PeerRecord(PeerRun(incarnation, boot, commit_sequence), record.before)
-        elif record.last.boot == boot:
+        if record is not None and record.last.boot == boot and not record.last.has_only_asked:
             self._advance(node_id, record, commit_sequence)
-        elif record.before is None or record.before.boot != boot:  # Ignore a superseded run and its late messages.
-            self._records[node_id] = PeerRecord(PeerRun(incarnation, boot, commit_sequence), record.last)
+        else:
+            self._record_run(node_id, PeerRun(incarnation, boot, commit_sequence))
 
     def note_recovering(self, node_id: int, boot: int) -> None:
         """Record that a peer has reported that it is recovering from state loss."""
         record = self._records.get(node_id)
-        if record is None:
-            self._records[node_id] = PeerRecord(PeerRun("", boot, 0, is_recovering=True))
-        elif record.last.boot == boot:
-            if not record.last.is_recovering:
-                self._records[node_id] = PeerRecord(structs.replace(record.last, is_recovering=True), record.before)
-        elif record.before is None or record.before.boot != boot:  # Ignore a superseded run and its late messages.
-            last = record.last
-            run = PeerRun(last.incarnation, boot, last.commit_sequence, is_recovering=True)
-            self._records[node_id] = PeerRecord(run, last)
+        run = PeerRun("", boot, 0) if record is None else record.last
+        if run.boot != boot:
+            run = PeerRun(run.incarnation, boot, run.commit_sequence)
+        if not run.is_recovering:
+            self._record_run(node_id, structs.replace(run, is_recovering=True))
+
+    def _record_run(self, node_id: int, run: PeerRun) -> None:
+        record = self._records.get(node_id)
+        if record is None or record.last.boot == run.boot:
+            self._records[node_id] = PeerRecord(run, None if record is None else record.before)
+        elif record.before is None or record.before.boot != run.boot:  # Ignore a superseded run and its late messages.
+            self._records[node_id] = PeerRecord(run, record.last)
 
     def note_commit_sequence(self, node_id: int, boot: int, commit_sequence: int) -> None:
         """Record the count of disk commits that a peer has sent along with its replies."""
@@ -220,12 +219,8 @@ def keep_only_incarnations(written: bytes | None) -> bytes:
     peer says nothing about that peer's copy.
     """
     records = _decode(written) if written else {}
-    runs = {
-        node_id: PeerRun(record.last.incarnation, 0, 0)
-        for node_id, record in records.items()
-        if record.last.incarnation
-    }
-    return _encode({node_id: PeerRecord(run) for node_id, run in runs.items()})
+    known = {node_id: record.last.incarnation for node_id, record in records.items() if record.last.incarnation}
+    return _encode({node_id: PeerRecord(PeerRun(incarnation, 0, 0)) for node_id, incarnation in known.items()})
 
 
 def _remembered(run: PeerRun, is_superseded: bool = False) -> RememberedState:

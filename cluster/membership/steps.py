@@ -12,14 +12,15 @@ class _Step(msgspec.Struct, frozen=True, tag_field="step", tag=str.lower):
     "n4"}.
     """
 
+    def __str__(self) -> str:
+        """Return the step as an operator types it, such as "join n4". The text is stored, so it must not change."""
+        return " ".join(map(str, (self.__struct_config__.tag, *msgspec.structs.astuple(self))))
+
 
 class Join(_Step, frozen=True):
     """A membership step that admits a node that is waiting to join."""
 
     name: str
-
-    def __str__(self) -> str:
-        return f"join {self.name}"
 
 
 class Leave(_Step, frozen=True):
@@ -27,18 +28,12 @@ class Leave(_Step, frozen=True):
 
     name: str
 
-    def __str__(self) -> str:
-        return f"leave {self.name}"
-
 
 class Replace(_Step, frozen=True):
     """A membership step that gives all partitions of a member to a waiting node, and removes the member."""
 
     old: str
     new: str
-
-    def __str__(self) -> str:
-        return f"replace {self.old} {self.new}"
 
 
 class SetAddress(_Step, frozen=True, tag="address"):
@@ -58,24 +53,15 @@ class SetZone(_Step, frozen=True, tag="zone"):
     name: str
     zone: str
 
-    def __str__(self) -> str:
-        return f"zone {self.name} {self.zone}"
-
 
 class SetReplicas(_Step, frozen=True, tag="replicas"):
     """A membership step that changes the replication factor."""
 
     replicas: int
 
-    def __str__(self) -> str:
-        return f"replicas {self.replicas}"
-
 
 class Balance(_Step, frozen=True):
     """A membership step that evens out the replicas and the primaries, and arranges the replicas in few groups."""
-
-    def __str__(self) -> str:
-        return "balance"
 
 
 MembershipStep = Join | Leave | Replace | SetAddress | SetZone | SetReplicas | Balance

@@ -7,10 +7,11 @@ epoch. The quorums of any two consecutive epochs intersect, so a topology change
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from enum import StrEnum
 from functools import cached_property
 from hashlib import sha256
+from itertools import chain
 from zlib import crc32
 
 import msgspec
@@ -46,6 +47,8 @@ class RemovedMember(msgspec.Struct, frozen=True):
     """True if the node was down when it was removed, and so did not hand over its data."""
 
 
+PeerAddresses = Mapping[str, tuple[str, int]]
+"""Maps each member's name to the host and port at which the other members reach it."""
 Placement = tuple[tuple[int, ...], ...]
 """For each partition, the ids of the nodes that hold it, in order of preference."""
 ReplicaQuorum = tuple[tuple[int, ...], VoteCounter]
@@ -111,6 +114,10 @@ class MembershipChange(msgspec.Struct, frozen=True, omit_defaults=True):
     bytes_copied: int = 0
     """The bytes that the membership change has copied. Like `partitions` and `keys_copied`, this is only for display.
     """
+
+    @property
+    def member_ids(self) -> tuple[int, ...]:
+        return tuple(member.node_id for member in self.members)
 
     @property
     def may_abort(self) -> bool:
@@ -186,8 +193,7 @@ class Topology(msgspec.Struct, frozen=True, dict=True, omit_defaults=True):
     @cached_property
     def leaving(self) -> frozenset[int]:
         """Return the ids of the nodes that the membership change in progress will remove from the cluster."""
-        staying = self.members if self.change is None else self.change.members
-        return frozenset(self.by_node_id) - {member.node_id for member in staying}
+        return frozenset() if self.change is None else frozenset(self.by_node_id).difference(self.change.member_ids)
 
     @cached_property
     def owners(self) -> Placement:
@@ -212,17 +218,13 @@ class Topology(msgspec.Struct, frozen=True, dict=True, omit_defaults=True):
     @cached_property
     def moving_partitions(self) -> tuple[int, ...]:
         """Return the partitions whose replica set is altered by the membership change in progress."""
-        others = () if self.change is None else self.change.placement
-        return tuple(
-            partition for partition, node_ids in enumerate(others) if set(node_ids) != set(self.owners[partition])
-        )
+        others = enumerate(() if self.change is None else self.change.placement)
+        return tuple(partition for partition, node_ids in others if set(node_ids) != set(self.owners[partition]))
 
     @cached_property
     def replica_ids(self) -> Placement:
         """Return, for each partition, the ids of the nodes in any of its replica sets, in order of preference."""
-        return tuple(
-            tuple(dict.fromkeys(node_id for node_ids in sets for node_id in node_ids)) for sets in self.replica_sets
-        )
+        return tuple(tuple(dict.fromkeys(chain(*sets))) for sets in self.replica_sets)
 
     @cached_property
     def votes(self) -> tuple[VoteCounter, ...]:
@@ -234,9 +236,8 @@ class Topology(msgspec.Struct, frozen=True, dict=True, omit_defaults=True):
 
     @cached_property
     def _quorums(self) -> tuple[ReplicaQuorum, ...]:
-        return tuple(
-            (tuple(sorted(node_ids)), votes) for node_ids, votes in zip(self.replica_ids, self.votes, strict=True)
-        )
+        pairs = zip(self.replica_ids, self.votes, strict=True)
+        return tuple((tuple(sorted(node_ids)), votes) for node_ids, votes in pairs)
 
     @cached_property
     def fingerprint(self) -> int:
@@ -245,9 +246,8 @@ class Topology(msgspec.Struct, frozen=True, dict=True, omit_defaults=True):
 
     @cached_property
     def _names(self) -> dict[int, str]:
-        return {member.node_id: member.name for member in self.removed} | {
-            member.node_id: member.name for member in self.members
-        }
+        everyone: list[RemovedMember | Member] = [*self.removed, *self.members]
+        return {member.node_id: member.name for member in everyone}
 
     def name_of(self, node_id: int) -> str:
         """Return the name of the current or removed member with this node id."""
@@ -283,6 +283,9 @@ class Topology(msgspec.Struct, frozen=True, dict=True, omit_defaults=True):
             return True
         return self.is_ending and self.change is not None and node_id in self.change.placement[partition]
 
+    def partitions_held_by(self, node_id: int) -> set[int]:
+        return {partition for partition in range(self.partitions) if self.holds_partition(node_id, partition)}
+
     @property
     def is_ending(self) -> bool:
         """Return True if a membership change is in its last phase, in which it only waits for older requests to finish.
@@ -302,9 +305,14 @@ class Topology(msgspec.Struct, frozen=True, dict=True, omit_defaults=True):
         return [quorums[partition] for partition in slices_of(keys, self.partitions)]
 
 
+def intersects_every_majority(node_ids: Iterable[int], replicas: Collection[int]) -> bool:
+    """Return True if every possible majority of `replicas` includes at least one of `node_ids`."""
+    return len(set(replicas).difference(node_ids)) < majority(len(replicas))
+
+
 def initial_topology(
     cluster_name: str,
-    addresses: Mapping[str, tuple[str, int]],
+    addresses: PeerAddresses,
     zones: Mapping[str, str],
     replicas: int,
     partitions: int,
@@ -326,21 +334,14 @@ def initial_topology(
     """
     if len(addresses) > NODE_IDS_MAX:
         raise ValueError(f"Too many members: {len(addresses)} were given, but node ids end at {NODE_IDS_MAX - 1}")
-    members = tuple(
-        Member(name, node_id, *addresses[name], zone=zones.get(name, ""))
-        for node_id, name in enumerate(sorted(addresses))
-    )
+    numbered = enumerate(sorted(addresses))
+    members = tuple(Member(name, node_id, *addresses[name], zone=zones.get(name, "")) for node_id, name in numbered)
     cluster_id = cluster_id_of(cluster_name, addresses, replicas, partitions, is_of_copies=is_of_copies)
     return Topology(cluster_id, 1, members, replicas, partitions)
 
 
 def cluster_id_of(
-    cluster_name: str,
-    addresses: Mapping[str, tuple[str, int]],
-    replicas: int,
-    partitions: int,
-    *,
-    is_of_copies: bool = False,
+    cluster_name: str, addresses: PeerAddresses, replicas: int, partitions: int, *, is_of_copies: bool = False
 ) -> str:
     """Return the cluster id, a hash of the name, members, replication factor and partition count in 32 hex digits.
 

@@ -14,6 +14,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Iterable
 from enum import Enum
+from functools import partial
 from operator import attrgetter
 from typing import NamedTuple
 
@@ -95,9 +96,7 @@ class WallClocks:
         `own_base_ms` is this node's wall clock minus its monotonic clock.
         """
         samples = self._samples.get(node_id)
-        if not samples:
-            return None
-        return min(samples, key=attrgetter("error_ms")).base_ms - own_base_ms
+        return min(samples, key=attrgetter("error_ms")).base_ms - own_base_ms if samples else None
 
     def assess(self, own_base_ms: float, peers: Iterable[int]) -> ClockAssessment:
         """Decide whether this node's wall clock is right, and which peers' clocks differ from it or are wrong.
@@ -105,26 +104,15 @@ class WallClocks:
         `peers` are all members except this node. If the only two members disagree, both are wrong, because no majority
         agrees.
         """
-        members = 1
-        clocks_ms = [0.0]
-        peers_ms: dict[int, float] = {}
-        for node_id in peers:
-            members += 1
-            offset_ms = self.offset_ms(node_id, own_base_ms)
-            if offset_ms is not None:
-                peers_ms[node_id] = offset_ms
-                clocks_ms.append(offset_ms)
+        offsets = {node_id: self.offset_ms(node_id, own_base_ms) for node_id in peers}
+        peers_ms = {node_id: ms for node_id, ms in offsets.items() if ms is not None}
+        clocks_ms = [0.0, *peers_ms.values()]
+        status_of = partial(self._status, clocks_ms=clocks_ms, members=1 + len(offsets))
         if max(clocks_ms) - min(clocks_ms) <= self.allowed_offset_ms:
-            return ClockAssessment(self._status(0.0, clocks_ms, members), {}, {})
-        return ClockAssessment(
-            self._status(0.0, clocks_ms, members),
-            {node_id: ms for node_id, ms in peers_ms.items() if abs(ms) > self.allowed_offset_ms},
-            {
-                node_id: ms
-                for node_id, ms in peers_ms.items()
-                if self._status(ms, clocks_ms, members) is ClockStatus.WRONG
-            },
-        )
+            return ClockAssessment(status_of(0.0), {}, {})
+        differing_ms = {node_id: ms for node_id, ms in peers_ms.items() if abs(ms) > self.allowed_offset_ms}
+        wrong_ms = {node_id: ms for node_id, ms in peers_ms.items() if status_of(ms) is ClockStatus.WRONG}
+        return ClockAssessment(status_of(0.0), differing_ms, wrong_ms)
 
     def _status(self, clock_ms: float, clocks_ms: list[float], members: int) -> ClockStatus:
         """Return whether the clock `clock_ms` agrees with a majority of `clocks_ms`. All are offsets from this node's

@@ -12,7 +12,6 @@ from contextlib import suppress
 from msgspec.structs import replace
 
 from kvstore.cluster.coordination.services import NodeServices
-from kvstore.cluster.link.transport import send_request
 from kvstore.cluster.membership import epochs
 from kvstore.cluster.membership.health import HealthFlag
 from kvstore.cluster.membership.steps import Balance, Join, MembershipStep, Replace, add_step
@@ -72,22 +71,16 @@ class MembershipAdmin:
 
     def note_candidate(self, candidate: Member) -> None:
         """Record that a node which knows the cluster secret has asked to join."""
-        self._candidate_seen_s = {
-            known: self._candidate_seen_s[known]
-            for known in self.candidates()[-NODE_IDS_MAX:]
-            if known.peer != candidate.peer
-        }
+        others = [known for known in self.candidates()[-NODE_IDS_MAX:] if known.peer != candidate.peer]
+        self._candidate_seen_s = {known: self._candidate_seen_s[known] for known in others}
         self._candidate_seen_s[candidate] = self._now_s()
 
     def candidates(self) -> list[Member]:
         """Return the nodes that are waiting to join the cluster, sorted by name."""
         since_s = self._now_s() - CANDIDATE_TIMEOUT_S
         members = self._services.topology().by_name
-        waiting = [
-            candidate
-            for candidate, seen_s in self._candidate_seen_s.items()
-            if seen_s > since_s and candidate.name not in members
-        ]
+        recent = (candidate for candidate, seen_s in self._candidate_seen_s.items() if seen_s > since_s)
+        waiting = (candidate for candidate in recent if candidate.name not in members)
         return sorted(waiting, key=lambda candidate: (candidate.name, candidate.peer))
 
     # -- stage, plan, commit -----------------------------------------------------------------------------------
@@ -123,15 +116,12 @@ class MembershipAdmin:
                 "Nothing is staged, so there is no membership change to commit. Stage one first, for example with "
                 "`kvstore cluster join NAME`"
             )
-        await poll_until(lambda: not self._down_members(topology), DOWN_GRACE_S)
+        await poll_until(lambda: not self._services.down_members(topology), DOWN_GRACE_S)
         plan, first = await self._plan(topology, current.staged)
         if first is None or plan.refusals:
             raise ChangeRefused(f"Cannot commit the plan. Nothing was changed. {'. '.join(plan.refusals)}")
         if plan_id in (None, plan.id):
-            with suppress(EpochEnded):
-                await self._register.update(
-                    topology, lambda value: RegisterValue(following=first) if value == current else value
-                )
+            await self._begin_change(topology, current, first)
             change = self._services.topology().last_change
             if change is not None and short_id(change.number - 1, change.steps, change.given_up) == plan.id:
                 return plan
@@ -149,10 +139,13 @@ class MembershipAdmin:
         """Balance the cluster, unless it has changed, has staged steps, or holds more than a few keys."""
         plan, first = await self._plan(topology := self._services.topology(), (Balance(),))
         if first is not None and not topology.is_changed and plan.keys <= NEW_CLUSTER_KEYS_MAX:
-            with suppress(EpochEnded):
-                await self._register.update(
-                    topology, lambda value: RegisterValue(following=first) if value == RegisterValue() else value
-                )
+            await self._begin_change(topology, RegisterValue(), first)
+
+    async def _begin_change(self, topology: Topology, expected: RegisterValue, first: Topology) -> None:
+        """Propose `first` as the next topology, unless the register no longer holds the `expected` steps."""
+        begun = RegisterValue(following=first)
+        with suppress(EpochEnded):
+            await self._register.update(topology, lambda value: begun if value == expected else value)
 
     async def _update_register(
         self, function: Callable[[RegisterValue], RegisterValue] = lambda value: value
@@ -197,19 +190,17 @@ class MembershipAdmin:
         return topology
 
     async def _plan(self, topology: Topology, steps: Sequence[MembershipStep]) -> tuple[ChangePlan, Topology | None]:
-        empty = ChangePlan(
-            short_id(topology.epoch, steps), topology.epoch, tuple(map(str, steps)), topology.n, topology.n
-        )
+        plan_id = short_id(topology.epoch, steps)
+        empty = ChangePlan(plan_id, topology.epoch, tuple(map(str, steps)), topology.n, topology.n)
         if not steps:
             return empty, None
         try:
             first = await self._first_topology(topology, steps)
         except epochs.InvalidChange as reason:
             return replace(empty, refusals=(str(reason),)), None
-        down = self._down_members(topology)
-        return build_plan(
-            topology, first, down, await self._measure_partitions(topology, first.moving_partitions)
-        ), first
+        down = self._services.down_members(topology)
+        sizes = await self._measure_partitions(topology, first.moving_partitions)
+        return build_plan(topology, first, down, sizes), first
 
     async def _first_topology(self, topology: Topology, steps: Sequence[MembershipStep]) -> Topology:
         """Return the topology with which the membership change `steps` would begin.
@@ -218,46 +209,30 @@ class MembershipAdmin:
 
         Waits briefly for joining nodes that have not contacted this node yet.
         """
-        names = {
-            item.name if isinstance(item, Join) else item.new for item in steps if isinstance(item, Join | Replace)
-        }
-        awaited = names - topology.by_name.keys()
+        joins = (step for step in steps if isinstance(step, Join | Replace))
+        awaited = {step.name if isinstance(step, Join) else step.new for step in joins} - topology.by_name.keys()
         await poll_until(lambda: awaited <= {item.name for item in self.candidates()}, CANDIDATE_TIMEOUT_S)
-        return epochs.begin_change(topology, steps, self.candidates(), self._down_members(topology))
-
-    def _down_members(self, topology: Topology) -> list[int]:
-        return [node_id for node_id in topology.by_node_id if not self._services.context.transport.is_alive(node_id)]
+        return epochs.begin_change(topology, steps, self.candidates(), self._services.down_members(topology))
 
     async def _measure_partitions(
         self, topology: Topology, partitions: Iterable[int]
     ) -> dict[int, MeasurePartitionReply]:
         """Return the size of each partition. Keys are spread evenly, so unmeasured partitions get the mean size."""
-        context = self._services.context
-        sizes = dict[int, MeasurePartitionReply]()
-
-        async def weigh(partition: int) -> None:
-            for node_id in context.peer_health.readable(topology.owners[partition]):
-                if isinstance(
-                    reply := await send_request(
-                        context.transport, node_id, MeasurePartition(partition), MEASURE_TIMEOUT_S
-                    ),
-                    MeasurePartitionReply,
-                ):
-                    sizes[partition] = reply
-                    return
-
+        services = self._services
+        sizes: dict[int, MeasurePartitionReply] = {}
         with suppress(TimeoutError):
             async with asyncio.timeout(MEASURE_TIMEOUT_S):
                 for partition in partitions:
-                    await weigh(partition)
+                    for node_id in services.context.peer_health.readable(topology.owners[partition]):
+                        reply = await services.send(node_id, MeasurePartition(partition), MEASURE_TIMEOUT_S)
+                        if isinstance(reply, MeasurePartitionReply):
+                            sizes[partition] = reply
+                            break
                     if len(sizes) >= SAMPLE_PARTITIONS_MIN and sum(size.keys for size in sizes.values()) > SAMPLE_KEYS:
                         break
-        known = sizes.values()
-        count = len(sizes) or 1
-        mean = MeasurePartitionReply(
-            sum(size.keys for size in known) // count, sum(size.bytes for size in known) // count
-        )
-        return dict.fromkeys(partitions, mean) | sizes
+        mean_keys = sum(size.keys for size in sizes.values()) // (len(sizes) or 1)
+        mean_bytes = sum(size.bytes for size in sizes.values()) // (len(sizes) or 1)
+        return dict.fromkeys(partitions, MeasurePartitionReply(mean_keys, mean_bytes)) | sizes
 
     # -- while a change is in progress -------------------------------------------------------------------------
 
@@ -277,10 +252,8 @@ class MembershipAdmin:
         count = change.partitions or len(topology.moving_partitions)
         is_moved = change.phase in (ChangePhase.SWITCHED, ChangePhase.DONE)
         shares = [1.0] * count if is_moved else readiness.transfer_fractions(topology, reports)
-        wait_reasons = (
-            *readiness.blockers(topology, reports, self._rebalancer.long_unreachable_members()),
-            *(report.wait_reason for report in reports.values() if report.wait_reason),
-        )
+        wait_reasons = list(readiness.blockers(topology, reports, self._rebalancer.long_unreachable_members()))
+        wait_reasons += [report.wait_reason for report in reports.values() if report.wait_reason]
         return ChangeProgress(
             change.phase.value,
             topology.epoch,
@@ -331,14 +304,14 @@ class MembershipAdmin:
             accept: True to run the recovery and accept the data loss. False only reports what would be lost.
             loss_id: The id from an earlier preview. If given, the recovery runs only if the same data would be lost.
         """
-        await poll_until(lambda: not self._down_members(self._services.topology()), DOWN_GRACE_S)
+        await poll_until(lambda: not self._services.down_members(self._services.topology()), DOWN_GRACE_S)
         topology = await self._changeable_topology()
         own = self._services.node_id
         try:
             reports = await self._rebalancer.collect_reports(topology)
         except EpochEnded:
             return await self.recover(accept, loss_id)
-        if slow := topology.by_node_id.keys() - reports.keys() - set(self._down_members(topology)):
+        if slow := topology.by_node_id.keys() - reports.keys() - set(self._services.down_members(topology)):
             names = ", ".join(topology.names(slow))
             raise ChangeUnavailable(
                 f"Timeout: these members are up but did not reply in time: {names}. Nothing was changed. Try again"
@@ -347,9 +320,7 @@ class MembershipAdmin:
         voting = [node_id for node_id in intact if reports[node_id].is_voting]
         can_decide = len(set(voting).intersection(topology.voters)) >= majority(len(topology.voters))
         change = topology.change
-        is_stuck = (
-            change is not None and change.is_forced and any(member.node_id not in reports for member in change.members)
-        )
+        is_stuck = change is not None and change.is_forced and not reports.keys() >= set(change.member_ids)
         if can_decide and not is_stuck and not epochs.surviving_replicas(topology, intact):
             raise ChangeRefused(
                 "A forced recovery is not needed, because the cluster has not lost its quorum. Nothing was changed. "

@@ -77,11 +77,7 @@ def plan_copies(sources: Mapping[int, Rows], targets: Mapping[int, Rows], prefer
         row = listed.get(key)
         for node_id, rows in others.items():
             other = rows.get(key)
-            if (
-                row is None
-                or other is None
-                or (other.ballot, other.fences, other.requests) != (row.ballot, row.fences, row.requests)
-            ):
+            if row is None or other is None or not _is_same_record(row, other) or row.requests != other.requests:
                 row = None
             elif other.promised > row.promised:
                 source = node_id
@@ -93,9 +89,9 @@ def plan_copies(sources: Mapping[int, Rows], targets: Mapping[int, Rows], prefer
     return to_copy, to_resolve
 
 
+def _is_same_record(row: RowSummary, other: RowSummary) -> bool:
+    return (row.ballot, row.fences) == (other.ballot, other.fences)
+
+
 def _covers(existing: RowSummary | None, row: RowSummary) -> bool:
-    return (
-        existing is not None
-        and (existing.ballot, existing.fences) == (row.ballot, row.fences)
-        and existing.promised >= row.promised
-    )
+    return existing is not None and _is_same_record(existing, row) and existing.promised >= row.promised

@@ -69,12 +69,11 @@ class PartitionSource:
             reply = await self._reply(request) if reason is None else Unhealthy(reason)
         except StorageError as error:
             reply = Unhealthy(str(error))
-        reason = (
-            "a corrupt record was restored during the read"
-            if restorer.repaired_count != repaired_before
-            else self._rejection_reason(request.partition)
-        )
-        respond(token, reply if reason is None else Unhealthy(reason))
+        if restorer.repaired_count != repaired_before:
+            reply = Unhealthy("a corrupt record was restored during the read")
+        elif (reason := self._rejection_reason(request.partition)) is not None:
+            reply = Unhealthy(reason)
+        respond(token, reply)
 
     def _rejection_reason(self, partition: int) -> str | None:
         services = self._services
@@ -140,15 +139,12 @@ class PartitionSource:
         services = self._services
         topology = self._services.topology()
         await services.replica.partitions.drain()
-        not_held = [
-            partition
-            for partition in range(topology.partitions)
-            if not topology.holds_partition(services.node_id, partition)
-        ]
-        for partition in not_held:
-            await self._drop(partition)
+        held = topology.partitions_held_by(services.node_id)
+        for partition in range(topology.partitions):
+            if partition not in held:
+                await self._drop(partition)
         if topology.change is None:  # compaction delays writes, and a running change may reuse the space
-            if self._dropped > COMPACT_THRESHOLD * (topology.partitions - len(not_held)):
+            if self._dropped > COMPACT_THRESHOLD * len(held):
                 await self._compact()
             self._space_reclaimer.start()
 
@@ -169,13 +165,12 @@ class PartitionSource:
 
     async def _compact(self) -> None:
         """Compact the database. Rows are stored in arrival order, so a deleted partition leaves gaps on every page."""
+        commits = self._services.commits
         remaining: range | None = None
         try:
             while remaining is None or remaining:
                 step = self._throttle.begin_step()
-                remaining = await self._services.commits.run_exclusive(
-                    partial(self._services.engine.compact, remaining, step.rows)
-                )
+                remaining = await commits.run_exclusive(partial(self._services.engine.compact, remaining, step.rows))
                 await self._end_cleanup_step(step, step.rows)
         except StorageError as error:
             log.warning("Compaction failed: some disk space of moved partitions was not reclaimed", error=str(error))

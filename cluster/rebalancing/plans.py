@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterator, Mapping
 from hashlib import sha256
-from itertools import zip_longest
+from itertools import chain, zip_longest
 
 from kvstore.cluster.membership.epochs import surviving_replicas
 from kvstore.cluster.membership.machines import shared_machine_warnings
@@ -65,9 +65,8 @@ def _spare_replicas(node_ids: Collection[int], down: Collection[int]) -> int:
 
 
 def _shares(first: Topology, change: MembershipChange, down: Collection[int]) -> Iterator[MemberShare]:
-    before, after = (
-        Counter(node_id for node_ids in sets for node_id in node_ids) for sets in (first.owners, change.placement)
-    )
+    before = Counter(chain(*first.owners))
+    after = Counter(chain(*change.placement))
     for node_id, member in (first.by_node_id | {member.node_id: member for member in change.members}).items():
         yield MemberShare(
             member.name,
@@ -99,20 +98,14 @@ def _refusals(first: Topology, change: MembershipChange, down: Collection[int]) 
     def absent(sets: list[tuple[int, ...]]) -> str:
         return ", ".join(first.names({node_id for node_ids in sets for node_id in node_ids if node_id in down}))
 
-    if lost := [
-        first.owners[partition]
-        for partition in first.moving_partitions
-        if _spare_replicas(first.owners[partition], down) < 0
-    ]:
+    present_sets = [first.owners[partition] for partition in first.moving_partitions]
+    if lost := [node_ids for node_ids in present_sets if _spare_replicas(node_ids, down) < 0]:
         yield (
             f"Quorum unavailable: {len(lost)} partitions that would move have no majority without {absent(lost)}, "
             "which may hold the only copies of acknowledged writes. Restart the nodes that are down, or, if they are "
             "gone permanently, see `kvstore cluster recover`"
         )
-    future_sets = [
-        *(change.placement[partition] for partition in first.moving_partitions),
-        tuple(member.node_id for member in change.members),
-    ]
+    future_sets = [*(change.placement[partition] for partition in first.moving_partitions), change.member_ids]
     if short := [node_ids for node_ids in future_sets if _spare_replicas(node_ids, down) < 0]:
         yield (
             f"Quorum unavailable: after the change there would be no majority without {absent(short)}. Restart the "
@@ -128,11 +121,8 @@ def _member_warnings(
             f"{name} is down and will be removed without handing over its data. Weak and eventual writes that exist "
             f"only on {name} will be lost. Strong writes are safe"
         )
-    touched = {
-        node_id
-        for partition in first.moving_partitions
-        for node_id in set(first.owners[partition]) ^ set(change.placement[partition])
-    }
+    pairs = zip(first.owners, change.placement, strict=True)
+    touched = {node_id for old, new in pairs for node_id in set(old) ^ set(new)}
     for name in first.names(touched.intersection(down).difference(change.given_up)):
         yield f"{name} is down, but has to receive or hand over partitions. The change will wait until it is back"
     for member in before.members:
@@ -175,11 +165,7 @@ def assess_data_loss(before: Topology, forced: Topology, intact: Collection[int]
     change = forced.change
     survivors = surviving_replicas(before, intact)
     assert change is not None
-    lost = tuple(
-        partition
-        for partition, node_ids in survivors.items()
-        if not set(node_ids).intersection(before.owners[partition])
-    )
+    lost = tuple(partition for partition in survivors if set(survivors[partition]).isdisjoint(before.owners[partition]))
     behind = tuple(partition for partition in survivors if partition not in lost)
     forgotten = before.names(change.given_up)
     warnings = []

@@ -29,12 +29,8 @@ def is_streamed(topology: Topology, reports: Reports) -> bool:
 
 def gaining_members(topology: Topology, change: MembershipChange) -> set[int]:
     """Return the ids of the nodes that receive at least one new partition in a membership change."""
-    return {
-        node_id
-        for old, new in zip(topology.owners, change.placement, strict=True)
-        for node_id in new
-        if node_id not in old
-    }
+    pairs = zip(topology.owners, change.placement, strict=True)
+    return {node_id for old, new in pairs for node_id in new if node_id not in old}
 
 
 def blockers(topology: Topology, reports: Reports, down: Collection[int] = ()) -> Iterator[str]:
@@ -46,7 +42,7 @@ def blockers(topology: Topology, reports: Reports, down: Collection[int] = ()) -
     change = topology.change
     if change is None:
         return
-    for node_ids in dict.fromkeys((change.voters, tuple(member.node_id for member in change.members))):
+    for node_ids in dict.fromkeys((change.voters, change.member_ids)):
         if len(reports.keys() & node_ids) < majority(len(node_ids)):
             yield f"replies from a majority of {', '.join(topology.names(node_ids))}"
     lost_votes = [node_id for node_id in change.voters if node_id in reports and not reports[node_id].is_voting]
@@ -95,7 +91,6 @@ def is_drained(topology: Topology, reports: Reports) -> bool:
     This check only avoids failed requests. Safety does not depend on it.
     """
     is_connected = not any(reports.keys() & report.unreachable for report in reports.values())
-    has_pending_writes = topology.is_ending and any(
-        reports[node_id].pending_writes for node_id in reports.keys() & topology.leaving
-    )
+    leaving = reports.keys() & topology.leaving
+    has_pending_writes = topology.is_ending and any(reports[node_id].pending_writes for node_id in leaving)
     return is_connected and not has_pending_writes and all(report.is_drained for report in reports.values())

@@ -14,7 +14,6 @@ from contextlib import suppress
 from kvstore.cluster.coordination.hints import HintedHandoff
 from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.coordination.writing.displaced_writes import DisplacedWrites
-from kvstore.cluster.link.transport import broadcast
 from kvstore.cluster.membership.epochs import advance_change
 from kvstore.cluster.membership.topology import ChangePhase, Topology
 from kvstore.cluster.protocol.messages.rebalancing import ProgressReply, ProgressRequest
@@ -100,10 +99,8 @@ class Rebalancer:
         self._displaced_when_streamed = None
         self._throttle.share = 1 / THROTTLE_SHARERS_MAX
         if change is not None and change.phase is ChangePhase.STREAMING:
-            self._throttle.share = 1 / min(
-                len(readiness.gaining_members(services.topology(), change)) or THROTTLE_SHARERS_MAX,
-                THROTTLE_SHARERS_MAX,
-            )
+            if gaining := readiness.gaining_members(services.topology(), change):
+                self._throttle.share = 1 / min(len(gaining), THROTTLE_SHARERS_MAX)
             self._stream = PartitionStream(services, self._throttle)
             self._stream_task = services.tasks.spawn(self._stream.run(), "stream partitions")
         self.restart_cleanup()
@@ -114,19 +111,15 @@ class Rebalancer:
         A node that was removed while it was down deletes nothing, because an operator may still need its data.
         """
         services = self._services
-        topology = self._services.topology()
+        node_id = services.node_id
+        topology = services.topology()
         if self._cleanup_task is not None:
             self._cleanup_task.cancel()
-        has_left_cleanly = any(
-            member.node_id == services.node_id and not member.is_given_up for member in topology.removed
-        )
-        is_given_up = topology.change is not None and services.node_id in topology.change.given_up
-        should_drop = (
-            topology.is_changed and (has_left_cleanly or services.node_id in topology.by_node_id) and not is_given_up
-        )
-        self._cleanup_task = (
-            services.tasks.spawn(self.source.drop_moved_partitions(), "drop moved partitions") if should_drop else None
-        )
+            self._cleanup_task = None
+        has_left_cleanly = any(member.node_id == node_id and not member.is_given_up for member in topology.removed)
+        is_given_up = topology.change is not None and node_id in topology.change.given_up
+        if topology.is_changed and (has_left_cleanly or node_id in topology.by_node_id) and not is_given_up:
+            self._cleanup_task = services.tasks.spawn(self.source.drop_moved_partitions(), "drop moved partitions")
 
     def handle_progress_request(self, request: ProgressRequest, respond: Respond, token: int) -> None:
         """Reply with this node's progress in a membership change, once everything that the reply reports is on disk.
@@ -138,13 +131,10 @@ class Rebalancer:
         topology = self._services.topology()
 
         def send_reply() -> None:
-            is_same = services.topology() is topology
-            respond(
-                token,
-                self._progress_reply(topology, request)
-                if is_same
-                else Unhealthy("it has switched to another topology epoch"),
-            )
+            if services.topology() is topology:
+                respond(token, self._progress_reply(topology, request))
+            else:
+                respond(token, Unhealthy("it has switched to another topology epoch"))
 
         services.commits.on_durable(services.commits.ticket, send_reply)
 
@@ -158,9 +148,7 @@ class Rebalancer:
             is_voting=not self._register.has_lost_votes,
             is_cleaned_up=self._cleanup_task is None or self._cleanup_task.done(),
             is_drained=is_quiet and not self._are_watches_behind(),
-            unreachable=[
-                node_id for node_id in topology.by_node_id if not services.context.transport.is_alive(node_id)
-            ],
+            unreachable=services.down_members(topology),
             pending_writes=is_leaving and self._count_pending_writes(topology, request) + self._count_waiting_changes(),
             progress=stream.fractions_done if stream else {},
             keys=stream.checkpoint.keys if stream else 0,
@@ -179,11 +167,9 @@ class Rebalancer:
             return len(self._hints) + len(self._displaced_writes) + len(self._services.context.deadlines)
         if self._displaced_when_streamed is None and request.is_streamed and not self._hints.only_copy_count:
             self._displaced_when_streamed = self._displaced_writes.keys_and_versions()
-        return (
-            self._hints.only_copy_count
-            if self._displaced_when_streamed is None
-            else len(self._displaced_when_streamed & self._displaced_writes.keys_and_versions())
-        )
+        if self._displaced_when_streamed is None:
+            return self._hints.only_copy_count
+        return len(self._displaced_when_streamed & self._displaced_writes.keys_and_versions())
 
     # -- driving the change ------------------------------------------------------------------------------------
 
@@ -206,10 +192,7 @@ class Rebalancer:
                     await register.recover_votes(self._ballot_upper_bound)
                 if was_undecided and register.has_undecided_topology:  # its proposer has probably died
                     await register.update(topology)
-                if (
-                    topology.change is not None
-                    and services.context.peer_health.primary_of(topology.voters) == services.node_id
-                ):
+                if topology.change and services.context.peer_health.primary_of(topology.voters) == services.node_id:
                     await self._advance_if_ready(topology)
             was_undecided = register.has_undecided_topology
 
@@ -241,11 +224,8 @@ class Rebalancer:
 
     async def collect_reports(self, topology: Topology, request: ProgressRequest | None = None) -> Reports:
         """Return the progress reports of all members that reply. Raises EpochEnded if the topology has changed."""
-        context = self._services.context
-        node_ids = list(filter(context.peer_health.supports_rebalancing, topology.by_node_id))
-        replies = await broadcast(
-            context.transport, dict.fromkeys(node_ids, request or ProgressRequest()), REPLY_TIMEOUT_S
-        )
+        node_ids = filter(self._services.context.peer_health.supports_rebalancing, topology.by_node_id)
+        replies = await self._services.broadcast(node_ids, request or ProgressRequest(), REPLY_TIMEOUT_S)
         if self._services.topology() is not topology:
             raise EpochEnded
         return {node_id: reply for node_id, reply in replies.items() if isinstance(reply, ProgressReply)}

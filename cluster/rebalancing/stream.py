@@ -42,7 +42,6 @@ from kvstore.cluster.protocol.messages.replication import (
     AcceptedMany,
     AcceptMany,
     Change,
-    ChangeOutcome,
     PeerRequest,
     ReadBackResult,
     ReadRecord,
@@ -55,7 +54,6 @@ from kvstore.cluster.rebalancing.partition_source import size_of
 from kvstore.cluster.rebalancing.throttle import Throttle
 from kvstore.cluster.recovery.plan import common_end
 from kvstore.cluster.replica.hash_trees import RowPosition
-from kvstore.cluster.runtime.tasks import set_result_once
 from kvstore.cluster.runtime.workers import for_each_concurrently
 from kvstore.storage.ballot import NONE
 from kvstore.storage.engine import RowSummary
@@ -108,9 +106,8 @@ class PartitionStream:
         self._peer_health = services.context.peer_health
         stored = services.engine.metadata.get(STREAMED)
         checkpoint = msgspec.msgpack.decode(stored, type=StreamCheckpoint) if stored else StreamCheckpoint(0)
-        self.checkpoint = (
-            checkpoint if checkpoint.epoch == self._topology.epoch else StreamCheckpoint(self._topology.epoch)
-        )
+        epoch = self._topology.epoch
+        self.checkpoint = checkpoint if checkpoint.epoch == epoch else StreamCheckpoint(epoch)
         self._wait_reasons: dict[int, str] = {}
         self._busy_lock = asyncio.Lock()
         """While clients keep this node busy, this lock lets only one block be copied at a time."""
@@ -155,9 +152,8 @@ class PartitionStream:
         old, new = self._topology.replica_sets[partition]
         gaining = [node_id for node_id in new if node_id not in old]
         streaming = gaining[partition % len(gaining)] if gaining else self._peer_health.primary_of(new)
-        return streaming == self._services.node_id and self._peer_health.is_writable(
-            self._services.node_id, needs_space=False
-        )
+        own_id = self._services.node_id
+        return streaming == own_id and self._peer_health.is_writable(own_id, needs_space=False)
 
     async def _transfer_block(self, partition: int) -> None:
         """Copy the next block of a partition to its new replicas, and update the checkpoint."""
@@ -190,9 +186,9 @@ class PartitionStream:
         """
         node_ids = self._topology.replica_ids[partition]
         available = self._peer_health.readable(node_ids)
-        if not self.has_required_replicas(partition, available):
-            absent = ", ".join(self._topology.names(set(node_ids) - set(available)))
-            raise _StreamBlocked(f"{absent}: down or unhealthy, but needed to copy partitions to their new replicas")
+        if not self._has_required_replicas(partition, available):
+            absent = set(node_ids) - set(available)
+            raise self._blocked_by(absent, "down or unhealthy, but needed to copy partitions to their new replicas")
         sources = [node_id for node_id in self._topology.replica_sets[partition][0] if node_id in available]
         preferred = sources[partition % len(sources)]
         step = self._throttle.begin_step()
@@ -206,7 +202,7 @@ class PartitionStream:
         await self._throttle.end_step(step, max(len(page.rows) for page in pages.values()) // LISTED_PER_STEP)
         return preferred, pages
 
-    def has_required_replicas(self, partition: int, node_ids: Collection[int]) -> bool:
+    def _has_required_replicas(self, partition: int, node_ids: Collection[int]) -> bool:
         """Return True if the given nodes are enough to transfer a partition.
 
         They must include a majority of the old and of the new replicas, and every node that gains or gives up the
@@ -235,12 +231,10 @@ class PartitionStream:
                 else:
                     not_copied.append(row.key)
             rows = rows[len(states) :]
-            replies = await self._require_replies(
-                lacking, UnderEpoch(self._topology.epoch, AcceptMany(accepts)), AcceptedMany
-            )
-            not_copied += [
-                accepts[index].key for index in sorted({index for reply in replies.values() for index in reply.skipped})
-            ]
+            request = UnderEpoch(self._topology.epoch, AcceptMany(accepts))
+            replies = await self._require_replies(lacking, request, AcceptedMany)
+            skipped = {index for reply in replies.values() for index in reply.skipped}
+            not_copied += [accepts[index].key for index in sorted(skipped)]
             self.checkpoint.keys += len(accepts) * len(lacking)
             self.checkpoint.bytes += size
             await self._throttle.end_step(step, len(states) * len(lacking), size)
@@ -249,9 +243,7 @@ class PartitionStream:
     async def _fetch(self, source: int, fetch: FetchStates) -> list[ReplicaState | None]:
         fetched = (await self._require_replies([source], fetch, FetchStatesReply))[source]
         if (states := fetched.decode_states()) is None:
-            raise _StreamBlocked(
-                f"{self._topology.name_of(source)}: its partition data arrived with a wrong checksum; retrying"
-            )
+            raise self._blocked_by([source], "its partition data arrived with a wrong checksum; retrying")
         return states
 
     async def _resolve(self, losing: list[int], key: bytes) -> None:
@@ -266,15 +258,10 @@ class PartitionStream:
         await self._propose(key, FORCED_READ_BACK)
 
     async def _propose(self, key: bytes, change: Change) -> None:
-        context = self._services.context
-        outcome: asyncio.Future[ChangeOutcome] = asyncio.get_running_loop().create_future()
-        deadline_s = context.clock.monotonic_s() + REPLY_TIMEOUT_S
-        context.submit(key, change, self._topology.majority, deadline_s, partial(set_result_once, outcome))
-        if not isinstance(await outcome, WriteOk | ReadBackResult):
-            names = ", ".join(self._topology.names(self._topology.replicas_of(key)))
-            raise _StreamBlocked(
-                f"{names}: too few of these replicas accept writes, so they cannot agree on the value of a key"
-            )
+        deadline_s = self._services.context.clock.monotonic_s() + REPLY_TIMEOUT_S
+        if not isinstance(await self._services.propose(key, change, deadline_s), WriteOk | ReadBackResult):
+            reason = "too few of these replicas accept writes, so they cannot agree on the value of a key"
+            raise self._blocked_by(self._topology.replicas_of(key), reason)
 
     async def _require_replies(
         self, node_ids: Iterable[int], request: PeerRequest, reply_type: type[Reply]
@@ -289,8 +276,9 @@ class PartitionStream:
         for node_id, reply in replies.items():
             if not isinstance(reply, reply_type):
                 reason = reply.reason if isinstance(reply, Unhealthy) else "it does not reply"
-                raise _StreamBlocked(
-                    f"{self._topology.name_of(node_id)}: a request to copy a partition failed ({reason})"
-                )
+                raise self._blocked_by([node_id], f"a request to copy a partition failed ({reason})")
             granted[node_id] = reply
         return granted
+
+    def _blocked_by(self, node_ids: Iterable[int], reason: str) -> _StreamBlocked:
+        return _StreamBlocked(f"{', '.join(self._topology.names(node_ids))}: {reason}")

@@ -85,14 +85,9 @@ class TopologyRegister:
         self._services = services
         self._adopt_topology = adopt_topology
         self._acceptor = Acceptor()
-        node_context = services.context
-        self._context = ProtocolContext(
-            _RegisterTransport(node_context),
-            node_context.ballots,
-            node_context.clock,
-            node_context.random,
-            node_context.peer_health,
-        )
+        shared = services.context
+        transport = _RegisterTransport(shared)
+        self._context = ProtocolContext(transport, shared.ballots, shared.clock, shared.random, shared.peer_health)
         stored = services.engine.metadata.get(VOTES)
         self._epoch, self._state = _decode_votes(stored) if stored else (0, ReplicaState())
         self.has_lost_votes = bool(services.engine.metadata.get(VOTES_LOST))
@@ -120,10 +115,10 @@ class TopologyRegister:
             reply = RecordReply(self.state.record, False)
         else:
             state = self.state
-            acceptor = self._acceptor
-            decision = (
-                acceptor.prepare(state, request) if isinstance(request, Prepare) else acceptor.accept(state, request)
-            )
+            if isinstance(request, Prepare):
+                decision = self._acceptor.prepare(state, request)
+            else:
+                decision = self._acceptor.accept(state, request)
             reply = decision.reply
             if decision.state is not state:
                 self._store_votes(decision.state)
@@ -201,14 +196,11 @@ class TopologyRegister:
         return current
 
     def _proposer(self, topology: Topology, change: Compute | ReadBack, needed: int, above: int = NONE) -> Proposer:
-        no_prepared_ballots = PreparedBallots(lambda _: None)
-        return Proposer(
-            _key_of(topology),
-            change,
-            majority=needed,
-            new_ballot=lambda low: self._context.ballots.next_ballot(max(low, above)),
-            prepared=no_prepared_ballots,
-        )
+        def new_ballot(lower: int) -> int:
+            return self._context.ballots.next_ballot(max(lower, above))
+
+        no_ballots = PreparedBallots(lambda _: None)
+        return Proposer(_key_of(topology), change, majority=needed, new_ballot=new_ballot, prepared=no_ballots)
 
     async def _run(
         self, topology: Topology, proposer: Proposer, node_ids: tuple[int, ...], deadline_s: float
@@ -217,9 +209,8 @@ class TopologyRegister:
         outcome: asyncio.Future[Chosen | ChangeRejected | Uncertain | None] = asyncio.get_running_loop().create_future()
         if self._services.topology() is topology:
             on_end = partial(set_result_once, outcome)
-            ProtocolDriver(
-                self._context, proposer.key, proposer.run(), node_ids, deadline_s, on_end, partial(on_end, None)
-            ).start()
+            on_expire = partial(on_end, None)
+            ProtocolDriver(self._context, proposer.key, proposer.run(), node_ids, deadline_s, on_end, on_expire).start()
             await outcome
         if self._services.topology() is not topology:
             raise EpochEnded

@@ -16,7 +16,8 @@ all are. A restart begins an unfinished recovery from the start, but most record
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable, Mapping
+import itertools
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import asdict, dataclass
 
 import structlog
@@ -30,7 +31,7 @@ from kvstore.cluster.recovery.plan import common_end, plan_recovery, record_iden
 from kvstore.cluster.recovery.rounds import RecoveryRounds
 from kvstore.cluster.recovery.startup_check import RECOVERY, UNVERIFIED_FROM
 from kvstore.cluster.replica.hash_trees import RowPosition, position_of
-from kvstore.cluster.runtime.workers import for_each_concurrently
+from kvstore.cluster.runtime.workers import batched, for_each_concurrently
 from kvstore.storage.ballot import NONE
 from kvstore.storage.engine import LOG_TRUNCATED_METADATA, RowSummary
 from kvstore.storage.record import Record
@@ -82,18 +83,10 @@ class PartitionRecovery:
         """
         self._rounds = rounds
         self._on_done = on_done
-        self._engine = services.engine
-        self._commits = services.commits
-        self._partitions = services.replica.partitions
-        self._restorer = services.replica.restorer
-        self._watermarks = services.watermarks
-        self._trees = services.trees
-        self._health = services.health
-        self._ballots = services.context.ballots
-        self._clock = services.context.clock
-        self._tasks = services.tasks
-        self._topology = services.topology
         self._services = services
+        self._commits = services.commits
+        self._restorer = services.replica.restorer
+        self._health = services.health
         self.progress = RecoveryProgress()
         self._reason = ""
         self._peer_ballots: dict[int, int] = {}
@@ -110,7 +103,7 @@ class PartitionRecovery:
         self._reason = reason
         self._commits.set_metadata(RECOVERY, reason.encode())
         self._peer_ballots.clear()
-        self._started_s = self._clock.monotonic_s()
+        self._started_s = self._services.context.clock.monotonic_s()
         self._block_all_partitions()
         if self._is_running:
             self._must_restart = True
@@ -118,7 +111,7 @@ class PartitionRecovery:
         self._is_running = True
         log.error("Recovery started: this node has lost state, and serves no requests until it has recovered",
                   reason=reason, partitions=len(self._health.recovering))  # fmt: skip
-        self._tasks.spawn(self._run(), "recovery")
+        self._services.tasks.spawn(self._run(), "recovery")
 
     def note_peer_ballot(self, node_id: int, ballot: int, sent_s: float) -> None:
         """Record the highest ballot that a peer knows of, from its reply to a heartbeat that was sent at `sent_s`.
@@ -130,12 +123,7 @@ class PartitionRecovery:
             self._peer_ballots.setdefault(node_id, ballot)
 
     def _block_all_partitions(self) -> None:
-        topology = self._topology()
-        self._health.recovering = {
-            partition
-            for partition in range(topology.partitions)
-            if topology.holds_partition(self._services.node_id, partition)
-        }
+        self._health.recovering = self._services.topology().partitions_held_by(self._services.node_id)
         self._health.set_flag(HealthFlag.RECOVERING, self._describe())
 
     def _describe(self) -> str:
@@ -152,7 +140,7 @@ class PartitionRecovery:
         )
 
     async def _run(self) -> None:
-        reporter = self._tasks.spawn(self._report_progress(), "report on the recovery")
+        reporter = self._services.tasks.spawn(self._report_progress(), "report on the recovery")
         try:
             while True:
                 async with self.start_lock:
@@ -178,10 +166,8 @@ class PartitionRecovery:
         self._on_done()
 
     async def _report_progress(self) -> None:
-        seconds = 0
-        while True:
+        for seconds in itertools.count(1):
             self._health.set_flag(HealthFlag.RECOVERING, self._describe())
-            seconds += 1
             if seconds % int(REPORT_S) == 0:
                 log.warning("Recovery is still in progress", state=self._describe())
             await asyncio.sleep(1.0)
@@ -211,25 +197,23 @@ class PartitionRecovery:
     # -- one partition -----------------------------------------------------------------------------------------
 
     async def _recover(self, partition: int) -> None:
-        if not self._services.holds_partition(partition):
+        services = self._services
+        if not services.holds_partition(partition):
             # The partition has just moved away. A request that still comes here also needs a majority of the new
             # replicas, so it does not depend on this one.
             return
-        others = self._services.other_replicas(partition)
-        if not others:
+        if others := services.other_replicas(partition):
+            ballot = await self._choose_ballot(partition, others)
+            sources, watermark = await self._raise_promises(partition, ballot, others)
+            after = await self._recover_page(partition, sources, watermark, ballot, None)
+            while after is not None:
+                after = await self._recover_page(partition, sources, watermark, ballot, after)
+            if watermark != NONE:
+                self._commits.set_metadata(*services.watermarks.raise_watermark(partition, watermark))
+        else:
             self.progress.partitions_lost += 1
-            await self._commits.wait(self._partitions.raise_promise(partition, self._rounds.ballot_upper_bound()))
-            return
-        ballot = await self._choose_ballot(partition, others)
-        sources, watermark = await self._raise_promises(partition, ballot, others)
-        after: RowPosition | None = None
-        while True:
-            after = await self._recover_page(partition, sources, watermark, ballot, after)
-            if after is None:
-                break
-        if watermark != NONE:
-            self._commits.set_metadata(*self._watermarks.raise_watermark(partition, watermark))
-        await self._commits.wait(self._partitions.raise_promise(partition, ballot))
+            ballot = self._rounds.ballot_upper_bound()
+        await self._commits.wait(services.replica.partitions.raise_promise(partition, ballot))
 
     async def _choose_ballot(self, partition: int, others: tuple[int, ...]) -> int:
         """Return a ballot for the recovery that is higher than any this replica can have promised or accepted before.
@@ -237,12 +221,10 @@ class PartitionRecovery:
         Raises _RecoveryBlocked until enough other replicas have reported the highest ballot that they know of.
         """
         responded = [node_id for node_id in others if node_id in self._peer_ballots]
-        if not self._rounds.quorum_check(partition)(responded):
-            raise _RecoveryBlocked(self._missing_names(others, responded, "Waiting for a heartbeat reply from"))
-        if self._recovery_ballot == NONE or any(
-            self._peer_ballots[node_id] >= self._recovery_ballot for node_id in responded
-        ):
-            self._recovery_ballot = self._ballots.next_ballot(self._rounds.ballot_upper_bound())
+        self._require_quorum(partition, others, responded, "a heartbeat reply")
+        is_too_low = any(self._peer_ballots[node_id] >= self._recovery_ballot for node_id in responded)
+        if self._recovery_ballot == NONE or is_too_low:
+            self._recovery_ballot = self._services.context.ballots.next_ballot(self._rounds.ballot_upper_bound())
         ballot = self._recovery_ballot
         await self._services.ballots_durable()
         return ballot
@@ -256,17 +238,11 @@ class PartitionRecovery:
         responded = [node_id for node_id in others if self._peer_ballots.get(node_id, ballot) < ballot]
         request = RaisePromise(partition, ballot)
         replies = await asyncio.gather(*(self._rounds.send(node_id, request) for node_id in responded))
-        granted = {
-            node_id: reply
-            for node_id, reply in zip(responded, replies, strict=True)
-            if isinstance(reply, PromiseRaised)
-        }
-        if not self._rounds.quorum_check(partition)(granted):
-            raise _RecoveryBlocked(self._missing_names(others, granted, "Waiting for a promise from"))
-        watermark = max(
-            (*(reply.watermark for reply in granted.values()), self._watermarks.gc_watermarks.get(partition, NONE))
-        )
-        return list(granted), watermark
+        by_node = zip(responded, replies, strict=True)
+        watermarks = {node_id: reply.watermark for node_id, reply in by_node if isinstance(reply, PromiseRaised)}
+        self._require_quorum(partition, others, watermarks, "a promise")
+        own_watermark = self._services.watermarks.gc_watermarks.get(partition, NONE)
+        return list(watermarks), max([own_watermark, *watermarks.values()])
 
     async def _recover_page(
         self, partition: int, sources: list[int], watermark: int, ballot: int, after: RowPosition | None
@@ -279,22 +255,21 @@ class PartitionRecovery:
         replies = await asyncio.gather(*(self._rounds.send(node_id, request) for node_id in sources))
         pages = [reply for reply in replies if isinstance(reply, InventoryReply)]
         if len(pages) < len(sources):
-            raise _RecoveryBlocked(
-                f"Waiting for {' and '.join(self._topology().names(sources))} to list the keys of partition {partition}"
-            )
+            names = " and ".join(self._services.topology().names(sources))
+            raise _RecoveryBlocked(f"Waiting for {names} to list the keys of partition {partition}")
         end = common_end(pages)
         own = record_identities(await self._own_rows(partition, after, end), end)
         plan = plan_recovery([record_identities(page.rows, end) for page in pages], own, watermark)
         await self._restorer.forget(plan.to_drop)
         self.progress.keys_dropped += len(plan.to_drop)
         to_resolve = list(plan.to_resolve)
-        for batch in _batches(await self._copy_blocks(partition, plan.to_fetch, sources, ballot)):
+        for batch in batched(await self._copy_blocks(partition, plan.to_fetch, sources, ballot), CONCURRENT_FETCHES):
             fetched = await asyncio.gather(*(self._fetch(key, plan.to_fetch[key], sources) for key in batch))
             records = {key: record for key, record in zip(batch, fetched, strict=True) if record is not None}
             to_resolve += [key for key in batch if key not in records]
             await self._commits.wait(await self._restorer.restore(records, ballot))
             self.progress.keys_fetched += len(records)
-        for batch in _batches(to_resolve):
+        for batch in batched(to_resolve, CONCURRENT_FETCHES):
             resolved = await asyncio.gather(*(self._resolve(partition, key, ballot) for key in batch))
             if not all(resolved):
                 key = batch[resolved.index(False)]
@@ -331,10 +306,10 @@ class PartitionRecovery:
     async def _own_rows(self, partition: int, after: RowPosition | None, end: RowPosition | None) -> list[RowSummary]:
         """Return this replica's rows of a partition, from the scan position `after` up to at least `end`."""
         await self._commits.wait(self._commits.ticket)
-        first, stop = self._trees.partition_bounds(partition)
+        first, stop = self._services.trees.partition_bounds(partition)
         rows: list[RowSummary] = []
         while True:
-            page = await self._engine.rows(first, stop, after, PAGE_ROWS)
+            page = await self._services.engine.rows(first, stop, after, PAGE_ROWS)
             rows += page.rows
             if page.complete or not page.rows or (end is not None and position_of(page.rows[-1]) >= end):
                 return rows
@@ -360,12 +335,8 @@ class PartitionRecovery:
         self.progress.keys_settled += 1
         return True
 
-    def _missing_names(self, others: Iterable[int], responded: Iterable[int], prefix: str) -> str:
-        missing = [node_id for node_id in others if node_id not in set(responded)]
-        return f"{prefix} {', '.join(self._topology().names(missing))}"
-
-
-def _batches(keys: Iterable[bytes]) -> list[list[bytes]]:
-    """Split keys into lists of at most CONCURRENT_FETCHES."""
-    listed = list(keys)
-    return [listed[start : start + CONCURRENT_FETCHES] for start in range(0, len(listed), CONCURRENT_FETCHES)]
+    def _require_quorum(self, partition: int, others: tuple[int, ...], replied: Collection[int], what: str) -> None:
+        """Raise _RecoveryBlocked unless enough of the other replicas have sent `what`."""
+        if not self._rounds.quorum_check(partition)(replied):
+            missing = self._services.topology().names(set(others).difference(replied))
+            raise _RecoveryBlocked(f"Waiting for {what} from {', '.join(missing)}")

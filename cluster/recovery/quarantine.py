@@ -56,16 +56,9 @@ class Quarantine:
         self._rounds = rounds
         self._recovery = recovery
         self._on_state_lost = on_state_lost
-        self._engine = services.engine
+        self._services = services
         self._commits = services.commits
         self._states = services.replica.states
-        self._restorer = services.replica.restorer
-        self._trees = services.trees
-        self._health = services.health
-        self._tasks = services.tasks
-        self._topology = services.topology
-        self._other_replicas = services.other_replicas
-        self._holds_partition = services.holds_partition
         stored = services.engine.metadata.get(QUARANTINE)
         self._stored_keys: dict[bytes, str] = _decode(stored) if stored else {}
         self._in_progress: set[bytes] = set()
@@ -75,24 +68,19 @@ class Quarantine:
 
     async def handle_corrupt_rows(self, corrupt: list[CorruptRow]) -> None:
         """Stop serving the keys of the corrupt rows that the scrubber has found, and remove those rows."""
-        for corrupt_row in corrupt:
-            if corrupt_row.row == 0:  # a displaced write or a hint, which is not consensus state
-                log.error("Corrupt hint or displaced write found on this node's disk", reason=corrupt_row.reason)
-        corrupt = [corrupt_row for corrupt_row in corrupt if corrupt_row.row not in self._ignored_rows]
-        unreadable = [corrupt_row for corrupt_row in corrupt if corrupt_row.row < 0]
-        if unreadable:
+        for found in corrupt:
+            if found.row == 0:  # a displaced write or a hint, which is not consensus state
+                log.error("Corrupt hint or displaced write found on this node's disk", reason=found.reason)
+        corrupt = [found for found in corrupt if found.row not in self._ignored_rows]
+        if unreadable := [found for found in corrupt if found.row < 0]:
             await self._block_permanently(unreadable[0].reason)
             return
-        keyless = [corrupt_row for corrupt_row in corrupt if corrupt_row.key is None]
-        if keyless:
+        if keyless := [found for found in corrupt if found.key is None]:
             async with self._recovery.start_lock:
                 self._on_state_lost(f"a row is corrupt and its key cannot be determined: {keyless[0].reason}")
-                await self._remove([corrupt_row.row for corrupt_row in keyless])
-        keys = {
-            corrupt_row.key: corrupt_row
-            for corrupt_row in corrupt
-            if corrupt_row.key is not None and not self._is_being_rewritten(corrupt_row.key)
-        }
+                await self._remove([found.row for found in keyless])
+        by_key = {found.key: found for found in corrupt if found.key is not None}
+        keys = {key: found for key, found in by_key.items() if not self._is_being_rewritten(key)}
         if keys:
             self._in_progress |= keys.keys()  # prevents a restore, whose new row could be removed by mistake
             try:
@@ -101,20 +89,20 @@ class Quarantine:
                 self._in_progress -= keys.keys()
 
     async def _quarantine(self, keys: Mapping[bytes, CorruptRow]) -> None:
-        for key, corrupt_row in keys.items():
+        for key, found in keys.items():
             if key not in self._states.corrupt:
                 log.error("Found a corrupt record. This replica does not serve the key until it is restored from peers",
-                          key=repr(key), reason=corrupt_row.reason)  # fmt: skip
-            self._states.mark_corrupt(key, corrupt_row.reason)
-            self._stored_keys[key] = corrupt_row.reason
+                          key=repr(key), reason=found.reason)  # fmt: skip
+            self._states.mark_corrupt(key, found.reason)
+            self._stored_keys[key] = found.reason
         self._store_keys()
-        await self._remove([corrupt_row.row for corrupt_row in keys.values()])
+        await self._remove([found.row for found in keys.values()])
 
     async def _remove(self, rows: list[int]) -> None:
         """Remove corrupt rows, after waiting until the metadata that schedules their recovery is on disk."""
         await self._commits.wait(self._commits.ticket)
         try:
-            await self._commits.run_exclusive(lambda: self._engine.repair_rows(rows))
+            await self._commits.run_exclusive(lambda: self._services.engine.repair_rows(rows))
         except RepairFailed as error:
             # The corrupt rows stay, and the restored records go into new rows. Only a new data directory gets rid of
             # them.
@@ -130,7 +118,7 @@ class Quarantine:
         """
         self._ignored_rows.add(_UNREADABLE)
         advice = "move the data directory away and restart this node with an empty one"
-        if self._topology().n > 1 and mark_database_corrupt(self._engine, reason):
+        if self._services.topology().n > 1 and mark_database_corrupt(self._services.engine, reason):
             advice = "restart this node, and it will set the corrupt database aside and recover from the other replicas"
         await self._recovery.start_lock.acquire()  # never released, because this database cannot be recovered into
         self._on_state_lost(f"{reason}; {advice}")
@@ -140,35 +128,34 @@ class Quarantine:
 
         If that write fails, the next scrub finds the key again.
         """
-        is_recovering = self._trees.partition_of(key) in self._health.recovering
+        is_recovering = self._services.trees.partition_of(key) in self._services.health.recovering
         return is_recovering or key in self._in_progress or self._states.is_being_written(key)
 
     async def run(self) -> None:
         """Restore corrupt keys from the other replicas as they are found, until cancelled."""
         while True:
             await asyncio.sleep(INTERVAL_S)
-            if self._health.flags & (HealthFlag.UNVERIFIED | HealthFlag.RECOVERING):
+            if self._services.health.flags & (HealthFlag.UNVERIFIED | HealthFlag.RECOVERING):
                 continue  # wait for the startup check; a full recovery restores these keys anyway
-            if any(key not in self._states.corrupt for key in self._stored_keys):
-                self._stored_keys = {
-                    key: reason for key, reason in self._stored_keys.items() if key in self._states.corrupt
-                }
+            if restored := self._stored_keys.keys() - self._states.corrupt:
+                self._stored_keys = {key: reason for key, reason in self._stored_keys.items() if key not in restored}
                 self._store_keys()
             waiting = [key for key in self._states.corrupt if key not in self._in_progress]
             for key in waiting[: CONCURRENT_KEYS - len(self._in_progress)]:
                 self._in_progress.add(key)
-                self._tasks.spawn(self._recover(key), "recover a corrupt key")
+                self._services.tasks.spawn(self._recover(key), "recover a corrupt key")
 
     async def _recover(self, key: bytes) -> None:
+        services = self._services
         try:
-            partition = self._trees.partition_of(key)
+            partition = services.trees.partition_of(key)
             resolved = None
-            if self._holds_partition(partition) and (others := self._other_replicas(partition)):
+            if services.holds_partition(partition) and (others := services.other_replicas(partition)):
                 resolved = await self._rounds.resolve(key, others, self._rounds.ballot_upper_bound(margin=False))
             if resolved is None:
                 await asyncio.sleep(RETRY_S)
                 return
-            await self._commits.wait(await self._restorer.restore({key: resolved.record}, resolved.promised))
+            await self._commits.wait(await services.replica.restorer.restore({key: resolved.record}, resolved.promised))
             log.warning("Corrupt record restored from the other replicas", key=repr(key),
                         found="nothing" if resolved.record is None else "a record")  # fmt: skip
         finally:

@@ -14,12 +14,11 @@ from typing import NamedTuple
 
 from kvstore.cluster.coordination.driver import ProtocolDriver
 from kvstore.cluster.coordination.services import NodeServices
-from kvstore.cluster.link.transport import send_request
+from kvstore.cluster.membership.topology import intersects_every_majority
 from kvstore.cluster.model.changes import READ_BACK
-from kvstore.cluster.model.consistency import majority
 from kvstore.cluster.protocol.messages.replication import PeerRequest, PeerResult
 from kvstore.cluster.protocol.prepared import PreparedBallots
-from kvstore.cluster.protocol.writes.proposer import ChangeRejected, Chosen, Proposer, Uncertain
+from kvstore.cluster.protocol.writes.proposer import ChangeRejected, Proposer
 from kvstore.cluster.runtime.ballot_clock import RESERVE_MS
 from kvstore.cluster.runtime.tasks import set_result_once
 from kvstore.storage.ballot import COUNTERS_MAX, ballot_of, unix_ms_of
@@ -68,14 +67,9 @@ class RecoveryRounds:
         The set must intersect every majority that this replica can have been part of. Such a majority contains
         `majority - 1` of the `n - 1` other replicas. With three replicas, both others are therefore needed.
         """
-        sets = [
-            set(node_ids)
-            for node_ids in self._topology().replica_sets[partition]
-            if node_ids != (self._services.node_id,)
-        ]
-        return lambda node_ids: all(
-            len(replicas.intersection(node_ids)) > len(replicas) - majority(len(replicas)) for replicas in sets
-        )
+        alone = (self._services.node_id,)
+        sets = [replicas for replicas in self._topology().replica_sets[partition] if replicas != alone]
+        return lambda node_ids: all(intersects_every_majority(node_ids, replicas) for replicas in sets)
 
     def ballot_upper_bound(self, margin: bool = True) -> int:
         """Return a ballot that is at least as high as every ballot that any node has issued so far.
@@ -115,13 +109,12 @@ class RecoveryRounds:
         """
         ballots = self._context.ballots
         randrange = self._context.random.randrange
-        ballots.absorb(
-            ballot_of(unix_ms_of(ballots.highest) + randrange(1, BALLOT_JITTER_MS_MAX), randrange(COUNTERS_MAX), 0)
-        )
+        ms = unix_ms_of(ballots.highest) + randrange(1, BALLOT_JITTER_MS_MAX)
+        ballots.absorb(ballot_of(ms, randrange(COUNTERS_MAX), 0))
 
     async def send(self, node_id: int, request: PeerRequest) -> PeerResult:
         """Send one request to a replica. Return its reply, or NoReply after a timeout."""
-        return await send_request(self._context.transport, node_id, request, REPLY_TIMEOUT_S)
+        return await self._services.send(node_id, request, REPLY_TIMEOUT_S)
 
     async def resolve(self, key: bytes, node_ids: tuple[int, ...], above: int) -> ResolvedKey | None:
         """Run a consensus round for a key among the other replicas, using ballots higher than `above`.
@@ -137,18 +130,15 @@ class RecoveryRounds:
 
         topology = self._topology()
         votes = self.quorum_check(self._services.trees.partition_of(key))
-        proposer = Proposer(
-            key, READ_BACK, majority=1, new_ballot=tick, prepared=PreparedBallots(lambda _: None), votes=votes
-        )
-        outcome: asyncio.Future[Chosen | ChangeRejected | Uncertain | None] = asyncio.get_running_loop().create_future()
+        no_ballots = PreparedBallots(lambda _: None)
+        proposer = Proposer(key, READ_BACK, majority=1, new_ballot=tick, prepared=no_ballots, votes=votes)
+        outcome: asyncio.Future[object] = asyncio.get_running_loop().create_future()
         deadline_s = self._context.clock.monotonic_s() + ROUND_TIMEOUT_S
         on_end = partial(set_result_once, outcome)
         ProtocolDriver(
             self._context, key, proposer.run(), node_ids, deadline_s, on_end, partial(on_end, None), topology, votes
         ).start()
         result = await outcome
-        return (
-            ResolvedKey(result.record, highest)
-            if isinstance(result, ChangeRejected) and self._topology() is topology
-            else None
-        )
+        if isinstance(result, ChangeRejected) and self._topology() is topology:
+            return ResolvedKey(result.record, highest)
+        return None

@@ -45,12 +45,11 @@ class RecoverySource:
 
     async def _list_rows(self, inventory: Inventory, respond: Respond, token: int) -> None:
         services = self._services
+        bounds = services.trees.partition_bounds(inventory.partition)
         limit = min(max(inventory.limit, 1), PAGE_ROWS_MAX)
         try:
             await services.commits.wait(services.commits.ticket)
-            page = await services.engine.rows(
-                *services.trees.partition_bounds(inventory.partition), inventory.after, limit
-            )
+            page = await services.engine.rows(*bounds, inventory.after, limit)
         except StorageError as error:
             log.error("Failed to list rows for a recovering replica", error=str(error))
             respond(token, Unhealthy(str(error)))

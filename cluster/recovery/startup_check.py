@@ -15,10 +15,10 @@ from collections.abc import Callable, Collection, Iterable
 from enum import Enum, IntEnum
 
 from kvstore.cluster.membership.health import HealthFlag
+from kvstore.cluster.membership.topology import intersects_every_majority
 from kvstore.cluster.model.consistency import majority
-from kvstore.cluster.protocol.messages.heartbeats import RememberedState
+from kvstore.cluster.protocol.messages.heartbeats import HeartbeatReply, RememberedState
 
-NO_FLAGS = HealthFlag(0)
 UNVERIFIED_FROM = "unverified_from"
 """The node metadata key for the node's commit count at startup, kept until peers confirm that it has lost no state.
 
@@ -104,42 +104,28 @@ class StartupCheck:
         self.reason = ""
         """The message that says how this node is known to have lost state. It is empty if no loss is known."""
 
-    def record_reply(
-        self,
-        node_id: int,
-        remembered: RememberedState | None,
-        flags: HealthFlag = NO_FLAGS,
-        *,
-        is_remembered_on_disk: bool = True,
-        count_quality: int = CountQuality.UNRELIABLE,
-    ) -> StateIntegrity:
+    def record_reply(self, node_id: int, reply: HeartbeatReply) -> StateIntegrity:
         """Record what a peer remembers of this node, and return whether this node's state is intact.
 
         A recovering peer has lost its memory of this node too, so its reply normally does not count. An unverified peer
         may be out of date itself, so its report of a loss counts only once that peer is verified. Otherwise an old data
         directory could send a long-recovered member into recovery again, and the two would wait for each other forever.
 
-        Args:
-            node_id: The id of the peer.
-            remembered: The last state of this node that the peer has seen. None, for no state at all, is a valid reply.
-            flags: The peer's health flags at the time of its reply.
-            is_remembered_on_disk: True if the peer has stored its record of this node. Otherwise the peer could
-                forget this run and report nothing to the next data directory too, so the reply does not count towards
-                the majority. A loss that it reports still counts.
-            count_quality: A CountQuality value that says how reliable `remembered` is.
+        A peer that has not stored its record of this node could forget this run, and report nothing to the next data
+        directory too. Its reply does not count towards the majority, but a loss that it reports still counts.
         """
-        if flags & HealthFlag.RECOVERING:
+        if reply.health_flags & HealthFlag.RECOVERING:
             if self._is_only_survivor(node_id):
                 self._replied.add(node_id)
             return self.evaluate()
-        reason = self._loss_reason(node_id, remembered)
-        if reason is not None and flags & HealthFlag.UNVERIFIED:
+        reason = self._loss_reason(node_id, reply.remembered)
+        if reason is not None and reply.health_flags & HealthFlag.UNVERIFIED:
             return self.evaluate()
         if reason is not None:
             self.mark_lost(reason)
-        if is_remembered_on_disk:
+        if reply.is_remembered_on_disk:
             self._replied.add(node_id)
-            self._count_qualities[node_id] = count_quality
+            self._count_qualities[node_id] = reply.count_quality
         return self.evaluate()
 
     def _is_only_survivor(self, recovering: int) -> bool:
@@ -168,16 +154,11 @@ class StartupCheck:
         The copy is still trusted if the other members are too few to form a majority without this node, or if their
         data directories were copied too.
         """
-        lower_bounds = [
-            node_id for node_id, quality in self._count_qualities.items() if quality == CountQuality.LOWER_BOUND
-        ]
-        reliable = {node_id for node_id, quality in self._count_qualities.items() if quality != CountQuality.UNRELIABLE}
-        if (
-            self.is_copied
-            and lower_bounds
-            and len(reliable) >= majority(len(set(self._members())))
-            and self._is_quorum(reliable)
-        ):
+        qualities = self._count_qualities
+        lower_bounds = [node_id for node_id in qualities if qualities[node_id] == CountQuality.LOWER_BOUND]
+        reliable = {node_id for node_id in qualities if qualities[node_id] != CountQuality.UNRELIABLE}
+        can_recover = len(reliable) >= majority(len(set(self._members())))
+        if self.is_copied and lower_bounds and can_recover and self._is_quorum(reliable):
             self.mark_lost(
                 "the data directory was copied or moved since the last run and may be out of date. "
                 f"{self._name_of(lower_bounds[0])} has restarted since then and cannot rule that out"
@@ -193,10 +174,8 @@ class StartupCheck:
         others = set(replied) - {self._own_id}
         if len(others & members) + 1 < majority(len(members)):
             return False
-        sets = [set(node_ids) for node_ids in self._replica_sets()] if self._replica_sets is not None else []
-        return all(
-            len(others & node_ids) > len(node_ids) - majority(len(node_ids)) for node_ids in sets if len(node_ids) > 1
-        )
+        sets = self._replica_sets() if self._replica_sets is not None else ()
+        return all(intersects_every_majority(others, replicas) for replicas in sets if len(replicas) > 1)
 
     def mark_lost(self, reason: str) -> None:
         """Record that this node has lost state. If a loss is already known, the earlier reason is kept."""

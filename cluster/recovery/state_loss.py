@@ -26,15 +26,15 @@ was down while those members lost their data directories one after another.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable
 from functools import partial
+from itertools import chain
 
 import structlog
 
 from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.membership.health import HealthFlag
 from kvstore.cluster.membership.remembered_peers import PEERS, RememberedPeers
-from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.protocol.messages.heartbeats import Heartbeat, HeartbeatReply, RememberedState
 from kvstore.cluster.recovery.partition_recovery import PartitionRecovery
 from kvstore.cluster.recovery.quarantine import Quarantine
@@ -117,9 +117,7 @@ class StateLossDetector:
             lambda node_id: topology().name_of(node_id),
             incarnation=engine.incarnation,
             initial_sequence=initial_sequence,
-            replica_sets=self._replica_sets_if_copied(
-                engine.metadata.get(DIRECTORY_IDENTITY, b""), directory_identity, topology, services.node_id
-            ),
+            replica_sets=self._replica_sets_if_copied(services, directory_identity),
         )
         self._directory_identity = directory_identity.encode()
         if unfinished := engine.metadata.get(RECOVERY):
@@ -137,18 +135,18 @@ class StateLossDetector:
         self._health.set_flag(HealthFlag.UNVERIFIED, self.startup_check.waiting_message)
 
     @staticmethod
-    def _replica_sets_if_copied(
-        stored: bytes, directory_identity: str, topology: Callable[[], Topology], own_id: int
-    ) -> Callable[[], Iterable[Collection[int]]] | None:
+    def _replica_sets_if_copied(services: NodeServices, identity: str) -> Callable[[], list[tuple[int, ...]]] | None:
         """Return a function that lists this node's replica sets if the data directory is a copy, and otherwise None."""
-        if not stored or not directory_identity or stored.split()[0] == directory_identity.encode():
+        stored = services.engine.metadata.get(DIRECTORY_IDENTITY, b"")
+        if not stored or not identity or stored.split()[0] == identity.encode():
             return None
-        return lambda: [
-            replicas
-            for sets in (*topology().replica_sets, [topology().voters])
-            for replicas in sets
-            if own_id in replicas
-        ]
+
+        def own_replica_sets() -> list[tuple[int, ...]]:
+            topology = services.topology()
+            sets = chain(*topology.replica_sets, [topology.voters])
+            return [replicas for replicas in sets if services.node_id in replicas]
+
+        return own_replica_sets
 
     def start(self) -> None:
         """Start the background tasks, and start a recovery if this node is already known to have lost state."""
@@ -170,17 +168,15 @@ class StateLossDetector:
 
     def on_heartbeat(self, heartbeat: Heartbeat) -> RememberedState | None:
         """Record a peer's heartbeat, and return what this node knew about the peer before the peer last started."""
-        remembered = self.peers.state_before(heartbeat.node_id, heartbeat.boot_id)
-        flags = HealthFlag(heartbeat.health_flags)
-        if flags & HealthFlag.RECOVERING:
-            self.peers.note_recovering(heartbeat.node_id, heartbeat.boot_id)
-        elif flags & HealthFlag.UNVERIFIED:
-            self.peers.note_query(heartbeat.node_id, heartbeat.incarnation, heartbeat.boot_id)
+        node_id, boot_id = heartbeat.node_id, heartbeat.boot_id
+        remembered = self.peers.state_before(node_id, boot_id)
+        if heartbeat.health_flags & HealthFlag.RECOVERING:
+            self.peers.note_recovering(node_id, boot_id)
+        elif heartbeat.health_flags & HealthFlag.UNVERIFIED:
+            self.peers.note_query(node_id, heartbeat.incarnation, boot_id)
         else:
-            self.peers.note_full_member(
-                heartbeat.node_id, heartbeat.incarnation, heartbeat.boot_id, heartbeat.commit_sequence
-            )
-        if self.peers.must_persist(heartbeat.node_id):
+            self.peers.note_full_member(node_id, heartbeat.incarnation, boot_id, heartbeat.commit_sequence)
+        if self.peers.must_persist(node_id):
             self._store_peers()
         return remembered
 
@@ -188,11 +184,8 @@ class StateLossDetector:
         """Return how reliably this node remembers the commit count of the peer that sent the heartbeat."""
         if self.startup_check.is_copied:
             return CountQuality.UNRELIABLE
-        return (
-            CountQuality.LOWER_BOUND
-            if self.peers.may_be_outdated(heartbeat.node_id, heartbeat.boot_id)
-            else CountQuality.EXACT
-        )
+        may_be_outdated = self.peers.may_be_outdated(heartbeat.node_id, heartbeat.boot_id)
+        return CountQuality.LOWER_BOUND if may_be_outdated else CountQuality.EXACT
 
     def is_remembered_on_disk(self, node_id: int) -> bool:
         """Return True if what this node remembers about a peer is on disk.
@@ -214,16 +207,7 @@ class StateLossDetector:
             return
         if node_id in self._durable_peers:
             self.recovery.note_peer_ballot(node_id, reply.ballot, sent_s)
-        flags = HealthFlag(reply.health_flags)
-        self._apply_integrity(
-            self.startup_check.record_reply(
-                node_id,
-                reply.remembered,
-                flags,
-                is_remembered_on_disk=reply.is_remembered_on_disk,
-                count_quality=reply.count_quality,
-            )
-        )
+        self._apply_integrity(self.startup_check.record_reply(node_id, reply))
 
     def commit_position(self) -> tuple[int, int]:
         """Return this node's boot id (random for each start) and its count of disk commits.
@@ -315,6 +299,5 @@ class StateLossDetector:
 
     def _store_peers(self) -> None:
         node_ids = self.peers.node_ids
-        self._commits.on_durable(
-            self._commits.set_metadata(PEERS, self.peers.pack()), partial(self._durable_peers.update, node_ids)
-        )
+        ticket = self._commits.set_metadata(PEERS, self.peers.pack())
+        self._commits.on_durable(ticket, partial(self._durable_peers.update, node_ids))

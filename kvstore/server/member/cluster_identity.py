@@ -15,14 +15,13 @@ from kvstore.api.addresses import HostPort
 from kvstore.cluster.assembly import CLOCK_CEILING
 from kvstore.cluster.link.discovery import DiscoveryFailure
 from kvstore.cluster.membership.membership import (
-    PeerAddresses,
     address_mismatch,
     copies_have_all_writes,
     topology_from_copies,
     zone_mismatch,
 )
 from kvstore.cluster.membership.remembered_peers import PEERS, keep_only_incarnations
-from kvstore.cluster.membership.topology import Topology, decode_topology, encode_topology
+from kvstore.cluster.membership.topology import PeerAddresses, Topology, decode_topology, encode_topology
 from kvstore.cluster.rebalancing.epoch_metadata import NODE_ID, TOPOLOGY
 from kvstore.cluster.recovery.startup_check import DIRECTORY_IDENTITY, RECOVERY, UNVERIFIED_FROM
 from kvstore.cluster.replica.hash_trees import HashTrees

@@ -41,6 +41,10 @@ def remembered(commit_sequence: int, incarnation: str = "mine") -> RememberedSta
     return RememberedState(incarnation, commit_sequence)
 
 
+def reply_with(state: RememberedState | None, flags: int = 0, **fields: int) -> HeartbeatReply:
+    return HeartbeatReply(0, 0, flags, state, **fields)
+
+
 # -- StartupCheck ------------------------------------------------------------------------------------------------------
 
 
@@ -49,14 +53,14 @@ def test_check_needs_replies_from_a_majority(members: int, replies: int) -> None
     check = new_check(members)
     for node_id in range(1, replies + 1):
         assert check.evaluate() is StateIntegrity.UNVERIFIED
-        check.record_reply(node_id, None)
+        check.record_reply(node_id, reply_with(None))
     assert check.evaluate() is StateIntegrity.INTACT
 
 
 def test_peer_that_replies_twice_counts_once() -> None:
     check = new_check(5)
-    check.record_reply(1, None)
-    assert check.record_reply(1, None) is StateIntegrity.UNVERIFIED
+    check.record_reply(1, reply_with(None))
+    assert check.record_reply(1, reply_with(None)) is StateIntegrity.UNVERIFIED
     assert "n2, n3, n4" in check.waiting_message
 
 
@@ -74,29 +78,29 @@ def test_peer_that_replies_twice_counts_once() -> None:
 def test_state_is_lost_if_a_peer_remembers_a_later_or_different_state(
     reply: RememberedState | None, integrity: StateIntegrity
 ) -> None:
-    assert new_check().record_reply(1, reply) is integrity
+    assert new_check().record_reply(1, reply_with(reply)) is integrity
 
 
 def test_late_reply_can_still_prove_state_loss() -> None:
     check = new_check()
-    check.record_reply(1, None)
-    assert check.record_reply(2, remembered(101)) is StateIntegrity.LOST
+    check.record_reply(1, reply_with(None))
+    assert check.record_reply(2, reply_with(remembered(101))) is StateIntegrity.LOST
 
 
 def test_reply_from_a_recovering_peer_is_ignored() -> None:
     check = new_check()
-    assert check.record_reply(1, remembered(101), HealthFlag.RECOVERING) is StateIntegrity.UNVERIFIED
-    assert check.record_reply(1, None, HealthFlag.RECOVERING) is StateIntegrity.UNVERIFIED
-    assert check.record_reply(2, None) is StateIntegrity.INTACT
-    assert check.record_reply(1, remembered(1, "another's"), HealthFlag.RECOVERING) is StateIntegrity.INTACT
+    assert check.record_reply(1, reply_with(remembered(101), HealthFlag.RECOVERING)) is StateIntegrity.UNVERIFIED
+    assert check.record_reply(1, reply_with(None, HealthFlag.RECOVERING)) is StateIntegrity.UNVERIFIED
+    assert check.record_reply(2, reply_with(None)) is StateIntegrity.INTACT
+    assert check.record_reply(1, reply_with(remembered(1, "another's"), HealthFlag.RECOVERING)) is StateIntegrity.INTACT
 
 
 def test_unverified_peer_can_prove_state_loss_only_after_it_is_verified() -> None:
     check = new_check()
-    assert check.record_reply(1, remembered(101), HealthFlag.UNVERIFIED) is StateIntegrity.UNVERIFIED
+    assert check.record_reply(1, reply_with(remembered(101), HealthFlag.UNVERIFIED)) is StateIntegrity.UNVERIFIED
     assert "n1" in check.waiting_message
-    assert check.record_reply(1, remembered(101)) is StateIntegrity.LOST
-    assert new_check().record_reply(1, remembered(100), HealthFlag.UNVERIFIED) is StateIntegrity.INTACT, (
+    assert check.record_reply(1, reply_with(remembered(101))) is StateIntegrity.LOST
+    assert new_check().record_reply(1, reply_with(remembered(100), HealthFlag.UNVERIFIED)) is StateIntegrity.INTACT, (
         "all nodes of a cluster may be unverified together"
     )
 
@@ -104,10 +108,10 @@ def test_unverified_peer_can_prove_state_loss_only_after_it_is_verified() -> Non
 def test_empty_reply_counts_only_if_the_peer_has_stored_the_query() -> None:
     """Otherwise the peer could give the same reply to another data directory. A nonempty reply counts at once."""
     check = new_check()
-    assert check.record_reply(1, None, is_remembered_on_disk=False) is StateIntegrity.UNVERIFIED
+    assert check.record_reply(1, reply_with(None, is_remembered_on_disk=False)) is StateIntegrity.UNVERIFIED
     assert "n1" in check.waiting_message
-    assert check.record_reply(1, None, is_remembered_on_disk=True) is StateIntegrity.INTACT
-    assert new_check().record_reply(1, remembered(101), is_remembered_on_disk=False) is StateIntegrity.LOST
+    assert check.record_reply(1, reply_with(None, is_remembered_on_disk=True)) is StateIntegrity.INTACT
+    assert new_check().record_reply(1, reply_with(remembered(101), is_remembered_on_disk=False)) is StateIntegrity.LOST
 
 
 @pytest.mark.parametrize(
@@ -122,7 +126,7 @@ def test_empty_reply_counts_only_if_the_peer_has_stored_the_query() -> None:
         ((CountQuality.LOWER_BOUND,), StateIntegrity.INTACT),
     ],
 )
-def test_copied_data_directory_counts_as_outdated_unless_the_peers_have_exact_histories(
+def test_copied_data_directory_counts_as_outdated_unless_the_peers_have_exact_counts(
     qualities: tuple[CountQuality, ...], integrity: StateIntegrity
 ) -> None:
     members = range(len(qualities) + 1)
@@ -135,17 +139,17 @@ def test_copied_data_directory_counts_as_outdated_unless_the_peers_have_exact_hi
         replica_sets=lambda: [members],
     )
     for node_id, quality in enumerate(qualities, 1):
-        check.record_reply(node_id, remembered(100), count_quality=quality)
+        check.record_reply(node_id, reply_with(remembered(100), count_quality=quality))
     assert check.integrity is integrity
 
 
 def test_after_recovery_only_a_superseding_process_proves_state_loss() -> None:
     check = new_check()
-    check.record_reply(1, remembered(1, "another's"))
+    check.record_reply(1, reply_with(remembered(1, "another's")))
     check.mark_recovered()
-    assert check.record_reply(2, remembered(1, "another's")) is StateIntegrity.INTACT
-    assert check.record_reply(2, RememberedState("mine", 1, was_recovering=True)) is StateIntegrity.INTACT
-    assert check.record_reply(2, RememberedState("mine", 1, is_superseded=True)) is StateIntegrity.LOST
+    assert check.record_reply(2, reply_with(remembered(1, "another's"))) is StateIntegrity.INTACT
+    assert check.record_reply(2, reply_with(RememberedState("mine", 1, was_recovering=True))) is StateIntegrity.INTACT
+    assert check.record_reply(2, reply_with(RememberedState("mine", 1, is_superseded=True))) is StateIntegrity.LOST
 
 
 # -- RememberedPeers ---------------------------------------------------------------------------------------------------
