@@ -114,19 +114,21 @@ class ReplicaComparer:
     # -- starting a comparison ---------------------------------------------------------------------------------
 
     async def find_differences(
-        self, session: PeerSession, partitions: Sequence[int], checks_max: int = LEAF_CHECKS_MAX
+        self, session: PeerSession, partitions: Sequence[int], *, checks_once: bool = False
     ) -> ComparisonResult | None:
         """Return up to about KEYS_PER_BATCH keys that differ from the peer, or None if the peer cannot be compared now.
 
-        `checks_max` limits how often the hash tree leaves are checked. With a single check, the result includes keys
-        that differ only because a write is in flight. If the session is catching up, the result may miss a key.
+        With `checks_once`, the hash tree leaves are not checked again, so the result includes keys that differ only
+        because a write is in flight. If the session is catching up, the result may miss a key.
         """
         roots = await self._compare_roots(session, partitions)
         if roots is None:
             return None
         differing = sorted(set(roots.differing).intersection(partitions))
         self._services.context.random.shuffle(differing)  # so that nodes start at different partitions of the peer
-        leaves = await self._persistently_differing_leaves(session, differing, checks_max)
+        leaves = await self._differing_leaves(session, differing)
+        if not checks_once:
+            await self._recheck_leaves(session, leaves, MANY_LEAVES * len(differing))
         found = ComparisonResult(incomplete=set(differing) - leaves.keys())
         pending = deque(leaves[partition] for partition in differing if leaves.get(partition))
         await self._compare_rows(session, pending, dict(roots.watermarks), found)
@@ -155,27 +157,21 @@ class ReplicaComparer:
                 self._on_higher_watermark(partition, watermark)
         return reply
 
-    async def _persistently_differing_leaves(
-        self, session: PeerSession, partitions: Sequence[int], checks_max: int
-    ) -> dict[int, set[int]]:
-        """Return, by partition, the hash tree leaves that differ from the peer's in each of up to `checks_max` checks.
+    async def _recheck_leaves(self, session: PeerSession, differing: dict[int, set[int]], leaves_max: int) -> None:
+        """Remove from `differing` the hash tree leaves that match the peer's in a later check.
 
-        A partition is left out if the peer does not reply for it in the first check.
+        Nothing is checked if more than `leaves_max` leaves differ.
         """
-        differing = await self._differing_leaves(session, partitions)
-        for _ in range(checks_max - 1):
+        for _ in range(LEAF_CHECKS_MAX - 1):
             before = sum(map(len, differing.values()))
-            if not before or before > MANY_LEAVES * len(partitions):
-                break
+            if not before or before > leaves_max:
+                return
             await asyncio.sleep(RECHECK_DELAY_S)
-            rechecked = await self._differing_leaves(
-                session, [partition for partition in differing if differing[partition]]
-            )
-            for partition, leaves in rechecked.items():
+            partitions = [partition for partition in differing if differing[partition]]
+            for partition, leaves in (await self._differing_leaves(session, partitions)).items():
                 differing[partition] &= leaves
             if sum(map(len, differing.values())) > before / 2:
-                break
-        return differing
+                return
 
     async def _differing_leaves(self, session: PeerSession, partitions: Sequence[int]) -> dict[int, set[int]]:
         """Return, by partition, the hash tree leaves that differ from the peer's now.
@@ -311,10 +307,8 @@ class ReplicaComparer:
                 raise ValueError(f"invalid anti-entropy request: a partition's hash tree has exactly {LEAVES} leaves")
         else:
             unpack(request.digests)
-            first = request.first
-            last = request.first + request.count - 1
-            partitions = [first // LEAVES]
-            if request.count < 1 or last // LEAVES != partitions[0]:
+            partitions = [request.first // LEAVES]
+            if not 1 <= request.count <= LEAVES - request.first % LEAVES:
                 raise ValueError(
                     f"invalid anti-entropy request: it must cover 1 to {LEAVES} hash tree leaves of one partition"
                 )
@@ -325,19 +319,16 @@ class ReplicaComparer:
         self._stats.last_request_s[request.node_id] = now_s
         if request.differed is not None:
             self._stats.record_comparison(request.node_id, set(request.differed), now_s)
-        trees = self._services.trees
         watermarks = self._services.watermarks.gc_watermarks
         peer_watermarks = dict(request.watermarks)
-        partitions = [partition for partition, _ in request.roots]
-        for partition in partitions:
-            if peer_watermarks.get(partition, NONE) > watermarks.get(partition, NONE):
-                self._on_higher_watermark(partition, peer_watermarks[partition])
-        differing = [partition for partition, root in request.roots if trees.root(partition) != root]
-        higher = [
-            (partition, watermarks[partition])
-            for partition in partitions
-            if watermarks.get(partition, NONE) > peer_watermarks.get(partition, NONE)
-        ]
+        higher = []
+        for partition, _ in request.roots:
+            own, theirs = watermarks.get(partition, NONE), peer_watermarks.get(partition, NONE)
+            if theirs > own:
+                self._on_higher_watermark(partition, theirs)
+            elif own > theirs:
+                higher.append((partition, own))
+        differing = [partition for partition, root in request.roots if self._services.trees.root(partition) != root]
         return RootsCompared(differing, higher)
 
     def _leaves_reply(self, request: CompareLeaves) -> PeerReply:

@@ -81,9 +81,7 @@ def is_awaiting_purge(difference: Difference, watermark: int, now_ms: int) -> bo
     row = difference.local or difference.remote
     if row is None or (difference.local is not None and difference.remote is not None) or row.ballot > watermark:
         return False
-    if row.fences:
-        return False
-    return row.tombstone or 0 < row.expires_at_ms <= now_ms
+    return not row.fences and (row.tombstone or 0 < row.expires_at_ms <= now_ms)
 
 
 def leaf_runs(leaves: Iterable[int], rows_per_leaf: float = inf, count_max: int = RUN_LEAVES) -> list[tuple[int, int]]:

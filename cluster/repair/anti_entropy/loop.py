@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter, defaultdict
-from collections.abc import Set as AbstractSet
 from contextlib import AsyncExitStack
 
 import structlog
@@ -17,14 +16,9 @@ import structlog
 from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.protocol.messages.repair import PartitionRepaired, RepairPartition
 from kvstore.cluster.protocol.messages.replication import Respond, Unhealthy
-from kvstore.cluster.repair.anti_entropy.comparison import (
-    LEAF_CHECKS_MAX,
-    ComparisonResult,
-    OnHigherWatermark,
-    ReplicaComparer,
-)
+from kvstore.cluster.repair.anti_entropy.comparison import ComparisonResult, OnHigherWatermark, ReplicaComparer
 from kvstore.cluster.repair.anti_entropy.peer_session import CompareRequest, PeerSession
-from kvstore.cluster.repair.anti_entropy.reconciler import REPAIR_DELAY_S, Reconciler
+from kvstore.cluster.repair.anti_entropy.reconciler import REPAIR_DELAY_S, reconcile
 from kvstore.cluster.repair.anti_entropy.stats import AntiEntropyStats, ComparisonCounters
 from kvstore.cluster.runtime.clock import sleep_to_tick
 from kvstore.cluster.runtime.tasks import call_safely
@@ -74,10 +68,8 @@ class AntiEntropy:
         self._interval_s = interval_s
         self.catches_up = interval_s < NO_CATCH_UP_INTERVAL_S
         self._clock = services.context.clock
-        self._random = services.context.random
         self.stats = AntiEntropyStats(services.topology, services.node_id)
         self.comparer = ReplicaComparer(services, self.stats, on_higher_watermark)
-        self._reconciler = Reconciler(services)
         self._locks: defaultdict[int, asyncio.Lock] = defaultdict(asyncio.Lock)
         """One lock per peer, by node id, so that only one comparison with each peer runs at a time."""
         self._running: dict[int, asyncio.Task[None]] = {}
@@ -101,17 +93,16 @@ class AntiEntropy:
         if self.catches_up:
             self._services.tasks.spawn(self._watch_peers(), "watch for peers that return")
         while True:
-            await asyncio.sleep(self._interval_s * (0.75 + self._random.random() / 2))
-            for member in self._services.topology().members:
-                if member.node_id != self._services.node_id:
-                    call_safely(self._start_if_due, member.node_id)
+            await asyncio.sleep(self._interval_s * (0.75 + self._services.context.random.random() / 2))
+            for node_id in self._peers():
+                call_safely(self._start_if_due, node_id)
+
+    def _peers(self) -> list[int]:
+        return [node_id for node_id in self._services.topology().by_node_id if node_id != self._services.node_id]
 
     def _start_if_due(self, node_id: int) -> None:
-        if (
-            (node_id in self._running and not self._running[node_id].done())
-            or self._services.health.flags
-            or not self._services.context.peer_health.is_readable(node_id)
-        ):
+        is_running = node_id in self._running and not self._running[node_id].done()
+        if is_running or self._services.health.flags or not self._services.context.peer_health.is_readable(node_id):
             return
         if node_id < self._services.node_id and not self._is_silent(node_id):
             return
@@ -136,28 +127,21 @@ class AntiEntropy:
         if not partitions:
             return False
         counters = ComparisonCounters()
-        session = PeerSession(
-            self._services.context, node_id, self._services.node_id, counters, is_catching_up=is_catching_up
-        )
+        session = PeerSession(self._services, node_id, counters, is_catching_up)
         async with self._locks[node_id]:
             try:
-                found = await self.comparer.find_differences(
-                    session, partitions, 1 if is_catching_up else LEAF_CHECKS_MAX
-                )
+                found = await self.comparer.find_differences(session, partitions, checks_once=is_catching_up)
                 if found is None:
                     return False
                 unrepaired: set[bytes] = set()
                 if found.differences:
                     await asyncio.sleep(0 if is_catching_up else REPAIR_DELAY_S)
-                    unrepaired = await self._reconciler.reconcile(session, found.differences)
+                    unrepaired = await reconcile(session, found.differences)
                 self._record_result(node_id, found, counters, unrepaired)
             finally:
                 self.stats.totals.add(counters)
-        self._failed_comparisons[node_id] = (
-            0
-            if counters.keys_repaired or not unrepaired or is_catching_up
-            else self._failed_comparisons.get(node_id, 0) + 1
-        )
+        has_failed = unrepaired and not counters.keys_repaired and not is_catching_up
+        self._failed_comparisons[node_id] = self._failed_comparisons.get(node_id, 0) + 1 if has_failed else 0
         self._intervals_to_skip[node_id] = min(1 << self._failed_comparisons[node_id], SKIPPED_INTERVALS_MAX + 1) - 1
         return counters.keys_repaired > 0
 
@@ -187,9 +171,7 @@ class AntiEntropy:
         missed_polls: Counter[int] = Counter()
         while True:
             await sleep_to_tick(services.context.clock, POLL_S)
-            for node_id in services.topology().by_node_id:
-                if node_id == services.node_id:
-                    continue
+            for node_id in self._peers():
                 if services.health.flags or not is_readable(node_id):
                     missed_polls[node_id] = QUIET_POLLS
                 elif is_quiet(node_id):
@@ -213,7 +195,7 @@ class AntiEntropy:
         if reason is not None:
             respond(token, Unhealthy(reason))
             return
-        repair = _PartitionRepair(self._services, self.comparer, self._reconciler, request.partition)
+        repair = _PartitionRepair(self._services, self.comparer, request.partition)
         try:
             async with asyncio.timeout(request.budget_ms / 1000), AsyncExitStack() as locks:
                 for node_id in sorted(repair.sessions):
@@ -229,20 +211,15 @@ class AntiEntropy:
 class _PartitionRepair:
     """One requested repair, which makes a partition identical on all of its replicas."""
 
-    def __init__(
-        self, services: NodeServices, comparer: ReplicaComparer, reconciler: Reconciler, partition: int
-    ) -> None:
+    def __init__(self, services: NodeServices, comparer: ReplicaComparer, partition: int) -> None:
         self._comparer = comparer
-        self._reconciler = reconciler
         self._partition = partition
         self._node_id = services.node_id
         self.counters = ComparisonCounters()
-        self.sessions = {
-            node_id: PeerSession(services.context, node_id, services.node_id, self.counters)
-            for node_id in services.other_replicas(partition)
-        }
+        others = services.other_replicas(partition)
+        self.sessions = {node_id: PeerSession(services, node_id, self.counters) for node_id in others}
         self._unrepaired: set[bytes] = set()
-        self._unreachable: AbstractSet[int] = set(self.sessions)
+        self._unreachable = set(self.sessions)
 
     async def run(self) -> None:
         """Compare and repair until no key differs, or until FAILED_ATTEMPTS_MAX attempts in a row repair nothing."""
@@ -258,7 +235,7 @@ class _PartitionRepair:
         found: dict[int, ComparisonResult] = {}
         for node_id, session in self.sessions.items():
             # One check of the leaves is enough, because the reconciler checks each key again.
-            result = await self._comparer.find_differences(session, [self._partition], checks_max=1)
+            result = await self._comparer.find_differences(session, [self._partition], checks_once=True)
             if result is not None:
                 found[node_id] = result
         self._unreachable = self.sessions.keys() - found.keys()
@@ -268,7 +245,7 @@ class _PartitionRepair:
         await asyncio.sleep(REPAIR_DELAY_S)
         unrepaired: set[bytes] = set()
         for node_id, result in found.items():
-            unrepaired |= await self._reconciler.reconcile(self.sessions[node_id], result.differences)
+            unrepaired |= await reconcile(self.sessions[node_id], result.differences)
         self._unrepaired = unrepaired
         return False
 

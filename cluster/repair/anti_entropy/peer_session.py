@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import msgspec
 
-from kvstore.cluster.coordination.driver import ProtocolContext
-from kvstore.cluster.link.transport import send_request
+from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.protocol.messages.repair import CompareEntries, CompareLeaves, CompareRoots
 from kvstore.cluster.protocol.messages.replication import (
     Accept,
+    Accepted,
     DigestRead,
     DigestReply,
     NoReply,
@@ -34,22 +34,16 @@ class PeerSession:
     """Sends the requests of one anti-entropy comparison to a peer and to this node's own replica."""
 
     def __init__(
-        self,
-        context: ProtocolContext,
-        node_id: int,
-        own_id: int,
-        counters: ComparisonCounters,
-        *,
-        is_catching_up: bool = False,
+        self, services: NodeServices, node_id: int, counters: ComparisonCounters, is_catching_up: bool = False
     ) -> None:
         self.is_catching_up = is_catching_up
         """True if the peer has just become reachable again, so that speed matters more than finding every key."""
-        self._context = context
+        self.services = services
+        self._context = services.context
         self.node_id = node_id
-        self._own_id = own_id
         self.counters = counters
         self._missed_replies = 0
-        self._epoch = context.epoch
+        self._epoch = services.context.epoch
 
     @property
     def should_stop(self) -> bool:
@@ -65,24 +59,29 @@ class PeerSession:
     async def compare(self, request: CompareRequest) -> PeerResult:
         """Send a hash tree comparison request to the peer, and return the reply."""
         reply = await self._send(request)
-        self.counters.comparing_bytes += len(_encode(request)) + (
-            0 if isinstance(reply, NoReply) else len(_encode(reply))
-        )
+        reply_bytes = 0 if isinstance(reply, NoReply) else len(_encode(reply))
+        self.counters.comparing_bytes += len(_encode(request)) + reply_bytes
         return reply
 
     async def send_remote(self, request: ReadRecord | Accept) -> PeerResult:
         """Send a Paxos read or accept request to the peer's replica, and return the reply."""
         reply = await self._send(request)
-        self.counters.record_bytes += (
-            RECORD_OVERHEAD_BYTES + len(request.key) + _value_bytes(request) + _value_bytes(reply)
-        )
+        value_bytes = _value_bytes(request) + _value_bytes(reply)
+        self.counters.record_bytes += RECORD_OVERHEAD_BYTES + len(request.key) + value_bytes
         return reply
 
     async def send_local(self, request: ReadRecord | DigestRead | Accept) -> PeerResult:
         """Send a Paxos read or accept to this node's own replica through the transport, and return the reply."""
-        return await send_request(
-            self._context.transport, self._own_id, self._context.for_epoch(self._epoch, request), REPLY_TIMEOUT_S
-        )
+        return await self._send_to(self.services.node_id, request)
+
+    async def repair(self, accept: Accept, *, remote: bool) -> PeerResult:
+        """Send a record to the peer's replica or to this node's own, and count the record if it is accepted."""
+        reply = await (self.send_remote if remote else self.send_local)(accept)
+        if isinstance(reply, Accepted) and remote:
+            self.counters.keys_sent += 1
+        elif isinstance(reply, Accepted):
+            self.counters.keys_fetched += 1
+        return reply
 
     async def value_sizes(self, keys: list[bytes], *, local: bool) -> dict[bytes, int]:
         """Return the sizes of the keys' values on this node or on the peer. A key of unknown size is left out."""
@@ -90,11 +89,12 @@ class PeerSession:
         return {entry.key: entry.size for entry in reply.entries} if isinstance(reply, DigestReply) else {}
 
     async def _send(self, request: PeerRequest) -> PeerResult:
-        reply = await send_request(
-            self._context.transport, self.node_id, self._context.for_epoch(self._epoch, request), REPLY_TIMEOUT_S
-        )
+        reply = await self._send_to(self.node_id, request)
         self._missed_replies = self._missed_replies + 1 if isinstance(reply, NoReply) else 0
         return reply
+
+    async def _send_to(self, node_id: int, request: PeerRequest) -> PeerResult:
+        return await self.services.send(node_id, self._context.for_epoch(self._epoch, request), REPLY_TIMEOUT_S)
 
 
 def _value_bytes(message: PeerRequest | PeerResult) -> int:

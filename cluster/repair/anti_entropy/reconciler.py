@@ -11,17 +11,14 @@ nothing but merge the tokens.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator, Mapping, Sequence
-from enum import Enum, auto
+from collections.abc import Sequence
 from functools import partial
 
 from kvstore.cluster.coordination.reading.digest_reads import KEYS_MAX
 from kvstore.cluster.coordination.reading.read_repair import clear_promise
-from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.protocol.messages.replication import (
     Accept,
     Accepted,
-    ChangeOutcome,
     ReadBackResult,
     ReadRecord,
     RecordReply,
@@ -29,7 +26,9 @@ from kvstore.cluster.protocol.messages.replication import (
 )
 from kvstore.cluster.repair.anti_entropy.differences import Difference, ballot_of
 from kvstore.cluster.repair.anti_entropy.peer_session import PeerSession
+from kvstore.cluster.runtime.byte_pool import in_chunks
 from kvstore.cluster.runtime.tasks import set_result_once
+from kvstore.cluster.runtime.workers import batched
 from kvstore.storage.ballot import NONE
 from kvstore.storage.engine import RowSummary
 from kvstore.storage.fences import fences_digest
@@ -51,156 +50,106 @@ BUSY_PAUSE_S = 0.05
 """The pause before each step of a repair batch while this node is busy with client requests."""
 
 
-class _RepairOutcome(Enum):
-    OBSOLETE = auto()
-    """A replica's record changed after the comparison, so the difference that was found no longer applies."""
-    REPAIRED = auto()
-    UNREPAIRED = auto()
+async def reconcile(session: PeerSession, differences: Sequence[Difference]) -> set[bytes]:
+    """Check each difference again and repair it. Return the keys that could not be repaired."""
+    unrepaired = {difference.key for difference in differences}
+    async with asyncio.TaskGroup() as group:
+        for is_local_newer in (True, False):
+            one_way = [difference for difference in differences if difference.is_local_newer == is_local_newer]
+            group.create_task(_repair_one_way(session, one_way, is_local_newer, unrepaired))
+    return unrepaired
 
 
-class Reconciler:
-    """Repairs the keys that differ between this node's replica and a peer's."""
+async def _repair_one_way(
+    session: PeerSession, pending: list[Difference], is_local_newer: bool, unrepaired: set[bytes]
+) -> None:
+    """Repair keys that are all newer on the same replica, and remove them from `unrepaired`."""
 
-    def __init__(self, services: NodeServices) -> None:
-        self._services = services
+    async def repair(difference: Difference) -> None:
+        if await _repair_key(session, difference):
+            unrepaired.discard(difference.key)
 
-    async def reconcile(self, session: PeerSession, differences: Sequence[Difference]) -> set[bytes]:
-        """Check each difference again and repair it. Return the keys that could not be repaired."""
-        unrepaired = {difference.key for difference in differences}
-        async with asyncio.TaskGroup() as group:
-            for is_local_newer in (True, False):
-                one_way = [difference for difference in differences if difference.is_local_newer == is_local_newer]
-                group.create_task(self._repair_one_way(session, one_way, unrepaired))
-        return unrepaired
-
-    async def _repair_one_way(self, session: PeerSession, pending: list[Difference], unrepaired: set[bytes]) -> None:
-        """Repair keys that are all newer on the same replica, and remove them from `unrepaired`."""
-
-        async def repair(difference: Difference) -> None:
-            if await _KeyRepair(self._services, session, difference).run() is not _RepairOutcome.UNREPAIRED:
-                unrepaired.discard(difference.key)
-
-        while pending and not session.should_stop:
-            differences, pending = pending[:BATCH_KEYS_MAX], pending[BATCH_KEYS_MAX:]
-            for batch in _batches(differences, await _value_sizes(session, differences)):
-                async with asyncio.TaskGroup() as group:
-                    for start in range(0, len(batch), KEYS_PER_STEP):
-                        is_busy = len(self._services.context.deadlines) >= BUSY_PROTOCOL_RUNS
-                        await asyncio.sleep(BUSY_PAUSE_S if is_busy else 0)
-                        if session.should_stop:
-                            return
-                        for difference in batch[start : start + KEYS_PER_STEP]:
-                            group.create_task(repair(difference))
+    for differences in batched(pending, BATCH_KEYS_MAX):
+        if session.should_stop:
+            return
+        by_key = {difference.key: difference for difference in differences}
+        sizes = await _value_sizes(session, list(by_key), is_local_newer)
+        for batch in in_chunks(by_key, sizes, BATCH_BYTES_MAX):
+            async with asyncio.TaskGroup() as group:
+                for step in batched(batch, KEYS_PER_STEP):
+                    is_busy = len(session.services.context.deadlines) >= BUSY_PROTOCOL_RUNS
+                    await asyncio.sleep(BUSY_PAUSE_S if is_busy else 0)
+                    if session.should_stop:
+                        return
+                    for key in step:
+                        group.create_task(repair(by_key[key]))
 
 
-async def _value_sizes(session: PeerSession, differences: Sequence[Difference]) -> dict[bytes, int]:
-    """Return the value sizes of keys that are all newer on the same replica."""
-    keys = [difference.key for difference in differences]
-    local = differences[0].is_local_newer
-    parts = (
-        session.value_sizes(keys[start : start + KEYS_MAX], local=local) for start in range(0, len(keys), KEYS_MAX)
-    )
-    return {key: size for sizes in await asyncio.gather(*parts) for key, size in sizes.items()}
+async def _value_sizes(session: PeerSession, keys: list[bytes], local: bool) -> dict[bytes, int]:
+    parts = await asyncio.gather(*(session.value_sizes(list(part), local=local) for part in batched(keys, KEYS_MAX)))
+    return dict.fromkeys(keys, VALUE_BYTES_GUESSED) | {key: size for sizes in parts for key, size in sizes.items()}
 
 
-def _batches(differences: Sequence[Difference], sizes: Mapping[bytes, int]) -> Iterator[list[Difference]]:
-    """Split the keys into batches of up to BATCH_BYTES_MAX. A larger value is a batch of its own."""
-    batch: list[Difference] = []
-    total = 0
-    for difference in differences:
-        size = sizes.get(difference.key, VALUE_BYTES_GUESSED)
-        if batch and total + size > BATCH_BYTES_MAX:
-            yield batch
-            batch, total = [], 0
-        batch.append(difference)
-        total += size
-    yield batch
+async def _repair_key(session: PeerSession, difference: Difference) -> bool:
+    """Read the key from both replicas again and, if neither has changed, repair the one that is behind.
+
+    Return True if the difference is resolved, either by the repair or because a replica's record has changed since the
+    comparison. The functions below return the same.
+    """
+    key = difference.key
+    is_local_newer = difference.is_local_newer
+    needs_space = difference.local is None or not difference.local.tombstone
+    if is_local_newer and not session.services.context.peer_health.is_writable(session.node_id, needs_space):
+        return False
+    reads_local_value = is_local_newer or difference.only_fences_differ
+    local = await session.send_local(ReadRecord(key, value=reads_local_value))
+    if isinstance(local, RecordReply) and not _is_unchanged(local, difference.local):
+        return True
+    remote = await session.send_remote(ReadRecord(key, value=not reads_local_value))
+    if not isinstance(local, RecordReply) or not isinstance(remote, RecordReply):
+        return False
+    if not _is_unchanged(remote, difference.remote):
+        return True
+    session.counters.note_difference(key)
+    if difference.only_fences_differ:
+        return await _join_fences(session, key, local.record, remote.record)
+    record = local.record if is_local_newer else remote.record
+    assert record is not None, "the newer side of a difference must have a record"
+    return await _copy_newer_record(session, difference, record)
 
 
-class _KeyRepair:
-    """The repair of one key that differs between this node and a peer."""
+async def _copy_newer_record(session: PeerSession, difference: Difference, record: Record) -> bool:
+    is_local_newer = difference.is_local_newer
+    older = difference.remote if is_local_newer else difference.local
+    reply = await session.repair(Accept(difference.key, record, NONE, yielding=record.weak), remote=is_local_newer)
+    if isinstance(reply, Refused) and older is not None and _yielded_to_stale_promise(reply, record, older.promised):
+        reply = await session.repair(Accept(difference.key, record, NONE), remote=is_local_newer)
+    if isinstance(reply, Refused):
+        return reply.ballot >= record.ballot or await _clear_promise(session, difference.key, record)
+    return isinstance(reply, Accepted)
 
-    __slots__ = ("_difference", "_services", "_session", "key")
 
-    def __init__(self, services: NodeServices, session: PeerSession, difference: Difference) -> None:
-        self._services = services
-        self._session = session
-        self._difference = difference
-        self.key = difference.key
+async def _clear_promise(session: PeerSession, key: bytes, record: Record) -> bool:
+    """Run a full consensus round, because a replica has rejected the record after promising a higher ballot."""
+    outcome: asyncio.Future[object] = asyncio.get_running_loop().create_future()
+    clear_promise(session.services.context, session.services.topology(), key, record, partial(set_result_once, outcome))
+    is_cleared = isinstance(await outcome, ReadBackResult)
+    session.counters.keys_cleared += is_cleared
+    return is_cleared
 
-    async def run(self) -> _RepairOutcome:
-        """Read the key from both replicas again and, if neither has changed, repair the one that is behind."""
-        session = self._session
-        difference = self._difference
-        is_local_newer = difference.is_local_newer
-        needs_space = difference.local is None or not difference.local.tombstone
-        if is_local_newer and not self._services.context.peer_health.is_writable(session.node_id, needs_space):
-            return _RepairOutcome.UNREPAIRED
-        reads_local_value = is_local_newer or difference.only_fences_differ
-        local = await session.send_local(ReadRecord(self.key, value=reads_local_value))
-        if isinstance(local, RecordReply) and not _is_unchanged(local, difference.local):
-            return _RepairOutcome.OBSOLETE
-        remote = await session.send_remote(ReadRecord(self.key, value=not reads_local_value))
-        if not isinstance(local, RecordReply) or not isinstance(remote, RecordReply):
-            return _RepairOutcome.UNREPAIRED
-        if not _is_unchanged(remote, difference.remote):
-            return _RepairOutcome.OBSOLETE
-        session.counters.note_difference(self.key)
-        if difference.only_fences_differ:
-            return await self._join_fences(local.record, remote.record)
-        record = local.record if is_local_newer else remote.record
-        assert record is not None, "the newer side of a difference must have a record"
-        return await self._copy_newer_record(record, is_local_newer)
 
-    async def _copy_newer_record(self, record: Record, is_local_newer: bool) -> _RepairOutcome:
-        session = self._session
-        send = session.send_remote if is_local_newer else session.send_local
-        older = self._difference.remote if is_local_newer else self._difference.local
-        reply = await send(Accept(self.key, record, NONE, yielding=record.weak))
-        if (
-            isinstance(reply, Refused)
-            and older is not None
-            and _yielded_to_stale_promise(reply, record, older.promised)
-        ):
-            reply = await send(Accept(self.key, record, NONE))
-        if isinstance(reply, Accepted):
-            if is_local_newer:
-                session.counters.keys_sent += 1
-            else:
-                session.counters.keys_fetched += 1
-            return _RepairOutcome.REPAIRED
-        if not isinstance(reply, Refused):
-            return _RepairOutcome.UNREPAIRED
-        return _RepairOutcome.OBSOLETE if reply.ballot >= record.ballot else await self._clear_promise(record)
-
-    async def _clear_promise(self, record: Record) -> _RepairOutcome:
-        """Run a full consensus round, because a replica has rejected the record after promising a higher ballot."""
-        outcome: asyncio.Future[ChangeOutcome] = asyncio.get_running_loop().create_future()
-        services = self._services
-        clear_promise(services.context, services.topology(), self.key, record, partial(set_result_once, outcome))
-        if not isinstance(await outcome, ReadBackResult):
-            return _RepairOutcome.UNREPAIRED
-        self._session.counters.keys_cleared += 1
-        return _RepairOutcome.REPAIRED
-
-    async def _join_fences(self, local: Record | None, remote: Record | None) -> _RepairOutcome:
-        """Merge the fencing tokens of two copies of one write, and send the result to each replica that lacks any."""
-        assert local is not None, "a replica that reports a ballot must have a record"
-        assert remote is not None, "a replica that reports a ballot must have a record"
-        session = self._session
-        record = local.with_fences(remote.fences)
-        replies = []
-        if record.fences != remote.fences:
-            replies.append(await session.send_remote(Accept(self.key, record, NONE)))
-            session.counters.keys_sent += isinstance(replies[-1], Accepted)
-        if record.fences != local.fences:
-            replies.append(await session.send_local(Accept(self.key, record, NONE)))
-            session.counters.keys_fetched += isinstance(replies[-1], Accepted)
-        if all(isinstance(reply, Accepted) for reply in replies):
-            return _RepairOutcome.REPAIRED
-        if any(isinstance(reply, Refused) for reply in replies):  # the replica has a newer record by now
-            return _RepairOutcome.OBSOLETE
-        return _RepairOutcome.UNREPAIRED  # the replica is unhealthy or did not reply
+async def _join_fences(session: PeerSession, key: bytes, local: Record | None, remote: Record | None) -> bool:
+    """Merge the fencing tokens of two copies of one write, and send the result to each replica that lacks any."""
+    assert local is not None, "a replica that reports a ballot must have a record"
+    assert remote is not None, "a replica that reports a ballot must have a record"
+    record = local.with_fences(remote.fences)
+    replies = []
+    if record.fences != remote.fences:
+        replies.append(await session.repair(Accept(key, record, NONE), remote=True))
+    if record.fences != local.fences:
+        replies.append(await session.repair(Accept(key, record, NONE), remote=False))
+    has_newer_record = any(isinstance(reply, Refused) for reply in replies)
+    return has_newer_record or all(isinstance(reply, Accepted) for reply in replies)
 
 
 def _is_unchanged(reply: RecordReply, row: RowSummary | None) -> bool:

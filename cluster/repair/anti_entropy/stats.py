@@ -108,7 +108,7 @@ class AntiEntropyStats:
         Only peers that share a partition with this node count. Return None if one of them has not been compared yet, or
         if there is no such peer.
         """
-        peers = {node_id for member in self._topology().members if self.shared_partitions(node_id := member.node_id)}
-        times = [self.compared_s.get(node_id) for node_id in peers - {self._own_id}]
-        known = [time_s for time_s in times if time_s is not None]
-        return min(known) if known and len(known) == len(times) else None
+        peers = set(filter(self.shared_partitions, self._topology().by_node_id)) - {self._own_id}
+        if not peers <= self.compared_s.keys():
+            return None
+        return min((self.compared_s[node_id] for node_id in peers), default=None)

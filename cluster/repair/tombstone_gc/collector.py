@@ -6,21 +6,21 @@ The package's __init__.py describes the four steps of the protocol, and why each
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable
+from collections.abc import Sequence
 from functools import partial
 
 import structlog
 
 from kvstore.cluster.coordination.services import NodeServices
-from kvstore.cluster.link.transport import broadcast
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.protocol.messages.repair import BarrierReply, ConfirmBarrier, Purge, Purged, RaiseBarrier
-from kvstore.cluster.protocol.messages.replication import PeerRequest, PeerResult, Unhealthy
+from kvstore.cluster.protocol.messages.replication import PeerResult, Unhealthy
 from kvstore.cluster.repair.anti_entropy.comparison import ReplicaComparer
 from kvstore.cluster.repair.anti_entropy.peer_session import PeerSession
 from kvstore.cluster.repair.anti_entropy.stats import ComparisonCounters
-from kvstore.cluster.repair.tombstone_gc.participant import MEMBERSHIP_CHANGING, PROBE_KEYS
+from kvstore.cluster.repair.tombstone_gc.participant import MEMBERSHIP_CHANGING, count_purgeable
 from kvstore.cluster.repair.tombstone_gc.safe_watermark import blocks_watermark, shortest_purge_after_s
+from kvstore.cluster.runtime.workers import batched
 from kvstore.storage.ballot import EPOCH_MS, ballot_of, unix_ms_of
 from kvstore.storage.engine import StorageError
 
@@ -94,14 +94,12 @@ class TombstoneCollector:
             else:
                 self.blocked_by.pop(partition, None)
         purged = 0
-        for start in range(0, len(own_partitions), PARTITIONS_AT_ONCE):
-            purged += await self._purge_group(
-                topology, own_partitions[start : start + PARTITIONS_AT_ONCE], is_full_pass
-            )
+        for group in batched(own_partitions, PARTITIONS_AT_ONCE):
+            purged += await self._purge_group(topology, group, is_full_pass)
         if purged:
             log.info("Purged tombstones", rows=purged)
 
-    async def _purge_group(self, topology: Topology, partitions: list[int], is_full_pass: bool) -> int:
+    async def _purge_group(self, topology: Topology, partitions: Sequence[int], is_full_pass: bool) -> int:
         """Confirm new GC watermarks for the partitions, and purge those that are not blocked.
 
         Return the number of rows that this node purged.
@@ -110,9 +108,8 @@ class TombstoneCollector:
         watermark = self._next_watermark()  # A replica reads the rows of partitions with the same watermark together.
         if watermark is None:
             return 0
-        attempts = (
-            self._try_to_confirm(Purge(number, watermark), replica_ids[number], is_full_pass) for number in partitions
-        )
+        purges = (Purge(partition, watermark) for partition in partitions)
+        attempts = (self._try_to_confirm(purge, replica_ids[purge.partition], is_full_pass) for purge in purges)
         confirmed = [purge for purge in await asyncio.gather(*attempts) if purge is not None]
         if self._services.topology() is not topology:  # A new replica has not taken part in the comparison.
             self.blocked_by |= {purge.partition: MEMBERSHIP_CHANGING for purge in confirmed}
@@ -140,11 +137,8 @@ class TombstoneCollector:
         Return None if the partition has no watermark yet.
         """
         watermark = self._services.watermarks.gc_watermarks.get(partition)
-        return (
-            None
-            if watermark is None
-            else max(self._services.context.ballots.now_ms() - unix_ms_of(watermark), 0) / 1000
-        )
+        now_ms = self._services.context.ballots.now_ms()
+        return None if watermark is None else max(now_ms - unix_ms_of(watermark), 0) / 1000
 
     def _next_watermark(self) -> int | None:
         """Return the next GC watermark, the ballot up to which tombstones are old enough to be purged.
@@ -162,16 +156,15 @@ class TombstoneCollector:
         services = self._services
         if watermark <= services.watermarks.gc_watermarks.get(partition, 0):
             return False
-        bounds = services.trees.partition_bounds(partition)
-        if not is_full_pass and not await services.engine.purgeable(
-            [bounds], watermark, unix_ms_of(watermark), PROBE_KEYS
-        ):
+        if not is_full_pass and not await count_purgeable(services, partition, watermark):
             return False
         topology = services.topology()
         if topology.change is not None or topology.replica_ids[partition] != node_ids:
             raise _GcBlocked(MEMBERSHIP_CHANGING)
         members = list(topology.by_node_id)
-        self._require_healthy(members)
+        is_healthy = partial(services.context.peer_health.is_writable, needs_space=False)
+        if unavailable := [self._name(node_id) for node_id in members if not is_healthy(node_id)]:
+            raise _GcBlocked(f"{', '.join(unavailable)} cannot take part in tombstone GC (down or unhealthy)")
         if not await self._send_barrier_request(members, RaiseBarrier(partition, watermark)):
             return False
         for node_id in node_ids:
@@ -180,43 +173,29 @@ class TombstoneCollector:
         await self._send_barrier_request(members, ConfirmBarrier(partition, watermark))
         return True
 
-    def _require_healthy(self, members: Iterable[int]) -> None:
-        is_healthy = partial(self._services.context.peer_health.is_writable, needs_space=False)
-        unavailable = [self._name(node_id) for node_id in members if not is_healthy(node_id)]
-        if unavailable:
-            raise _GcBlocked(f"{', '.join(unavailable)} cannot take part in tombstone GC (down or unhealthy)")
-
     async def _send_barrier_request(self, members: list[int], request: RaiseBarrier | ConfirmBarrier) -> int:
         """Ask all members to raise or confirm a barrier, which guards against old writes while tombstones are purged.
 
         Return a positive number if a member has purgeable rows. Raises _GcBlocked unless every member agrees.
         """
         purgeable = 0
-        for node_id, reply in (await self._broadcast(members, request, REPLY_TIMEOUT_S)).items():
+        for node_id, reply in (await self._services.broadcast(members, request, REPLY_TIMEOUT_S)).items():
+            name = self._name(node_id)
             if not isinstance(reply, BarrierReply):
-                raise _GcBlocked(
-                    f"tombstone GC needs every member, but {self._name(node_id)} {_describe_failure(reply)}"
-                )
+                raise _GcBlocked(f"tombstone GC needs every member, but {name} {_describe_failure(reply)}")
             if not reply.is_clear:
-                raise _GcBlocked(f"tombstone GC is blocked by node {self._name(node_id)}: {reply.reason}")
+                raise _GcBlocked(f"tombstone GC is blocked by node {name}: {reply.reason}")
             purgeable += reply.purgeable
         return purgeable
 
     async def _compare(self, node_id: int, partition: int, watermark: int) -> None:
         """Compare a partition with another replica. Raises _GcBlocked if they differ in a key as old as `watermark`."""
-        services = self._services
         name = self._name(node_id)
-        found = await self._comparer.find_differences(
-            PeerSession(services.context, node_id, services.node_id, ComparisonCounters()), [partition]
-        )
+        session = PeerSession(self._services, node_id, ComparisonCounters())
+        found = await self._comparer.find_differences(session, [partition])
         if found is None:
             raise _GcBlocked(f"the comparison of replicas with node {name} failed")
-        old = [
-            difference
-            for difference in found.differences
-            if blocks_watermark([difference.local, difference.remote], watermark)
-        ]
-        if old:
+        if old := [key for key, local, remote in found.differences if blocks_watermark([local, remote], watermark)]:
             raise _GcBlocked(
                 f"node {name} differs in {len(old)} keys, which must be repaired before tombstone GC can continue"
             )
@@ -232,7 +211,7 @@ class TombstoneCollector:
         the others have purged.
         """
         rows = 0
-        for node_id, reply in (await self._broadcast(node_ids, purge, PURGE_TIMEOUT_S)).items():
+        for node_id, reply in (await self._services.broadcast(node_ids, purge, PURGE_TIMEOUT_S)).items():
             if not isinstance(reply, Purged):
                 log.info(
                     "A replica did not confirm the tombstone purge; it will purge later",
@@ -243,12 +222,6 @@ class TombstoneCollector:
             elif node_id == self._services.node_id:
                 rows = reply.rows
         return rows
-
-    async def _broadcast(
-        self, node_ids: Iterable[int], request: PeerRequest, timeout_s: float
-    ) -> dict[int, PeerResult]:
-        """Send a request to all given nodes concurrently, and return each node's reply, or NoReply after a timeout."""
-        return await broadcast(self._services.context.transport, dict.fromkeys(node_ids, request), timeout_s)
 
     def _name(self, node_id: int) -> str:
         return self._services.topology().name_of(node_id)

@@ -43,9 +43,7 @@ class GcParticipant:
         self._services = services
         self._oldest_versions = oldest_versions
         self._barriers = services.replica.barriers
-        self._space_reclaimer = SpaceReclaimer(
-            services.engine, services.commits, services.tasks, delay_s=RECLAIM_DELAY_S
-        )
+        self._reclaimer = SpaceReclaimer(services.engine, services.commits, services.tasks, delay_s=RECLAIM_DELAY_S)
         self._purging: set[int] = set()
         self.purged = 0
         """The number of rows that tombstone GC has purged on this node since the node started."""
@@ -78,7 +76,7 @@ class GcParticipant:
         if self._services.node_id not in self._services.topology().owners[partition]:
             return  # a partition that is moving to this node gets its watermark only after all of its keys
         if self._may_purge(partition, watermark):
-            self._services.tasks.spawn(self._purge(Purge(partition, watermark), _ignore_reply, 0), "purge")
+            self._services.tasks.spawn(self._purge(Purge(partition, watermark), lambda *_: None, 0), "purge")
         else:
             self._services.replica.partitions.raise_watermark(partition, watermark)
 
@@ -115,36 +113,28 @@ class GcParticipant:
         # A write that is being displaced becomes visible to the barrier only once it is on disk.
         await self._services.commits.wait(self._services.commits.ticket)
         await self._services.ballots_durable()
-        partition = request.partition
-        watermark = request.watermark
-        reason = self._blocking_reason(partition, watermark)
+        reason = self._blocking_reason(request.partition, request.watermark)
         purgeable = 0
-        if reason is None and self._services.holds_partition(partition):
+        if reason is None and self._services.holds_partition(request.partition):
             try:
-                bounds = self._services.trees.partition_bounds(partition)
-                keys = await self._services.engine.purgeable([bounds], watermark, unix_ms_of(watermark), PROBE_KEYS)
-                purgeable = len(keys)
+                purgeable = await count_purgeable(self._services, request.partition, request.watermark)
             except StorageError as error:
                 reason = str(error)
         respond(token, BarrierReply(reason is None, reason or "", purgeable))
 
     def _confirm_barrier(self, request: ConfirmBarrier) -> PeerReply:
-        partition = request.partition
-        watermark = request.watermark
-        reason = self._blocking_reason(partition, watermark)
-        if reason is not None:
+        if (reason := self._blocking_reason(request.partition, request.watermark)) is not None:
             return BarrierReply(False, reason)
-        if self._services.holds_partition(partition):
-            self._barriers.commit(partition, watermark)
+        if self._services.holds_partition(request.partition):
+            self._barriers.commit(request.partition, request.watermark)
         else:
-            self._barriers.cancel(partition)
+            self._barriers.cancel(request.partition)
         return BarrierReply(True)
 
     def _blocking_reason(self, partition: int, watermark: int) -> str | None:
         """Return why this member cannot allow tombstones up to `watermark` to be purged, such as an old hint."""
         services = self._services
-        reason = self._barriers.failure_reason(partition, watermark)
-        if reason is not None:
+        if (reason := self._barriers.failure_reason(partition, watermark)) is not None:
             return reason
         for description, oldest_version in self._oldest_versions.items():
             version = oldest_version(partition)
@@ -157,10 +147,8 @@ class GcParticipant:
     # -- the purge ---------------------------------------------------------------------------------------------------
 
     def _may_purge(self, partition: int, watermark: int) -> bool:
-        is_verified = (
-            self._barriers.may_purge(partition, watermark) and partition not in self._services.health.recovering
-        )
-        return is_verified and partition not in self._purging
+        is_busy = partition in self._services.health.recovering or partition in self._purging
+        return self._barriers.may_purge(partition, watermark) and not is_busy
 
     async def _purge(self, purge: Purge, respond: Respond, token: int) -> None:
         partition = purge.partition
@@ -177,9 +165,11 @@ class GcParticipant:
         self._barriers.note_purged(partition, watermark)
         self.purged += rows
         if rows:
-            self._space_reclaimer.start()
+            self._reclaimer.start()
         respond(token, Purged(rows))
 
 
-def _ignore_reply(token: int, reply: PeerReply) -> None:
-    """Discard the reply of a purge that this node started on its own."""
+async def count_purgeable(services: NodeServices, partition: int, watermark: int) -> int:
+    """Return the number of this replica's rows that a purge up to `watermark` would delete, or PROBE_KEYS if more."""
+    bounds = services.trees.partition_bounds(partition)
+    return len(await services.engine.purgeable([bounds], watermark, unix_ms_of(watermark), PROBE_KEYS))
