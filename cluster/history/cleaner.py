@@ -55,9 +55,8 @@ class HistoryCleaner:
 
     def _is_lowest_member(self) -> bool:
         is_alive = self._services.context.transport.is_alive
-        return not any(
-            is_alive(other) for other in self._services.topology().by_node_id if other < self._services.node_id
-        )
+        members = self._services.topology().by_node_id
+        return not any(is_alive(other) for other in members if other < self._services.node_id)
 
     async def sweep(self, prefix: bytes = b"") -> None:
         """Trim and clean the histories of all keys with a prefix. Raises RegisterError."""
@@ -85,11 +84,10 @@ class HistoryCleaner:
             await self._keys.write(row.key, None, row.version, timeout_s)
 
         history, version = await self._keys.read_history(key, timeout_s)
+        prefix = history.value_prefix
         after = None
         while True:
-            found = await self._keys.page(
-                history.value_prefix, after, timeout_s, values=False, end=history.leftovers_end
-            )
+            found = await self._keys.page(prefix, after, timeout_s, values=False, end=history.leftovers_end)
             if found.entries:
                 end = (await self._keys.read_history(key, timeout_s))[0].leftovers_end
                 await for_each_concurrently([row for row in found.entries if row.key < end], delete, at_once)
@@ -97,6 +95,5 @@ class HistoryCleaner:
                 break
         is_needed = history.is_needed(self._policies.table.coverage_of(key), self._now_ms())
         if version and (history.has_leftovers or not is_needed):
-            await self._keys.write(
-                history_key(key), history.cleaned().encode() if is_needed else None, version, timeout_s
-            )
+            head = history.cleaned().encode() if is_needed else None
+            await self._keys.write(history_key(key), head, version, timeout_s)

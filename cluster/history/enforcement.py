@@ -39,6 +39,7 @@ from kvstore.cluster.model.requests import (
 )
 from kvstore.cluster.protocol.versions import HISTORY_PAGES_PROTOCOL
 from kvstore.cluster.protocol.writes import retries
+from kvstore.cluster.runtime.workers import batched
 from kvstore.cluster.transactions.outcomes import (
     NotYetSupported,
     Recording,
@@ -102,8 +103,7 @@ class PolicyEnforcer:
             return bool(policy.keep_versions) and not (policy.is_too_large(request.value) or request.condition.kind)
 
         shared = [index for index in indexes if can_share(requests[index])]
-        groups = [shared[first : first + GROUP_KEYS_MAX] for first in range(0, len(shared), GROUP_KEYS_MAX)]
-        return [*groups, *([index] for index in sorted({*indexes}.difference(shared)))]
+        return [*batched(shared, GROUP_KEYS_MAX), *([index] for index in sorted({*indexes}.difference(shared)))]
 
     async def write(
         self, requests: Sequence[WriteRequest], timeout_s: float, author: Author | None

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
-
 from kvstore.cluster.coordination.coordinator import Coordinator
+from kvstore.cluster.coordination.reading.listing import ListFunction
 from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.history import History, history_key
@@ -14,7 +13,6 @@ from kvstore.cluster.model.requests import (
     ConditionKind,
     Conflict,
     ListOk,
-    ListOutcome,
     ListRequest,
     ReadOk,
     ReadRequest,
@@ -29,9 +27,7 @@ PAGE_KEYS = 256
 class InternalKeys:
     """All methods raise RegisterError if too few replicas reply."""
 
-    def __init__(
-        self, services: NodeServices, coordinator: Coordinator, page: Callable[[ListRequest], Awaitable[ListOutcome]]
-    ) -> None:
+    def __init__(self, services: NodeServices, coordinator: Coordinator, page: ListFunction) -> None:
         self._services = services
         self._coordinator = coordinator
         self._page = page

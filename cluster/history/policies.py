@@ -13,7 +13,6 @@ from collections.abc import Callable, Iterable
 
 from kvstore.cluster.coordination.reading.listing import ReadFunction
 from kvstore.cluster.coordination.services import NodeServices
-from kvstore.cluster.link.transport import broadcast
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.locks.register import Register
 from kvstore.cluster.model.policies import POLICIES_KEY, POLICIES_MAX, Policy, PolicyTable
@@ -148,12 +147,7 @@ class Policies:
 
     async def _announce_once(self, timeout_s: float) -> tuple[str, ...]:
         topology = self._services.topology()
-        requests = dict.fromkeys(topology.by_node_id, AdoptPolicies())
-        replies = await broadcast(self._services.context.transport, requests, timeout_s)
-        return topology.names(
-            [
-                node_id
-                for node_id, reply in replies.items()
-                if not isinstance(reply, PoliciesAdopted) or reply.epoch > topology.epoch
-            ]
-        )
+        replies = await self._services.broadcast(topology.by_node_id, AdoptPolicies(), timeout_s)
+        adopted = {node_id: reply.epoch for node_id, reply in replies.items() if isinstance(reply, PoliciesAdopted)}
+        confirmed = {node_id for node_id, epoch in adopted.items() if epoch <= topology.epoch}
+        return topology.names(replies.keys() - confirmed)

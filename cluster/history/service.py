@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import NamedTuple
 
 from msgspec.structs import replace
 
 from kvstore.cluster.coordination.coordinator import Coordinator
+from kvstore.cluster.coordination.reading.listing import ListFunction
 from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.history.cleaner import HistoryCleaner
 from kvstore.cluster.history.internal_keys import InternalKeys
@@ -17,8 +18,8 @@ from kvstore.cluster.history.policies import Policies
 from kvstore.cluster.model.history import HISTORY_PREFIX, Entry, History, history_key, history_prefix
 from kvstore.cluster.model.keys import REGISTER_PREFIX
 from kvstore.cluster.model.locks.register import MayBeChanged, NotChanged
-from kvstore.cluster.model.requests import ListOutcome, ListRequest
 from kvstore.cluster.model.timeline import RollbackStep, Timeline, may_have_changed_unrecorded
+from kvstore.cluster.runtime.workers import batched
 from kvstore.storage.record import Record
 
 PAGE_BYTES = 4 << 20
@@ -41,11 +42,7 @@ class HistoryService:
     """
 
     def __init__(
-        self,
-        services: NodeServices,
-        policies: Policies,
-        coordinator: Coordinator,
-        page: Callable[[ListRequest], Awaitable[ListOutcome]],
+        self, services: NodeServices, policies: Policies, coordinator: Coordinator, page: ListFunction
     ) -> None:
         self._policies = policies
         self._keys = InternalKeys(services, coordinator, page)
@@ -113,8 +110,7 @@ class HistoryService:
         if self._policies.table.may_miss_changes_under(prefix, at_ms, self.now_ms()):
             histories, last = await self._with_unrecorded(histories, last, prefix, at_ms, after, timeout_s)
         steps: list[RollbackStep] = []
-        for first in range(0, len(histories), READS_AT_ONCE):
-            group = histories[first : first + READS_AT_ONCE]
+        for group in batched(histories, READS_AT_ONCE):
             steps += filter(None, await asyncio.gather(*(self._step(each, at_ms, timeout_s) for each in group)))
             if sum(step.entry.size or 0 for step in steps if step.entry) >= PAGE_BYTES:
                 return steps, _cursor_of(group[-1])
@@ -141,8 +137,7 @@ class HistoryService:
         histories, last = await self._histories(prefix, after, timeout_s) or ([], None)
         histories = [history for history in histories if history.entries or history.has_leftovers]
         count = 0
-        for first in range(0, len(histories), READS_AT_ONCE):
-            group = histories[first : first + READS_AT_ONCE]
+        for group in batched(histories, READS_AT_ONCE):
             with _after_erasing():
                 count += sum(await asyncio.gather(*(self.erase(history.key, timeout_s) for history in group)))
             if self._now_s() >= until_s:
@@ -174,11 +169,10 @@ class HistoryService:
         known = {history.key for history in histories}
         extended = [history for history in histories if last is None or _cursor_of(history) <= last]
         for row in found.entries:
+            if row.key in known or (last is not None and row.key > last):
+                continue
             coverage = self._policies.table.coverage_of(row.key)
-            is_candidate = row.key not in known and (last is None or row.key <= last)
-            if is_candidate and may_have_changed_unrecorded(
-                row.version, coverage, at_ms, self.now_ms(), has_one_clock=False
-            ):
+            if may_have_changed_unrecorded(row.version, coverage, at_ms, self.now_ms(), has_one_clock=False):
                 # The history of a very long key has another name, and may be in another page.
                 is_short = _cursor_of(History(row.key)) == row.key
                 if is_short or not (await self._keys.read_history(row.key, timeout_s))[1]:
@@ -205,8 +199,8 @@ class HistoryService:
         """Read the pages that reach back to `at_ms`, which by default are all."""
         names = [*map(history.page_key, history.pages_back_to(at_ms))]
         pages: list[bytes | None] = []
-        for first in range(0, len(names), READS_AT_ONCE):
-            reads = (self._keys.read(name, timeout_s) for name in names[first : first + READS_AT_ONCE])
+        for group in batched(names, READS_AT_ONCE):
+            reads = (self._keys.read(name, timeout_s) for name in group)
             pages += [record.value if record else None for record in await asyncio.gather(*reads)]
         return Timeline(history, pages, current, self._policies.table.coverage_of(history.key), self.now_ms())
 

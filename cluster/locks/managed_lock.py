@@ -18,21 +18,10 @@ import structlog
 from kvstore.cluster.locks.wait_queue import LockWaitQueue
 from kvstore.cluster.model.locks.lease_tracker import LeaseTracker
 from kvstore.cluster.model.locks.lock import RegisterLock
-from kvstore.cluster.model.locks.outcomes import (
-    LockBusy,
-    LockGranted,
-    LockNotHeld,
-    LockQueued,
-    LockReleased,
-)
+from kvstore.cluster.model.locks.outcomes import LockBusy, LockGranted, LockNotHeld, LockQueued, LockReleased
 from kvstore.cluster.model.locks.register import Register, RegisterError
 from kvstore.cluster.model.locks.state import GrantId, LockGrant, LockRequest, LockState
-from kvstore.cluster.protocol.messages.locks import (
-    LockAcquire,
-    LockStep,
-    LockStepOutcome,
-    WaiterEntry,
-)
+from kvstore.cluster.protocol.messages.locks import LockAcquire, LockStep, LockStepOutcome, WaiterEntry
 from kvstore.cluster.runtime.clock import Clock
 from kvstore.cluster.runtime.tasks import Tasks
 

@@ -28,15 +28,13 @@ from typing import Any, assert_never
 
 import structlog
 
-from kvstore.cluster.link.transport import send_request
+from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.locks.managed_lock import ManagedLock, granted_outcome, outcome_of_change
 from kvstore.cluster.locks.replicated_register import ReplicatedRegisters, change_failure_of
 from kvstore.cluster.locks.wait_queue import TICKETS_PER_MS
 from kvstore.cluster.model.locks.lease_tracker import LeaseTracker
 from kvstore.cluster.model.locks.lock import RegisterLock
-from kvstore.cluster.model.locks.outcomes import (
-    WaiterStatus,
-)
+from kvstore.cluster.model.locks.outcomes import WaiterStatus
 from kvstore.cluster.model.locks.register import Register, RegisterError
 from kvstore.cluster.model.locks.state import LockGrant, LockState, decode, encode
 from kvstore.cluster.protocol.messages.locks import (
@@ -58,7 +56,7 @@ from kvstore.cluster.protocol.messages.locks import (
 )
 from kvstore.cluster.protocol.messages.replication import EarlyReply, NoReply, PeerResult, Respond
 from kvstore.cluster.runtime.clock import sleep_to_tick
-from kvstore.cluster.runtime.tasks import Tasks, set_result_once
+from kvstore.cluster.runtime.tasks import set_result_once
 from kvstore.cluster.write_path.batch import Witness
 from kvstore.storage.keyspace import partition_of
 
@@ -87,11 +85,11 @@ log = structlog.get_logger()
 class LockManager:
     """Grants, renews, releases and expires the locks whose keys have this node as their primary."""
 
-    def __init__(self, registers: ReplicatedRegisters, tasks: Tasks) -> None:
+    def __init__(self, services: NodeServices, registers: ReplicatedRegisters) -> None:
         self._registers = registers
-        self._context = registers.context
-        self._topology = registers.topology
-        self._tasks = tasks
+        self._services = services
+        self._context = services.context
+        self._topology = services.topology
         self._clock = self._context.clock
         self._leases = LeaseTracker(self._context.clock)
         self._locks: dict[bytes, ManagedLock] = {}
@@ -142,12 +140,10 @@ class LockManager:
                 if request.is_release:
                     lock.submit(lambda: run_and_reply(lock.release(lock_token, left_s, via=via)))
                 else:
-                    self._tasks.spawn(run_and_reply(lock.renew(lock_token, left_s, via)), "renew a lock")
+                    self._services.tasks.spawn(run_and_reply(lock.renew(lock_token, left_s, via)), "renew a lock")
             case RegisterWaiters(waiting=announced):
-                respond(
-                    token,
-                    LockQueueReply([(entry.number, self._managed_lock(entry.key).add(entry)) for entry in announced]),
-                )
+                tickets = [(entry.number, self._managed_lock(entry.key).add(entry)) for entry in announced]
+                respond(token, LockQueueReply(tickets))
             case LockWithdraw(key=key):
                 if key in self._locks:
                     self._locks[key].queue.remove(request.node_id, request.number)
@@ -193,12 +189,10 @@ class LockManager:
         return len(lock.queue) if lock is not None else 0, remaining
 
     def _managed_lock(self, key: bytes) -> ManagedLock:
-        lock = self._locks.get(key)
-        if lock is None:
+        if key not in self._locks:
             register_lock = RegisterLock(key, self._registers.of(key), self._leases)
-            lock = ManagedLock(register_lock, self._leases, self, self._clock, self._tasks)
-            self._locks[key] = lock
-        return lock
+            self._locks[key] = ManagedLock(register_lock, self._leases, self, self._clock, self._services.tasks)
+        return self._locks[key]
 
     # -- callbacks from each ManagedLock -- --------------------------------------------------------------------
 
@@ -217,11 +211,9 @@ class LockManager:
             self._collections[partition] = collected
             self._collect_waiters(partition, collected)
         if not collected.done():
-            await asyncio.wait([collected], timeout=COLLECT_TIMEOUT_S + self._longest_round_trip_s())
+            round_trip_s = self._context.peer_health.distances.longest_s(list(self._topology().by_node_id))
+            await asyncio.wait([collected], timeout=COLLECT_TIMEOUT_S + round_trip_s)
             set_result_once(collected, None)
-
-    def _longest_round_trip_s(self) -> float:
-        return self._context.peer_health.distances.longest_s(list(self._topology().by_node_id))
 
     def _collect_waiters(self, partition: int, collected: asyncio.Future[None]) -> None:
         transport = self._context.transport
@@ -241,7 +233,7 @@ class LockManager:
     async def confirm(self, waiting: WaiterEntry) -> bool | None:
         """Return whether a queued client still wants the lock, or None if the client's node does not reply."""
         timeout_s = CONFIRM_TIMEOUT_S + self._context.peer_health.distances.round_trip_s(waiting.node_id)
-        reply = await send_request(self._context.transport, waiting.node_id, LockConfirm(waiting.number), timeout_s)
+        reply = await self._services.send(waiting.node_id, LockConfirm(waiting.number), timeout_s)
         if isinstance(reply, LockWaiterReply):
             return reply.yes
         self._unresponsive_until_s[waiting.node_id] = self._clock.monotonic_s() + SKIP_UNRESPONSIVE_S
@@ -275,21 +267,15 @@ class LockManager:
 
     def announce_free_permit(self, key: bytes, state: LockState) -> None:
         """Send a lock's state to the replicas of its key, so that the lock's manager serves its waiters at once."""
-        for node_id in self._topology().replicas_of(key):
-            self._context.transport.send(node_id, InspectLocks([(key, encode(state))]), lambda *_: None)
+        self._services.notify(self._topology().replicas_of(key), InspectLocks([(key, encode(state))]))
 
     def unresponsive_nodes(self) -> frozenset[int]:
         """Return the ids of the unresponsive nodes.
 
         Clients that wait for a lock through these nodes are skipped for now.
         """
-        if not self._unresponsive_until_s:
-            return frozenset()
         now_s = self._clock.monotonic_s()
-        self._unresponsive_until_s = {
-            node_id: until_s for node_id, until_s in self._unresponsive_until_s.items() if until_s > now_s
-        }
-        return frozenset(self._unresponsive_until_s)
+        return frozenset(node_id for node_id, until_s in self._unresponsive_until_s.items() if until_s > now_s)
 
     def schedule_expiry(self, key: bytes) -> None:
         """Schedule a check for the time at which the lock's next lease expires, unless a check is already scheduled."""

@@ -85,8 +85,7 @@ class LockProxy:
     def __init__(self, services: NodeServices) -> None:
         self._context = services.context
         self._topology = services.topology
-        self._own_id = services.node_id
-        self._tasks = services.tasks
+        self._services = services
         self._clock = services.context.clock
         self._waiters: dict[int, LockWaiter] = {}
         self._delivered: OrderedDict[int, int] = OrderedDict()
@@ -128,7 +127,7 @@ class LockProxy:
         reply_by_s = started_s + FIRST_REPLY_SHARE * timeout_s
         self._last_number += 1
         ticket = max(1, self._clock.wall_ms() - round(waited_s * 1000)) * TICKETS_PER_MS if waited_s else 0
-        entry = WaiterEntry(key, self._own_id, self._last_number, ticket, request)
+        entry = WaiterEntry(key, self._services.node_id, self._last_number, ticket, request)
         while True:
             waiter = LockWaiter(entry, client, wait_s > 0, self._clock.monotonic_s())
             left_s = deadline_s - waiter.confirmed_s if waiter.waits else timeout_s
@@ -172,15 +171,14 @@ class LockProxy:
                 self._send_acquire(waiter, left_s)
             return left_s if waiter.waits else min(left_s, MANAGER_CHECK_S)
 
+        first_check_s = left_s if waiter.waits else min(left_s, MANAGER_CHECK_S)
         try:
-            return await await_with_timer(
-                waiter.outcome, left_s if waiter.waits else min(left_s, MANAGER_CHECK_S), check_progress
-            )
+            return await await_with_timer(waiter.outcome, first_check_s, check_progress)
         finally:
             is_delivered = number in self._delivered  # If so, the manager has already dequeued the waiter.
             if self._waiters.pop(number, None) is not None and waiter.manager_id >= 0 and not is_delivered:
-                withdraw = LockWithdraw(waiter.entry.key, self._own_id, number)
-                self._context.transport.send(waiter.manager_id, withdraw, _ignore)
+                withdraw = LockWithdraw(waiter.entry.key, waiter.entry.node_id, number)
+                self._services.notify([waiter.manager_id], withdraw)
 
     async def _renew_if_stale(
         self, waiter: LockWaiter, granted: LockGranted, timeout_s: float
@@ -360,9 +358,8 @@ class LockProxy:
                 set_result_once(future, NoReply(sent=True))
             return min(left_s, MANAGER_CHECK_S)
 
-        return await await_with_timer(
-            future, min(deadline_s - self._clock.monotonic_s(), MANAGER_CHECK_S), check_progress
-        )
+        first_check_s = min(deadline_s - self._clock.monotonic_s(), MANAGER_CHECK_S)
+        return await await_with_timer(future, first_check_s, check_progress)
 
     def _can_reply(self, node_id: int) -> bool:
         """Return True if a reply from the node can be expected. A node that is shutting down finishes its requests."""
@@ -372,7 +369,7 @@ class LockProxy:
 
     def _release_undelivered(self, key: bytes, token: bytes) -> None:
         """Release a lock in the background, because the client with the lock token `token` never received its grant."""
-        self._tasks.spawn(self.release(key, token, RELEASE_TIMEOUT_S), "release an undelivered lock grant")
+        self._services.tasks.spawn(self.release(key, token, RELEASE_TIMEOUT_S), "release an undelivered lock grant")
 
     # -- requests from managers --------------------------------------------------------------------------------
 
@@ -401,12 +398,5 @@ class LockProxy:
 
     def _waiters_in_partition(self, partition: int) -> list[WaiterEntry]:
         partitions = self._topology().partitions
-        return [
-            waiter.entry
-            for waiter in self._waiters.values()
-            if not waiter.outcome.done() and partition_of(waiter.entry.key, partitions) == partition
-        ]
-
-
-def _ignore(node_id: int, reply: PeerResult) -> None:
-    """Discard a reply that needs no action."""
+        entries = (waiter.entry for waiter in self._waiters.values() if not waiter.outcome.done())
+        return [entry for entry in entries if partition_of(entry.key, partitions) == partition]

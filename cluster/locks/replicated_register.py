@@ -9,9 +9,10 @@ only values are sent.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Sequence
 from functools import partial
 
+from kvstore.cluster.coordination.reading.listing import ReadFunction
 from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.coordination.writing.primary import Primary
 from kvstore.cluster.model.changes import Compute, ComputeResult, PutChange
@@ -29,7 +30,6 @@ from kvstore.cluster.model.requests import (
     Conflict,
     NodeOverloaded,
     ReadOk,
-    ReadOutcome,
     ReadRequest,
     ReplicasUnavailable,
     TimedOut,
@@ -52,15 +52,11 @@ ProposalOutcome = ChangeOutcome | ComputeResult
 class ReplicatedRegisters:
     """Creates the ReplicatedRegister for a key, and holds the dependencies that all registers of a node share."""
 
-    def __init__(
-        self, services: NodeServices, primary: Primary, read: Callable[[ReadRequest], Awaitable[ReadOutcome]]
-    ) -> None:
+    def __init__(self, services: NodeServices, primary: Primary, read: ReadFunction) -> None:
         """Create the factory of replicated registers. `read` is the function with which this node reads a key."""
-        self.context = services.context
+        self.services = services
         self.primary = primary
         self.read = read
-        self.topology = services.topology
-        self._own_id = services.node_id
         self.has_stepped_down = False
         """True once this node is shutting down.
 
@@ -76,15 +72,16 @@ class ReplicatedRegisters:
 
     @property
     def majority(self) -> int:
-        return self.topology().majority
+        return self.services.topology().majority
 
     def is_primary_of_key(self, key: bytes) -> bool:
         """Return True if this node considers itself the primary of `key`."""
-        return self.is_primary_among(self.topology().replicas_of(key))
+        return self.is_primary_among(self.services.topology().replicas_of(key))
 
     def is_primary_among(self, node_ids: Sequence[int]) -> bool:
         """Return True if this node considers itself the primary among `node_ids`, the replicas of a key."""
-        return not self.has_stepped_down and self.context.peer_health.primary_of(node_ids) == self._own_id
+        services = self.services
+        return not self.has_stepped_down and services.context.peer_health.primary_of(node_ids) == services.node_id
 
 
 class ReplicatedRegister:
@@ -94,7 +91,7 @@ class ReplicatedRegister:
         self.key = key
         self._witness = witness
         self._registers = registers
-        self._clock = registers.context.clock
+        self._context = registers.services.context
 
     async def read(self, timeout_s: float) -> bytes | None:
         """Return the register's value from a strong read, or None if the register has no value.
@@ -110,10 +107,10 @@ class ReplicatedRegister:
         Raises NotChanged if the change was certainly not applied (ReplicasUnavailable or NodeOverloaded), and
         MayBeChanged if the outcome is unknown.
         """
-        deadline_s = self._clock.monotonic_s() + timeout_s
+        deadline_s = self._context.clock.monotonic_s() + timeout_s
         if self._registers.is_primary_of_key(self.key):
             return await self._compute(function, deadline_s)
-        while (left_s := deadline_s - self._clock.monotonic_s()) > 0:
+        while (left_s := deadline_s - self._context.clock.monotonic_s()) > 0:
             try:
                 record = await self._read_record(left_s)
             except NotChanged as error:
@@ -121,13 +118,14 @@ class ReplicatedRegister:
                     raise NotChanged(ReplicasUnavailable(error.reason.needed, error.reason.got, ())) from None
                 raise
             before = record.value if record is not None else None
-            after = function(before, self._registers.context.ballots.now_ms())
+            after = function(before, self._context.ballots.now_ms())
             if after is None:
                 return RegisterResult(before, is_new=False)
             condition = _ABSENT
             if record is not None and before is not None:
                 condition = Condition(ConditionKind.IF_VERSION, record.version)
-            outcome = await self._propose(PutChange(after, CONTENT_TYPE, condition), deadline_s)
+            put = PutChange(after, CONTENT_TYPE, condition)
+            outcome = await self._registers.services.propose(self.key, put, deadline_s)
             if isinstance(outcome, WriteOk):
                 return RegisterResult(after, is_new=True)
             if not isinstance(outcome, Conflict):
@@ -144,29 +142,14 @@ class ReplicatedRegister:
         witness = self._witness
         if witness is not None:
             function, witness = _reporting_both_values(function, witness)
-        compute = Compute(function, self._registers.context.ballots.now_ms(), CONTENT_TYPE)
-        outcome = await self._propose(compute, deadline_s, witness)
-        if isinstance(outcome, ComputeResult):
+        compute = Compute(function, self._context.ballots.now_ms(), CONTENT_TYPE)
+        future: asyncio.Future[ProposalOutcome] = asyncio.get_running_loop().create_future()
+        batch = batch_of_one(self.key, compute, self._registers.majority, deadline_s, partial(set_result_once, future))
+        batch.witness = witness
+        self._registers.primary.submit(batch)  # A function cannot be forwarded, so this node proposes the change.
+        if isinstance(outcome := await future, ComputeResult):
             return RegisterResult(outcome.record.value if outcome.record is not None else None, outcome.is_new)
         raise _register_error(outcome)
-
-    async def _propose(
-        self, change: PutChange | Compute, deadline_s: float, witness: Witness | None = None
-    ) -> ProposalOutcome:
-        """Propose a write to the register and return its outcome.
-
-        Cancelling the caller does not stop a submitted write.
-        """
-        future: asyncio.Future[ProposalOutcome] = asyncio.get_running_loop().create_future()
-        majority = self._registers.majority
-        on_outcome = partial(set_result_once, future)
-        if isinstance(change, Compute):  # A function cannot be forwarded, so this node proposes the change.
-            batch = batch_of_one(self.key, change, majority, deadline_s, on_outcome)
-            batch.witness = witness
-            self._registers.primary.submit(batch)
-        else:
-            self._registers.context.submit(self.key, change, majority, deadline_s, on_outcome)
-        return await future
 
 
 def _reporting_both_values(function: RegisterFunction, witness: Witness) -> tuple[RegisterFunction, Witness]:

@@ -8,11 +8,11 @@ from __future__ import annotations
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Collection, Sequence
+from collections.abc import Collection, Sequence
 
+from kvstore.cluster.coordination.reading.listing import ListFunction, ReadFunction
 from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.coordination.writing.primary import Primary
-from kvstore.cluster.link.transport import send_request
 from kvstore.cluster.locks.manager import LockManager
 from kvstore.cluster.locks.proxy import FIRST_REPLY_SHARE, LockProxy, ProxyRequest
 from kvstore.cluster.locks.replicated_register import ReplicatedRegisters, change_failure_of
@@ -21,18 +21,9 @@ from kvstore.cluster.model.locks import outcomes
 from kvstore.cluster.model.locks.lease_tracker import LeaseTracker
 from kvstore.cluster.model.locks.lock import RegisterLock
 from kvstore.cluster.model.locks.register import NotChanged, RegisterError
-from kvstore.cluster.model.locks.state import LockRequest, LockState, decode, lock_key, lock_name_of
+from kvstore.cluster.model.locks.state import LockRequest, decode, lock_key, lock_name_of
 from kvstore.cluster.model.locks.vote import Proposal, Vote, VoteDecision, VoteOutcome, vote_key
-from kvstore.cluster.model.requests import (
-    ListOk,
-    ListOutcome,
-    ListRequest,
-    NodeOverloaded,
-    ReadOutcome,
-    ReadRequest,
-    ReplicasUnavailable,
-    TimedOut,
-)
+from kvstore.cluster.model.requests import ListOk, ListRequest, NodeOverloaded, ReplicasUnavailable, TimedOut
 from kvstore.cluster.protocol.messages.locks import (
     InspectLocks,
     InspectLocksReply,
@@ -64,19 +55,14 @@ waiters in the queue.
 class ClusterLocks:
     """Provides lock and vote operations on one node, and owns that node's lock proxy and lock manager."""
 
-    def __init__(
-        self,
-        services: NodeServices,
-        primary: Primary,
-        read: Callable[[ReadRequest], Awaitable[ReadOutcome]],
-        page: Callable[[ListRequest], Awaitable[ListOutcome]],
-    ) -> None:
+    def __init__(self, services: NodeServices, primary: Primary, read: ReadFunction, page: ListFunction) -> None:
+        self._services = services
         self._context = services.context
         self._topology = services.topology
         self._page = page
         self.registers = ReplicatedRegisters(services, primary, read)
         self.proxy = LockProxy(services)
-        self.manager = LockManager(self.registers, services.tasks)
+        self.manager = LockManager(services, self.registers)
 
     def handle(
         self, request: LockPeerRequest, age_ms: int, rejection_reason: str | None, respond: Respond, token: int
@@ -185,10 +171,8 @@ class ClusterLocks:
             majority = self._topology().majority
             if left_s <= 0:
                 return TimedOut(majority, 0, ())
-            listed = await self._page(
-                ListRequest(lock_key(prefix), after_key, PAGE_KEYS, True, Level.STRONG, majority, left_s)
-            )
-            if not isinstance(listed, ListOk):
+            request = ListRequest(lock_key(prefix), after_key, PAGE_KEYS, True, Level.STRONG, majority, left_s)
+            if not isinstance(listed := await self._page(request), ListOk):
                 return listed
             values = [(entry.key, entry.value or b"") for entry in listed.entries]
             inspect_timeout_s = max(INSPECT_TIMEOUT_S, min(LIST_INSPECT_TIMEOUT_S, left_s / 3))
@@ -203,30 +187,24 @@ class ClusterLocks:
         self, values: Sequence[tuple[bytes, bytes]], inspect_timeout_s: float
     ) -> list[outcomes.LockStatus]:
         """Return the status of each lock, from its stored state and the waiters and leases that its manager reports."""
-        states = {key: decode(value) if value else LockState() for key, value in values}
         by_manager: defaultdict[int, list[tuple[bytes, bytes]]] = defaultdict(list)
         for key, value in values:
             manager_id = self._context.peer_health.primary_of(self._topology().replicas_of(key))
             if manager_id is not None and value:
                 by_manager[manager_id].append((key, value))
-        inspections: dict[bytes, _Inspection] = {}
-        for found in await asyncio.gather(
-            *(self._inspect(node_id, locks, inspect_timeout_s) for node_id, locks in by_manager.items())
-        ):
-            inspections |= found
-        return [_lock_status(lock_name_of(key), states[key], inspections.get(key)) for key, _ in values]
+        requests = (self._inspect(node_id, locks, inspect_timeout_s) for node_id, locks in by_manager.items())
+        reports = await asyncio.gather(*requests)
+        inspections = {key: inspection for report in reports for key, inspection in report.items()}
+        return [_lock_status(key, value, inspections.get(key)) for key, value in values]
 
     async def _inspect(
-        self, node_id: int, locks: list[tuple[bytes, bytes]], inspect_timeout_s: float
+        self, node_id: int, locks: list[tuple[bytes, bytes]], timeout_s: float
     ) -> dict[bytes, _Inspection]:
-        reply = await send_request(self._context.transport, node_id, InspectLocks(locks), inspect_timeout_s)
+        reply = await self._services.send(node_id, InspectLocks(locks), timeout_s)
         if not isinstance(reply, InspectLocksReply):
             return {}
         inspections = zip(locks, reply.queues, reply.first_waiters or [[] for _ in locks], strict=False)
-        return {
-            key: (waiters, dict(remaining), first_waiters)
-            for (key, _), (waiters, remaining), first_waiters in inspections
-        }
+        return {key: (waiters, dict(remaining), first) for (key, _), (waiters, remaining), first in inspections}
 
     async def propose(self, name: str, proposal: Proposal, timeout_s: float) -> VoteOutcome | outcomes.LockFailure:
         """Propose a value for a vote, a decision that is made only once.
@@ -234,29 +212,27 @@ class ClusterLocks:
         The proposal wins unless the vote is decided.
         """
         try:
-            return await self._vote(name).propose(proposal, timeout_s)
+            return await Vote(self.registers.of(vote_key(name))).propose(proposal, timeout_s)
         except RegisterError as failure:
             return change_failure_of(failure)
 
     async def decision(self, name: str, timeout_s: float) -> VoteDecision | outcomes.LockReadFailure | None:
         """Return the decision of a vote, or None if the vote is undecided."""
         try:
-            return await self._vote(name).decision(timeout_s)
+            return await Vote(self.registers.of(vote_key(name))).decision(timeout_s)
         except NotChanged as error:
             return _read_failure_of(error)
 
-    def _vote(self, name: str) -> Vote:
-        return Vote(self.registers.of(vote_key(name)))
 
-
-def _lock_status(name: str, state: LockState, inspection: _Inspection | None) -> outcomes.LockStatus:
+def _lock_status(key: bytes, value: bytes, inspection: _Inspection | None) -> outcomes.LockStatus:
+    state = decode(value or None)
     waiters, remaining, first_waiters = inspection if inspection is not None else (0, {}, ())
     holders = tuple(
         outcomes.HolderStatus(grant.owner, grant.fence, grant.ttl_ms, remaining.get(grant.fence), grant.renewals)
         for grant in state.grants
         if remaining.get(grant.fence) != 0.0  # Hide an expired grant that the manager has not removed yet.
     )
-    return outcomes.LockStatus(name, state.fence, state.permits, holders, waiters, tuple(first_waiters))
+    return outcomes.LockStatus(lock_name_of(key), state.fence, state.permits, holders, waiters, tuple(first_waiters))
 
 
 def _read_failure_of(error: NotChanged) -> outcomes.LockReadFailure:

@@ -11,6 +11,8 @@ from __future__ import annotations
 from bisect import insort
 from collections.abc import Collection, Iterator
 
+from msgspec.structs import replace
+
 from kvstore.cluster.protocol.messages.locks import WaiterEntry
 
 WAITER_TIMEOUT_S = 6.0
@@ -48,16 +50,10 @@ class LockWaitQueue:
         if waiter_id in self._announced_s:
             self._announced_s[waiter_id] = now_s
             return next(entry.ticket for entry in self._entries if (entry.node_id, entry.number) == waiter_id)
-        ticket = waiting.ticket
-        if not ticket:
-            last = self._entries[-1].ticket if self._entries else 0
-            ticket = max(last + 1, now_ms * TICKETS_PER_MS)
+        last = self._entries[-1].ticket if self._entries else 0
+        ticket = waiting.ticket or max(last + 1, now_ms * TICKETS_PER_MS)
         self._announced_s[waiter_id] = now_s
-        insort(
-            self._entries,
-            WaiterEntry(waiting.key, waiting.node_id, waiting.number, ticket, waiting.request),
-            key=lambda entry: entry.sort_key,
-        )
+        insort(self._entries, replace(waiting, ticket=ticket), key=lambda entry: entry.sort_key)
         return ticket
 
     def remove(self, node_id: int, number: int) -> None:

@@ -8,21 +8,17 @@ from __future__ import annotations
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from functools import partial
 
+from msgspec.structs import replace
+
 from kvstore.cluster.coordination.services import NodeServices
-from kvstore.cluster.model.locks.outcomes import (
-    WaiterConnection,
-)
-from kvstore.cluster.protocol.messages.locks import (
-    LockQueueReply,
-    LockStepOutcome,
-    RegisterWaiters,
-    WaiterEntry,
-)
+from kvstore.cluster.model.locks.outcomes import WaiterConnection
+from kvstore.cluster.protocol.messages.locks import LockQueueReply, LockStepOutcome, RegisterWaiters, WaiterEntry
 from kvstore.cluster.protocol.messages.replication import PeerResult
 from kvstore.cluster.runtime.tasks import set_result_once
+from kvstore.cluster.runtime.workers import batched
 
 MANAGER_CHECK_S = 0.1
 """How often a lock proxy checks whether the lock manager that it is waiting for has changed or failed."""
@@ -60,8 +56,7 @@ class LockWaiter:
 
     def set_ticket(self, ticket: int) -> None:
         """Remember the waiter's ticket (its place in the lock's queue), so that the place survives a failover."""
-        entry = self.entry
-        self.entry = WaiterEntry(entry.key, entry.node_id, entry.number, ticket, entry.request)
+        self.entry = replace(self.entry, ticket=ticket)
 
 
 class WaiterAnnouncer:
@@ -69,11 +64,8 @@ class WaiterAnnouncer:
 
     def __init__(self, services: NodeServices, waiters: Mapping[int, LockWaiter]) -> None:
         """Create the announcer. `waiters` is the lock proxy's live table of waiters, by waiter number."""
-        self._context = services.context
-        self._topology = services.topology
+        self._services = services
         self._waiters = waiters
-        self._tasks = services.tasks
-        self._clock = services.context.clock
         self._task: asyncio.Task[None] | None = None
 
     def ensure_running(self) -> None:
@@ -81,7 +73,7 @@ class WaiterAnnouncer:
 
         It ends when none waits.
         """
-        self._task = self._tasks.keep_running(self._task, self._announce, "announce lock waiters")
+        self._task = self._services.tasks.keep_running(self._task, self._announce, "announce lock waiters")
 
     async def _announce(self) -> None:
         while self._waiters:
@@ -90,33 +82,28 @@ class WaiterAnnouncer:
 
     def _announce_due(self) -> None:
         """Report a waiting client to its lock manager if the manager has changed or ANNOUNCE_INTERVAL_S has passed."""
-        now_s = self._clock.monotonic_s()
-        topology = self._topology()
-        managers: dict[bytes, int | None] = {}
+        context = self._services.context
+        now_s = context.clock.monotonic_s()
+        keys = {waiter.entry.key for waiter in self._waiters.values()}
+        managers = {key: context.peer_health.primary_of(self._services.topology().replicas_of(key)) for key in keys}
         due: defaultdict[int, list[LockWaiter]] = defaultdict(list)
         for waiter in self._waiters.values():
-            key = waiter.entry.key
-            if key not in managers:
-                managers[key] = self._context.peer_health.primary_of(topology.replicas_of(key))
-            manager_id = managers[key]
-            if manager_id is not None and (
-                manager_id != waiter.manager_id or now_s - waiter.announced_s >= ANNOUNCE_INTERVAL_S
-            ):
+            manager_id = managers[waiter.entry.key]
+            is_due = manager_id != waiter.manager_id or now_s - waiter.announced_s >= ANNOUNCE_INTERVAL_S
+            if manager_id is not None and is_due:
                 waiter.manager_id = manager_id
                 waiter.announced_s = now_s
                 due[manager_id].append(waiter)
         for manager_id, waiters in due.items():
-            for start in range(0, len(waiters), ANNOUNCED_MAX):
-                chunk = waiters[start : start + ANNOUNCED_MAX]
+            for chunk in batched(waiters, ANNOUNCED_MAX):
                 message = RegisterWaiters([waiter.entry for waiter in chunk])
-                self._context.transport.send(manager_id, message, partial(self._on_reply, chunk))
+                context.transport.send(manager_id, message, partial(self._on_reply, chunk))
 
-    def _on_reply(self, waiters: list[LockWaiter], node_id: int, reply: PeerResult) -> None:
+    def _on_reply(self, waiters: Sequence[LockWaiter], node_id: int, reply: PeerResult) -> None:
         if isinstance(reply, LockQueueReply):
             for number, ticket in reply.tickets:
-                waiter = self._waiters.get(number)
-                if waiter is not None:
-                    waiter.set_ticket(ticket)
+                if number in self._waiters:
+                    self._waiters[number].set_ticket(ticket)
         else:
             for waiter in waiters:
                 waiter.manager_id = -1  # The next check announces the waiter again.

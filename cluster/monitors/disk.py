@@ -80,7 +80,6 @@ class DiskMonitor:
         self.reserve_bytes = reserve_bytes
         """The node becomes read-only below this much free space, or below 5% of the disk if that is less."""
         self._logged_error = ""
-        self._is_wal_large = False
         self._large_wal_checks = 0
         self._committed = 0
         self.free_bytes = 0
@@ -111,37 +110,35 @@ class DiskMonitor:
                 self._health.clear_flag(HealthFlag.STUCK)
                 log.warning("the database can be written again")
         elif not was_stuck:
-            self._health.set_flag(
-                HealthFlag.STUCK,
-                LOCKED if isinstance(held_up_by, WriteLocked) else "Disk full: there is no space even for a delete",
-            )
+            reason = LOCKED if isinstance(held_up_by, WriteLocked) else "Disk full: there is no space even for a delete"
+            self._health.set_flag(HealthFlag.STUCK, reason)
             log.error("cannot write to the database; this node is read-only", error=str(held_up_by))
 
     def _check_wal(self) -> None:
         size = self._engine.log_bytes()
-        was_large = self._is_wal_large
-        self._is_wal_large = size > (LARGE_WAL_BYTES // 2 if was_large else LARGE_WAL_BYTES)
         checks = self._large_wal_checks
-        self._large_wal_checks = self._large_wal_checks + 1 if self._is_wal_large else 0
+        is_large = size > (LARGE_WAL_BYTES // 2 if checks else LARGE_WAL_BYTES)
+        self._large_wal_checks = checks + 1 if is_large else 0
         if self._large_wal_checks == LARGE_WAL_CHECKS:
             log.warning(
                 "large write-ahead log: another program reads the database in one long transaction (a backup, a "
                 "sqlite3 shell, DB Browser), and the log grows until that transaction ends",
                 log_bytes=size,
             )
-        elif checks >= LARGE_WAL_CHECKS and not self._is_wal_large:
+        elif checks >= LARGE_WAL_CHECKS and not is_large:
             log.info("the write-ahead log has been emptied", log_bytes=size)
-        committed = self._committed
-        self._committed = self._commits.committed
-        if self._is_wal_large and committed == self._committed:
+        if is_large and self._committed == self._commits.committed:
             # The next commit would empty the log, but the node is idle.
             self._reclaimer.start()
+        self._committed = self._commits.committed
 
     def _check_free_space(self) -> None:
         try:
             self.free_bytes, total = self._engine.free_bytes()
         except OSError as error:
-            self._log_once(f"cannot determine the free disk space: {error}")
+            if (message := f"cannot determine the free disk space: {error}") != self._logged_error:
+                self._logged_error = message
+                log.error(message)
             return
         reserve = min(self.reserve_bytes, int(total * RESERVE_FRACTION_MAX))
         needed = reserve * RESUME_FACTOR if self.is_read_only else reserve
@@ -161,16 +158,8 @@ class DiskMonitor:
             "space, and writes resume automatically",
         )
         if not was_read_only:
-            log.error(
-                "disk full: this node is read-only until space is freed",
-                free_bytes=self.free_bytes,
-                reserve_bytes=reserve,
-            )
-
-    def _log_once(self, message: str) -> None:
-        if message != self._logged_error:
-            self._logged_error = message
-            log.error(message)
+            event = "disk full: this node is read-only until space is freed"
+            log.error(event, free_bytes=self.free_bytes, reserve_bytes=reserve)
 
 
 def _mebibytes(count: int) -> str:

@@ -24,18 +24,11 @@ from kvstore.cluster.model.changes import Merge
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.intents import TxnApplied
 from kvstore.cluster.model.keys import REGISTER_PREFIX, escape_key
-from kvstore.cluster.model.operations import (
-    AtomicOperation,
-    OperationFailed,
-    OperationResult,
-    SetAction,
-    evaluate,
-)
+from kvstore.cluster.model.operations import AtomicOperation, OperationFailed, OperationResult, SetAction, evaluate
 from kvstore.cluster.model.outbox import Base, WaitingChange, unexpired, with_changes
 from kvstore.cluster.model.requests import Condition, ConditionKind, ReadOk, ReadRequest, WriteOk
 from kvstore.cluster.outbox.store import OutboxStore
-from kvstore.cluster.protocol.messages.replication import ChangeOutcome, ReadBackResult
-from kvstore.cluster.runtime.tasks import set_result_once
+from kvstore.cluster.protocol.messages.replication import ReadBackResult
 from kvstore.cluster.transactions.outcomes import TransactionOutcome, TransactionRequest, TxnCompleted
 from kvstore.storage.ballot import NONE, unix_ms_of
 from kvstore.storage.keyspace import key_in_partition
@@ -205,25 +198,18 @@ class Delivery:
 
     async def _store_bases(self, keys: Sequence[bytes]) -> None:
         """Store each key's record from before the batch, and wait until that and the batch's changes are on disk."""
-        records = await self._read(keys, Level.WEAK)
+        records = dict(zip(keys, await self._read(keys, Level.WEAK), strict=True))
         # The transaction could miss a weak put that the changes followed, and its result would then supersede that put.
-        await asyncio.gather(
-            *(self._merge(key, one) for key, one in zip(keys, records, strict=True) if one and one.weak)
-        )
-        for key, current in zip(keys, records, strict=True):
+        await asyncio.gather(*(self._merge(key, record) for key, record in records.items() if record and record.weak))
+        for key, current in records.items():
             record = self._store.by_key[key].start_from(current)
             self._store.set_base(Base(key, record and record.without_fences(), is_in_doubt=True))
         await self._services.commits.wait(self._services.commits.ticket)
 
     async def _merge(self, key: bytes, record: Record) -> None:
-        context = self._services.context
-        merged: asyncio.Future[ChangeOutcome] = asyncio.get_running_loop().create_future()
-        deadline_s = context.clock.monotonic_s() + TIMEOUT_S
-        majority = self._services.topology().majority
-        context.submit(
-            key, Merge(record.without_fences()), majority, deadline_s, lambda outcome: set_result_once(merged, outcome)
-        )
-        if not isinstance(await merged, WriteOk | ReadBackResult):
+        deadline_s = self._services.context.clock.monotonic_s() + TIMEOUT_S
+        outcome = await self._services.propose(key, Merge(record.without_fences()), deadline_s)
+        if not isinstance(outcome, WriteOk | ReadBackResult):
             raise _Failed
 
     def _record_after(self, changes: Sequence[WaitingChange], result: OperationResult, now_ms: int) -> Record | None:

@@ -105,11 +105,8 @@ def slowest_node(shares: Sequence[TimeShare], coordinator: str) -> str:
     distant primary, it is that node.
     """
     largest = shares[0]
-    links = [
-        {share.node, share.asked_by}
-        for share in shares
-        if share.asked_by and share.ms >= SLOW_LINK_FRACTION * largest.ms
-    ]
+    slow = [share for share in shares if share.ms >= SLOW_LINK_FRACTION * largest.ms]
+    links = [{share.node, share.asked_by} for share in slow if share.asked_by]
     if largest.asked_by and len(links) > 1:
         ends = [end for end in (largest.node, largest.asked_by) if all(end in link for link in links)]
         return min(ends, key=lambda end: end == coordinator, default=largest.node)
@@ -133,11 +130,8 @@ def walk(span: TraceSpan, depth: int = 0) -> Iterator[tuple[int, TraceSpan]]:
 
 def shift_span(span: TraceSpan, by_ms: float) -> TraceSpan:
     """Return a copy of a span and its descendants that is `by_ms` later, rounded to microseconds."""
-    start_ms = round(span.start_ms + by_ms, 3)
-    end_ms = round(span.end_ms + by_ms, 3)
-    return replace(
-        span, start_ms=start_ms, end_ms=end_ms, spans=tuple(shift_span(child, by_ms) for child in span.spans)
-    )
+    spans = tuple(shift_span(child, by_ms) for child in span.spans)
+    return replace(span, start_ms=round(span.start_ms + by_ms, 3), end_ms=round(span.end_ms + by_ms, 3), spans=spans)
 
 
 def clip_span(span: TraceSpan, from_ms: float) -> TraceSpan:

@@ -22,7 +22,6 @@ from kvstore.cluster.link.span_recorder import (
     TracedKeys,
     WaitRecorder,
 )
-from kvstore.cluster.link.transport import send_request
 from kvstore.cluster.protocol.messages.replication import Respond
 from kvstore.cluster.protocol.messages.traces import (
     FETCH_SPANS_TIMEOUT_S,
@@ -48,10 +47,8 @@ class Tracer:
     """Builds request traces on one node. Span times are milliseconds on this node's monotonic clock."""
 
     def __init__(self, services: NodeServices, recorder: WaitRecorder) -> None:
-        self._context = services.context
+        self._services = services
         self._recorder = recorder
-        self._topology = services.topology
-        self._own_id = services.node_id
         self._now_s = services.context.clock.monotonic_s
 
     def record_stall(self, duration_s: float) -> None:
@@ -61,19 +58,14 @@ class Tracer:
 
     async def spans(self, keys: TracedKeys, from_s: float, to_s: float) -> tuple[TraceSpan, ...]:
         """Return the spans of a client request for `keys` that this node coordinated between `from_s` and `to_s`."""
-        waits = [
-            wait
-            for wait in self._recorder.waits_between(from_s, to_s)
-            if wait.label != FORWARD or wait.start_s >= from_s
-        ]
+        recorded = self._recorder.waits_between(from_s, to_s)
+        waits = [wait for wait in recorded if wait.label != FORWARD or wait.start_s >= from_s]
         if keys is not None and (forwards := [wait for wait in waits if wait.label == FORWARD and wait.involves(keys)]):
             # This node commits forwarded keys only as a replica, and the primary's spans already show those commits.
             local_keys = keys.difference(*(wait.matching_keys(keys) for wait in forwards))
-            forwards_end_s = max(wait.end_s for wait in forwards)
+            end_s = max(wait.end_s for wait in forwards)
             waits = [
-                wait
-                for wait in waits
-                if wait.label != COMMIT or wait.start_s > forwards_end_s or wait.involves(local_keys)
+                wait for wait in waits if wait.label != COMMIT or wait.start_s > end_s or wait.involves(local_keys)
             ]
         return await self._spans(waits, keys, from_s, to_s, FETCH_SPANS_TIMEOUT_S)
 
@@ -85,14 +77,12 @@ class Tracer:
             return
         to_s = request.replied_s or self._now_s()
         from_s = self._unread_since_s(min(read_s, to_s - request.took_s), read_s)
+        recorded = self._recorder.waits_between(from_s, to_s)
         waits = [
-            wait
-            for wait in self._recorder.waits_between(from_s, to_s)
-            if wait.node_id == THIS_NODE or (request.as_primary and wait.label != FORWARD)
+            wait for wait in recorded if wait.node_id == THIS_NODE or (request.as_primary and wait.label != FORWARD)
         ]
-        spans = await self._spans(
-            waits, None if request.key is None else frozenset([request.key]), from_s, to_s, request.budget_s
-        )
+        keys = None if request.key is None else frozenset([request.key])
+        spans = await self._spans(waits, keys, from_s, to_s, request.budget_s)
         role = DelayCause.PRIMARY if request.as_primary else DelayCause.REPLICA
         end_s = request.replied_s or self._now_s()
         peer_span = TraceSpan(f"as {role}", self._name(THIS_NODE), role, 1000 * from_s, 1000 * end_s, spans=spans)
@@ -102,19 +92,16 @@ class Tracer:
         """Estimate when a peer's message arrived. If this process was stalled, that is earlier than when the message
         was read.
         """
-        stalls = [
-            wait.start_s for wait in self._recorder.waits_between(read_s - LONG_WAIT_S, read_s) if wait.label == STALL
-        ]
-        return max(earliest_s, min(stalls, default=read_s))
+        waits = self._recorder.waits_between(read_s - LONG_WAIT_S, read_s)
+        return max(earliest_s, min((wait.start_s for wait in waits if wait.label == STALL), default=read_s))
 
     async def _spans(
         self, waits: list[RecordedWait], keys: TracedKeys, from_s: float, to_s: float, budget_s: float
     ) -> tuple[TraceSpan, ...]:
         stalls = {wait for wait in waits if wait.label == STALL}
         awaited = stalls | critical_path([wait for wait in waits if wait not in stalls], keys, from_s, to_s)
-        unawaited = [
-            wait for wait in waits if keys and wait.start_s >= from_s and wait not in awaited and wait.involves(keys)
-        ]
+        related = [wait for wait in waits if keys and wait.start_s >= from_s and wait.involves(keys)]
+        unawaited = [wait for wait in related if wait not in awaited]
         longest_first = sorted(awaited, key=lambda wait: -wait.overlap_s(from_s, to_s))
         shown = sorted([*longest_first, *unawaited][:WAITS_MAX], key=lambda wait: wait.start_s)
 
@@ -128,17 +115,15 @@ class Tracer:
         return tuple(await asyncio.gather(*map(span_of, shown)))
 
     async def _span(self, wait: RecordedWait, keys: TracedKeys, budget_s: float) -> TraceSpan:
-        peer_span = (
-            None if wait.node_id == THIS_NODE else await self._fetch_peer_span(wait, wait.only_key(keys), budget_s)
-        )
+        is_local = wait.node_id == THIS_NODE
+        peer_span = None if is_local else await self._fetch_peer_span(wait, wait.only_key(keys), budget_s)
         start_ms = 1000 * wait.start_s
         end_ms = 1000 * min(wait.end_s, self._now_s())
         node = self._name(wait.node_id)
-        if wait.node_id == THIS_NODE:
+        if is_local:
             label = wait.label if wait.end_s < inf else f"{wait.label}: unfinished"
-            return TraceSpan(
-                label, node, DelayCause.STALL if wait.label == STALL else DelayCause.DISK, start_ms, end_ms
-            )
+            cause = DelayCause.STALL if wait.label == STALL else DelayCause.DISK
+            return TraceSpan(label, node, cause, start_ms, end_ms)
         label = f"{wait.label} from {self._name(THIS_NODE)}"
         if peer_span is not None:
             peer_span = shift_span(peer_span, (start_ms + end_ms - peer_span.start_ms - peer_span.end_ms) / 2)
@@ -153,22 +138,19 @@ class Tracer:
 
         Return None if the peer is down, runs a release without tracing, or no longer remembers the request.
         """
-        transport = self._context.transport
         replied_s = wait.replied_s
         requested_s = self._now_s()
         is_lost = wait.end_s < inf and replied_s is None
-        is_older = self._context.peer_health.protocols.get(wait.node_id, 0) < SNAPSHOT_PROTOCOL
-        if is_lost or is_older or not transport.is_alive(wait.node_id):
+        if is_lost or not self._services.can_serve(wait.node_id, SNAPSHOT_PROTOCOL):
             return None
         took_s = min(wait.end_s, requested_s) - wait.start_s
-        request = FetchSpans(
-            self._name(THIS_NODE), wait.number, key, wait.label == FORWARD, replied_s, took_s, budget_s / 2
-        )
-        reply = await send_request(transport, wait.node_id, request, budget_s)
+        as_primary = wait.label == FORWARD
+        request = FetchSpans(self._name(THIS_NODE), wait.number, key, as_primary, replied_s, took_s, budget_s / 2)
+        reply = await self._services.send(wait.node_id, request, budget_s)
         if wait.replied_s != replied_s:  # The reply was in transit, so the peer finished earlier than its span says.
             return await self._fetch_peer_span(wait, key, budget_s - (self._now_s() - requested_s))
         return reply.span if isinstance(reply, FetchSpansReply) else None
 
     def _name(self, node_id: int) -> str:
-        member = self._topology().by_node_id.get(self._own_id if node_id == THIS_NODE else node_id)
+        member = self._services.topology().by_node_id.get(self._services.node_id if node_id == THIS_NODE else node_id)
         return "a removed member" if member is None else member.name

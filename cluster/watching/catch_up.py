@@ -41,11 +41,8 @@ async def missed_since(
         _read_log(requester, node_id, ReadChangeLog((prefix,), *cursor.positions[node_id], lookback=LOOKBACK_ENTRIES))
         for node_id in node_ids
     )
-    logs = {
-        node_id: entries
-        for node_id, entries in zip(node_ids, await asyncio.gather(*reads), strict=True)
-        if entries is not None
-    }
+    results = zip(node_ids, await asyncio.gather(*reads), strict=True)
+    logs = {node_id: entries for node_id, entries in results if entries is not None}
     if not intersects_all_quorums(topology, logs):
         return None
     voters: defaultdict[tuple[bytes, int], list[int]] = defaultdict(list)

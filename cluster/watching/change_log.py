@@ -68,13 +68,10 @@ class ChangeLog:
         meantime.
         """
         topology = self._services.topology()
-        node_id = self._services.node_id
         is_streaming = topology.change is not None and topology.change.phase is ChangePhase.STREAMING
-        self._incoming_partitions = {
-            partition
-            for partition in topology.moving_partitions
-            if is_streaming and node_id not in topology.owners[partition]
-        }
+        moving = topology.moving_partitions if is_streaming else ()
+        node_id = self._services.node_id
+        self._incoming_partitions = {partition for partition in moving if node_id not in topology.owners[partition]}
 
     def add(self, writes: Sequence[tuple[bytes, Record | None, Record]], ticket: int) -> None:
         """Log writes, each given as (key, old record, new record). `ticket` is the disk commit that stores them.
@@ -119,7 +116,7 @@ class ChangeLog:
                 self._waiters.popitem()[1].set()
 
     def _rank_of_absent_key(self, key: bytes) -> int:
-        """Return the rank (the place in a key's history) of a key that has no record.
+        """Return the rank (see events.py) of a key that has no record.
 
         It is the rank of the placeholder tombstone that lets an absent key carry a fencing token or a transaction's
         lock.
@@ -138,15 +135,13 @@ class ChangeLog:
 
     async def _long_poll(self, request: ReadChangeLog) -> ChangeLogPage:
         page = self._page_from(request.position, request)
+        poller_id = request.long_poll_node_id
         with suppress(TimeoutError):
             async with asyncio.timeout(LONG_POLL_S):
-                while (
-                    request.long_poll_node_id is not None and page.is_contiguous and page.complete and not page.entries
-                ):
-                    grown = asyncio.Event()
+                while poller_id is not None and page.is_contiguous and page.complete and not page.entries:
                     # This replaces the node's previous long poll, which the node has already abandoned.
-                    self._waiters[request.long_poll_node_id] = grown
-                    await grown.wait()
+                    self._waiters[poller_id] = asyncio.Event()
+                    await self._waiters[poller_id].wait()
                     page = self._page_from(page.position, request)
         return page
 
@@ -158,9 +153,8 @@ class ChangeLog:
         entries = []
         for page in self._pages:
             if page[-1].position >= position:
-                entries = [
-                    entry for entry in page[position - page[0].position :] if entry.key.startswith(request.prefixes)
-                ]
+                unread = page[position - page[0].position :]
+                entries = [entry for entry in unread if entry.key.startswith(request.prefixes)]
                 position = page[-1].position + 1
                 break
         return ChangeLogPage(self._boot_id, position, entries, is_contiguous=True, complete=position == self._end)

@@ -1,6 +1,6 @@
 """Watch events, their ids, and their order within a key. This module does no I/O.
 
-The *rank* of a record is its position in the history of its key. Records are ordered by version, and a value comes just
+The *rank* of a record is its position among its key's records. Records are ordered by version, and a value comes just
 before the tombstone that replaces it when it expires. A record that is proposed again keeps its rank. An intent, the
 provisional record with which a transaction locks a key, has the rank of the record that it replaces.
 """
@@ -11,8 +11,7 @@ import re
 from collections.abc import Collection, Sequence
 from typing import Literal, NamedTuple, Protocol
 
-from kvstore.cluster.membership.topology import Topology
-from kvstore.cluster.model.consistency import majority
+from kvstore.cluster.membership.topology import Topology, intersects_every_majority
 from kvstore.cluster.model.intents import locks_absent_key
 from kvstore.cluster.protocol.messages.watches import ChangeLogEntry
 from kvstore.storage.record import INTENT_TYPE, Record
@@ -73,7 +72,7 @@ class WatchCursor(NamedTuple):
 
 
 def rank_of(record: Record) -> int:
-    """Return the position of a record in the history of its key. The record must include its value."""
+    """Return the position of a record among the records of its key. The record must include its value."""
     if record.content_type == INTENT_TYPE:
         return 2 * record.version + locks_absent_key(record)
     return 2 * record.version + (record.value is None)
@@ -101,7 +100,4 @@ def purged_tombstone(entries: Sequence[ChangeLogEntry]) -> Record:
 def intersects_all_quorums(topology: Topology, node_ids: Collection[int]) -> bool:
     """Return True if these nodes together see every committed write, because every possible majority includes one."""
     replica_sets = {replica_set for sets in topology.replica_sets for replica_set in sets}
-    return all(
-        sum(node_id not in node_ids for node_id in replica_set) < majority(len(replica_set))
-        for replica_set in replica_sets
-    )
+    return all(intersects_every_majority(node_ids, replicas) for replicas in replica_sets)

@@ -123,11 +123,8 @@ class ExpiryScheduler:
         topology = self._requester.services.topology()
         replied = set()
         node_ids = self._requester.reachable(topology.by_node_id)
-        searches = [
-            self._tasks.spawn(self._search_member(node_id, prefixes, self._searching_from_ms), "search a member")
-            for node_id in node_ids
-        ]
-        for search in asyncio.as_completed(searches):
+        searches = (self._search_member(node_id, prefixes, self._searching_from_ms) for node_id in node_ids)
+        for search in asyncio.as_completed([self._tasks.spawn(work, "search a member") for work in searches]):
             if (node_id := await search) is not None:
                 replied.add(node_id)
             if intersects_all_quorums(topology, replied):
@@ -140,9 +137,8 @@ class ExpiryScheduler:
         for prefix in prefixes:
             after: bytes | None = b""
             while after is not None:
-                page = await self._requester.send(
-                    node_id, ListExpiringKeys(prefix, after, from_ms, until_ms), PAGE_TIMEOUT_S
-                )
+                request = ListExpiringKeys(prefix, after, from_ms, until_ms)
+                page = await self._requester.send(node_id, request, PAGE_TIMEOUT_S)
                 if not isinstance(page, ExpiringKeys):
                     return None
                 for key, due_ms in page.expiries:

@@ -69,9 +69,9 @@ class EventFeed:
         self._to_read: OrderedDict[bytes, None] = OrderedDict()
         self._reading: set[bytes] = set()
         self._last_events: OrderedDict[bytes, tuple[int, int]] = OrderedDict()
-        """For each recently changed key, the rank (place in the key's history) and ballot of its last watch event."""
+        """For each recently changed key, the rank (see events.py) and ballot of its last watch event."""
         self._evicted_rank = 0
-        """The highest rank (place in a key's history) among the watch events that were evicted from `_last_events`."""
+        """The highest rank among the watch events that were evicted from `_last_events`."""
         self._began_s = requester.now_s()
         self._needed_s = self._began_s
         """The monotonic time at which the watch event feed last had a subscriber."""
@@ -109,12 +109,8 @@ class EventFeed:
         A client that resumes a watch may already have received these writes, and later ones, from another node. Sending
         them again would make versions go backwards.
         """
-        pending = [
-            (entries, entry)
-            for entries in self._pending_by_log.values()
-            for entry in entries
-            if entry.key.startswith(prefix)
-        ]
+        logs = self._pending_by_log.values()
+        pending = [(entries, entry) for entries in logs for entry in entries if entry.key.startswith(prefix)]
         await poll_until(lambda: not any(entry in entries for entries, entry in pending), float("inf"))
 
     def expire_from(self, prefix: bytes, from_ms: int) -> None:
@@ -123,7 +119,7 @@ class EventFeed:
 
     def on_topology_changed(self) -> None:
         """Start tailing the change logs of the members of the new topology."""
-        self._tailer.on_topology_changed()
+        self._tailer.advance()
 
     @property
     def epoch(self) -> int:
@@ -160,9 +156,8 @@ class EventFeed:
             self._needed_s = now_s
         if self._requester.services.node_id not in self._requester.services.topology().by_node_id:
             return "this node is no longer a member of its cluster"
-        if now_s - UNAVAILABLE_AFTER_S > min(
-            max(self._began_s, self._tailer.complete_until_s), self._expiries.failing_since_s or now_s
-        ):
+        observed_s = max(self._began_s, self._tailer.complete_until_s)
+        if now_s - UNAVAILABLE_AFTER_S > min(observed_s, self._expiries.failing_since_s or now_s):
             return NO_QUORUM
         if not self._requester.services.context.peer_health.is_clock_right:
             return "this node's clock is wrong, so it cannot tell when values expire"
@@ -200,9 +195,7 @@ class EventFeed:
         voters = [replica_id for replica_id in topology.replicas_of(key) if replica_id in votes]
         if is_intent(record) or topology.votes_of(key)(voters) < topology.majority:
             return
-        is_enough = entry.has_value or not any(
-            subscriber.wants_values for subscriber in self.subscribers.subscribers_of(key)
-        )
+        is_enough = entry.has_value or not any(each.wants_values for each in self.subscribers.subscribers_of(key))
         if is_enough and (last_event is not None or entry.rank > self._evicted_rank):
             self._on_chosen(key, record if entry.has_value else replace(record, value=b""), [])
         else:
@@ -216,9 +209,8 @@ class EventFeed:
         were already waiting before the strong read that returned the record.
         """
         ballots = self._pending.get(key, {})
-        resolved = read_entries + [
-            vote for ballot in ballots if ballot <= record.ballot for vote in ballots[ballot].items()
-        ]
+        covered = [vote for ballot in ballots if ballot <= record.ballot for vote in ballots[ballot].items()]
+        resolved = read_entries + covered
         for node_id, entry in resolved:
             if self._pending_by_log[node_id].pop(entry, None) is not None:
                 del ballots[entry.record.ballot][node_id]

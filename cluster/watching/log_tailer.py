@@ -11,6 +11,7 @@ import asyncio
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import lru_cache
 from math import inf
 
 from kvstore.cluster.protocol.messages.replication import PeerResult
@@ -76,7 +77,7 @@ class LogTailer:
         self._latest = self.topology
         self._topology_changed_s = -inf
         self._logs: dict[int, TailedLog] = {}
-        self._quorum_cache: dict[tuple[int, ...], bool] = {}
+        self._sees_all_writes = lru_cache(QUORUM_CACHE_MAX)(self._intersects_all_quorums)
         self._advanced = asyncio.Event()
         self._tail_new_members()
 
@@ -94,10 +95,6 @@ class LogTailer:
             async with asyncio.timeout(STRAGGLER_S):
                 while any(log.until_s < wanted_s or log.since_s > self.complete_until_s for log in others):
                     await self._advanced.wait()
-
-    def on_topology_changed(self) -> None:
-        """Switch to the new topology, and read the change logs of departing members while they are still reachable."""
-        self._advance()
 
     def _poll_now(self) -> float:
         """Abandon all long polls so that every log is read again immediately. Return the current time."""
@@ -149,40 +146,33 @@ class LogTailer:
             log.since_s = self._poll_now()
         elif page.complete:
             log.until_s = sent_s
-        self._advance()
+        self.advance()
         self._advanced.set()
         self._advanced.clear()
 
-    def _advance(self) -> None:
+    def advance(self) -> None:
         """Advance the time up to which all committed writes have been received (`complete_until_s`).
 
-        Report a gap if so many change logs have lost entries that a write may have been missed.
+        Report a gap if so many change logs have lost entries that a write may have been missed. Call this method also
+        when the topology changes, so that the logs of departing members are read while they are still reachable.
         """
         if (latest := self._requester.services.topology()) is not self._latest:
             self._latest = latest
             self._topology_changed_s = self._poll_now()
-            self._quorum_cache = {}
+            self._sees_all_writes.cache_clear()
             self._tail_new_members()
         contiguous = self.contiguous_logs()
         for until_s in sorted((log.until_s for log in contiguous.values()), reverse=True):
-            if self._intersects_all_quorums(
-                *(node_id for node_id, log in contiguous.items() if log.until_s >= until_s)
-            ):
+            if self._sees_all_writes(*(node_id for node_id, log in contiguous.items() if log.until_s >= until_s)):
                 self.complete_until_s = max(self.complete_until_s, until_s)
                 break
         else:
-            if self._intersects_all_quorums(*(node_id for node_id, log in self._logs.items() if log.since_s < inf)):
+            if self._sees_all_writes(*(node_id for node_id, log in self._logs.items() if log.since_s < inf)):
                 self.complete_until_s = self._requester.now_s()
                 self._on_gap()
         if self.topology is not latest and self.complete_until_s >= self._topology_changed_s:
             self.topology = latest
-            self._quorum_cache = {}
+            self._sees_all_writes.cache_clear()
 
     def _intersects_all_quorums(self, *node_ids: int) -> bool:
-        if node_ids not in self._quorum_cache:
-            if len(self._quorum_cache) > QUORUM_CACHE_MAX:
-                self._quorum_cache.clear()
-            self._quorum_cache[node_ids] = intersects_all_quorums(self.topology, node_ids) and intersects_all_quorums(
-                self._latest, node_ids
-            )
-        return self._quorum_cache[node_ids]
+        return intersects_all_quorums(self.topology, node_ids) and intersects_all_quorums(self._latest, node_ids)

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 
+from kvstore.cluster.coordination.reading.listing import ReadFunction
 from kvstore.cluster.coordination.reading.sizes import ValueSizes
 from kvstore.cluster.coordination.services import NodeServices
-from kvstore.cluster.link.transport import send_request
 from kvstore.cluster.model.consistency import Level
-from kvstore.cluster.model.requests import ReadOk, ReadOutcome, ReadRequest
+from kvstore.cluster.model.requests import ReadOk, ReadRequest
 from kvstore.cluster.protocol.messages.replication import PeerRequest, PeerResult
 from kvstore.cluster.protocol.versions import TRANSACTION_PROTOCOL
 from kvstore.cluster.runtime.byte_pool import BytePool, in_chunks
@@ -33,9 +33,7 @@ node. The failure of a single peer is detected and bypassed sooner than this.
 class WatchRequester:
     """Sends requests to members and reads keys on behalf of this node's watches, within a memory limit."""
 
-    def __init__(
-        self, services: NodeServices, read: Callable[[ReadRequest], Awaitable[ReadOutcome]], sizes: ValueSizes
-    ) -> None:
+    def __init__(self, services: NodeServices, read: ReadFunction, sizes: ValueSizes) -> None:
         self.services = services
         self._read = read
         self._sizes = sizes
@@ -45,15 +43,10 @@ class WatchRequester:
 
     def reachable(self, node_ids: Iterable[int]) -> list[int]:
         """Return the nodes in `node_ids` that seem alive and run a release that keeps a change log."""
-        protocols = self.services.context.peer_health.protocols
-        is_alive = self.services.context.transport.is_alive
-        return [
-            node_id for node_id in node_ids if protocols.get(node_id, 0) >= TRANSACTION_PROTOCOL and is_alive(node_id)
-        ]
+        return [node_id for node_id in node_ids if self.services.can_serve(node_id, TRANSACTION_PROTOCOL)]
 
     async def send(self, node_id: int, request: PeerRequest, timeout_s: float = READ_TIMEOUT_S) -> PeerResult:
-        """Send a request to a member, and return its reply or NoReply."""
-        return await send_request(self.services.context.transport, node_id, request, timeout_s)
+        return await self.services.send(node_id, request, timeout_s)
 
     async def first_that_fit(self, keys: Sequence[bytes]) -> Sequence[bytes]:
         """Return as many of the first keys as fit in the memory limit with their values, and at least one key."""
@@ -78,10 +71,8 @@ class WatchRequester:
     async def _read_with_retries(self, key: bytes) -> Record | None:
         deadline_s = self.now_s() + UNAVAILABLE_AFTER_S
         while self.now_s() < deadline_s:
-            outcome = await self._read(
-                ReadRequest(key, Level.STRONG, self.services.topology().majority, READ_TIMEOUT_S)
-            )
-            if isinstance(outcome, ReadOk):
+            request = ReadRequest(key, Level.STRONG, self.services.topology().majority, READ_TIMEOUT_S)
+            if isinstance(outcome := await self._read(request), ReadOk):
                 return outcome.record
             await asyncio.sleep(RETRY_DELAY_S)
         raise WatchUnavailable("a watched key cannot be read from a majority of its replicas")

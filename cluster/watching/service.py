@@ -90,7 +90,7 @@ class WatchSubscription:
         Until the subscriber has caught up, every event carries this id, so that another resume misses nothing.
         """
         self._ranks: dict[bytes, int] = {}
-        """For each key, the rank (place in the key's history) of the last event sent while a resumed watch catches up.
+        """For each key, the rank (see events.py) of the last event sent while a resumed watch catches up.
 
         The ranks keep a key's events in order, because a read for a missed change may be ahead of the live events or
         behind them.

@@ -35,12 +35,8 @@ class SubscriberIndex:
 
     def subscribers_of(self, key: bytes) -> list[WatchSubscriber]:
         """Return the subscribers that watch a prefix of `key`."""
-        return [
-            subscriber
-            for length in self._lengths
-            if length <= len(key)
-            for subscriber in self.by_prefix.get(key[:length], ())
-        ]
+        prefixes = [key[:length] for length in self._lengths if length <= len(key)]
+        return [subscriber for prefix in prefixes for subscriber in self.by_prefix.get(prefix, ())]
 
     def all(self) -> list[WatchSubscriber]:
         return [subscriber for subscribers in self.by_prefix.values() for subscriber in subscribers]

@@ -38,28 +38,6 @@ ATTEMPT_S_MIN = 0.001
 StateTransition = Callable[[LockState, int], LockState | None]
 
 
-class _ReleasedGrant:
-    """Remembers which lock holder a release removed, even if that happened in an attempt whose outcome was unknown."""
-
-    def __init__(self, token: bytes, only: GrantId | None) -> None:
-        self._token = token
-        self._only = only
-        self._latest: LockGrant | None = None
-        self._before: LockGrant | None = None
-
-    def observe(self, state: LockState) -> None:
-        grant = state.grant_for_token(self._token)
-        self._latest = grant if grant is not None and self._only in (None, grant.identity) else None
-
-    def note_unknown_outcome(self) -> None:
-        """Remember the lock holder that the latest release attempt saw, because that attempt may have removed it."""
-        self._before = self._latest or self._before
-
-    @property
-    def grant(self) -> LockGrant | None:
-        return self._latest or self._before
-
-
 class RegisterLock:
     """Acquires, renews and releases one lock whose state is stored in a register.
 
@@ -116,19 +94,23 @@ class RegisterLock:
         queue is empty. `only` works as in release(). Raise RegisterError if the register fails.
         """
         expired = self._leases.expired_grants(self.key)
-        released = _ReleasedGrant(token, only)
+        seen: LockGrant | None = None  # The grant that the latest attempt found to release.
+        in_doubt: LockGrant | None = None  # A grant that an attempt with an unknown outcome may have released.
 
         def transition(state: LockState, now_ms: int) -> LockState | None:
-            released.observe(state)
+            nonlocal seen
             remaining = after_release(state, token, only)
-            return (
-                remaining
-                if remaining is None or next_waiter is None
-                else after_acquire(remaining, next_waiter, expired, now_ms) or remaining
-            )
+            seen = None if remaining is None else state.grant_for_token(token)
+            if remaining is None or next_waiter is None:
+                return remaining
+            return after_acquire(remaining, next_waiter, expired, now_ms) or remaining
 
-        state = await self._apply(transition, timeout_s, via, released.note_unknown_outcome)
-        return released.grant, None if next_waiter is None else state.grant_for_token(next_waiter.token)
+        def on_unknown() -> None:
+            nonlocal in_doubt
+            in_doubt = seen or in_doubt
+
+        state = await self._apply(transition, timeout_s, via, on_unknown)
+        return seen or in_doubt, None if next_waiter is None else state.grant_for_token(next_waiter.token)
 
     async def break_holders(self, fences: Collection[int], timeout_s: float) -> BreakResult:
         """Remove the holders that have these fencing tokens, and raise the lock's fencing token if there were any.
