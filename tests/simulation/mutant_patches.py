@@ -337,7 +337,8 @@ async def learn_markers_only(self: Any, batch: Any) -> bool:
     """Read the markers of a batch, but keep the changes that they cover."""
     ids = [(changes[0].run, partition) for partition, changes in batch.changes.items()]
     records = await self._read([self._marker_key(*marker) for marker in ids], Level.STRONG)
-    self._markers |= {marker: int(record.value) if record else 0 for marker, record in zip(ids, records, strict=True)}
+    numbers = [int((record and record.value) or 0) for record in records]  # An aborted transaction leaves a tombstone.
+    self._markers |= dict(zip(ids, numbers, strict=True))
     return False
 
 
