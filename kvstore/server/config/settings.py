@@ -16,8 +16,9 @@ from collections.abc import Callable
 from dataclasses import MISSING, dataclass, field, fields
 from math import inf
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
+from kvstore.api import text_values
 from kvstore.api.addresses import (
     HostPort,
     MemberAddress,
@@ -30,18 +31,7 @@ from kvstore.api.addresses import (
 )
 from kvstore.api.limits import PARTITIONS_MAX, VALUE_BYTES_CEILING
 from kvstore.api.text_files import read_token
-from kvstore.api.text_values import (
-    any_path,
-    one_of,
-    path,
-    seconds,
-    secret,
-    size,
-    split_list,
-    strip_quotes,
-    switch,
-    whole_number,
-)
+from kvstore.api.text_values import one_of, split_list, strip_quotes
 from kvstore.cluster.model.consistency import Level
 
 REPLICAS_MAX = 9
@@ -111,6 +101,10 @@ def _parse_zone(text: str) -> str:
     return parse_name(text) if text else ""
 
 
+def _parse_slow_request_s(text: str) -> float:
+    return inf if text.lower() in ("off", "false") else text_values.seconds(0, 3600)(text)
+
+
 def _parse_url(text: str) -> str:
     if text and not re.fullmatch(r"https?://([\w.-]+|\[[0-9a-fA-F:]+\])(:\d{1,5})?(/\S*)?", text):
         raise ValueError("the value must be a URL such as http://collector:4318")
@@ -118,7 +112,7 @@ def _parse_url(text: str) -> str:
 
 
 def _parse_file(text: str) -> Path | None:
-    return path(text) if strip_quotes(text) else None
+    return text_values.path(text) if strip_quotes(text) else None
 
 
 def _parse_token_file(text: str) -> Path | None:
@@ -131,21 +125,38 @@ def _parse_token_file(text: str) -> Path | None:
         raise ValueError(f"the value must be a file that contains a token ({error})") from None
 
 
-def _setting(
-    metavar: str,
-    default: str | None,
-    help: str,
-    parse: Callable[[str], Any],
-    *,
-    name: str = "",
-    is_secret: bool = False,
-) -> Any:
+class _Value(NamedTuple):
+    """The form of a setting's value. Setting describes the fields."""
+
+    metavar: str
+    default: str | None
+    parse: Callable[[str], Any]
+
+
+_SWITCH = _Value("", "false", text_values.switch)
+_FILE = _Value("FILE", "", _parse_file)
+
+
+def _size(default: str, lowest: int, highest: int) -> _Value:
+    return _Value("BYTES", default, text_values.size(lowest, highest))
+
+
+def _seconds(default: str, lowest: float, highest: float) -> _Value:
+    return _Value("SECONDS", default, text_values.seconds(lowest, highest))
+
+
+def _count(default: str, lowest: int, highest: int) -> _Value:
+    return _Value("COUNT", default, text_values.whole_number(lowest, highest))
+
+
+def _setting(value: _Value, help: str, *, name: str = "", is_secret: bool = False) -> Any:
     """Return a dataclass field for NodeConfig whose metadata describes the setting.
 
     `name` is needed only if the setting and the field have different names. A secret field is left out of the repr.
     """
-    row = {"metavar": metavar, "default": default, "help": help, "parse": parse} | ({"name": name} if name else {})
-    return field(default=MISSING if default is None else parse(default), repr=not is_secret, metadata=row)
+    row = value._asdict() | {"help": help} | ({"name": name} if name else {})
+    default = MISSING if value.default is None else value.parse(value.default)
+    return field(default=default, repr=not is_secret, metadata=row)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -153,262 +164,187 @@ class NodeConfig:
     """The validated settings of a node. They are read once at startup and do not change while the node runs."""
 
     name: str = _setting(
-        "NAME",
-        None,
+        _Value("NAME", None, parse_name),
         "The name of this node. The name must be listed in --members, unless the node is started with --join.",
-        parse_name,
     )
-    data: Path = _setting("DIR", None, "The node's data directory, which is created if it does not exist.", any_path)
+    data: Path = _setting(
+        _Value("DIR", None, text_values.any_path), "The node's data directory, which is created if it does not exist."
+    )
     http: HostPort = _setting(
-        "HOST:PORT",
-        None,
+        _Value("HOST:PORT", None, lambda text: parse_address(text, port_min=0)),
         "The address on which the node serves the HTTP API to clients. Port 0 picks a free port.",
-        lambda text: parse_address(text, port_min=0),
     )
     http_advertise: HostPort | None = _setting(
-        "HOST:PORT",
-        "",
+        _Value("HOST:PORT", "", _parse_advertised),
         "The address at which clients reach this node, if it differs from --http, for example behind NAT or a port "
         "mapping.",
-        _parse_advertised,
     )
     peer: HostPort = _setting(
-        "HOST:PORT", None, "The address at which the other nodes connect to this node.", parse_address
+        _Value("HOST:PORT", None, parse_address), "The address at which the other nodes connect to this node."
     )
     peer_listen: HostPort | None = _setting(
-        "HOST:PORT",
-        "",
+        _Value("HOST:PORT", "", lambda text: parse_address(text) if text else None),
         "The address on which to listen for other nodes, if it differs from --peer, for example behind NAT or a proxy.",
-        lambda text: parse_address(text) if text else None,
     )
     members: tuple[MemberAddress, ...] = _setting(
-        "NAME=HOST:PORT[@ZONE],...",
-        None,
+        _Value("NAME=HOST:PORT[@ZONE],...", None, lambda text: parse_members(",".join(split_list(text)))),
         "The names and peer addresses of the cluster's initial members, including this node. Use the same list on "
         "every node.",
-        lambda text: parse_members(",".join(split_list(text))),
     )
     """The cluster's initial members. They are ignored once the data directory has stored a member list. With `--join`,
     this tuple contains only this node.
     """
     join: tuple[HostPort, ...] = _setting(
-        "HOST:PORT,...",
-        "",
+        _Value("HOST:PORT,...", "", _parse_seeds),
         "The addresses of members of a running cluster that this node should join. Use this instead of --members.",
-        _parse_seeds,
     )
     replicas: int = _setting(
-        "COUNT",
-        "3",
+        _count("3", 1, REPLICAS_MAX),
         "The number of nodes that store each key (the replication factor N). Applies only when a cluster is created.",
-        whole_number(1, REPLICAS_MAX),
     )
     partitions: int = _setting(
-        "COUNT",
-        "64",
+        _count("64", 1, PARTITIONS_MAX),
         "The number of partitions that the key space is divided into. The number is fixed when the cluster is created.",
-        whole_number(1, PARTITIONS_MAX),
     )
     zone: str = _setting(
-        "ZONE",
-        "",
+        _Value("ZONE", "", _parse_zone),
         "The failure domain of this node, such as a rack or a data centre. Replicas are spread across zones. Defaults "
         "to the node's zone in --members.",
-        _parse_zone,
     )
     """This node's zone, or an empty string. The other nodes learn the zone when they first connect to this node."""
     cluster_name: str = _setting(
-        "NAME",
-        "kvstore",
+        _Value("NAME", "kvstore", parse_name),
         "The name of the cluster. Nodes with different cluster names reject each other's connections.",
-        parse_name,
     )
     new_cluster: bool = _setting(
-        "",
-        "false",
+        _SWITCH,
         "Start a separate cluster from copies of another cluster's data directories. Set this on every node of the "
         "new cluster.",
-        switch,
     )
     cluster_secret: bytes = _setting(
-        "FILE",
-        "",
+        _Value("FILE", "", text_values.secret),
         "A file with the shared secret that nodes use to authenticate each other.",
-        secret,
         name="cluster_secret_file",
         is_secret=True,
     )
     """The contents of the secret file. Empty if there is no secret, which is allowed only on a loopback address or with
     mutual TLS."""
     allow_insecure: bool = _setting(
-        "", "false", "Allow serving HTTP on a non-loopback address without TLS or without authentication.", switch
+        _SWITCH, "Allow serving HTTP on a non-loopback address without TLS or without authentication."
     )
-    tls_cert: Path | None = _setting(
-        "FILE", "", "This node's certificate, in PEM format. Setting it turns on HTTPS.", _parse_file
-    )
-    tls_key: Path | None = _setting(
-        "FILE", "", "The private key for --tls-cert, in PEM format.", _parse_file, is_secret=True
-    )
+    tls_cert: Path | None = _setting(_FILE, "This node's certificate, in PEM format. Setting it turns on HTTPS.")
+    tls_key: Path | None = _setting(_FILE, "The private key for --tls-cert, in PEM format.", is_secret=True)
     tls_client_ca: Path | None = _setting(
-        "FILE",
-        "",
-        "A CA certificate. If set, HTTP clients must present a certificate that this CA issued.",
-        _parse_file,
+        _FILE, "A CA certificate. If set, HTTP clients must present a certificate that this CA issued."
     )
     peer_tls_ca: Path | None = _setting(
-        "FILE",
-        "",
+        _FILE,
         "The certificate of the CA that issued the nodes' certificates. Setting it turns on mutual TLS between nodes.",
-        _parse_file,
     )
     peer_tls_cert: Path | None = _setting(
-        "FILE", "", "The certificate that this node presents to other nodes. Defaults to --tls-cert.", _parse_file
+        _FILE, "The certificate that this node presents to other nodes. Defaults to --tls-cert."
     )
-    peer_tls_key: Path | None = _setting(
-        "FILE", "", "The private key for --peer-tls-cert, in PEM format.", _parse_file, is_secret=True
-    )
+    peer_tls_key: Path | None = _setting(_FILE, "The private key for --peer-tls-cert, in PEM format.", is_secret=True)
     allow_plaintext: bool = _setting(
-        "",
-        "false",
-        "Also allow connections without TLS. Use this only while switching a running cluster to TLS.",
-        switch,
+        _SWITCH, "Also allow connections without TLS. Use this only while switching a running cluster to TLS."
     )
     root_token_file: Path | None = _setting(
-        "FILE",
-        "",
+        _Value("FILE", "", _parse_token_file),
         "A file with the root token, which has all permissions. Setting it turns on token authentication.",
-        _parse_token_file,
         is_secret=True,
     )
     health_access: str = _setting(
-        "ACCESS",
-        "open",
+        _Value("ACCESS", "open", one_of("open", "closed")),
         "Whether /livez, /readyz and /readyz/weak need a token when authentication is on: open (no token) or closed "
         "(token required).",
-        one_of("open", "closed"),
     )
     metrics_access: str = _setting(
-        "ACCESS",
-        "closed",
+        _Value("ACCESS", "closed", one_of("open", "closed")),
         "Whether /metrics needs a token when authentication is on: open (no token) or closed (token required).",
-        one_of("open", "closed"),
     )
     audit_log: Path | None = _setting(
-        "FILE",
-        "",
+        _FILE,
         "A file in which to record which caller performed which operation on which key. Values are never recorded.",
-        _parse_file,
     )
     allowed_hosts: tuple[str, ...] = _setting(
-        "HOST,...", "", "Additional host names to accept in the Host header of a request.", _parse_hosts
+        _Value("HOST,...", "", _parse_hosts), "Additional host names to accept in the Host header of a request."
     )
     consistency: Level = _setting(
-        "LEVEL",
-        "strong",
+        _Value("LEVEL", "strong", lambda text: Level(one_of(*Level)(text))),
         "The consistency level for requests that do not specify one: strong, weak or eventual.",
-        lambda text: Level(one_of(*Level)(text)),
     )
-    value_bytes_max: int = _setting("BYTES", "1MiB", "The maximum size of a value.", size(1, VALUE_BYTES_CEILING))
+    value_bytes_max: int = _setting(_size("1MiB", 1, VALUE_BYTES_CEILING), "The maximum size of a value.")
     cache_bytes_max: int = _setting(
-        "BYTES", "128MiB", "The maximum size of the in-memory cache of keys and values.", size(1 << 20, 1 << 40)
+        _size("128MiB", 1 << 20, 1 << 40), "The maximum size of the in-memory cache of keys and values."
     )
-    connections_max: int = _setting(
-        "COUNT", "16384", "The maximum number of open HTTP connections.", whole_number(1, 1_000_000)
-    )
+    connections_max: int = _setting(_count("16384", 1, 1_000_000), "The maximum number of open HTTP connections.")
     requests_in_flight_max: int = _setting(
-        "COUNT",
-        "4096",
+        _count("4096", 1, 1_000_000),
         "The maximum number of requests in progress. Further requests are rejected with status 503.",
-        whole_number(1, 1_000_000),
     )
     body_bytes_in_flight_max: int = _setting(
-        "BYTES",
-        "128MiB",
+        _size("128MiB", VALUE_BYTES_CEILING, 1 << 40),
         "The maximum total size of the request bodies in memory. Further requests are rejected with status 503.",
-        size(VALUE_BYTES_CEILING, 1 << 40),
     )
     disable_http_fast_path: bool = _setting(
-        "",
-        "false",
+        _SWITCH,
         "Let aiohttp parse and handle every HTTP request. This is slower, but useful to rule out a bug in the node's "
         "own HTTP parser.",
-        switch,
     )
     disk_reserve_bytes: int = _setting(
-        "BYTES",
-        "64MiB",
+        _size("64MiB", 0, 1 << 40),
         "The node rejects writes when free disk space falls below this amount. At most 5% of the disk is reserved.",
-        size(0, 1 << 40),
     )
     anti_entropy_interval_s: float = _setting(
-        "SECONDS", "5", "How often anti-entropy compares replicas and repairs their differences.", seconds(0.1, 3600)
+        _seconds("5", 0.1, 3600), "How often anti-entropy compares replicas and repairs their differences."
     )
     hints_bytes_max: int = _setting(
-        "BYTES",
-        "256MiB",
+        _size("256MiB", 1 << 20, 1 << 40),
         "The maximum disk space for hints, which are weak and eventual writes stored for replicas that are "
         "unreachable.",
-        size(1 << 20, 1 << 40),
     )
     """The size limit for writes that this node stores to deliver later: hints for unreachable replicas, and weak writes
     that a concurrent strong write has pushed aside. A hint that may be the only copy of its write is never dropped to
     stay under this limit.
     """
     move_bytes_per_s: int = _setting(
-        "BYTES",
-        "32MiB",
+        _size("32MiB", 1 << 10, 1 << 40),
         "The maximum number of bytes per second that this node receives while partitions are moved to it.",
-        size(1 << 10, 1 << 40),
     )
     purge_after_s: float = _setting(
-        "SECONDS",
-        "180",
-        "How long the tombstone of a deleted key is kept before it can be purged.",
-        seconds(1, 31_536_000),
+        _seconds("180", 1, 31_536_000), "How long the tombstone of a deleted key is kept before it can be purged."
     )
     """How old a tombstone must be before it is removed from disk. This age must exceed the longest time that an older
     write to the deleted key can still be in flight.
     """
     scrub_period_s: float = _setting(
-        "SECONDS",
-        "60",
+        _seconds("60", 0.1, 86_400),
         "How often every row on disk is checked for corruption. A pass over a large database takes longer.",
-        seconds(0.1, 86_400),
     )
     clock_offset_max_s: float = _setting(
-        "SECONDS",
-        "5",
+        _seconds("5", 0.001, 3600),
         "The maximum clock skew. A node whose wall clock is further than this from a majority of the members is "
         "rejected.",
-        seconds(0.001, 3600),
     )
     drain_timeout_s: float = _setting(
-        "SECONDS",
-        "10",
-        "How long a node that is shutting down waits for the requests in progress to finish.",
-        seconds(0, 3600),
+        _seconds("10", 0, 3600), "How long a node that is shutting down waits for the requests in progress to finish."
     )
     slow_request_s: float = _setting(
-        "SECONDS",
-        "0.25",
+        _Value("SECONDS", "0.25", _parse_slow_request_s),
         "Log each request that takes at least this long, with a breakdown of its latency. The value off disables this "
         "log.",
-        lambda text: inf if text.lower() in ("off", "false") else seconds(0, 3600)(text),
     )
     otlp_endpoint: str = _setting(
-        "URL", "", "The URL of an OpenTelemetry collector, to which the node sends spans over OTLP/HTTP.", _parse_url
+        _Value("URL", "", _parse_url),
+        "The URL of an OpenTelemetry collector, to which the node sends spans over OTLP/HTTP.",
     )
     log_format: str = _setting(
-        "FORMAT",
-        "auto",
+        _Value("FORMAT", "auto", one_of("auto", "console", "json")),
         "The log format: auto, console or json. With auto, the format is console on a terminal and json otherwise.",
-        one_of("auto", "console", "json"),
     )
     log_level: str = _setting(
-        "LEVEL",
-        "info",
+        _Value("LEVEL", "info", one_of("debug", "info", "warning", "error")),
         "The lowest level to log: debug, info, warning or error.",
-        one_of("debug", "info", "warning", "error"),
     )
 
     @property
