@@ -11,7 +11,6 @@ from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
-from functools import partial
 from importlib.metadata import version
 from itertools import accumulate, pairwise
 from operator import add, sub
@@ -45,6 +44,8 @@ Family = type[GaugeMetricFamily] | type[CounterMetricFamily]
 ValuesByLabel = Mapping[tuple[str, ...], float]
 """The values of a metric with labels. Each key is a tuple of label values."""
 MetricValue = float | ValuesByLabel
+Read = Callable[[], MetricValue]
+"""Returns the current value of a metric."""
 
 
 @dataclass(slots=True)
@@ -126,11 +127,11 @@ class Metrics(Collector):
         """Return a copy of the request counters."""
         return {key: LatencySeries() + series for key, series in self._series.items()}
 
-    def gauge(self, name: str, help: str, read: Callable[[], MetricValue], labels: tuple[str, ...] = ()) -> None:
+    def gauge(self, name: str, help: str, read: Read, labels: tuple[str, ...] = ()) -> None:
         """Register a gauge whose value `read` returns on each scrape. Raises ValueError for a duplicate name."""
         self._register(GaugeMetricFamily, name, help, read, labels)
 
-    def counter(self, name: str, help: str, read: Callable[[], MetricValue], labels: tuple[str, ...] = ()) -> None:
+    def counter(self, name: str, help: str, read: Read, labels: tuple[str, ...] = ()) -> None:
         """Register a counter whose value `read` returns on each scrape. Give the name without the `_total` suffix."""
         self._register(CounterMetricFamily, name, help, read, labels)
 
@@ -146,12 +147,16 @@ class Metrics(Collector):
         help_text = "The time taken to commit a batch of writes to disk, including fsync."
         yield _histogram("kvstore_commit_seconds", help_text, {(): self.commits})
 
-    def _register(
-        self, kind: Family, name: str, help: str, read: Callable[[], MetricValue], labels: tuple[str, ...]
-    ) -> None:
+    def _register(self, kind: Family, name: str, help: str, read: Read, labels: tuple[str, ...]) -> None:
+        def family() -> Metric:
+            metric, current = kind(name, help, labels=labels), read()
+            for values, value in current.items() if isinstance(current, Mapping) else [((), current)]:
+                metric.add_metric(values, value)
+            return metric
+
         if name in self._registered:
             raise ValueError(f"metric {name} is registered already")
-        self._registered[name] = partial(_family, kind, name, help, read, labels)
+        self._registered[name] = family
 
     def _request_counts(self) -> MetricValue:
         return {(method, level, str(status)): series.count for (method, level, status), series in self._series.items()}
@@ -171,12 +176,4 @@ def _histogram(
     bounds = [*map(repr, LATENCY_BOUNDS_S), "+Inf"]
     for values, times in series.items():
         family.add_metric(values, list(zip(bounds, accumulate(times.buckets), strict=True)), times.seconds)
-    return family
-
-
-def _family(kind: Family, name: str, help: str, read: Callable[[], MetricValue], labels: tuple[str, ...]) -> Metric:
-    family = kind(name, help, labels=labels)
-    current = read()
-    for values, value in current.items() if isinstance(current, Mapping) else [((), current)]:
-        family.add_metric(values, value)
     return family

@@ -13,7 +13,7 @@ from kvstore.api.addresses import host_name
 from kvstore.cluster.link.handshake import misdirected_response
 from kvstore.cluster.link.tls import TlsServerLayer
 from kvstore.cluster.locks.service import ClusterLocks
-from kvstore.cluster.runtime.tasks import Tasks
+from kvstore.cluster.runtime.tasks import Tasks, poll_until
 from kvstore.server.auth.audit import AuditLog
 from kvstore.server.auth.keyring import Keyring
 from kvstore.server.config.node_config import HostPort, NodeConfig
@@ -90,7 +90,6 @@ class HttpServer:
         """
         self._config = config
         self._tracer = tracer
-        self._tasks = Tasks()
         connections = connections_max(config.connections_max)
         bodies = BodyReader(
             config.body_bytes_in_flight_max, body_timeout_s, lambda: self.service.overload.writes.bytes_limit
@@ -119,7 +118,7 @@ class HttpServer:
             access=access,
             rates=rates,
             audit=audit,
-            tasks=self._tasks,
+            tasks=Tasks(),
             budget=ValueBudget(cluster, view, config.value_bytes_max, wall_ms),
             change_ids=ChangeIds(str(config.advertised_http)),
         )
@@ -158,7 +157,7 @@ class HttpServer:
         self._sockets = await ListeningSockets.open(self._protocol_factory, addresses or http.host, http.port)
         self.service.overload.lag.start()
         if self.service.access is not None:
-            self._tasks.spawn(self.service.access.keyring.run(), "reload the tokens")
+            self.service.tasks.spawn(self.service.access.keyring.run(), "reload the tokens")
         self._register_metrics()
         log.info("HTTP server is listening", address=str(self.address), tls=tls is not None)
 
@@ -196,9 +195,8 @@ class HttpServer:
         await sockets.accept_backlog_and_close(self._protocol_factory)
         # A socket that was accepted in this event loop iteration becomes a connection only in a later one.
         await asyncio.sleep(NEW_CONNECTION_POLL_S)
-        end_s = self._dispatcher.clock() + min(NEW_CONNECTION_GRACE_S, timeout_s)
-        while self._listener.expects_request and self._dispatcher.clock() < end_s:  # noqa: ASYNC110 - only at shutdown
-            await asyncio.sleep(NEW_CONNECTION_POLL_S)
+        grace_s = min(NEW_CONNECTION_GRACE_S, timeout_s)
+        await poll_until(lambda: not self._listener.expects_request, grace_s, NEW_CONNECTION_POLL_S)
         self._listener.close_idle()
         try:
             async with asyncio.timeout(timeout_s):
@@ -206,7 +204,7 @@ class HttpServer:
         except TimeoutError:
             log.warning("drain timeout: stopping with HTTP requests in flight", requests=self._dispatcher.in_flight)
         await self._listener.shutdown(CLOSE_S)
-        await self._tasks.cancel_all()
+        await self.service.tasks.cancel_all()
         if self._tracer is not None:
             await self._tracer.close()
         if self.service.audit is not None:
@@ -218,10 +216,7 @@ class HttpServer:
             yield from self._tls.hosts
         for member in self.service.view.members:
             yield member.name
-            for address in (member.http, member.peer):
-                name = host_name(address) if address else None
-                if name:
-                    yield name
+            yield from filter(None, (host_name(address) for address in (member.http, member.peer) if address))
 
     def _register_metrics(self) -> None:
         metrics = self.service.metrics

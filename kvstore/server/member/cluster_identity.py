@@ -98,35 +98,28 @@ async def load_topology(
             "changed in the settings. Nothing was changed. Omit the zones or restore their original values, and use "
             "`kvstore cluster zone` to change a zone"
         )
-    return await _join_cluster_of_copies(config, engine, known, configured, directory_identity, now_ms)
+    topology = _topology_of_copies(config, metadata, known, configured, directory_identity)
+    if topology is not known:
+        await _convert_copy(config, engine, known, topology, now_ms)
+    return topology
 
 
-async def _join_cluster_of_copies(
-    config: NodeConfig,
-    engine: StorageEngine,
-    known: Topology,
-    configured: PeerAddresses,
-    directory_identity: str,
-    now_ms: int,
+def _topology_of_copies(
+    config: NodeConfig, metadata: Mapping[str, bytes], known: Topology, configured: PeerAddresses, identity: str
 ) -> Topology:
-    """Return the topology of the cluster that --new-cluster creates, and convert the data directory if necessary."""
+    """Return the topology of the cluster that --new-cluster creates, which is `known` if it has been created."""
     try:
         topology = topology_from_copies(known, config.cluster_name, configured, config.replicas)
     except ValueError as reason:
         raise DataDirectoryUnusable(
             f"Cannot use {config.data} for the new cluster: {reason}. Nothing was changed"
         ) from None
-    if topology is not known:
-        if (
-            directory_identity
-            and engine.metadata.get(DIRECTORY_IDENTITY) == directory_identity.encode()
-            and address_mismatch(known, configured) is None
-        ):
-            raise DataDirectoryUnusable(
-                f"{config.data} is an original data directory, not a copy. --new-cluster would permanently detach it "
-                "from its cluster. Nothing was changed. Start the node without that flag"
-            )
-        await _convert_copy(config, engine, known, topology, now_ms)
+    is_original = identity and metadata.get(DIRECTORY_IDENTITY) == identity.encode()
+    if topology is not known and is_original and address_mismatch(known, configured) is None:
+        raise DataDirectoryUnusable(
+            f"{config.data} is an original data directory, not a copy. --new-cluster would permanently detach it "
+            "from its cluster. Nothing was changed. Start the node without that flag"
+        )
     return topology
 
 
@@ -168,11 +161,8 @@ async def _check_membership_changed(
     configured addresses agree. Raises DataDirectoryUnusable if they do not confirm a change.
     """
     agreed = [member for member in known.members if configured.get(member.name) == (member.peer_host, member.peer_port)]
-    newest = (
-        None
-        if fetch_topology is None
-        else await fetch_topology(known, [HostPort(member.peer_host, member.peer_port) for member in agreed])
-    )
+    peers = [HostPort(member.peer_host, member.peer_port) for member in agreed]
+    newest = None if fetch_topology is None else await fetch_topology(known, peers)
     if not (isinstance(newest, Topology) and newest.is_changed):
         raise DataDirectoryUnusable(
             f"Member mismatch in {config.data}: {address_mismatch(known, configured)}. The members of an existing "

@@ -21,9 +21,6 @@ from kvstore.cluster.node import ClusterNode, version_of
 from kvstore.cluster.protocol.messages.repair import PartitionRepaired
 from kvstore.cluster.runtime.tasks import set_result_once
 from kvstore.cluster.snapshots.errors import TooFewReplicas
-from kvstore.cluster.snapshots.listings import SnapshotListings
-from kvstore.cluster.snapshots.restore import BackupRestorer
-from kvstore.cluster.snapshots.service import SnapshotService
 from kvstore.cluster.transactions.outcomes import TransactionRequest
 from kvstore.cluster.watching.events import WatchSubscriber, WatchUnavailable
 from kvstore.cluster.watching.service import WatchSubscription
@@ -113,22 +110,8 @@ class ClusterOperations:
         self.list = target.page
         self.sizes = self._cluster.sizes if self._state.is_serving else self._not_serving
 
-    @property
-    def snapshots(self) -> SnapshotService:
-        """The snapshot service. Raises TooFewReplicas if this node is not a serving member."""
-        return self._serving_cluster().snapshots
-
-    @property
-    def snapshot_listings(self) -> SnapshotListings:
-        """The service for listings of one moment. Raises TooFewReplicas if this node is not a serving member."""
-        return self._serving_cluster().snapshot_listings
-
-    @property
-    def restoring(self) -> BackupRestorer:
-        """The service that restores backups. Raises TooFewReplicas if this node is not a serving member."""
-        return self._serving_cluster().restorer
-
-    def _serving_cluster(self) -> ClusterNode:
+    def for_snapshots(self) -> ClusterNode:
+        """Return the node for a snapshot or a restore. Raises TooFewReplicas if it is not a serving member."""
         if not self._state.is_serving:
             raise TooFewReplicas("this node is not currently a member of a cluster")
         return self._cluster

@@ -42,11 +42,9 @@ class Joiner:
         config = self._config
         own = self._config.advertised_peer
         while True:
-            result = (
-                await self.fetch_from_peers(peer_addresses(known), candidate_address=own)
-                if known is not None
-                else DiscoveryFailure("no member is known")
-            )
+            result: Topology | DiscoveryFailure = DiscoveryFailure("no member is known")
+            if known is not None:
+                result = await self.fetch_from_peers(peer_addresses(known), candidate_address=own)
             if isinstance(result, DiscoveryFailure) and config.join:
                 result = await self.fetch_from_seeds(candidate_address=own)
             if isinstance(result, DiscoveryFailure):

@@ -17,16 +17,10 @@ from typing import NamedTuple
 from kvstore.cluster.model.stats import LatencyStats, StatsSample
 from kvstore.cluster.node import ClusterNode
 from kvstore.server.metrics import VERSION, LatencySeries, Metrics, SeriesKey
+from kvstore.server.stats import windows
 from kvstore.server.stats.disk_timing import CommitTimer
 from kvstore.server.stats.recent_traffic import RecentTraffic
-from kvstore.server.stats.windows import (
-    RECENT_S,
-    WINDOW_S,
-    DurationSamples,
-    to_rounded_ms,
-    traffic_between,
-    traffic_totals,
-)
+from kvstore.server.stats.windows import RECENT_S, WINDOW_S, DurationSamples
 from kvstore.storage.engine import StorageError
 
 LAG_PROBE_INTERVALS_S = (0.017, 0.041, 0.023, 0.037, 0.029)
@@ -91,7 +85,7 @@ class NodeStats:
                 self._record_traffic(self._snapshots[-1])
 
     def _record_traffic(self, snapshot: _CounterSnapshot) -> None:
-        self._traffic.record(self._cluster.context.clock.wall_ms() / 1000, *traffic_totals(snapshot.requests))
+        self._traffic.record(self._cluster.context.clock.wall_ms() / 1000, *windows.traffic_totals(snapshot.requests))
 
     def record_round_trip(self, node_id: int, round_trip_s: float) -> None:
         self._round_trips[node_id].add(round_trip_s)
@@ -114,7 +108,7 @@ class NodeStats:
         last = self._snapshot_counters()
         self._record_traffic(last)
         window_s = last.at_s - first.at_s
-        total, requests = traffic_between(first.requests, last.requests, window_s)
+        total, requests = windows.traffic_between(first.requests, last.requests, window_s)
         return StatsSample(
             window_s=round(window_s, 1),
             total=total,
@@ -151,7 +145,7 @@ class NodeStats:
         since_s = self._commit_timer.since_s
         if since_s is None or self._commit_times.within(RECENT_S / 2):
             return times
-        so_far_ms = to_rounded_ms(self._now_s() - since_s)
+        so_far_ms = windows.to_rounded_ms(self._now_s() - since_s)
         times = times or LatencyStats(so_far_ms, so_far_ms, so_far_ms)
         return LatencyStats(times.p50_ms, max(times.p99_ms, so_far_ms), max(times.now_ms, so_far_ms))
 

@@ -25,7 +25,7 @@ import math
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
-from functools import lru_cache
+from functools import lru_cache, partial
 
 from kvstore.cluster.admission.controller import AdmissionController
 from kvstore.cluster.model.consistency import Level
@@ -116,17 +116,16 @@ class OverloadController:
         """Create the controller. `connections_opened` returns how many connections the node has accepted so far."""
         self._requests_max = requests_max
         self.lag = lag
-        self.reads = AdmissionController(lag_s=self._lag_s)
-        self.writes = AdmissionController(
-            lag_s=self._lag_s, bytes_in_flight=lambda: bodies.bytes_in_flight + bodies.bytes_expected
-        )
-        self.locks = AdmissionController(lag_s=self._lag_s)
+        controller = partial(AdmissionController, lag_s=lambda: lag.lag_s)
+        self.reads = controller()
+        self.writes = controller(bytes_in_flight=lambda: bodies.bytes_in_flight + bodies.bytes_expected)
+        self.locks = controller()
         self.kinds: Mapping[str, AdmissionController] = {
             "read": self.reads,
             "write": self.writes,
             "lock": self.locks,
-            "page": AdmissionController(target_s=LONG_TARGET_S, lag_s=self._lag_s),
-            "batch": AdmissionController(target_s=LONG_TARGET_S, lag_s=self._lag_s),
+            "page": controller(target_s=LONG_TARGET_S),
+            "batch": controller(target_s=LONG_TARGET_S),
         }
         """The admission controller for each kind of request. Each kind has its own concurrency limit, because normal
         latency differs between the kinds.
@@ -143,9 +142,6 @@ class OverloadController:
         self.bulk = bulk_pacing.BulkPacer()
         self.rejected = Counter(slow=0, full=0, deadline=0, key=0)
         """The number of rejected requests for each `reason` label of the metric kvstore_requests_refused."""
-
-    def _lag_s(self) -> float:
-        return self.lag.lag_s
 
     def active_requests(self, in_flight: int) -> int:
         """Return the number of requests in flight that are doing work.

@@ -137,7 +137,7 @@ class ServerConnection(web.RequestHandler):
     @property
     def is_stalled(self) -> bool:
         """Whether a request body is incomplete and has made no progress for STALLED_S."""
-        return self.body_bytes_left > 0 and _now_s() - self.body_progress_s > STALLED_S
+        return self.body_bytes_left > 0 and self.loop_time() - self.body_progress_s > STALLED_S
 
     async def start(self) -> None:
         """Run aiohttp's request loop, unless the connection has already closed, which would make that loop fail."""
@@ -184,7 +184,7 @@ class ServerConnection(web.RequestHandler):
                     return
             self.track_aiohttp_input(data)
         super().data_received(data)
-        if self.waiting_client is not None and self.waiting_client.waits:
+        if self.waiting_client is not None:
             self.close_if_reading_paused()
 
     def pause_writing(self) -> None:
@@ -237,7 +237,7 @@ class ServerConnection(web.RequestHandler):
         if self.is_busy:
             left_s = KEEP_ALIVE_S
         elif self.idle_since_s is not None:
-            left_s = self.idle_since_s + KEEP_ALIVE_S - _now_s()
+            left_s = self.idle_since_s + KEEP_ALIVE_S - self.loop_time()
         if left_s > 0:
             self.idle_timer = asyncio.get_running_loop().call_later(left_s, self.close_if_idle)
         else:
@@ -254,7 +254,7 @@ class ServerConnection(web.RequestHandler):
     # -- The fast path -----------------------------------------------------------------------------------------------
 
     def on_fast_response(self, response: Response) -> None:
-        """Serialize and send the response to the current request that bypassed aiohttp's parser."""
+        """Send the response to the request that bypassed aiohttp's parser. The next request waits if writing blocks."""
         request = self.fast_request
         self.fast_request = None
         if request is None:
@@ -265,15 +265,11 @@ class ServerConnection(web.RequestHandler):
             self.force_close()
             self.release_fast_path()
             raise
-        self.write_fast_response(data, response.keep_alive)
-
-    def write_fast_response(self, data: bytes, keep_alive: bool) -> None:
-        """Write a serialized response if the client is still connected. The next request waits if writing blocks."""
         transport = self.transport
         if transport is not None and not transport.is_closing():
             transport.write(data)
             self.idle_since_s = self.loop_time()
-            if not keep_alive:
+            if not response.keep_alive:
                 self.force_close()
         if not self.writing_paused or transport is None:
             self.release_fast_path()
@@ -303,7 +299,7 @@ class ServerConnection(web.RequestHandler):
         """Record bytes that are about to be passed to aiohttp's parser."""
         self.aiohttp_busy = True
         if self.body_bytes_left:
-            self.body_progress_s = _now_s()
+            self.body_progress_s = self.loop_time()
             size = len(data)
             data = data[self.body_bytes_left :]
             self.body_bytes_left = max(0, self.body_bytes_left - size)
@@ -322,22 +318,18 @@ class ServerConnection(web.RequestHandler):
                 self.header_cache.learn(pending, request)
             self.pending_bytes = pending[size:]
             self.body_bytes_left = max(0, size - len(pending))
-            self.body_progress_s = _now_s()
+            self.body_progress_s = self.loop_time()
 
     def aiohttp_request_finished(self, keep_alive: bool) -> None:
         """Record that the response to aiohttp's current request has been written."""
         self.aiohttp_serving = False
         self.refuses_requests |= not keep_alive
-        self.idle_since_s = _now_s()
+        self.idle_since_s = self.loop_time()
         has_more_input = bool(self.pending_bytes or self.body_bytes_left)
         self.aiohttp_busy = has_more_input or not (self.knows_boundaries and keep_alive)
 
     def handle_error(
-        self,
-        request: web.BaseRequest,
-        status: int = 500,
-        exc: BaseException | None = None,
-        message: str | None = None,
+        self, request: web.BaseRequest, status: int = 500, exc: BaseException | None = None, message: str | None = None
     ) -> web.StreamResponse:
         """Return the response to bytes that aiohttp could not parse. aiohttp's own response would echo those bytes."""
         if isinstance(exc, ConnectionError):  # The client has disconnected, so there is nothing to log or explain.
@@ -355,7 +347,7 @@ def track_client(connection: ServerConnection, waits: bool) -> Iterator[WaitingC
 
     Its disconnect callbacks run only if `waits` is true, which means that the request may wait for a long time.
     """
-    client = WaitingClient(connection, waits)
+    client = WaitingClient(connection)
     if waits:
         connection.waiting_client = client
         shorten_tcp_keepalive(connection.transport)
@@ -366,7 +358,3 @@ def track_client(connection: ServerConnection, waits: bool) -> Iterator[WaitingC
         if waits:
             connection.waiting_client = None
         client.on_request_end()
-
-
-def _now_s() -> float:
-    return asyncio.get_running_loop().time()

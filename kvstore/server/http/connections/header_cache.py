@@ -13,6 +13,7 @@ import re
 from typing import Any, TypeVar
 
 from aiohttp import hdrs, web
+from msgspec import Struct
 from multidict import CIMultiDictProxy
 
 from kvstore.api import sessions, shared_calls
@@ -65,16 +66,13 @@ _UNSUPPORTED_HEADERS = (
 """A request with one of these headers needs extra processing, so it never bypasses aiohttp's parser."""
 
 
-class CachedHeaders:
+class CachedHeaders(Struct):
     """The parsed headers of a request, and the length of the body that they announce."""
 
-    __slots__ = ("body_bytes", "headers", "parse_cache")
-
-    def __init__(self, headers: Headers, body_bytes: int, parse_cache: dict[Any, Any]) -> None:
-        self.headers = headers
-        self.body_bytes = body_bytes
-        self.parse_cache = parse_cache
-        """Values that handlers have derived from these headers, such as parsed preconditions."""
+    headers: Headers
+    body_bytes: int
+    parse_cache: dict[Any, Any]
+    """Values that handlers have derived from these headers, such as parsed preconditions."""
 
 
 class _HeaderTemplate:

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
+from math import inf
 from typing import Any, cast
 
 from aiohttp import web
 
+from kvstore.cluster.runtime.tasks import poll_until
 from kvstore.server.http.connections.connection import ServerConnection
 from kvstore.server.http.connections.header_cache import HeaderCache
 from kvstore.server.http.connections.idle_shutdown import close_idle_connection, has_unread_request
@@ -19,6 +20,8 @@ EVICTION_RETRY_S = 0.05
 """If the connection limit is reached and no idle connection can be evicted, new connections are closed at once for this
 long, without another search.
 """
+CLOSED_POLL_S = 0.005
+"""How often a stopping node checks whether its last connections have closed."""
 
 
 class HttpListener(web.Server):
@@ -47,8 +50,7 @@ class HttpListener(web.Server):
         """The number of connections that have been accepted since the node started."""
         self.evicted = 0
         """The number of connections, old or new, that were closed because of the connection limit."""
-        self._next_search_s = float("-inf")
-        self._all_closed: asyncio.Event | None = None
+        self._next_search_s = -inf
 
     def __call__(self) -> ServerConnection:
         """Create the asyncio protocol for a newly accepted socket."""
@@ -70,8 +72,6 @@ class HttpListener(web.Server):
     def connection_lost(self, handler: web.RequestHandler, exc: BaseException | None = None) -> None:
         self.open.pop(cast(ServerConnection, handler), None)
         self.streams.discard(cast(ServerConnection, handler))
-        if self._all_closed is not None and not self.open:
-            self._all_closed.set()
         super().connection_lost(handler, exc)
 
     def _count_as_stream(self, connection: ServerConnection) -> None:
@@ -114,10 +114,7 @@ class HttpListener(web.Server):
         await asyncio.sleep(0)  # A request that has just ended writes its response in the next event loop iteration.
         self.close_idle()
         await super().shutdown(timeout)
-        if self.open:
-            self._all_closed = asyncio.Event()
-            with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(self._all_closed.wait(), timeout)
+        await poll_until(lambda: not self.open, inf if timeout is None else timeout, CLOSED_POLL_S)
 
     async def _handle(self, request: web.BaseRequest) -> Response:
         connection = cast(ServerConnection, request.protocol)

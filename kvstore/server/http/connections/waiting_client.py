@@ -23,9 +23,8 @@ class WaitingClient:
     A connection outlives its requests, so each request gets its own instance, and its callbacks end with the request.
     """
 
-    def __init__(self, connection: web.RequestHandler, waits: bool) -> None:
+    def __init__(self, connection: web.RequestHandler) -> None:
         self._connection = connection
-        self.waits = waits
         self._callbacks: list[Callable[[], None]] = []
         self._has_ended = False
 
@@ -44,9 +43,8 @@ class WaitingClient:
 
     def notify_disconnect(self) -> None:
         """Run the registered callbacks, because the connection has closed."""
-        self._has_ended = True
         callbacks = self._callbacks
-        self._callbacks = []
+        self.on_request_end()
         for callback in callbacks:
             call_safely(callback)
 

@@ -41,17 +41,11 @@ from kvstore.cluster.model.requests import (
     InvalidFence,
     NoDiskSpace,
     ReadOk,
-    ReadRequest,
     ReplicasUnavailable,
     Unknown,
 )
 from kvstore.cluster.protocol.writes.retries import RETENTION_MS
-from kvstore.cluster.transactions.outcomes import (
-    NotYetSupported,
-    TransactionRequest,
-    TxnCompleted,
-    TxnKeyReused,
-)
+from kvstore.cluster.transactions.outcomes import NotYetSupported, TransactionRequest, TxnCompleted, TxnKeyReused
 from kvstore.server.http.idempotency import atomic_writes, keys
 from kvstore.server.http.idempotency.atomic_writes import Edits
 from kvstore.server.http.idempotency.replays import Replay
@@ -71,7 +65,6 @@ from kvstore.server.http.responses.failures import READ_BEFORE_RETRY, failure_pr
 from kvstore.server.http.responses.problems import Problem
 from kvstore.server.http.responses.receipts import format_receipt
 from kvstore.server.http.responses.response import REPLAYED, Response, json_response
-from kvstore.server.member.cluster_operations import await_outcome
 from kvstore.storage.ballot import version_text
 from kvstore.storage.request_log import RequestId
 
@@ -198,10 +191,10 @@ async def _resolve_preconditions(context: RequestContext, preconditions: Precond
 
     If the current version does not satisfy the headers, return a condition that always fails.
     """
-    read = ReadRequest(context.name, Level.STRONG, context.service.view.topology.majority, context.params.timeout_s)
-    found = await await_outcome(context.service.cluster.begin_read, read)
+    needed = context.service.view.topology.majority
+    found = await context.service.read_strongly(context.name, context.params.timeout_s)
     if not isinstance(found, ReadOk):
-        raise failure_problem(ReplicasUnavailable(read.needed, 0, ()), "written")
+        raise failure_problem(ReplicasUnavailable(needed, 0, ()), "written")
     version = found.record.version if found.record is not None and found.record.value is not None else None
     return retry_condition(preconditions, Conflict(version, 0, ())) or NEVER
 

@@ -16,11 +16,7 @@ from kvstore.api.operations import CHANGES, INCR
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.keys import KEY_BYTES_MAX
 from kvstore.cluster.model.operations import AtomicOperation
-from kvstore.cluster.model.requests import (
-    FencingToken,
-    ReadRequest,
-    WriteRequest,
-)
+from kvstore.cluster.model.requests import FencingToken, ReadRequest, WriteRequest
 from kvstore.server.http.handlers.operation_fields import (
     parse_atomic,
     parse_condition,

@@ -136,12 +136,8 @@ class _SharedRequest:
         self._timer = None
         request = self._context.request
         transport = cast("asyncio.WriteTransport | None", self._context.client.transport)
-        if (
-            transport is not None
-            and not transport.is_closing()
-            and request.version == HttpVersion11
-            and request.keep_alive
-        ):
+        can_stream = request.version == HttpVersion11 and request.keep_alive
+        if can_stream and transport is not None and not transport.is_closing():
             transport.write((b"" if self._is_streaming else _STREAM_START) + self._chunk())
             self._is_streaming = True
 

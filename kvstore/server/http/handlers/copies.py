@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
+from functools import partial
 from typing import Annotated
 
 from msgspec import Meta, Struct
@@ -11,13 +11,13 @@ from msgspec import Meta, Struct
 from kvstore.api import copy_state
 from kvstore.api.copy_state import RECORD_LENGTH_MAX, CopyId, Mark, MarkTable
 from kvstore.cluster.model.keys import REGISTER_PREFIX
-from kvstore.cluster.model.locks.register import Register, RegisterError
 from kvstore.server.http.parsing.json_bodies import decode_strictly
 from kvstore.server.http.pipeline.context import RequestContext
-from kvstore.server.http.responses.failures import register_problem
+from kvstore.server.http.responses.failures import register_errors
 from kvstore.server.http.responses.response import Response, json_response
 
 MARK_BYTES_MAX = 1_024
+REPEAT = "It is safe to repeat the request."
 
 
 class SourceRecordBody(Struct, forbid_unknown_fields=True):
@@ -30,17 +30,13 @@ class SourceRecordBody(Struct, forbid_unknown_fields=True):
 
 
 async def show_marks(context: RequestContext) -> Response:
-    with _register(context, copy_state.MARKS_KEY, "read") as register:
-        return _lineage_response(context, await register.read(context.params.timeout_s))
+    return _lineage_response(context, await _read(context, copy_state.MARKS_KEY))
 
 
 async def add_mark(context: RequestContext) -> Response:
     previous = await context.read_json(MARK_BYTES_MAX, lambda body: decode_strictly(body, Mark))
-    with _register(context, copy_state.MARKS_KEY, "changed") as register:
-        result = await register.change(
-            lambda stored, _: copy_state.with_next_mark(previous, stored), context.params.timeout_s
-        )
-    return _lineage_response(context, result.value)
+    stored = await _change(context, copy_state.MARKS_KEY, partial(copy_state.with_next_mark, previous))
+    return _lineage_response(context, stored)
 
 
 def _lineage_response(context: RequestContext, stored: bytes | None) -> Response:
@@ -51,23 +47,23 @@ def _lineage_response(context: RequestContext, stored: bytes | None) -> Response
 
 
 async def list_records(context: RequestContext) -> Response:
-    with _register(context, copy_state.records_key(context.params.prefix), "read") as register:
-        return json_response({"records": copy_state.decode_records(await register.read(context.params.timeout_s))})
+    stored = await _read(context, copy_state.records_key(context.params.prefix))
+    return json_response({"records": copy_state.decode_records(stored)})
 
 
 async def save_record(context: RequestContext) -> Response:
     body = await context.read_json(2 * RECORD_LENGTH_MAX, lambda body: decode_strictly(body, SourceRecordBody))
-    with _register(context, copy_state.records_key(context.params.prefix), "changed") as register:
-        await register.change(
-            lambda stored, _: copy_state.with_record(body.copy_id, body.record, stored), context.params.timeout_s
-        )
+    key = copy_state.records_key(context.params.prefix)
+    await _change(context, key, partial(copy_state.with_record, body.copy_id, body.record))
     return json_response({})
 
 
-@contextmanager
-def _register(context: RequestContext, key: bytes, verb: str) -> Iterator[Register]:
-    """Yield an internal key, and convert its errors to HTTP errors. `verb` is "read" or "changed"."""
-    try:
-        yield context.service.cluster.register(REGISTER_PREFIX + key)
-    except RegisterError as error:
-        raise register_problem(error, verb, "It is safe to repeat the request.") from None
+async def _read(context: RequestContext, key: bytes) -> bytes | None:
+    with register_errors("read", REPEAT):
+        return await context.service.cluster.register(REGISTER_PREFIX + key).read(context.params.timeout_s)
+
+
+async def _change(context: RequestContext, key: bytes, change: Callable[[bytes | None], bytes | None]) -> bytes | None:
+    with register_errors("changed", REPEAT):
+        register = context.service.cluster.register(REGISTER_PREFIX + key)
+        return (await register.change(lambda stored, _: change(stored), context.params.timeout_s)).value

@@ -14,8 +14,9 @@ from kvstore.api.limits import TTL_S_MAX, VALUE_BYTES_CEILING
 from kvstore.api.paths import value_fields
 from kvstore.api.validation import invalid_parameter
 from kvstore.cluster.history.policies import TooManyPolicies
+from kvstore.cluster.history.service import HistoryService
 from kvstore.cluster.model.history import Entry
-from kvstore.cluster.model.locks.register import MayBeChanged, RegisterError
+from kvstore.cluster.model.locks.register import MayBeChanged
 from kvstore.cluster.model.policies import KEEP_VERSIONS_MAX, POLICIES_KEY, POLICIES_MAX, Policy, PolicyTable
 from kvstore.cluster.model.timeline import RollbackStep
 from kvstore.cluster.protocol.versions import POLICY_PROTOCOL
@@ -23,7 +24,7 @@ from kvstore.server.auth.permissions import NameRange, Permission
 from kvstore.server.http.parsing.json_bodies import decode_strictly, documented
 from kvstore.server.http.parsing.parameters import duration_ms
 from kvstore.server.http.pipeline.context import RequestContext
-from kvstore.server.http.responses.failures import register_problem
+from kvstore.server.http.responses.failures import register_errors
 from kvstore.server.http.responses.problems import Problem
 from kvstore.server.http.responses.response import Response, json_response
 from kvstore.storage.ballot import version_text
@@ -110,9 +111,7 @@ async def _change_policy(context: RequestContext, policy: Policy | None) -> bool
 
 async def list_entries(context: RequestContext) -> Response:
     params = context.params
-    context.exclude_from_latency()
-    with _errors("read"):
-        history = context.service.cluster.history
+    with _history(context, "read") as history:
         page = await history.entries(context.name, params.before, params.version, params.limit, params.timeout_s)
         is_owned = bool(page and params.version) and await history.is_owned(context.name, params.timeout_s)
     if page is None:
@@ -124,9 +123,7 @@ async def list_entries(context: RequestContext) -> Response:
 
 async def erase(context: RequestContext) -> Response:
     await context.read_body(0)
-    context.exclude_from_latency()
-    with _errors("changed"):
-        history = context.service.cluster.history
+    with _history(context, "changed") as history:
         erased = await history.erase(context.name, context.params.timeout_s)
     return json_response({"erased": erased})
 
@@ -134,18 +131,14 @@ async def erase(context: RequestContext) -> Response:
 async def erase_prefix(context: RequestContext) -> Response:
     params = context.params
     await context.read_body(0)
-    context.exclude_from_latency()
-    with _errors("changed"):
-        history = context.service.cluster.history
+    with _history(context, "changed") as history:
         erased, after = await history.erase_prefix(params.prefix.encode(), params.after.encode(), params.timeout_s)
     return json_response({"erased": erased} | _next(after))
 
 
 async def list_changes(context: RequestContext) -> Response:
     params = context.params
-    context.exclude_from_latency()
-    with _errors("read"):
-        history = context.service.cluster.history
+    with _history(context, "read") as history:
         page = await history.changes(params.prefix.encode(), params.at_ms, params.after.encode(), params.timeout_s)
     if page is None:
         raise _no_history()
@@ -158,9 +151,7 @@ async def list_changes(context: RequestContext) -> Response:
 
 async def plan_rollback(context: RequestContext) -> Response:
     params = context.params
-    context.exclude_from_latency()
-    with _errors("read"):
-        history = context.service.cluster.history
+    with _history(context, "read") as history:
         page = await history.plan_rollback(
             params.prefix.encode(), params.at_ms, params.after.encode(), params.timeout_s
         )
@@ -177,15 +168,21 @@ def _next(after: bytes | None) -> dict[str, Any]:
 
 
 @contextmanager
+def _history(context: RequestContext, verb: str) -> Iterator[HistoryService]:
+    """Yield the history service, and convert its errors. Its calls are slow without the node being overloaded."""
+    context.exclude_from_latency()
+    with _errors(verb):
+        yield context.service.cluster.history
+
+
+@contextmanager
 def _errors(verb: str) -> Iterator[None]:
-    try:
-        yield
-    except MayBeChanged:
-        raise Problem(
-            "outcome-unknown", f"Outcome unknown: too few replicas replied. {REPEAT}", outcome="unknown"
-        ) from None
-    except RegisterError as error:
-        raise register_problem(error, verb) from None
+    with register_errors(verb):
+        try:
+            yield
+        except MayBeChanged:
+            detail = f"Outcome unknown: too few replicas replied. {REPEAT}"
+            raise Problem("outcome-unknown", detail, outcome="unknown") from None
 
 
 def _no_history() -> Problem:

@@ -19,13 +19,7 @@ from kvstore.api.list_pages import LARGE_PAGE_FACTOR, LARGE_PAGES, PACKED_PAGE_T
 from kvstore.api.paths import value_fields
 from kvstore.cluster.coordination.reading.page_builder import range_of
 from kvstore.cluster.model.listing_snapshot import ListingSnapshot
-from kvstore.cluster.model.requests import (
-    ListOk,
-    ListOutcome,
-    ListRequest,
-    ReplicasUnavailable,
-    TimedOut,
-)
+from kvstore.cluster.model.requests import ListOk, ListOutcome, ListRequest, ReplicasUnavailable, TimedOut
 from kvstore.cluster.protocol.limits import SCAN_VALUE_BYTES_MAX
 from kvstore.cluster.snapshots.errors import ListingTooLarge, OlderMembers, SnapshotGone, TooFewReplicas
 from kvstore.cluster.snapshots.marks import SAVED_BYTES_MAX
@@ -88,7 +82,7 @@ def _release(context: RequestContext) -> ListOk:
     """Free the snapshot of a listing that the client abandons, and return an empty page."""
     with suppress(TooFewReplicas):
         if snapshot := ListingSnapshot.from_id(context.params.snapshot):
-            context.service.cluster.snapshot_listings.drop(snapshot)
+            context.service.cluster.for_snapshots().snapshot_listings.drop(snapshot)
     return ListOk([], None, 0, ())
 
 
@@ -140,7 +134,7 @@ async def _snapshot_page(context: RequestContext, request: ListRequest, ranges: 
     """Return the first or a later page of a listing of one moment. Raises Problem if the snapshot is unusable."""
     read_page = partial(_joined_page, context, request, ranges)
     try:
-        listings = context.service.cluster.snapshot_listings
+        listings = context.service.cluster.for_snapshots().snapshot_listings
         if snapshot := ListingSnapshot.from_id(context.params.snapshot):
             return await listings.next_page(snapshot, request.timeout_s, read_page)
         context.exclude_from_latency()  # Waiting for a hold does not show that the node is overloaded.

@@ -174,17 +174,15 @@ class LeaseHandlers:
         self, context: RequestContext, lock_request: LockRequest, wait_s: float, client: WaitingClient
     ) -> outcomes.AcquireOutcome:
         """Try to acquire a lock. If the request may wait, count it as a waiter and record how long it waited."""
-        timeout_s = context.params.timeout_s
-        now_s = asyncio.get_running_loop().time
+        acquire = partial(context.service.locks.acquire, context.name, lock_request, wait_s, context.params.timeout_s)
         if not wait_s:
-            return await context.service.locks.acquire(context.name, lock_request, wait_s, timeout_s, client)
+            return await acquire(client)
+        now_s = asyncio.get_running_loop().time
         waited_s = lock_bodies.waited_s(context.request.headers)
         with context.service.overload.waiters.waiting():
             started_s = now_s()
             try:
-                return await context.service.locks.acquire(
-                    context.name, lock_request, wait_s, timeout_s, client, waited_s
-                )
+                return await acquire(client, waited_s)
             finally:
                 context.service.metrics.lock_waits.observe(now_s() - started_s)
 

@@ -15,11 +15,7 @@ from kvstore.api.validation import invalid_parameter
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.operations import AddAction, AppendAction, AtomicOperation
 from kvstore.cluster.model.outbox import ChangeRequest
-from kvstore.cluster.model.requests import (
-    ALWAYS,
-    Condition,
-    FencingToken,
-)
+from kvstore.cluster.model.requests import ALWAYS, Condition, FencingToken
 from kvstore.server.http.parsing.conditions import IF_ABSENT, parse_fence, parse_if_match
 from kvstore.server.http.parsing.parameters import QueryParams, parse_ttl
 

@@ -53,15 +53,14 @@ async def delete(context: RequestContext) -> Response:
             "prefix", "the prefix is empty, so nothing was deleted; to delete every key, add all=true"
         )
     reject_conditions(context.request.headers)
-    if context.params.level is not Level.STRONG and context.service.cluster.has_history_under(
-        context.params.prefix.encode()
-    ):
+    prefix = context.params.prefix.encode()
+    if context.params.level is not Level.STRONG and context.service.cluster.has_history_under(prefix):
         raise invalid_parameter("consistency", NEEDS_STRONG)
     await context.read_body(0)
     scan = _PrefixScan(context)
     deleted = 0
     try:
-        async with aclosing(scan.pages(None if context.params.limit else DELETED_BYTES_MAX)) as pages:
+        async with aclosing(scan.pages()) as pages:
             async for sizes in pages:
                 async with context.service.overload.bulk.step(len(sizes), context.params.timeout_s):
                     failures = await (await prepare_deletes(context, sizes)).delete_all(sizes)
@@ -79,7 +78,9 @@ async def delete(context: RequestContext) -> Response:
             f"{problem.detail if problem.code == 'disk-full' else 'Send the same request again.'}"
         )
         raise Problem("outcome-unknown", detail, outcome="unknown", deleted=deleted) from None
-    return scan.response(deleted=deleted)
+    continuation = {} if scan.after is None else {"next": scan.after.decode()}
+    receipt = batch_receipt(context.service.view, context.params.level)
+    return json_response({"deleted": deleted, **continuation}, headers=f"KV-Receipt: {receipt}\r\n")
 
 
 class _PrefixScan:
@@ -87,22 +88,21 @@ class _PrefixScan:
 
     def __init__(self, context: RequestContext) -> None:
         self._context = context
-        self._after: bytes | None = context.params.after.encode()
+        self.after: bytes | None = context.params.after.encode()
         self._page_keys = LIST_LIMIT_MAX
 
-    async def pages(self, bytes_max: int | None = None) -> AsyncGenerator[dict[bytes, int], None]:
+    async def pages(self) -> AsyncGenerator[dict[bytes, int], None]:
         """Yield the keys page by page, each with the size of its value.
 
-        The next page is read while the caller works on the current one. `bytes_max` limits the total size of the values
-        in one page.
+        The next page is read while the caller works on the current one.
         """
         context = self._context
         params = context.params
         context.reauthenticate()
-        sizes, self._after = await self._read(params.after.encode(), bytes_max)
+        sizes, self.after = await self._read(params.after.encode())
         context.count_operations(len(sizes))
-        while self._after is not None and not (params.limit or context.caller.rate_per_s) and self._has_time():
-            reading = context.service.tasks.spawn(self._read_ahead(self._after, bytes_max), "list the keys of a prefix")
+        while self.after is not None and not (params.limit or context.caller.rate_per_s) and self._has_time():
+            reading = context.service.tasks.spawn(self._read_ahead(self.after), "list the keys of a prefix")
             try:
                 began_s = asyncio.get_running_loop().time()
                 yield sizes
@@ -116,7 +116,7 @@ class _PrefixScan:
             if isinstance(page, Exception):
                 raise page
             context.reauthenticate()
-            sizes, self._after = page
+            sizes, self.after = page
             context.count_operations(len(sizes) + 1)  # The first page has used the request's own count.
         yield sizes
 
@@ -130,14 +130,14 @@ class _PrefixScan:
         context = self._context
         return asyncio.get_running_loop().time() <= context.started_s + TIMEOUT_FRACTION * context.params.timeout_s
 
-    async def _read_ahead(self, after: bytes, bytes_max: int | None) -> _Page | Exception:
+    async def _read_ahead(self, after: bytes) -> _Page | Exception:
         """Read a page that may turn out not to be needed. An error is returned, so that it matters only if it is."""
         try:
-            return await self._read(after, bytes_max)
+            return await self._read(after)
         except Exception as error:
             return error
 
-    async def _read(self, after: bytes, bytes_max: int | None) -> _Page:
+    async def _read(self, after: bytes) -> _Page:
         context = self._context
         page_keys = BUSY_STEP_KEYS if context.service.overload.bulk.is_busy else self._page_keys
         if context.service.cluster.has_history_under(context.params.prefix.encode()):
@@ -145,13 +145,8 @@ class _PrefixScan:
         page_keys = min(page_keys, context.caller.rate_per_s or page_keys)
         page = await readable_page(context, after, context.params.limit or page_keys, "deleted")
         sizes = {row.key: row.size for row in page.entries}
-        if bytes_max is not None and sum(sizes.values()) > bytes_max:
-            keys = next(in_chunks(sizes, sizes, bytes_max))
+        if not context.params.limit and sum(sizes.values()) > DELETED_BYTES_MAX:
+            keys = next(in_chunks(sizes, sizes, DELETED_BYTES_MAX))
             if len(keys) < len(sizes):
                 return {key: sizes[key] for key in keys}, keys[-1]
         return sizes, page.next_after
-
-    def response(self, **counts: int) -> Response:
-        continuation = {} if self._after is None else {"next": self._after.decode()}
-        receipt = batch_receipt(self._context.service.view, self._context.params.level)
-        return json_response(counts | continuation, headers=f"KV-Receipt: {receipt}\r\n")

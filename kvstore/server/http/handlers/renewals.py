@@ -9,11 +9,9 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from kvstore.cluster.model.consistency import Level
-from kvstore.cluster.model.requests import ReadOk, ReadRequest
+from kvstore.cluster.model.requests import ReadOk
 from kvstore.server.http.pipeline.context import RequestContext, Route
 from kvstore.server.http.responses.response import Response
-from kvstore.server.member.cluster_operations import await_outcome
 
 LOOKUP_TIMEOUT_FRACTION = 0.25
 """The fraction of a request's timeout that may be spent on reading the key, so that the rest suffices to renew it."""
@@ -37,9 +35,7 @@ async def _ttl_after_renewal_s(context: RequestContext) -> float | None:
     service = context.service
     if not service.budget.try_reserve(context, context.name):
         return None
-    timeout_s = context.params.timeout_s * LOOKUP_TIMEOUT_FRACTION
-    read = ReadRequest(context.name, Level.STRONG, service.view.topology.majority, timeout_s)
-    found = await await_outcome(service.cluster.begin_read, read)
+    found = await service.read_strongly(context.name, context.params.timeout_s * LOOKUP_TIMEOUT_FRACTION)
     context.hold_reservation(None)
     if not isinstance(found, ReadOk) or found.record is None or found.record.value is None:
         return None

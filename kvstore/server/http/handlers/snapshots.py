@@ -58,7 +58,7 @@ async def take(context: RequestContext) -> Response:
     """Handle POST /v1/snapshots: take a snapshot of the whole cluster."""
     await context.read_body(SMALL_BODY_BYTES_MAX)
     with _snapshot_errors():
-        return json_response(await context.service.cluster.snapshots.take(), 201)
+        return json_response(await context.service.cluster.for_snapshots().snapshots.take(), 201)
 
 
 async def read(context: RequestContext) -> Response:
@@ -68,7 +68,7 @@ async def read(context: RequestContext) -> Response:
     bulk = context.service.overload.bulk
     keys = BUSY_PAGE_KEYS if bulk.is_busy else PAGE_KEYS
     with _snapshot_errors():
-        snapshots = context.service.cluster.snapshots
+        snapshots = context.service.cluster.for_snapshots().snapshots
         async with bulk.step(keys, context.params.timeout_s):
             page = await snapshots.page(context.name, cursor.after, keys)
     is_full = len(page.entries) == PAGE_KEYS and not bulk.is_busy
@@ -84,14 +84,10 @@ async def read(context: RequestContext) -> Response:
         elif any(entry.key.startswith(prefixes) for entry in internal):
             omitted.append(f"{description}, for which the access token needs `--allow {right}`")
     entries = [entry for entry in internal if _is_included(entry, permitted)] + page.entries[len(internal) :]
-    return _page_response(context, SnapshotPage(entries, page.last, len(page.entries), omitted, ahead))
-
-
-def _page_response(context: RequestContext, page: SnapshotPage) -> Response:
-    """Encode a page in MessagePack if the request asks for that, and otherwise in JSON."""
+    result = SnapshotPage(entries, page.last, len(page.entries), omitted, ahead)
     if asks_for(context.request.headers, PACKED_SNAPSHOT_TYPE):
-        return Response(200, _PACKED_HEADERS, msgpack.encode(page))
-    return json_response(page)
+        return Response(200, _PACKED_HEADERS, msgpack.encode(result))
+    return json_response(result)
 
 
 def _is_included(entry: SnapshotEntry, registers: tuple[bytes, ...]) -> bool:
@@ -105,7 +101,7 @@ async def drop(context: RequestContext) -> Response:
     """Handle DELETE /v1/snapshots/{name}: discard the snapshot."""
     await context.read_body(0)
     with _snapshot_errors():
-        context.service.cluster.snapshots.drop(context.name, is_saved=context.params.saved)
+        context.service.cluster.for_snapshots().snapshots.drop(context.name, is_saved=context.params.saved)
     return json_response({})
 
 
@@ -134,7 +130,7 @@ async def restore(context: RequestContext) -> Response:
     context.audit_entries = [{"restored": len(part.entries)}]
     context.exclude_from_latency()
     try:
-        await cluster.restoring.restore_part(part)
+        await cluster.for_snapshots().restorer.restore_part(part)
         if rows:
             await tokens.add_missing(cluster.register(TOKENS_KEY), rows, STEP_TIMEOUT_S)
         if any(entry.key == POLICIES_KEY for entry in part.entries):
@@ -156,7 +152,7 @@ async def accept_partial(context: RequestContext) -> Response:
     await context.read_body(SMALL_BODY_BYTES_MAX)
     context.exclude_from_latency()
     try:
-        return json_response({"accepted": await context.service.cluster.restoring.accept_partial()})
+        return json_response({"accepted": await context.service.cluster.for_snapshots().restorer.accept_partial()})
     except (TooFewReplicas, NotChanged):
         raise Problem(
             "quorum-unavailable", "Quorum unavailable: too few members are up. Nothing was changed."

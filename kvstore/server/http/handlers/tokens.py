@@ -6,8 +6,6 @@ These routes also work while authentication is off, so that tokens can be handed
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
-from contextlib import contextmanager
 from math import inf
 from typing import Annotated
 
@@ -18,7 +16,6 @@ from kvstore.api.error_mapping import rfc3339
 from kvstore.api.limits import TTL_S_MAX
 from kvstore.api.validation import invalid_parameter
 from kvstore.cluster.model.keys import TOKENS_KEY
-from kvstore.cluster.model.locks.register import Register, RegisterError
 from kvstore.cluster.protocol.versions import POLICY_PROTOCOL
 from kvstore.server.auth import tokens
 from kvstore.server.auth.keyring import Caller
@@ -28,7 +25,7 @@ from kvstore.server.auth.tokens import TokenRecord
 from kvstore.server.http.parsing.json_bodies import decode_strictly, documented
 from kvstore.server.http.parsing.parameters import duration_ms
 from kvstore.server.http.pipeline.context import RequestContext
-from kvstore.server.http.responses.failures import register_problem
+from kvstore.server.http.responses.failures import register_errors
 from kvstore.server.http.responses.problems import Problem
 from kvstore.server.http.responses.response import Response, json_response
 
@@ -121,29 +118,22 @@ async def create(context: RequestContext) -> Response:
         _require_rate_support(context)
     secret = tokens.new_secret()
     now_ms = context.service.wall_ms()
-    expiries = (
-        caller.expires_ms,
-        None if new.expires is None else now_ms + _limited_duration_ms("expires", new.expires),
-    )
-    expires_ms = min(filter(None, expiries), default=None)
+    requested_ms = None if new.expires is None else now_ms + _limited_duration_ms("expires", new.expires)
+    expires_ms = min(filter(None, (caller.expires_ms, requested_ms)), default=None)
     token = TokenRecord(name, tokens.digest_of(secret), grants, now_ms, caller.name, expires_ms, offline_ms, rate_per_s)
-    with _token_table(context, "changed", CREATE_UNKNOWN) as register:
-        await tokens.add(register, token, context.params.timeout_s)
+    with register_errors("changed", CREATE_UNKNOWN):
+        await tokens.add(context.service.cluster.register(TOKENS_KEY), token, context.params.timeout_s)
     return json_response(_describe_token(token, now_ms) | {"token": secret}, 201)
 
 
 async def list_all(context: RequestContext) -> Response:
     """Handle GET /v1/tokens: list the access tokens that the caller has permission to create."""
-    with _token_table(context, "read") as register:
-        rows = sorted(tokens.decode(await register.read(context.params.timeout_s)), key=lambda row: row.name)
+    with register_errors("read", ""):
+        rows = tokens.decode(await context.service.cluster.register(TOKENS_KEY).read(context.params.timeout_s))
     now_ms = context.service.wall_ms()
-    return json_response(
-        {
-            "tokens": [
-                _describe_token(row, now_ms) for row in rows if not _first_unmanaged_grant(context.caller, row.grants)
-            ]
-        }
-    )
+    rows.sort(key=lambda row: row.name)
+    managed = [_describe_token(row, now_ms) for row in rows if not _first_unmanaged_grant(context.caller, row.grants)]
+    return json_response({"tokens": managed})
 
 
 async def revoke(context: RequestContext) -> Response:
@@ -151,7 +141,8 @@ async def revoke(context: RequestContext) -> Response:
     name = _validate_name(context.name)
     service = context.service
     await context.read_body(0)
-    with _token_table(context, "changed", REVOKE_UNKNOWN) as register:
+    with register_errors("changed", REVOKE_UNKNOWN):
+        register = service.cluster.register(TOKENS_KEY)
         revoked = await tokens.remove(
             register,
             lambda row: row.name == name and not _first_unmanaged_grant(context.caller, row.grants),
@@ -221,10 +212,7 @@ def _first_unmanaged_grant(caller: Caller, grants: tuple[PermissionGrant, ...]) 
 
     Managing an access token that has no permissions, such as one for monitoring, requires `admin` for all keys.
     """
-    return next(
-        (grant for grant in grants or (_ADMIN_OF_ALL,) if not caller.permissions.can_administer(grant)),
-        None,
-    )
+    return next((grant for grant in grants or (_ADMIN_OF_ALL,) if not caller.permissions.can_administer(grant)), None)
 
 
 def _validate_name(name: str) -> str:
@@ -251,18 +239,6 @@ def _limited_duration_ms(field: str, text: str) -> int:
 
 def _duration_text(ms: int | None) -> str | None:
     return None if ms is None else shortest_duration_text(ms / 1000)
-
-
-@contextmanager
-def _token_table(context: RequestContext, verb: str, advice: str = "") -> Iterator[Register]:
-    """Yield the replicated table of access tokens, and convert errors in reading or updating it to HTTP errors.
-
-    `verb` is "read" or "changed". `advice` tells the client what to do after an unknown outcome.
-    """
-    try:
-        yield context.service.cluster.register(TOKENS_KEY)
-    except RegisterError as error:
-        raise register_problem(error, verb, advice) from None
 
 
 def _describe_token(token: TokenRecord, now_ms: int) -> dict[str, object]:

@@ -20,13 +20,8 @@ from kvstore.cluster.transactions.outcomes import TxnCompleted
 from kvstore.errors import KvstoreError
 from kvstore.server.auth.permissions import Permission
 from kvstore.server.http.access.authorization import permissions_of
-from kvstore.server.http.handlers.atomic_operations import (
-    JsonObject,
-    result_fields,
-    results_of,
-    success_headers,
-    transact,
-)
+from kvstore.server.http.handlers import atomic_operations
+from kvstore.server.http.handlers.atomic_operations import JsonObject
 from kvstore.server.http.handlers.operation_fields import parse_atomic, parse_value
 from kvstore.server.http.idempotency import atomic_writes
 from kvstore.server.http.idempotency.atomic_writes import Edits
@@ -61,7 +56,8 @@ async def post_txn(context: RequestContext) -> Response:
     validation.require_strong("transaction", context.params.level, "written")
     edits, locations = await _parse_request(context, context.service.value_bytes_max)
     context.count_operations(len(edits))
-    completed = await transact(context, edits, atomic_writes.fingerprints_of_transaction(context, edits))
+    fingerprints = atomic_writes.fingerprints_of_transaction(context, edits)
+    completed = await atomic_operations.transact(context, edits, fingerprints)
     return _response(context, edits, locations, completed)
 
 
@@ -75,13 +71,13 @@ async def look_up_txn(context: RequestContext) -> Replay:
 
 
 def _response(context: RequestContext, edits: Edits, locations: list[JsonObject], completed: TxnCompleted) -> Response:
-    results = results_of(context, edits, completed, locations)
+    results = atomic_operations.results_of(context, edits, completed, locations)
     reported = [
-        result_fields(key, edit.action, result)
+        atomic_operations.result_fields(key, edit.action, result)
         for (key, edit), result in zip(edits, results, strict=True)
         if edit.action is not None
     ]
-    return json_response({"results": reported}, headers=success_headers(context, completed))
+    return json_response({"results": reported}, headers=atomic_operations.success_headers(context, completed))
 
 
 async def _parse_request(context: RequestContext, value_bytes_max: int) -> tuple[Edits, list[JsonObject]]:

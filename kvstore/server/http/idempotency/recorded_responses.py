@@ -155,11 +155,9 @@ class _IdempotentRun:
         """
         if self._fingerprints.match(entry.versioned_fingerprint, entry.fingerprint) is not FingerprintMatch.SAME:
             raise idempotency_key_reused()
-        return (
-            Response(entry.status, entry.headers + REPLAYED, zlib.decompress(entry.compressed_body))
-            if entry.status
-            else None
-        )
+        if not entry.status:
+            return None
+        return Response(entry.status, entry.headers + REPLAYED, zlib.decompress(entry.compressed_body))
 
     async def claim(self) -> Response | None:
         """Create the idempotency record and return None, or return the response of an earlier attempt.
@@ -215,12 +213,8 @@ class _IdempotentRun:
         except ConnectionError:  # the client disconnected, and the handler has released any lock it acquired
             self._finish(None, self._claimed)
             raise
-        entry = replace(
-            self._running,
-            status=response.status,
-            headers=response.headers,
-            compressed_body=zlib.compress(response.body, 1),
-        )
+        body = zlib.compress(response.body, 1)
+        entry = replace(self._running, status=response.status, headers=response.headers, compressed_body=body)
         if response.status == 200 and is_bulk_load():
             now_s = asyncio.get_running_loop().time()
             self._finish(entry, self._claimed, delay_s=GROUP_INTERVAL_S - now_s % GROUP_INTERVAL_S)

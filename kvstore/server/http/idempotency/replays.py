@@ -12,13 +12,11 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 
-from kvstore.cluster.model.consistency import Level
-from kvstore.cluster.model.requests import ReadOk, ReadRequest
+from kvstore.cluster.model.requests import ReadOk
 from kvstore.errors import KvstoreError
 from kvstore.server.http.pipeline.context import RequestContext
 from kvstore.server.http.responses.problems import warn_of_earlier_attempt
 from kvstore.server.http.responses.response import Response
-from kvstore.server.member.cluster_operations import await_outcome
 
 LOOKUP_TIMEOUT_FRACTION = 0.25
 """The fraction of a request's timeout that may be spent looking up its idempotency key before rejecting it, so that the
@@ -95,11 +93,7 @@ async def read_record(context: RequestContext, register: bytes) -> ReadOk:
     """Read an idempotency record from a quorum. Raises NoRecord or RecordUnreadable."""
     if not context.service.budget.try_reserve(context, register):
         raise RecordUnreadable
-    majority = context.service.view.topology.majority
-    timeout_s = context.params.timeout_s * LOOKUP_TIMEOUT_FRACTION
-    found = await await_outcome(
-        context.service.cluster.begin_read, ReadRequest(register, Level.STRONG, majority, timeout_s)
-    )
+    found = await context.service.read_strongly(register, context.params.timeout_s * LOOKUP_TIMEOUT_FRACTION)
     if not isinstance(found, ReadOk):
         raise RecordUnreadable
     if found.record is None or found.record.value is None:

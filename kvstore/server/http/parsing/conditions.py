@@ -111,11 +111,9 @@ def write_condition(headers: Headers, level: Level) -> tuple[Condition, Precondi
     if preconditions is None:
         return ALWAYS, None
     exact = preconditions.as_write_condition()
-    return (
-        (validation.condition(NEVER, level), preconditions)
-        if exact is None
-        else (validation.condition(exact, level), None)
-    )
+    if exact is None:
+        return validation.condition(NEVER, level), preconditions
+    return validation.condition(exact, level), None
 
 
 def retry_condition(preconditions: Preconditions, outcome: WriteOutcome) -> Condition | None:

@@ -368,26 +368,16 @@ _PARSERS: dict[str, Callable[[str], Any]] = {
     "w": _replica_count,
     "timeout": parse_timeout,
     "ttl": parse_ttl,
-    "prefix": str,
-    "after": str,
-    "start": str,
-    "end": str,
-    "delimiter": str,
+    **dict.fromkeys(("prefix", "after", "start", "end", "delimiter", "retry_at"), str),
     "limit": lambda text: validation.limit(_non_negative_integer("limit", text)),
-    **{
-        name: partial(_boolean, name)
-        for name in ("values", "reverse", "versions", "different", "details", "keep-ttl", "all", "saved", "heartbeat")
-    },
+    **{name: partial(_boolean, name) for name in ("values", "reverse", "versions", "different", "details")},
+    **{name: partial(_boolean, name) for name in ("keep-ttl", "all", "saved", "heartbeat", "release")},
     **{name: partial(_version, name) for name in ("at-least", "newer-than", "before", "version")},
-    "at": partial(_time_ms, "at"),
-    "since": partial(_time_ms, "since"),
+    **{name: partial(_time_ms, name) for name in ("at", "since")},
+    **{name: partial(_non_negative_integer, name) for name in ("retry_after_ms", "partition")},
     "idempotency": _idempotency,
     "change_id": _change_id,
-    "retry_after_ms": partial(_non_negative_integer, "retry_after_ms"),
-    "retry_at": str,
     "snapshot": _snapshot,
-    "release": partial(_boolean, "release"),
-    "partition": partial(_non_negative_integer, "partition"),
     "key": lambda text: validation.key(text.encode()),
 }
 """For each query parameter, the function that converts and validates its percent-decoded text."""

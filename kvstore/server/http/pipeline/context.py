@@ -318,7 +318,8 @@ class RequestContext:
                 if (response := await work) is not None:
                     self.send(response)
             except Exception as error:
-                if isinstance(error, ConnectionError) and self._is_disconnected:
+                transport = self.client.transport
+                if isinstance(error, ConnectionError) and (transport is None or transport.is_closing()):
                     self._abandon()
                 elif (replay := self.begin_replay(error)) is not None:
                     self.run_in_task(replay)
@@ -326,10 +327,6 @@ class RequestContext:
                     self._dispatcher.reject(self, error)
 
         self.service.tasks.spawn(run(), "handle a request")
-
-    @property
-    def _is_disconnected(self) -> bool:
-        return self.client.transport is None or self.client.transport.is_closing()
 
     def _abandon(self) -> None:
         """End a request whose client has disconnected.

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any, assert_never
 
 from kvstore.api.error_mapping import conflict_error
@@ -91,11 +93,14 @@ def failure_problem(
             assert_never(outcome)
 
 
-def register_problem(error: RegisterError, verb: str, unknown_advice: str = READ_BEFORE_RETRY) -> Problem:
-    """Return the HTTP error for a failed read or update of an internal key, as failure_problem() does."""
-    return failure_problem(
-        error.reason if isinstance(error.reason, Failure) else error, verb, requests.ALWAYS, unknown_advice
-    )
+@contextmanager
+def register_errors(verb: str, unknown_advice: str = READ_BEFORE_RETRY) -> Iterator[None]:
+    """Convert a failed read or update of an internal key to an HTTP error, as failure_problem() does."""
+    try:
+        yield
+    except RegisterError as error:
+        outcome = error.reason if isinstance(error.reason, Failure) else error
+        raise failure_problem(outcome, verb, unknown_advice=unknown_advice) from None
 
 
 def _unknown_problem(outcome: requests.Unknown, verb: str, advice: str) -> Problem:

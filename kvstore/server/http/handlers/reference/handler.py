@@ -5,8 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable
 from html import escape
 
-from aiohttp import hdrs
-
 from kvstore.server.http.handlers.reference.document import JsonObject, MethodsByPath, build_document
 from kvstore.server.http.handlers.reference.rendering import (
     CONTENT_SECURITY_POLICY,
@@ -14,7 +12,7 @@ from kvstore.server.http.handlers.reference.rendering import (
     html_reference,
     markdown_page,
 )
-from kvstore.server.http.parsing.media_types import accepts
+from kvstore.server.http.parsing.media_types import asks_for
 from kvstore.server.http.pipeline.context import RequestContext
 from kvstore.server.http.pipeline.service import HttpService
 from kvstore.server.http.responses.response import NOSNIFF, Response, json_response
@@ -42,8 +40,7 @@ class ReferenceHandlers:
     async def home(self, context: RequestContext) -> Response:
         """Handle GET /: respond with a JSON summary of the node, or with the reference as HTML or Markdown."""
         request = context.request
-        accept = ",".join(request.headers.getall(hdrs.ACCEPT, ()))
-        if "text/html" in accept.lower() and accepts(accept, "text/html"):
+        if asks_for(request.headers, "text/html"):
             own_url = f"{self._service.scheme}://{escape(request.headers.get('Host', ''))}"
             document = self._current_document()
             is_for_console = request.headers.get("X-Requested-With") == "console"
@@ -52,7 +49,7 @@ class ReferenceHandlers:
             headers = (
                 f"Content-Type: text/html; charset=utf-8\r\nContent-Security-Policy: {CONTENT_SECURITY_POLICY}\r\n"
             )
-        elif "text/markdown" in accept.lower() and accepts(accept, "text/markdown"):
+        elif asks_for(request.headers, "text/markdown"):
             page = markdown_page(self._current_document())
             headers = "Content-Type: text/markdown; charset=utf-8\r\n"
         else:
