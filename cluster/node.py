@@ -53,7 +53,7 @@ class ClusterNode(NodeComponents):
 
         Args:
             on_round_trip: Called with the peer's node id and the round-trip time, in seconds, of each heartbeat.
-            collect_stats: Returns this node's statistics for a peer, with the history if its argument is True.
+            collect_stats: Returns this node's statistics for a peer, with its recent traffic if the argument is True.
         """
         self.heartbeats.subscribe_round_trips(on_round_trip)
         self.dispatcher.subscribe_stats_requests(collect_stats)
