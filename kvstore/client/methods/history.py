@@ -5,10 +5,8 @@ The synchronous client shows these docstrings too, so they must not assume `awai
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
+from collections.abc import AsyncIterator
 from datetime import datetime
-from functools import partial
-from typing import Any, TypeVar
 
 from msgspec import UNSET, UnsetType
 
@@ -41,15 +39,11 @@ from kvstore.values import (
     Written,
 )
 
-Item = TypeVar("Item")
-ReadPage = Callable[[str | None], Coroutine[Any, Any, tuple[Sequence[Item], str | None]]]
-"""Takes the cursor that the previous page returned, or None. Returns the items of a page and the next cursor."""
-
 
 class AsyncHistory(AsyncKeys):
     """The methods of AsyncClient for history and policies."""
 
-    def history(self, key: str, *, timeout: Duration | None = None) -> AsyncIterator[HistoryEntry]:
+    async def history(self, key: str, *, timeout: Duration | None = None) -> AsyncIterator[HistoryEntry]:
         """Iterate over the recorded changes of a key, newest first, including its current value and its deletions.
 
         Changes are recorded only under a prefix for which `set_policy()` has turned history on. The expiry of a TTL is
@@ -68,9 +62,15 @@ class AsyncHistory(AsyncKeys):
             NotApplied: The request is invalid or not permitted, or the store is unavailable.
             ReadFailed: The read failed or timed out, and can safely be retried.
         """
-        return _items_of(partial(self._history_page, key, timeout))
+        before = None
+        while True:
+            entries, before = await self._history_page(key, timeout, before)
+            for entry in entries:
+                yield entry
+            if before is None:
+                return
 
-    def prefix_history(
+    async def prefix_history(
         self, prefix: str, since: datetime | None = None, *, timeout: Duration | None = None
     ) -> AsyncIterator[HistoryChange]:
         """Iterate over the recorded changes of all keys with a prefix, including the keys that are now deleted.
@@ -91,7 +91,13 @@ class AsyncHistory(AsyncKeys):
             NotFound: No key with the prefix has a history, and no policy turns history on for any.
             KvstoreError: The read failed, as for `history()`.
         """
-        return _items_of(partial(self._changes_page, prefix, since, timeout))
+        after = None
+        while True:
+            changes, after = await self._changes_page(prefix, since, timeout, after)
+            for change in changes:
+                yield change
+            if after is None:
+                return
 
     async def rollback(
         self,
@@ -136,7 +142,7 @@ class AsyncHistory(AsyncKeys):
         with without_idempotency_key():
             return await self._write(write, "strong", None, None, timeout)
 
-    def plan_rollback(
+    async def plan_rollback(
         self, prefix: str, to: datetime, *, timeout: Duration | None = None
     ) -> AsyncIterator[RollbackStep]:
         """Iterate over the writes that would return the keys with a prefix to their state at an earlier time.
@@ -156,7 +162,13 @@ class AsyncHistory(AsyncKeys):
             NotFound: No key with the prefix has a history, and no policy turns history on for any.
             KvstoreError: The read failed, as for `history()`.
         """
-        return _items_of(partial(self._plan_page, prefix, to, timeout))
+        after = None
+        while True:
+            steps, after = await self._plan_page(prefix, to, timeout, after)
+            for step in steps:
+                yield step
+            if after is None:
+                return
 
     async def erase_history(self, key: str, *, timeout: Duration | None = None) -> int:
         """Erase the history of a key, for example after a secret was stored by mistake. The current value stays.
@@ -300,16 +312,6 @@ class AsyncHistory(AsyncKeys):
 
     async def _history_store(self, timeout: Duration | None) -> HistoryStore:
         return history_store_of(await self._open_store(), optional(to_seconds, "timeout", timeout))
-
-
-async def _items_of(read_page: ReadPage[Item]) -> AsyncIterator[Item]:
-    cursor = None
-    while True:
-        items, cursor = await read_page(cursor)
-        for item in items:
-            yield item
-        if cursor is None:
-            return
 
 
 def _to_key(key: object) -> str:

@@ -8,7 +8,6 @@ counterpart. Locks, elections, registrations and watches also work between calls
 from __future__ import annotations
 
 import builtins
-import inspect
 import os
 import weakref
 from abc import ABC, abstractmethod
@@ -26,7 +25,6 @@ from kvstore.client.async_client import AsyncClient
 from kvstore.client.client_loop import Result, Work
 from kvstore.client.locks.sync_locks import Election, Lock
 from kvstore.client.methods.batches import KeysAndValues, distinct_keys, values_by_key
-from kvstore.client.methods.history import ReadPage
 from kvstore.client.methods.keys import AsyncKeys
 from kvstore.client.methods.overloads import BatchOptions, ListingOptions, TxnOptions, WatchOptions
 from kvstore.client.methods.update import UPDATE_TIMEOUT_S, UpdateAttempts, UpdateFunction
@@ -63,6 +61,8 @@ from kvstore.values import (
 
 Params = ParamSpec("Params")
 Method = TypeVar("Method", bound=Callable[..., Any])
+ReadPage = Callable[[str | None], Coroutine[Any, Any, tuple[Sequence[Result], str | None]]]
+"""Takes the cursor that the previous page returned, or None. Returns the items of a page and the next cursor."""
 
 
 def _documented_by(async_method: Callable[..., Any]) -> Callable[[Method], Method]:
@@ -71,19 +71,6 @@ def _documented_by(async_method: Callable[..., Any]) -> Callable[[Method], Metho
     def decorate(method: Method) -> Method:
         method.__doc__ = async_method.__doc__
         return method
-
-    return decorate
-
-
-def _forwards_to(
-    async_method: Callable[Concatenate[Any, Params], object],
-) -> Callable[[Callable[..., Result]], Callable[Concatenate[Client, Params], Result]]:
-    """Like _documented_by(), for a method that passes its arguments on. It also gets its counterpart's parameters."""
-
-    def decorate(method: Any) -> Any:
-        result_type = method.__annotations__["return"]
-        method.__signature__ = inspect.signature(async_method).replace(return_annotation=result_type)
-        return _documented_by(async_method)(method)
 
     return decorate
 
@@ -313,15 +300,34 @@ class Client(SyncKeys):
     else:
         batch = _blocking(AsyncClient.batch)
 
-    @_forwards_to(AsyncClient.get_many)
-    def get_many(self, keys: Iterable[str], **options: Any) -> dict[str, Value]:
+    @_documented_by(AsyncClient.get_many)
+    def get_many(
+        self,
+        keys: Iterable[str],
+        *,
+        consistency: Consistency | None = None,
+        r: Count | None = None,
+        timeout: Duration | None = None,
+    ) -> dict[str, Value]:
+        """Read any number of keys. See AsyncClient.get_many()."""
         wanted = distinct_keys(keys)  # A generator must run on the caller's thread, because it may use this client.
-        return self._run(partial(self._async.get_many, wanted, **options))
+        return self._run(partial(self._async.get_many, wanted, consistency=consistency, r=r, timeout=timeout))
 
-    @_forwards_to(AsyncClient.put_many)
-    def put_many(self, values: KeysAndValues, **options: Any) -> None:
+    @_documented_by(AsyncClient.put_many)
+    def put_many(
+        self,
+        values: KeysAndValues,
+        *,
+        ttl: Duration | None = None,
+        content_type: str | None = None,
+        consistency: Consistency | None = None,
+        w: Count | None = None,
+        timeout: Duration | None = None,
+    ) -> None:
+        """Write any number of keys. See AsyncClient.put_many()."""
         by_key = values_by_key(values)  # A generator must run on the caller's thread, because it may use this client.
-        self._run(partial(self._async.put_many, by_key, **options))
+        put_many = partial(self._async.put_many, ttl=ttl, content_type=content_type, consistency=consistency, w=w)
+        self._run(partial(put_many, by_key, timeout=timeout))
 
     @overload
     def list(
@@ -368,17 +374,33 @@ class Client(SyncKeys):
 
     @overload
     def watch(
-        self, /, prefix: str = "", *, values: Literal[True], **options: Unpack[WatchOptions]
+        self, prefix: str = "", *, values: Literal[True], **options: Unpack[WatchOptions]
     ) -> Watch[PutEvent | RemovalEvent, PutEvent]: ...
     @overload
-    def watch(self, /, prefix: str = "", *, values: bool = False, **options: Unpack[WatchOptions]) -> Watch: ...
-    @_forwards_to(cast(Any, AsyncClient.watch))  # Type checkers use the overloads above.
-    def watch(self, prefix: str = "", **options: Any) -> Watch:
-        return Watch(self._run_in_background, self._async.watch(prefix, **options))
+    def watch(self, prefix: str = "", *, values: bool = False, **options: Unpack[WatchOptions]) -> Watch: ...
+    @_documented_by(AsyncClient.watch)
+    def watch(
+        self,
+        prefix: str = "",
+        *,
+        key: str | None = None,
+        values: bool = False,
+        initial: bool = False,
+        snapshot: bool = False,
+        after: str | None = None,
+        max_outage: Duration | None = None,
+    ) -> Watch:
+        """Start watching the keys that start with a prefix. See AsyncClient.watch()."""
+        watch = self._async.watch(
+            prefix, key=key, values=values, initial=initial, snapshot=snapshot, after=after, max_outage=max_outage
+        )
+        return Watch(self._run_in_background, watch)
 
-    @_forwards_to(AsyncClient.register)
-    def register(self, key: str, value: Data, **options: Any) -> Registration:
-        return Registration(self._run_in_background, self._async.register(key, value, **options))
+    @_documented_by(AsyncClient.register)
+    def register(self, key: str, value: Data, *, ttl: Duration = 10.0, content_type: str | None = None) -> Registration:
+        """Create a key that lives as long as this process. See AsyncClient.register()."""
+        registration = self._async.register(key, value, ttl=ttl, content_type=content_type)
+        return Registration(self._run_in_background, registration)
 
     # -- history and policies --------------------------------------------------------------------------------------
 
@@ -408,18 +430,30 @@ class Client(SyncKeys):
 
     # -- locks, votes, elections -----------------------------------------------------------------------------------
 
-    @_forwards_to(AsyncClient.lock)
-    def lock(self, name: str, **options: Any) -> Lock:
-        return Lock(self._run_in_background, self._async.lock(name, **options))
+    @_documented_by(AsyncClient.lock)
+    def lock(
+        self,
+        name: str,
+        *,
+        ttl: Duration = 10.0,
+        wait: Duration | None = None,
+        owner: str | None = None,
+        permits: int = 1,
+    ) -> Lock:
+        """Create an object for a distributed lock. See AsyncClient.lock()."""
+        return Lock(self._run_in_background, self._async.lock(name, ttl=ttl, wait=wait, owner=owner, permits=permits))
 
     locks = _blocking(AsyncClient.locks)
     lock_info = _blocking(AsyncClient.lock_info)
     vote = _blocking(AsyncClient.vote)
     vote_result = _blocking(AsyncClient.vote_result)
 
-    @_forwards_to(AsyncClient.election)
-    def election(self, name: str, **options: Any) -> Election:
-        return Election(self._run_in_background, self._async.election(name, **options))
+    @_documented_by(AsyncClient.election)
+    def election(
+        self, name: str, *, candidate: str | None = None, ttl: Duration = 10.0, wait: Duration | None = None
+    ) -> Election:
+        """Create an object for a leader election. See AsyncClient.election()."""
+        return Election(self._run_in_background, self._async.election(name, candidate=candidate, ttl=ttl, wait=wait))
 
     # ---------------------------------------------------------------------------------------------------------------
 
@@ -434,7 +468,6 @@ class Client(SyncKeys):
         return self._runner.run(work())
 
     def _iterate(self, read_page: ReadPage[Result]) -> Iterator[Result]:
-        """Yield the items of all pages."""
         cursor = None
         while True:
             items, cursor = self._run(partial(read_page, cursor))

@@ -13,6 +13,7 @@ import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from typing import get_type_hints
 
 import pytest
 
@@ -390,6 +391,34 @@ def test_sync_class_has_the_methods_and_parameters_of_the_async_class(sync_class
         assert sync_member.__doc__
         if not isinstance(async_member, property):
             assert inspect.signature(sync_member).parameters == inspect.signature(async_member).parameters, name
+            assert get_type_hints(sync_member).keys() == get_type_hints(async_member).keys(), name
+
+
+@pytest.mark.parametrize("name", ["list", "history", "prefix_history", "plan_rollback"])
+def test_async_iterators_are_async_generator_functions(name: str) -> None:
+    assert inspect.isasyncgenfunction(getattr(kvstore.AsyncClient, name))
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+@pytest.mark.parametrize(("found", "condition"), [(VALUE, "If-Match"), (problem(404, "not-found"), "If-None-Match")])
+def test_update_is_strong_and_conditional_on_a_weak_client(
+    serve: Serve, is_async: bool, found: Respond, condition: str
+) -> None:
+    node = ScriptedNode(found, WRITTEN)
+    url = serve(node)
+
+    async def update() -> None:
+        async with kvstore.connect_async(url, consistency="weak") as client:
+            await client.update("k", lambda _: "new")
+
+    if is_async:
+        asyncio.run(update())
+    else:
+        with kvstore.connect(url, consistency="weak") as client:
+            client.update("k", lambda _: "new")
+    read, write = node.requests
+    assert read.query["consistency"] == write.query["consistency"] == "strong"
+    assert condition in write.headers
 
 
 def test_update_reports_its_attempts_when_it_times_out(tmp_path: Path) -> None:
