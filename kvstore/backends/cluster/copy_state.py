@@ -4,18 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Any, TypeVar
+from typing import Any
 
 from msgspec import convert, json
 
 from kvstore.api.copy_state import Lineage, Mark
 from kvstore.api.paths import CLUSTER, COPY_MARKS, COPY_SOURCES
 from kvstore.backends.cluster.encoding.requests import JSON
-from kvstore.backends.cluster.encoding.responses import decode_response
+from kvstore.backends.cluster.encoding.responses import Result, decode_response
 from kvstore.backends.cluster.nodes import Nodes, Request
 from kvstore.errors import DiskFull, KvstoreError, Unavailable, Unsupported
-
-T = TypeVar("T")
 
 
 class HttpCopyState:
@@ -49,7 +47,7 @@ class HttpCopyState:
     def _write(self, method: str, path: str, body: object) -> Request:
         return Request(method, path, self._query, JSON, json.encode(body), may_repeat=True)
 
-    async def _send(self, request: Request, decode: Callable[[Any], T]) -> T:
+    async def _send(self, request: Request, decode: Callable[[Any], Result]) -> Result:
         """Send a request, and decode the JSON response. Raise Unsupported if a node or a proxy lacks the route."""
         try:
             response = await self._nodes.send(request, self._timeout_s)
