@@ -26,7 +26,7 @@ from kvstore.cluster.protocol.messages.snapshots import (
     SnapshotAck,
 )
 from kvstore.cluster.runtime.workers import batched
-from kvstore.cluster.snapshots.saved_records import Changes, OpenSnapshots, SavedRecords
+from kvstore.cluster.snapshots.open_snapshots import Changes, OpenSnapshots, ReplicaSnapshot
 from kvstore.storage.ballot import NONE
 from kvstore.storage.engine import CorruptState, StorageError
 from kvstore.storage.ranges import KeyRange, RangeBlock, RangeQuery, overlay, with_ballots
@@ -38,6 +38,8 @@ IDLE_S_MAX = 20.0
 """A replica drops the snapshot of a listing that has not been read for this long."""
 SAVED_BYTES_MAX = 64 << 20
 """The memory limit for the preimages of one listing. All listings together may use twice as much."""
+KEY_OVERHEAD_BYTES = 250
+"""The memory that a preimage takes besides its key and value."""
 PURGED_KEYS_AT_ONCE = 32
 """How many rows are loaded at once before a purge deletes them. An expired value may be large."""
 DROPPED_NAMES_MAX = 4_096
@@ -45,7 +47,7 @@ DROPPED_NAMES_MAX = 4_096
 _GONE = MarkRefused(MarkRefusal.GONE)
 
 
-class _Mark(SavedRecords):
+class _Mark(ReplicaSnapshot):
     def __init__(self, services: NodeServices, ranges: Sequence[KeyRange]) -> None:
         super().__init__(services)
         self.ranges = ranges
@@ -59,6 +61,13 @@ class _Mark(SavedRecords):
         """The time by which the listing judges TTLs, or None until the seal."""
         self.refusal = _GONE
         """The reply to all requests once the mark is no longer valid."""
+        self.preimages: dict[bytes, Record | None] = {}
+        self.size_bytes = 0
+
+    def close(self) -> None:
+        super().close()
+        self.preimages = {}
+        self.size_bytes = 0
 
 
 class RangeMarks(OpenSnapshots[_Mark]):
@@ -153,8 +162,9 @@ class RangeMarks(OpenSnapshots[_Mark]):
 
     def _save(self, mark: _Mark, preimages: Iterable[tuple[bytes, Record | None]]) -> None:
         for key, before in preimages:
-            if key in mark.keys:
-                mark.save(key, before)
+            if key not in mark.preimages and key in mark.keys and not mark.is_closed:
+                mark.preimages[key] = before
+                mark.size_bytes += KEY_OVERHEAD_BYTES + len(key) + (len(before.value or b"") if before else 0)
         if mark.size_bytes > SAVED_BYTES_MAX:
             mark.refusal = MarkRefused(MarkRefusal.TOO_LARGE)
             mark.close()
@@ -179,13 +189,13 @@ class RangeMarks(OpenSnapshots[_Mark]):
         commit_sequence = await mark.wait_until_stored(mark.ticket)
         watermarks = (min(ballot, mark.watermarks.get(at, NONE)) for at, ballot in enumerate(query.watermarks))
         query = replace(query, watermarks=tuple(watermarks))
-        has_ballots = query.wants_ballots or any(key in query.keys for key in mark.changed_keys)
+        has_ballots = query.wants_ballots or any(key in query.keys for key in mark.preimages)
         while True:
             reply = await replica.read_range(with_ballots(query) if has_ballots else query, commit_sequence)
             if (refusal := self._refusal(mark)) or not isinstance(reply, RangeReply):
                 return refusal or reply
             covered = query.keys if reply.block.last is None else query.keys.through(reply.block.last)
-            preimages = {key: mark.preimage(key) for key in mark.changed_keys if key in covered}
+            preimages = {key: record for key, record in mark.preimages.items() if key in covered}
             if has_ballots or not preimages:
                 _restore(reply.block, preimages, query)
                 return reply

@@ -7,7 +7,7 @@ import pytest
 from kvstore.api.snapshot_pages import SnapshotIntentResolver
 from kvstore.cluster.model.intents import intent_of
 from kvstore.cluster.model.snapshot_entries import SnapshotEntry
-from kvstore.cluster.snapshots.saved_records import SavedRecords
+from kvstore.cluster.snapshots.preimages import _Backup
 from tests.simulation.history import Violation
 from tests.simulation.options import SimulationOptions
 from tests.simulation.runner import run_seed
@@ -16,7 +16,7 @@ BUSY = SimulationOptions(
     clients=0, transaction_clients=6, backups=0.15, think_s=0.02, duration_s=3.0, tail=0.05, tail_s=0.1
 )
 MUTANTS = {
-    "nothing old is kept": (SavedRecords, "save", lambda *_: None),
+    "nothing old is kept": (_Backup, "save", lambda *_: None),
     "verdicts are ignored": (
         SnapshotIntentResolver,
         "_resolve_intent",

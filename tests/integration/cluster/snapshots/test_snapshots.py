@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import tracemalloc
 
 import pytest
 
@@ -12,6 +13,8 @@ from kvstore.cluster.repair.tombstone_gc.collector import PASS_INTERVAL_S, PURGE
 from kvstore.cluster.snapshots import preimages
 from kvstore.cluster.snapshots.errors import TooFewReplicas
 from kvstore.cluster.snapshots.preimages import IDLE_S_MAX, PAUSE_S_MAX
+from kvstore.storage.record import Record
+from kvstore.storage.request_log import LoggedRequest, RequestId, RequestLog
 from tests.support.in_process_cluster import ROUND_TRIP_S, Delivery, form_cluster, until
 
 
@@ -65,3 +68,19 @@ async def test_old_records_beyond_the_memory_limit_are_read_back_from_a_file(mon
         await cluster.put(0, key, b"new", needed=3)
         await cluster.put(0, key + b"-added", b"new", needed=3)
         assert [(entry.key, entry.value) for entry in (await snapshots.page(name, b"")).entries] == before
+
+
+async def test_request_logs_of_old_records_count_towards_the_memory_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(preimages, "MEMORY_BYTES_MAX", 10_000)
+    node = (await form_cluster()).nodes[0]
+    await node.snapshots.take()
+    (on_change,) = node.hooks.on_change
+    tracemalloc.start()
+    try:
+        for key in (b"key-%d" % number for number in range(20)):
+            log = RequestLog(tuple(LoggedRequest(RequestId(client, 1, 1, 0), 1) for client in range(1_000)))
+            on_change([(key, Record(1, 1, False, b"1", requests=log), Record(2, 2, False, b"2"))])
+        held_bytes, _ = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert held_bytes < 500_000

@@ -1,4 +1,4 @@
-"""The copy-on-write state that a replica keeps for a backup (preimages.py) and for a snapshot listing (marks.py).
+"""Tracks the snapshots that a replica keeps open for backups (preimages.py) and for listings (marks.py).
 
 A *preimage* is the record that a key had when the snapshot was taken. The replica saves it just before the key's first
 change. A page of the snapshot is a scan of the current data, with each changed record replaced by its preimage.
@@ -8,45 +8,25 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
-from contextlib import suppress
-from io import SEEK_END
-from math import inf
-from tempfile import TemporaryFile
-from typing import IO, Generic, NamedTuple, TypeVar
-
-from msgspec import msgpack
+from typing import Generic, TypeVar
 
 from kvstore.cluster.coordination.services import NodeServices
 from kvstore.storage.record import Record
 
-KEY_OVERHEAD_BYTES = 250
-"""The memory that a preimage takes besides its key and value."""
 IDLE_CHECK_S = 2.0
 """How often a replica looks for snapshots that are no longer read."""
 
 Changes = Sequence[tuple[bytes, Record | None, object]]
 """The keys that a replica is changing, as (key, old record, new record)."""
-_decode = msgpack.Decoder(Record).decode
 
 
-class _FileExtent(NamedTuple):
-    offset: int
-    size: int
+class ReplicaSnapshot:
+    """The state that both kinds of snapshot have. A subclass adds the preimages, in the form that suits it."""
 
-
-class SavedRecords:
-    """Holds the preimages of one snapshot. Beyond `memory_bytes_max`, they go to a temporary file in `directory`."""
-
-    def __init__(self, services: NodeServices, memory_bytes_max: float = inf, directory: str | None = None) -> None:
+    def __init__(self, services: NodeServices) -> None:
         self._services = services
-        self._memory_bytes_max = memory_bytes_max
-        self._directory = directory
         self._generation: object = self._current_generation()
-        self._preimages: dict[bytes, Record | _FileExtent | None] = {}
-        self._file: IO[bytes] | None = None
         self._commit_sequence: int | None = None
-        self.changed_keys = self._preimages.keys()
-        self.size_bytes = 0
         self.used_s = services.context.clock.monotonic_s()
         """When the snapshot was created or last used."""
 
@@ -55,37 +35,13 @@ class SavedRecords:
         return self._services.topology().epoch, self._services.replica.restorer.changes
 
     @property
+    def is_closed(self) -> bool:
+        return self._generation is None
+
+    @property
     def is_valid(self) -> bool:
         """Return False if the snapshot is closed, or may have missed a change."""
         return self._generation == self._current_generation()
-
-    def save(self, key: bytes, before: Record | None) -> None:
-        """Save the record that a key had before a change, unless the key has already changed since the snapshot."""
-        if key in self._preimages or self._generation is None:
-            return
-        self._preimages[key] = before
-        self.size_bytes += KEY_OVERHEAD_BYTES + len(key) + self.stored_bytes(key)
-        if before is not None and self.size_bytes > self._memory_bytes_max:
-            try:
-                self._file = self._file or TemporaryFile(dir=self._directory)  # noqa: SIM115 - see close()
-                offset = self._file.seek(0, SEEK_END)
-                self._preimages[key] = _FileExtent(offset, self._file.write(msgpack.encode(before)))
-            except OSError:
-                self.close()
-
-    def preimage(self, key: bytes) -> Record | None:
-        """Return the record that a changed key had in the snapshot. Raises OSError if the file cannot be read."""
-        if not isinstance(saved := self._preimages[key], _FileExtent):
-            return saved
-        assert self._file is not None
-        self._file.seek(saved.offset)
-        return _decode(self._file.read(saved.size))
-
-    def stored_bytes(self, key: bytes) -> int:
-        """Return the approximate size of a changed key's old value, without reading it."""
-        if isinstance(saved := self._preimages[key], _FileExtent):
-            return saved.size
-        return len(saved.value or b"") if saved is not None else 0
 
     async def wait_until_stored(self, ticket: int) -> int:
         """Return a commit of the storage engine that includes every write in the snapshot.
@@ -100,14 +56,9 @@ class SavedRecords:
     def close(self) -> None:
         """Invalidate the snapshot, and free its memory and disk space."""
         self._generation = None
-        self._preimages.clear()
-        self.size_bytes = 0
-        if self._file is not None:
-            with suppress(OSError):
-                self._file.close()
 
 
-Snapshot = TypeVar("Snapshot", bound=SavedRecords)
+Snapshot = TypeVar("Snapshot", bound=ReplicaSnapshot)
 
 
 class OpenSnapshots(Generic[Snapshot]):
