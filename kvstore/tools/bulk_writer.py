@@ -60,10 +60,15 @@ class BulkWriter(Generic[Write, Operation]):
     send: Callable[[Sequence[Operation]], Awaitable[Sequence[object]]]
     """Sends one batch, and returns a result or a KvstoreError for each operation."""
     settle: Callable[[list[Outcome[Write, Operation]]], Awaitable[Iterable[Write]]]
-    """Receives the successes and the lasting errors of an attempt, and returns the writes to send again."""
+    """Receives the successes and the expected errors of an attempt, and returns the writes to send again."""
     retries: RetryPolicy = RetryPolicy()
     partial_failure_pause_s: float = 0.0
-    """The pause after an attempt in which only some of the writes failed with a transient error."""
+    """The pause after an attempt in which only some of the writes failed."""
+    expected: tuple[type[KvstoreError], ...] = (KvstoreError,)
+    """The errors that `settle` handles, unless they are transient.
+
+    A write with any other error is sent again, until an attempt settles none of the writes.
+    """
 
     async def write(self, batch: Sequence[Write]) -> None:
         """Send a batch until all its writes are settled. Raises KvstoreError if none is settled within the timeout."""
@@ -79,13 +84,16 @@ class BulkWriter(Generic[Write, Operation]):
         settled: list[Outcome[Write, Operation]] = []
         failed: list[tuple[Write, KvstoreError]] = []
         for write, operation, result in zip(batch, operations, await self.send(operations), strict=True):
-            if isinstance(result, self.retries.transient):
+            if isinstance(result, KvstoreError) and not self._can_settle(result):
                 failed.append((write, result))
             else:
                 settled.append((write, operation, result))
         if not settled:
             raise failed[0][1]
         return settled, [write for write, _ in failed]
+
+    def _can_settle(self, error: KvstoreError) -> bool:
+        return isinstance(error, self.expected) and not isinstance(error, self.retries.transient)
 
 
 def in_batches(

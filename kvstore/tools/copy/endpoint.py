@@ -228,11 +228,11 @@ class StoreEndpoint:
                     refused[pair.key] = result
                 elif isinstance(result, errors.ConditionFailed):
                     conflicts.append(pair)
-                elif isinstance(result, KvstoreError):
-                    raise result
             return too_short + await self._recheck(conflicts)
 
-        writer = BulkWriter(self._operation, partial(send_halving_if_too_large, self._send), settle, self._retries)
+        send = partial(send_halving_if_too_large, self._send)
+        expected = (*REJECTIONS, errors.ConditionFailed)
+        writer = BulkWriter(self._operation, send, settle, self._retries, expected=expected)
         for batch in in_batches(pairs, lambda pair: pair.has_ttl, EXPIRING_MAX):
             await writer.write(batch)
         return refused
