@@ -14,10 +14,11 @@ from __future__ import annotations
 import asyncio
 import ipaddress
 import socket
-import threading
 import time
 from concurrent.futures import Future
 from contextlib import suppress
+
+from kvstore.cluster.runtime.workers import in_daemon_thread
 
 FRESH_RESULT_WAIT_S = 0.1
 """How long a lookup may run before callers use the previous result instead."""
@@ -37,10 +38,7 @@ class _HostResolver:
 
     async def resolve(self) -> Addresses:
         if self._lookup is None or self._lookup.done():
-            lookup: Future[Addresses | Exception] = Future()
-            lookup.set_running_or_notify_cancel()  # A caller that is cancelled must not cancel it for the others.
-            threading.Thread(target=self._look_up, args=(lookup,), name=f"resolve {self._host}", daemon=True).start()
-            self._lookup = lookup
+            self._lookup = in_daemon_thread(self._look_up, f"resolve {self._host}")
             self._started_s = time.monotonic()
         last = self._last
         left_s = self._started_s + FRESH_RESULT_WAIT_S - time.monotonic()
@@ -54,7 +52,7 @@ class _HostResolver:
             raise result
         return result
 
-    def _look_up(self, lookup: Future[Addresses | Exception]) -> None:
+    def _look_up(self) -> Addresses | Exception:
         try:
             found = socket.getaddrinfo(self._host, None, type=socket.SOCK_STREAM)
             flags = socket.NI_NUMERICHOST | socket.NI_NUMERICSERV  # This keeps the zone of a link-local IPv6 address.
@@ -62,9 +60,8 @@ class _HostResolver:
         except Exception as error:
             if getattr(error, "errno", None) != socket.EAI_AGAIN:  # The name server has said that the name is gone.
                 self._last = ()
-            lookup.set_result(self._last or error)
-        else:
-            lookup.set_result(self._last)
+            return self._last or error
+        return self._last
 
 
 _resolvers: dict[str, _HostResolver] = {}

@@ -1,17 +1,40 @@
-"""Works through many items in batches, or with limited concurrency."""
+"""Works through many items in batches or with limited concurrency, and runs blocking calls in threads."""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from concurrent.futures import Future
+from threading import Thread
 from typing import TypeVar
 
 Item = TypeVar("Item")
+Result = TypeVar("Result")
 
 
 def batched(items: Sequence[Item], size: int) -> Iterator[Sequence[Item]]:
     """Split the items into consecutive slices of at most `size`, like itertools.batched() in Python 3.12."""
     return (items[start : start + size] for start in range(0, len(items), size))
+
+
+def in_batches(
+    items: Iterable[Item], size_of: Callable[[Item], int], size_max: int, count_max: int
+) -> Iterator[list[Item]]:
+    """Group items into batches within both limits. An item that exceeds `size_max` gets a batch of its own."""
+    batch: list[Item] = []
+    size = 0
+    for item in items:
+        item_size = size_of(item)
+        if batch and size + item_size > size_max:
+            yield batch
+            batch, size = [], 0
+        batch.append(item)
+        size += item_size
+        if len(batch) == count_max:  # The next item may come from a slow pipe, so a full batch does not wait for it.
+            yield batch
+            batch, size = [], 0
+    if batch:
+        yield batch
 
 
 async def for_each_concurrently(
@@ -33,3 +56,18 @@ async def for_each_concurrently(
                 group.create_task(worker())
     except ExceptionGroup as errors:
         raise errors.exceptions[0] from None
+
+
+def in_daemon_thread(call: Callable[[], Result], name: str) -> Future[Result]:
+    """Start a blocking call in a new thread. Unlike with `asyncio.to_thread()`, the process can exit before it ends."""
+    future = Future[Result]()
+    future.set_running_or_notify_cancel()  # A waiter that is cancelled must not cancel the future for the others.
+
+    def run() -> None:
+        try:
+            future.set_result(call())
+        except Exception as error:
+            future.set_exception(error)
+
+    Thread(target=run, name=name, daemon=True).start()
+    return future

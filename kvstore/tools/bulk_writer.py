@@ -7,13 +7,12 @@ conditional on the version that it replaces, and reread the key after a conflict
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from time import monotonic
 from typing import Generic, TypeVar
 
-from kvstore.api.limits import OPERATIONS_MAX
 from kvstore.errors import KvstoreError
 
 BATCH_BYTES = 2 << 20
@@ -94,23 +93,3 @@ class BulkWriter(Generic[Write, Operation]):
 
     def _can_settle(self, error: KvstoreError) -> bool:
         return isinstance(error, self.expected) and not isinstance(error, self.retries.transient)
-
-
-def in_batches(
-    writes: Iterable[T], size_of: Callable[[T], int], size_max: int = BATCH_BYTES, count_max: int = OPERATIONS_MAX
-) -> Iterator[list[T]]:
-    """Group writes into batches within both limits. A write that exceeds `size_max` gets a batch of its own."""
-    batch: list[T] = []
-    size = 0
-    for write in writes:
-        write_size = size_of(write)
-        if batch and size + write_size > size_max:
-            yield batch
-            batch, size = [], 0
-        batch.append(write)
-        size += write_size
-        if len(batch) == count_max:  # The next write may come from a slow pipe, so a full batch does not wait for it.
-            yield batch
-            batch, size = [], 0
-    if batch:
-        yield batch

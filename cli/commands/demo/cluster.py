@@ -8,14 +8,13 @@ import tempfile
 from dataclasses import replace
 from pathlib import Path
 
-from kvstore.api.addresses import HostPort
 from kvstore.backends.cluster.nodes import Nodes
 from kvstore.backends.cluster.store import HttpStore
 from kvstore.cli.common.admin.local_ports import refuse_busy_ports
 from kvstore.cli.common.terminal.output import note
 from kvstore.client.async_client import AsyncClient
-from kvstore.tools.local.cluster import HOST, PROXIED_PORT_OFFSET, Layout, LocalCluster, free_layout, plain_environment
-from kvstore.tools.verify.faults.links import LinkProxies, ProxyAddresses
+from kvstore.tools.local.cluster import PROXIED_PORT_OFFSET, Layout, LocalCluster, free_layout, plain_environment
+from kvstore.tools.verify.faults.links import LinkProxies, proxy_addresses
 from kvstore.values import Consistency
 
 
@@ -38,25 +37,17 @@ class DemoCluster(LocalCluster):
             refuse_busy_ports(chosen, "stop that process, choose another --base-port, or omit it to use free ports")
         reserved, self._port_reservation = _reserve_ports(chosen)
         self.layout = chosen or reserved
-        self._listen_addresses = {
-            name: HostPort(HOST, reserved.base_port + PROXIED_PORT_OFFSET + index)
-            for index, name in enumerate(self.layout.names())
-        }
-        """The address at which each node listens behind the proxy on its peer port."""
+        self._addresses = proxy_addresses(self.layout, reserved)
         self._keep_data = keep_data
         self.directory = Path(tempfile.mkdtemp(prefix="kvstore-demo-"))
         plans = [
-            replace(plan, command=[*plan.command, "--peer-listen", str(self._listen_addresses[plan.name])])
+            replace(plan, command=[*plan.command, "--peer-listen", str(self._addresses[plan.name].listen)])
             for plan in self.layout.plans(self.directory, plain_environment())
         ]
         super().__init__(plans, note)
 
     async def __aenter__(self) -> DemoCluster:
-        addresses = {
-            name: ProxyAddresses(HostPort(HOST, self.layout.peer_port(index)), listen)
-            for index, (name, listen) in enumerate(self._listen_addresses.items())
-        }
-        self.links = LinkProxies(addresses)
+        self.links = LinkProxies(self._addresses)
         """The proxies through which the nodes reach each other, so that the demo can cut the network."""
         self.clients = {name: AsyncClient(HttpStore([url])) for name, url in self.urls.items()}
         """For each node name, a client that contacts only that node."""

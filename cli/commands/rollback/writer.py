@@ -8,8 +8,9 @@ from functools import partial
 from kvstore.cli.commands.rollback.plan import Plan, PlannedWrite
 from kvstore.cli.common.terminal.progress import ProgressDisplay
 from kvstore.client.async_client import AsyncClient
+from kvstore.cluster.runtime.workers import in_batches
 from kvstore.errors import KvstoreError, NotAllowed, OutcomeUnknown, Unavailable, VersionMismatch
-from kvstore.tools.bulk_writer import BulkWriter, Outcome, RetryPolicy, in_batches
+from kvstore.tools.bulk_writer import BATCH_BYTES, BulkWriter, Outcome, RetryPolicy
 from kvstore.values import Delete, Put
 
 KEYS_PER_BATCH = 100
@@ -38,7 +39,7 @@ class Writer:
         settle = partial(self._settle, client)
         writer = BulkWriter[PlannedWrite, Put | Delete](PlannedWrite.operation, client.batch, settle, retries, RETRY_S)
         total = self._plan.write_count
-        for batch in in_batches(self._plan.writes(), PlannedWrite.size, count_max=KEYS_PER_BATCH):
+        for batch in in_batches(self._plan.writes(), PlannedWrite.size, BATCH_BYTES, KEYS_PER_BATCH):
             await writer.write(batch)
             count = self.done.total() + len(self.changed) + len(self.rejected)
             progress.show(f"rollback: {count:,} of {total:,} keys", count, total)

@@ -5,7 +5,7 @@ The synchronous client shows these docstrings too, so they must not assume `awai
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence, Sized
+from collections.abc import Iterable, Mapping, Sequence, Sized
 from typing import Any, Unpack, overload
 
 from kvstore.api import validation
@@ -13,6 +13,7 @@ from kvstore.backends.arguments import normalize_batch_operation, to_bytes, to_t
 from kvstore.backends.store import BatchResults
 from kvstore.client.methods.base import ClientBase, exists_as_version_mismatch
 from kvstore.client.methods.overloads import BatchOptions
+from kvstore.cluster.runtime.workers import in_batches
 from kvstore.errors import BadRequest, Exists, KvstoreError, NotApplied, OutcomeUnknown, TooLarge
 from kvstore.values import (
     Append,
@@ -180,7 +181,8 @@ class AsyncBatches(ClientBase):
         """
         by_key = values_by_key(values)
         written = 0
-        for puts in _in_batches(Put(key, value, ttl=ttl, content_type=content_type) for key, value in by_key.items()):
+        all_puts = (Put(key, value, ttl=ttl, content_type=content_type) for key, value in by_key.items())
+        for puts in in_batches(all_puts, lambda put: len(put.value), BYTES_PER_BATCH, KEYS_PER_BATCH):
             try:
                 results = await self.batch(puts, consistency=consistency, w=w, timeout=timeout)
             except KvstoreError as error:
@@ -226,17 +228,3 @@ def _keys_per_read(sizes: Sequence[int]) -> int:
     if not any(sizes):
         return KEYS_PER_BATCH
     return max(1, min(KEYS_PER_BATCH, BYTES_PER_BATCH * len(sizes) // sum(sizes)))
-
-
-def _in_batches(puts: Iterable[Put]) -> Iterator[list[Put]]:
-    batch: list[Put] = []
-    size = 0
-    for put in puts:
-        if batch and (len(batch) == KEYS_PER_BATCH or size + len(put.value) > BYTES_PER_BATCH):
-            yield batch
-            batch = []
-            size = 0
-        batch.append(put)
-        size += len(put.value)
-    if batch:
-        yield batch

@@ -15,9 +15,9 @@ from pathlib import Path
 
 from kvstore.cluster.model.snapshot_bodies import ENTRIES_MAX
 from kvstore.cluster.model.snapshot_entries import SnapshotEntry
+from kvstore.cluster.runtime.workers import in_batches
 from kvstore.tools.backup.encryption import EncryptionKey
 from kvstore.tools.backup.file import FRAME_BYTES, PARTIAL_SUFFIX, SUFFIX, Backup, BackupError, entry_key, entry_size
-from kvstore.tools.bulk_writer import in_batches
 
 LENGTH_MAX = 100
 """The most files in a chain of one full backup and its incremental backups.

@@ -12,18 +12,19 @@ from pathlib import Path
 from time import monotonic
 
 from kvstore.api import validation
+from kvstore.api.limits import LIST_LIMIT_MAX
 from kvstore.backends.file.store import FileStore
 from kvstore.cluster.model.history import POLICY_AND_HISTORY_KEYS
 from kvstore.cluster.model.keys import AFTER_INTERNAL_KEYS
 from kvstore.cluster.model.policies import POLICIES_KEY, PolicyTable
 from kvstore.cluster.model.snapshot_entries import SnapshotEntry
 from kvstore.cluster.runtime.clock import SystemClock
+from kvstore.cluster.runtime.workers import in_batches
 from kvstore.errors import BadRequest
 from kvstore.storage.ballot import ballot_of
 from kvstore.tools.backup.chain import chain_blocks, chain_entries, in_blocks
 from kvstore.tools.backup.encryption import EncryptionKey
 from kvstore.tools.backup.file import FRAME_BYTES, Backup, BackupHeader, BackupWriter
-from kvstore.tools.bulk_writer import in_batches
 from kvstore.tools.copy.endpoint import StoreEndpoint
 from kvstore.tools.copy.pairs import KeyState, Pages
 from kvstore.tools.copy.report import CopyReport
@@ -38,7 +39,7 @@ class BackupSource:
 
     async def pages(self) -> Pages:
         """Yield pages of user keys in key order, without the keys that have expired since the backup was taken."""
-        for page in in_batches(self._live_keys(), lambda item: item.size, FRAME_BYTES):
+        for page in in_batches(self._live_keys(), lambda item: item.size, FRAME_BYTES, LIST_LIMIT_MAX):
             yield page
 
     def _live_keys(self) -> Iterator[KeyState]:

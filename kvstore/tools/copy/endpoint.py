@@ -18,7 +18,7 @@ from math import inf
 from time import monotonic
 
 from kvstore import errors, values
-from kvstore.api.limits import LIST_LIMIT_MAX, TTL_S_MIN
+from kvstore.api.limits import LIST_LIMIT_MAX, OPERATIONS_MAX, TTL_S_MIN
 from kvstore.api.rate_limits import is_rate_limited
 from kvstore.backends.copy_state import CopyState
 from kvstore.backends.halving import send_halving_if_too_large
@@ -26,8 +26,9 @@ from kvstore.backends.history import history_store_of
 from kvstore.backends.local_store import LocalStore
 from kvstore.backends.store import BatchResults, CallOptions, ListOptions, Store
 from kvstore.cluster.model.policies import Policy, PolicyTable
+from kvstore.cluster.runtime.workers import in_batches
 from kvstore.errors import KvstoreError
-from kvstore.tools.bulk_writer import BulkWriter, Outcome, RetryPolicy, in_batches
+from kvstore.tools.bulk_writer import BulkWriter, Outcome, RetryPolicy
 from kvstore.tools.copy.pairs import KeyPair, KeyState, Pages
 from kvstore.values import Delete, Entry, Get, Put, Value
 
@@ -233,7 +234,7 @@ class StoreEndpoint:
         send = partial(send_halving_if_too_large, self._send)
         expected = (*REJECTIONS, errors.ConditionFailed)
         writer = BulkWriter(self._operation, send, settle, self._retries, expected=expected)
-        for batch in in_batches(pairs, lambda pair: pair.has_ttl, EXPIRING_MAX):
+        for batch in in_batches(pairs, lambda pair: pair.has_ttl, EXPIRING_MAX, OPERATIONS_MAX):
             await writer.write(batch)
         return refused
 

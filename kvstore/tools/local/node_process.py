@@ -14,12 +14,12 @@ import os
 import signal
 import subprocess
 import sys
-import threading
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass
 from pathlib import Path
 
+from kvstore.cluster.runtime.workers import in_daemon_thread
 from kvstore.tools.local.readiness import PROBE_TIMEOUT_S, LocalNodeAccess, http_get, parse_readiness
 
 LOG_BYTES_MAX = 16 << 20
@@ -75,7 +75,7 @@ class NodeProcess:
                 process_group=0,
                 preexec_fn=die_with_parent_hook(os.getpid()),  # noqa: PLW1509 - the hook takes no lock
             )
-        self._exited = _wait_in_thread(self._process)
+        self._exited = in_daemon_thread(self._process.wait, "kvstore node exit")
 
     @property
     def exit_code(self) -> int | None:
@@ -116,14 +116,6 @@ class NodeProcess:
             return 0, str(error).encode()
         plan = self.plan
         return await asyncio.to_thread(http_get, plan.http_host, plan.http_port, path, PROBE_TIMEOUT_S, tls, headers)
-
-
-def _wait_in_thread(process: subprocess.Popen[bytes]) -> Future[int]:
-    """Return a future for the exit code of a process."""
-    exited = Future[int]()
-    exited.set_running_or_notify_cancel()  # A waiter that is cancelled can then no longer cancel the future.
-    threading.Thread(target=lambda: exited.set_result(process.wait()), name="kvstore node exit", daemon=True).start()
-    return exited
 
 
 def die_with_parent_hook(parent: int) -> Callable[[], None] | None:

@@ -6,18 +6,16 @@ import asyncio
 import io
 from collections import deque
 from collections.abc import Iterator, Sequence
-from concurrent.futures import Future
 from dataclasses import dataclass
 from functools import partial
 from itertools import groupby
-from threading import Thread
 from typing import TYPE_CHECKING, cast
 
 from kvstore.api import validation
-from kvstore.api.limits import TTL_S_MAX, TTL_S_MIN, VALUE_BYTES_CEILING, VALUE_BYTES_MAX
-from kvstore.cluster.runtime.workers import for_each_concurrently
+from kvstore.api.limits import OPERATIONS_MAX, TTL_S_MAX, TTL_S_MIN, VALUE_BYTES_CEILING, VALUE_BYTES_MAX
+from kvstore.cluster.runtime.workers import for_each_concurrently, in_batches, in_daemon_thread
 from kvstore.errors import BadRequest, KvstoreError, OutcomeUnknown
-from kvstore.tools.bulk_writer import BulkWriter, Outcome, in_batches
+from kvstore.tools.bulk_writer import BATCH_BYTES, BulkWriter, Outcome
 from kvstore.tools.errors import is_invalid_request, without_outcome
 from kvstore.tools.progress import Progress
 from kvstore.tools.transfer.formats.csv_layout import DEFAULT_OPTIONS, CsvOptions
@@ -80,9 +78,10 @@ class Loader:
         """
         self._client = client
         self._progress = progress
-        batches = self._batches()
+        read_batch = partial(next, self._batches(), None)
         try:
-            while (batch := await _next_in_daemon_thread(batches)) is not None:
+            # A daemon thread lets Ctrl-C end a command that waits for a pipe.
+            while (batch := await asyncio.wrap_future(in_daemon_thread(read_batch, "read the file"))) is not None:
                 if isinstance(batch, list):
                     await self._start(batch)
                 elif isinstance(batch, Record):
@@ -115,7 +114,8 @@ class Loader:
     def _batches(self) -> Iterator[_Batch]:
         for may_share_batch, items in groupby(self._checked_records(), _may_share_batch):
             if may_share_batch:
-                yield from in_batches(cast(Iterator[Record], items), lambda record: len(record.value))
+                records = cast(Iterator[Record], items)
+                yield from in_batches(records, lambda record: len(record.value), BATCH_BYTES, OPERATIONS_MAX)
             else:
                 yield from items
 
@@ -247,18 +247,3 @@ def _rejection(record: Record, error: KvstoreError) -> InvalidInput:
 
 def _too_large(record: Record, limit: str) -> InvalidInput:
     return InvalidInput(record.position, f"the value is too large: it has {len(record.value):,} bytes, and {limit}")
-
-
-async def _next_in_daemon_thread(batches: Iterator[_Batch]) -> _Batch | None:
-    """Read a batch in a thread. Unlike `asyncio.to_thread()`, this lets Ctrl-C end a command that waits for a pipe."""
-    result: Future[_Batch | None] = Future()
-    result.set_running_or_notify_cancel()
-
-    def run() -> None:
-        try:
-            result.set_result(next(batches, None))
-        except Exception as error:
-            result.set_exception(error)
-
-    Thread(target=run, daemon=True).start()
-    return await asyncio.wrap_future(result)

@@ -86,9 +86,12 @@ class ProxyAddresses:
     listen: HostPort
 
 
-def proxy_addresses(layout: Layout) -> dict[str, ProxyAddresses]:
-    """Return the addresses of each node of a local cluster, whose proxy takes over the node's peer port."""
-    first_port = layout.base_port + PROXIED_PORT_OFFSET
+def proxy_addresses(layout: Layout, reserved: Layout | None = None) -> dict[str, ProxyAddresses]:
+    """Return the addresses of each node of a local cluster, whose proxy takes over the node's peer port.
+
+    The nodes themselves listen in the port range of `reserved`, or by default in that of `layout`.
+    """
+    first_port = (reserved or layout).base_port + PROXIED_PORT_OFFSET
     return {
         name: ProxyAddresses(HostPort(HOST, layout.peer_port(index)), HostPort(HOST, first_port + index))
         for index, name in enumerate(layout.names())

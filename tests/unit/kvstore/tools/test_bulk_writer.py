@@ -9,7 +9,7 @@ import pytest
 
 from kvstore.errors import BadRequest, KvstoreError, OutcomeUnknown, Unavailable
 from kvstore.tools import bulk_writer
-from kvstore.tools.bulk_writer import BulkWriter, Outcome, RetryPolicy, in_batches
+from kvstore.tools.bulk_writer import BulkWriter, Outcome, RetryPolicy
 
 RETRIES = RetryPolicy((Unavailable, OutcomeUnknown), timeout_s=2.5, lasting_code="damaged")
 DOWN = Unavailable("down")
@@ -61,13 +61,3 @@ async def test_lasting_error_of_a_batch_is_raised_at_once(error: KvstoreError) -
     with pytest.raises(type(error)):
         await store.writer.write("ab")
     assert (store.sent, store.settled) == (["AB"], [])
-
-
-def test_batches_keep_both_limits_and_an_oversized_write_is_alone() -> None:
-    assert [*in_batches([1, 1, 1, 1, 9, 2, 3, 1], int, 5, 3)] == [[1, 1, 1], [1], [9], [2, 3], [1]]
-
-
-def test_full_batch_does_not_wait_for_the_next_write() -> None:
-    writes = iter([1, 2, 3])
-    assert next(in_batches(writes, int, count_max=2)) == [1, 2]
-    assert [*writes] == [3]
