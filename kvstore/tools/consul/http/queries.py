@@ -16,7 +16,6 @@ from weakref import WeakValueDictionary
 
 from aiohttp import web
 
-from kvstore.backends.scheduling.tasks import ignore_error
 from kvstore.tools.consul.http import parsing, responses
 from kvstore.tools.consul.http.watches import POLL_S, Scope, Watches
 from kvstore.tools.consul.store.quorum import Quorum
@@ -109,7 +108,7 @@ class Queries:
         """Return the result of a read that starts after this call, because an earlier one could miss a write."""
         if (task := self._queued.get(query)) is None:
             task = self._queued[query] = asyncio.ensure_future(self._run(query))
-            task.add_done_callback(ignore_error)
+            task.add_done_callback(_ignore_error)
         return await asyncio.shield(task)
 
     async def _run(self, query: Query) -> Result:
@@ -153,7 +152,7 @@ class Queries:
 def _running(work: Awaitable[T]) -> Iterator[asyncio.Future[T]]:
     """Run the work as a task, and cancel it at the end of the block."""
     task = asyncio.ensure_future(work)
-    task.add_done_callback(ignore_error)
+    task.add_done_callback(_ignore_error)
     try:
         yield task
     finally:
@@ -162,3 +161,9 @@ def _running(work: Awaitable[T]) -> Iterator[asyncio.Future[T]]:
 
 async def _read_weak(query: Query) -> Result:
     return replace(await query.read("weak"), is_stale=True)
+
+
+def _ignore_error(task: asyncio.Future[T]) -> None:
+    """Keep asyncio from logging the error of a read whose callers have left."""
+    if not task.cancelled():
+        task.exception()
