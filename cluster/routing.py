@@ -132,9 +132,8 @@ class RequestRouter:
     async def _execute(self, request: TransactionRequest) -> TransactionOutcome:
         """Run a transaction, once no snapshot listing holds any of its keys."""
         coordinator = self._coordinator
-        if self._services.hooks.delay is not None:
-            keys = [key for key, _ in request.operations]
-            request = replace(request, timeout_s=await coordinator.wait_while_held(keys, request.timeout_s))
+        if (wait := self._services.hooks.wait) is not None:
+            request = replace(request, timeout_s=await wait([key for key, _ in request.operations], request.timeout_s))
         coordinator.running.add(running := RunningWrites(request.operations, 1))
         try:
             return await self._transactions.execute(request)

@@ -122,18 +122,6 @@ class Coordinator:
 
         self._hooks.delay([request.key for request in requests], timeout_s, begin)
 
-    async def wait_while_held(self, keys: Sequence[bytes], timeout_s: float) -> float:
-        """Wait until no snapshot listing holds any of the keys, and return what is left of the timeout."""
-        if self._hooks.delay is None:
-            return timeout_s
-        deadline_s = self._context.clock.monotonic_s() + timeout_s
-        released: asyncio.Queue[int] = asyncio.Queue()
-        self._hooks.delay(keys, timeout_s, lambda indexes: released.put_nowait(len(indexes)))
-        waiting = len(keys)
-        while waiting:
-            waiting -= await released.get()
-        return max(deadline_s - self._context.clock.monotonic_s(), 0.001)
-
     def _begin_admitted(
         self, requests: Sequence[WriteRequest], timeout_s: float, on_outcomes: Callable[[WriteOutcomes], None]
     ) -> None:
@@ -266,7 +254,8 @@ class Coordinator:
         rejection = await self.check_fence(fence, request.key, request.timeout_s)
         if rejection is not None:
             return rejection
-        await self.wait_while_held([request.key], deadline_s - self._context.clock.monotonic_s())
+        if self._hooks.wait is not None:
+            await self._hooks.wait([request.key], deadline_s - self._context.clock.monotonic_s())
         change = new_read_back(self._context, fence)
         finished: asyncio.Future[ChangeOutcome] = asyncio.get_running_loop().create_future()
         self.submit_one(request.key, change, request.needed, deadline_s, partial(tasks.set_result_once, finished))

@@ -20,7 +20,7 @@ from kvstore.cluster.model.key_set import KeySet
 from kvstore.cluster.protocol.messages.replication import Respond
 from kvstore.cluster.protocol.messages.snapshots import HoldReply, HoldWrites, ReleaseWrites
 from kvstore.cluster.runtime.clock import Clock
-from kvstore.cluster.runtime.tasks import call_safely
+from kvstore.cluster.runtime.tasks import call_safely, set_result_once
 from kvstore.cluster.write_path.batch import RunningWrites
 from kvstore.cluster.write_path.hooks import WriteHooks
 
@@ -61,18 +61,30 @@ class WriteGate:
 
     # -- writes ------------------------------------------------------------------------------------------------------
 
+    def _must_wait(self, key: bytes, timeout_s: float) -> bool:
+        """Return True if the key is held. A write that could time out while it waits is let through."""
+        return key in self._held and self._now_s() + timeout_s > self._began_s + self._length_s
+
     def _delay(self, keys: Sequence[bytes], timeout_s: float, begin: Callable[[Sequence[int]], None]) -> None:
-        """Begin the writes whose keys are free now, and the others later. One that could time out is let through."""
-        may_wait = self._now_s() + timeout_s > self._began_s + self._length_s
         free: list[int] = []
         held: list[int] = []
         for index, key in enumerate(keys):
-            (held if may_wait and key in self._held else free).append(index)
+            (held if self._must_wait(key, timeout_s) else free).append(index)
         if held:
             self.delayed += 1
             self._waiting.append(([keys[index] for index in held], partial(begin, held)))
         if free:
             begin(free)
+
+    async def _wait(self, keys: Sequence[bytes], timeout_s: float) -> float:
+        if not any(self._must_wait(key, timeout_s) for key in keys):
+            return timeout_s
+        deadline_s = self._now_s() + timeout_s
+        self.delayed += 1
+        released: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self._waiting.append((keys, partial(set_result_once, released, None)))
+        await released
+        return max(deadline_s - self._now_s(), 0.001)
 
     def _on_finished(self, running: RunningWrites) -> None:
         for hold in self.holds.values():
@@ -155,6 +167,7 @@ class WriteGate:
     def _update_held(self) -> None:
         self._held = KeySet(keys for hold in self.holds.values() for keys in hold.request.ranges)
         self._hooks.delay = self._delay if self.holds else None
+        self._hooks.wait = self._wait if self.holds else None
         self._hooks.on_finished = self._on_finished if self.holds else None
 
 

@@ -6,7 +6,7 @@ its callback when it begins to need it, and removes it afterwards. A feature tha
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 
 from kvstore.cluster.protocol.acceptor import AcceptorDecision
@@ -29,8 +29,10 @@ class WriteHooks:
     """Gets the keys of new writes and their timeout, and calls back with the indexes of those that may begin, until all
     have begun. Snapshot listings attach here while they hold a key range (coordination/write_gate.py).
     """
+    wait: Callable[[Sequence[bytes], float], Awaitable[float]] | None = None
+    """Takes the place of `delay` for a request that needs all its keys at once. Returns what is left of the timeout."""
     on_finished: Callable[[RunningWrites], None] | None = None
-    """Is called when writes that began together have all finished. It is attached together with `delay`."""
+    """Is called when writes that began together have all finished. These three hooks are attached together."""
 
     # -- on the primary ----------------------------------------------------------------------------------------------
 

@@ -12,7 +12,7 @@ from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.operations import AddAction, AtomicOperation
 from kvstore.cluster.model.requests import ListOk, ListRequest, NodeOverloaded, WriteOk, WriteRequest
 from kvstore.cluster.protocol.messages.replication import Accept, Forward
-from kvstore.cluster.protocol.messages.snapshots import HoldWrites, MarkRange
+from kvstore.cluster.protocol.messages.snapshots import HoldWrites, MarkRange, ReleaseWrites
 from kvstore.cluster.protocol.versions import RANGE_PROTOCOL
 from kvstore.cluster.repair.tombstone_gc.collector import PASS_INTERVAL_S, PURGE_AFTER_S
 from kvstore.cluster.snapshots import marks
@@ -114,6 +114,20 @@ async def test_hold_expires_by_itself_and_delays_only_the_held_keys_of_a_batch()
     assert list(outcomes) == [1]
     await asyncio.sleep(HOLD_S)
     assert len(assert_written(outcomes.values())) == 2
+
+
+async def test_delayed_transaction_also_waits_for_a_later_hold_of_its_other_keys() -> None:
+    cluster = await form_cluster()
+    await cluster.send(0, HoldWrites("first", [KeyRange(b"a", b"b")], 1_000))
+    operations = [(key, AtomicOperation(AddAction())) for key in (b"a", b"b")]
+    transaction = asyncio.create_task(cluster.nodes[0].transact(TransactionRequest(operations, 2, 5.0)))
+    await asyncio.sleep(0.01)
+    await cluster.send(0, HoldWrites("second", [KeyRange(b"b", b"c")], 1_000))
+    await cluster.send(0, ReleaseWrites("first"))
+    await asyncio.sleep(0.5)
+    assert not transaction.done()
+    await cluster.send(0, ReleaseWrites("second"))
+    assert isinstance(await transaction, TxnCompleted)
 
 
 async def test_listing_hardly_waits_for_a_replica_that_hangs() -> None:
