@@ -21,11 +21,10 @@ kind of request. The response is normally sent at once; rejection_delay.py descr
 from __future__ import annotations
 
 import asyncio
-import math
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
-from functools import lru_cache, partial
+from functools import partial
 
 from kvstore.cluster.admission.controller import AdmissionController
 from kvstore.cluster.model.consistency import Level
@@ -34,8 +33,7 @@ from kvstore.server.http.admission.loop_lag import LoopLagMonitor
 from kvstore.server.http.admission.rejection_delay import RejectionDelay
 from kvstore.server.http.parsing.bodies import BodyReader
 from kvstore.server.http.parsing.parameters import QueryParams
-from kvstore.server.http.responses.problems import Problem, overloaded, problem_response
-from kvstore.server.http.responses.response import Response
+from kvstore.server.http.responses.problems import Problem, overloaded
 
 VITAL = "vital"
 """The admission control class for requests that are never rejected, such as health checks and lease renewals."""
@@ -68,7 +66,6 @@ OVERLOADED_DETAIL = (
     "Overloaded: this node has more requests than it can finish in time. Nothing was done. Retry after the time in "
     "Retry-After, with a longer pause after each rejection, or try another node."
 )
-_REQUEST_ID_PLACEHOLDER = b"|request id|"
 _SINGLE_KINDS = frozenset({"read", "write", "lock"})
 
 
@@ -83,23 +80,6 @@ class OverloadRejection(Exception):
         """The admission controller whose concurrency limit was reached, or None if the request was rejected for another
         reason.
         """
-
-    def response(self, method: str, receipt: str, request_id: str) -> Response:
-        """Return the 503 response. `receipt` is the value of its KV-Receipt header, or empty for no such header."""
-        template = _response_template(method, max(1, math.ceil(self.wait_s)), receipt)
-        body = template.body.replace(_REQUEST_ID_PLACEHOLDER, request_id.encode("ascii"))
-        return Response(template.status, template.headers, body)
-
-
-@lru_cache(64)
-def _response_template(method: str, wait_s: int, receipt: str) -> Response:
-    """Return a 503 response with a placeholder for the request id, which never needs JSON escaping.
-
-    The template is cached because rejections are most frequent when the node has the least CPU time to spare.
-    """
-    problem = overloaded(OVERLOADED_DETAIL, float(wait_s))
-    problem.receipt_header = receipt
-    return problem_response(problem, method, _REQUEST_ID_PLACEHOLDER.decode())
 
 
 class OverloadController:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Callable
 from functools import partial
 from typing import NamedTuple
@@ -15,11 +16,10 @@ from kvstore.server.http.admission.rate_limits import RateLimited
 from kvstore.server.http.parsing.conditions import IDEMPOTENCY_KEY
 from kvstore.server.http.parsing.parameters import timeout_in_query
 from kvstore.server.http.pipeline.context import REQUEST_ID, OnResponse, RequestContext, RequestOwner
-from kvstore.server.http.pipeline.errors import PATHS_WITH_RECEIPT
+from kvstore.server.http.pipeline.errors import render_problem
 from kvstore.server.http.pipeline.paced_responses import WAIT_S_MAX, PacedResponses
 from kvstore.server.http.request_types import FastRequest
 from kvstore.server.http.responses.problems import overloaded
-from kvstore.server.http.responses.receipts import rejection_receipt
 from kvstore.server.http.responses.response import PrebuiltResponse, Response
 
 RATE_LIMITED_STATUS = 429
@@ -101,11 +101,11 @@ class RejectionSender:
     def _reject_overloaded(self, context: RequestContext, rejection: OverloadRejection) -> None:
         """Send a 503 response for overload, delayed if the node is slowing down clients that retry too fast."""
         request = context.request
-        receipt = rejection_receipt(self._view, "") if request.raw_path.startswith(PATHS_WITH_RECEIPT) else ""
         if context.idempotency.may_be_unannounced_retry:
             response = context.error_response(overloaded(OVERLOADED_DETAIL, max(1.0, rejection.wait_s)))
         else:
-            response = rejection.response(request.method, receipt, context.request_id)
+            problem = overloaded(OVERLOADED_DETAIL, float(max(1, math.ceil(rejection.wait_s))))
+            response = render_problem(problem, self._view, request.method, request.raw_path, context.request_id)
         delay_s = self._overload.rejection_delay.on_rejection(context.started_s)
         admission = rejection.admission
         rejects_again = None if admission is None else partial(self._overload.rejects_again, admission)

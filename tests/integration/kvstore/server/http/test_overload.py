@@ -11,10 +11,7 @@ from kvstore.cluster.admission import controller
 from kvstore.cluster.admission.controller import WINDOW_S, AdmissionController
 from kvstore.server.http.admission import value_budget
 from kvstore.server.http.admission.loop_lag import LAG_INTERVAL_S, LAG_SAMPLES, LoopLagMonitor
-from kvstore.server.http.admission.overload import OVERLOADED_DETAIL, OverloadRejection
 from kvstore.server.http.connections import send_buffers
-from kvstore.server.http.responses.problems import overloaded, problem_response
-from kvstore.server.http.responses.receipts import rejection_receipt
 from tests.integration.kvstore.server.http.in_process_node import HttpNode, StartNode
 from tests.integration.kvstore.server.http.probes import metric, wait_until
 
@@ -168,17 +165,6 @@ async def test_large_bodies_are_rejected_while_small_ones_are_admitted(node: Htt
     assert (await node.request("PUT", "/v1/kv/small", data=b"x" * 60_000)).status == 200
     assert metric(node, 'kvstore_requests_refused_total{reason="bodies"}') == 1
     assert metric(node, "kvstore_body_bytes_in_flight") == 0
-
-
-@pytest.mark.parametrize("method", ["GET", "PUT"])
-@pytest.mark.parametrize("has_receipt", [False, True])
-async def test_cached_rejection_equals_a_freshly_rendered_one(node: HttpNode, method: str, has_receipt: bool) -> None:
-    for request_id, wait_s in (("a-1", 0.2), ("b-22", 0.3), ("b-22", 1.7)):
-        problem = overloaded(OVERLOADED_DETAIL, 1.0 if wait_s < 1 else 2.0)
-        problem.receipt_header = rejection_receipt(node.view, "") if has_receipt else ""
-        expected = problem_response(problem, method, request_id)
-        response = OverloadRejection(wait_s).response(method, problem.receipt_header, request_id)
-        assert (response.status, response.headers, response.body) == (expected.status, expected.headers, expected.body)
 
 
 async def test_loop_lag_reflects_the_typical_delay_and_not_a_single_spike() -> None:
