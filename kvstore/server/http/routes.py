@@ -16,6 +16,7 @@ from kvstore.server.http.handlers import (
     console,
     copies,
     history,
+    kv,
     locks,
     membership,
     prefixes,
@@ -27,10 +28,8 @@ from kvstore.server.http.handlers import (
 )
 from kvstore.server.http.handlers.batch import post_batch
 from kvstore.server.http.handlers.calls import begin_calls, post_calls
-from kvstore.server.http.handlers.kv import KeyHandlers
 from kvstore.server.http.handlers.listing import count_keys, list_keys
-from kvstore.server.http.handlers.reference.document import MethodsByPath
-from kvstore.server.http.handlers.reference.handler import ReferenceHandlers
+from kvstore.server.http.handlers.reference.handler import home, openapi
 from kvstore.server.http.handlers.renewals import renewable
 from kvstore.server.http.handlers.txn import look_up_txn, post_txn
 from kvstore.server.http.handlers.watch import WatchStreams
@@ -120,32 +119,27 @@ class _Routes:
     ) -> None:
         """Add a route. A GET route also serves HEAD. `parser` names a query parser, and Route describes the rest."""
         parse_name = decode_key if path in KEY_PREFIXES else decode_name if path in NAME_PREFIXES else None
-        route = Route(serve, requires, kind, self._parsers[parser], parse_name, check, **options)
+        route = Route(requires, kind, self._parsers[parser], parse_name, serve, check, **options)
         by_method = (self.by_prefix if parse_name else self.by_path).setdefault(path, {})
         by_method[method] = renewable(route) if is_renewable else route
         if method == "GET":
             by_method["HEAD"] = by_method[method]
 
-    def methods_by_path(self) -> MethodsByPath:
-        """Return the methods of each route, with its path written as in the OpenAPI document."""
-        keys = {f"{prefix}{{key}}": self.by_prefix[prefix] for prefix in KEY_PREFIXES}
-        return self.by_path | keys | {f"{prefix}{{name}}": self.by_prefix[prefix] for prefix in NAME_PREFIXES}
-
 
 def build_route_table(service: HttpService, streams: WatchStreams) -> RouteTable:
     """Return the table of all routes that a node serves."""
     routes = _Routes(service)
-    _add_key_routes(routes, KeyHandlers(service))
+    _add_key_routes(routes)
     _add_multi_key_routes(routes, streams)
     _add_history_routes(routes)
     _add_lock_routes(routes, service.metrics)
     _add_cluster_routes(routes)
     _add_admin_routes(routes)
-    _add_node_routes(routes, ReferenceHandlers(service, routes.methods_by_path))
+    _add_node_routes(routes)
     return RouteTable(routes.by_prefix, routes.by_path)
 
 
-def _add_key_routes(routes: _Routes, kv: KeyHandlers) -> None:
+def _add_key_routes(routes: _Routes) -> None:
     """Add the routes that read or write the single key in their path."""
 
     def requires(spec: OperationSpec[Any]) -> Requirement:
@@ -157,8 +151,8 @@ def _add_key_routes(routes: _Routes, kv: KeyHandlers) -> None:
 
     read_key = requires(GET)
     routes.add("GET", paths.KEYS, kv.get, read_key, "read", "read", None, is_renewable=True, serve_fast=kv.begin_get)
-    write(PUT, kv.write, None, serve_fast=kv.begin_put)
-    write(DELETE, kv.write, None)
+    write(PUT, kv.put_or_delete, None, serve_fast=kv.begin_put)
+    write(DELETE, kv.put_or_delete, None)
     for spec in ATOMIC:
         if spec in CHANGES:
             write(spec, partial(weak_changes.serve, spec), _accepts_json, serve_fast=partial(weak_changes.begin, spec))
@@ -266,15 +260,15 @@ def _add_admin_routes(routes: _Routes) -> None:
     add("GET", paths.WHOAMI, tokens.whoami, ANY_TOKEN, NODE)
 
 
-def _add_node_routes(routes: _Routes, reference: ReferenceHandlers) -> None:
+def _add_node_routes(routes: _Routes) -> None:
     """Add the routes for health checks, metrics, the API reference and the web console."""
     add = partial(routes.add, check=None)
     add("GET", "/livez", status.live, HEALTH, VITAL)
     add("GET", "/readyz", status.ready, HEALTH, VITAL)
     add("GET", "/readyz/weak", status.ready_for_weak, HEALTH, VITAL)
     add("GET", "/metrics", status.metrics, METRICS, VITAL)
-    add("GET", "/", reference.home, ANY_TOKEN, NODE)
-    add("GET", "/openapi.json", reference.openapi, ANY_TOKEN, NODE)
+    add("GET", "/", home, ANY_TOKEN, NODE)
+    add("GET", "/openapi.json", openapi, ANY_TOKEN, NODE)
     for path, serve in console.pages().items():
         add("GET", path, serve, PUBLIC, VITAL)
     add("OPTIONS", "*", _options, ANY_TOKEN, NODE)

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 from base64 import b64decode
 from collections.abc import Callable
+from dataclasses import dataclass
 from enum import Enum, auto
 from typing import Any, NamedTuple, Protocol
 
@@ -112,24 +113,17 @@ def permissions_of(spec: OperationSpec[Any]) -> tuple[Permission, ...]:
     return tuple(map(Permission, spec.permissions))
 
 
-class ProtectedRoute(Protocol):
-    """The attributes of a Route that access control reads."""
+@dataclass(frozen=True, slots=True)
+class ProtectedRoute:
+    """The part of a Route that access control reads."""
 
-    @property
-    def requires(self) -> Requirement:
-        """The permission that the route requires."""
-
-    @property
-    def kind(self) -> str:
-        """The admission control class of the route, such as "read" or "write"."""
-
-    @property
-    def query_parser(self) -> QueryParser:
-        """The parser for the route's query parameters."""
-
-    @property
-    def parse_name(self) -> Callable[[str], Any] | None:
-        """The function that decodes the key or name in the path, if the route has one."""
+    requires: Requirement
+    """The permission that the caller needs if authentication is on."""
+    kind: str
+    """The class under which admission control counts the request, such as "read"; see admission/overload.py."""
+    query_parser: QueryParser
+    parse_name: Callable[[str], Any] | None
+    """Decodes the key or name at the end of the path, and raises BadRequest if it is invalid."""
 
 
 class AuthContext(Protocol):

@@ -19,10 +19,10 @@ from kvstore.cluster.model.history import Author
 from kvstore.cluster.runtime.byte_pool import Reservation
 from kvstore.errors import KvstoreError
 from kvstore.server.auth.keyring import Caller
-from kvstore.server.http.access.authorization import InvalidToken, Requirement
+from kvstore.server.http.access.authorization import InvalidToken, ProtectedRoute
 from kvstore.server.http.admission.value_budget import release_when_sent
 from kvstore.server.http.parsing.conditions import IDEMPOTENCY_KEY
-from kvstore.server.http.parsing.parameters import QueryParams, QueryParser
+from kvstore.server.http.parsing.parameters import QueryParams
 from kvstore.server.http.pipeline.errors import PATHS_WITH_RECEIPT, render_problem, unexpected_error_problem
 from kvstore.server.http.pipeline.retries import IdempotencyState
 from kvstore.server.http.pipeline.service import HttpService
@@ -59,18 +59,11 @@ class ClientInfo:
 
 
 @dataclass(frozen=True, slots=True)
-class Route:
+class Route(ProtectedRoute):
     """The handler for one HTTP method of one path, and the checks that a request must pass before the handler runs."""
 
     serve: Serve
     """The handler. It returns the response, or None if it will send the response through the RequestContext."""
-    requires: Requirement
-    """The permission that the caller needs if authentication is on."""
-    kind: str
-    """The class under which admission control counts the request, such as "read"; see admission/overload.py."""
-    query_parser: QueryParser
-    parse_name: Callable[[str], Any] | None = None
-    """Decodes the key or name at the end of the path, and raises BadRequest if it is invalid."""
     check_headers: HeaderCheck | None = None
     """Raises a KvstoreError if the request has headers that the route does not support."""
     serve_fast: Callable[[RequestContext, bytes], None] | None = None

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from typing import NamedTuple
 
 from kvstore.server.http.handlers.reference.document import JsonObject
 
@@ -15,24 +15,21 @@ Row = tuple[str, str, str]
 """The name, the location and the description of a parameter."""
 
 
-@dataclass(frozen=True, slots=True)
-class Heading:
+class Heading(NamedTuple):
     """A heading on the reference page. `level` is 1 to 3."""
 
     level: int
     text: str
 
 
-@dataclass(frozen=True, slots=True)
-class Table:
+class Table(NamedTuple):
     """A table on the reference page. Its cells may contain `code` in backticks."""
 
     columns: Sequence[str]
     rows: Sequence[Sequence[str]]
 
 
-@dataclass(frozen=True, slots=True)
-class Example:
+class Example(NamedTuple):
     """A curl command with the status of its response. `response` is the body, or empty if that is too long to show."""
 
     command: str

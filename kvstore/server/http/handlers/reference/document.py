@@ -1,8 +1,8 @@
 """Builds the OpenAPI 3.1 document that a node serves at /openapi.json.
 
-The document combines the template openapi.json, the generated request body schemas, the routes that the node serves,
-and the limits of the node and its cluster. For an atomic operation, the template has only the texts, and the rest comes
-from the table in kvstore/api/operations.py.
+The document combines the template openapi.json, the generated request body schemas, and the limits of the node and its
+cluster. For an atomic operation, the template has only the texts, and the rest comes from the table in
+kvstore/api/operations.py.
 
 Reusable fragments are defined under `parts` in the template, or by _computed_parts(). An object with `"use": NAME`, in
 the template or in a generated schema, is replaced by the fragment of that name. The object's other fields override
@@ -11,7 +11,7 @@ those of the fragment.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from functools import lru_cache
 from typing import Any
 
 import msgspec
@@ -23,12 +23,11 @@ from kvstore.server.http.responses.problems import CODES, OPENAPI_JSON
 from kvstore.server.metrics import VERSION
 
 JsonObject = dict[str, Any]
-MethodsByPath = Mapping[str, Collection[str]]
-"""The HTTP methods of each path. A path has `{key}` or `{name}` in place of its variable part."""
 
 
-def build_document(served: MethodsByPath, value_bytes_max: int, n: int, partitions: int) -> JsonObject:
-    """Return the OpenAPI document for the `served` routes, in a cluster that has `n` replicas of each key."""
+@lru_cache(1)
+def build_document(value_bytes_max: int, n: int, partitions: int) -> JsonObject:
+    """Return the OpenAPI document of a cluster that has `n` replicas of each key. Callers must not change it."""
     template = msgspec.json.decode(OPENAPI_JSON)
     parts = template.pop("parts") | _computed_parts(value_bytes_max, n, partitions)
     template["info"]["version"] = VERSION
@@ -36,17 +35,9 @@ def build_document(served: MethodsByPath, value_bytes_max: int, n: int, partitio
     for spec in ATOMIC:
         path = spec.path + "{key}"
         template["paths"][path] = _atomic_path_item(spec, template["paths"][path]["post"])
-    template["paths"] = {
-        path: _path_item(item, served[path]) for path, item in template["paths"].items() if path in served
-    }
+    template["paths"] = {path: _path_item(item) for path, item in template["paths"].items()}
     document: JsonObject = _expand(template, parts)
     return document
-
-
-def documented_routes() -> MethodsByPath:
-    """Return all routes in the OpenAPI template, so that the API reference can be built without a running node."""
-    paths = msgspec.json.decode(OPENAPI_JSON)["paths"]
-    return {path: [name.upper() for name in item if name != "parameters"] for path, item in paths.items()}
 
 
 def _atomic_path_item(spec: OperationSpec[Any], texts: JsonObject) -> JsonObject:
@@ -73,15 +64,15 @@ def _atomic_path_item(spec: OperationSpec[Any], texts: JsonObject) -> JsonObject
     return {"parameters": [{"use": "rest of path", "name": "key"}], "post": post}
 
 
-def _path_item(template: JsonObject, methods: Collection[str]) -> JsonObject:
+def _path_item(template: JsonObject) -> JsonObject:
     """Return the OpenAPI entry for one path.
 
     HEAD is a copy of GET, and every method gets the default error response.
     """
-    operations = {name: operation for name, operation in template.items() if name.upper() in methods}
+    operations = {name: operation for name, operation in template.items() if name != "parameters"}
     for operation in operations.values():
         operation["responses"]["default"] = {"use": "problem"}
-    if "HEAD" in methods:
+    if "get" in operations:
         operations["head"] = operations["get"]
     return {"parameters": template.get("parameters", [])} | operations
 

@@ -16,8 +16,7 @@ from kvstore.cluster.model.keys import KEY_BYTES_MAX
 from kvstore.cluster.model.locks.outcomes import LockGranted
 from kvstore.cluster.model.locks.state import NAME_BYTES_MAX, OWNER_BYTES_MAX, PERMITS_MAX
 from kvstore.server.http.handlers.reference.body_schemas import BODY_TYPES
-from kvstore.server.http.handlers.reference.document import JsonObject as Document
-from kvstore.server.http.handlers.reference.document import build_document, documented_routes
+from kvstore.server.http.handlers.reference.document import build_document
 from kvstore.server.http.parsing.parameters import LIST_LIMIT
 from tests.integration.kvstore.server.http.in_process_node import HttpNode
 from tests.support.cluster_harness import ClusterHarness
@@ -61,13 +60,8 @@ async def test_other_clients_get_a_short_json_summary(node: HttpNode) -> None:
     assert rejected.json["code"] == "bad-parameter"
 
 
-def small_document() -> Document:
-    paths = {"/v1/kv": ("GET",), "/v1/kv/{key}": ("GET",), "/v1/locks": ("GET",), "/v1/locks/{name}": ("POST",)}
-    return build_document(paths, 1 << 20, 3, 64)
-
-
 def test_every_json_request_body_has_a_generated_schema() -> None:
-    document = build_document(documented_routes(), 1 << 20, 3, 64)
+    document = build_document(1 << 20, 3, 64)
     operations = [
         operation for item in document["paths"].values() for method, operation in item.items() if method != "parameters"
     ]
@@ -79,7 +73,7 @@ def test_every_json_request_body_has_a_generated_schema() -> None:
 
 
 def test_described_limits_equal_the_constants_in_the_code() -> None:
-    document = small_document()
+    document = build_document(1 << 20, 3, 64)
     paths = document["paths"]
     acquire = document["components"]["schemas"]["Acquire"]["properties"]
 
@@ -101,7 +95,7 @@ def test_described_limits_equal_the_constants_in_the_code() -> None:
 async def test_lock_ttl_and_wait_accept_exactly_the_described_values(
     node: HttpNode, field: str, texts: list[str]
 ) -> None:
-    schema = small_document()["components"]["schemas"]["Acquire"]["properties"][field]
+    schema = build_document(1 << 20, 3, 64)["components"]["schemas"]["Acquire"]["properties"][field]
     node.locks.every_outcome = LockGranted("me", 1, 10_000, 1)  # A real grant can take longer than a wait of 1 ms.
     for text in texts:
         response = await node.request("POST", f"/v1/locks/{text}", json={"owner": "me", field: text})
