@@ -6,8 +6,6 @@ batch_parsing.py parses the body, and batch_run.py runs the operations.
 
 from __future__ import annotations
 
-from itertools import chain
-
 from msgspec.structs import replace
 
 from kvstore.api.limits import BATCH_BODY_BYTES_MAX
@@ -34,12 +32,8 @@ async def post_batch(context: RequestContext) -> Response:
     params = context.params
     async with service.overload.bulk.step(len(operations), params.timeout_s) as left_s:
         context.params = replace(params, timeout_s=left_s) if left_s < params.timeout_s else params
-        run = await prepare_run(context, operations, context.body_bytes)
+        run = await prepare_run(context, operations)
         context.audit_entries = run.audit_entries(operations)
-        context.traced_keys = chain(
-            context.traced_keys,
-            (key.encode() for operation in operations if type(key := summarize(operation).key) is str),
-        )
         results = await run.results(operations)
     receipt = batch_receipt(service.view, params.level)
     if params.level is not Level.STRONG and any("hinted" in result for result in results):

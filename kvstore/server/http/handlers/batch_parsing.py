@@ -106,10 +106,10 @@ def _parse_fast(body: bytes) -> Sequence[ReceivedOperation] | None:
     return batch.operations if encoded == body or encoded.count(b'"') == body.count(b'"') else None
 
 
-def summarize(received: ReceivedOperation) -> OperationSummary:
+def summarize(received: ReceivedOperation) -> OperationSummary | BatchOperation:
     """Return the `op` and `key` fields of an operation, even if the rest of the operation is invalid."""
     if isinstance(received, BatchOperation):
-        return OperationSummary(received.op, received.key)
+        return received
     try:
         return decode_json(received, OperationSummary)
     except Problem:

@@ -16,13 +16,13 @@ import random
 from collections import deque
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from functools import partial
+from itertools import chain
 from typing import Any
 
 import structlog
 from msgspec.structs import replace
 
 from kvstore.api.limits import BATCH_BYTES_MAX
-from kvstore.api.operation_json import BatchOperation
 from kvstore.api.operations import OPERATIONS
 from kvstore.api.paths import value_fields
 from kvstore.api.size_limits import check_sent
@@ -31,15 +31,7 @@ from kvstore.cluster.model.history import Author
 from kvstore.cluster.model.intents import TxnApplied
 from kvstore.cluster.model.keys import KEY_BYTES_MAX, escape_key
 from kvstore.cluster.model.operations import InvalidValue, OperationFailed, OperationResult
-from kvstore.cluster.model.requests import (
-    Conflict,
-    NodeOverloaded,
-    ReadOk,
-    ReadRequest,
-    WriteOk,
-    WriteOutcomes,
-    WriteRequest,
-)
+from kvstore.cluster.model.requests import Conflict, NodeOverloaded, ReadOk, ReadRequest, WriteOk, WriteRequest
 from kvstore.cluster.runtime.backoff import BackoffSchedule
 from kvstore.cluster.transactions.outcomes import TransactionRequest, TxnCompleted
 from kvstore.errors import KvstoreError, Outcome
@@ -133,7 +125,6 @@ class BatchRun:
         self._caller = caller
         self._cluster = service.cluster
         loop = asyncio.get_running_loop()
-        self._call_soon = loop.call_soon
         self._clock = loop.time
         self._started_s = self._clock()
         self._response_bytes_left = RESPONSE_BYTES_MAX
@@ -257,7 +248,7 @@ class BatchRun:
         started = 0
         while self._ready and (capacity := self._in_flight_max - self._in_flight) > 0 and not self._finished.done():
             if started >= self._starts_max:
-                self._call_soon(self._start_ready)
+                asyncio.get_running_loop().call_soon(self._start_ready)
                 break
             count = min(capacity, self._starts_max - started, len(self._ready))
             group = [self._ready.popleft() for _ in range(count)] if self._sizes is None else self._take_fitting(count)
@@ -317,10 +308,7 @@ class BatchRun:
             self._start_strong_writes(strong_writes, left_s)
 
     def _start_strong_writes(self, group: list[IndexedRequest], left_s: float) -> None:
-        def on_outcomes(outcomes: WriteOutcomes) -> None:
-            self._record_outcomes(group, outcomes)
-            self._advance()
-
+        on_outcomes = partial(self._on_outcomes, group)
         overload = self._service.overload
         if not overload.can_meet_deadline(overload.writes, left_s, len(group)):
             rejection = NodeOverloaded(overload.writes.expected_s())
@@ -391,10 +379,9 @@ class BatchRun:
 
     def _on_outcome(self, item: IndexedRequest, outcome: Any) -> None:
         """Handle the end of an operation. `outcome` is the cluster's outcome, or the exception that was raised."""
-        self._record_outcomes((item,), ((0, outcome),))
-        self._advance()
+        self._on_outcomes((item,), ((0, outcome),))
 
-    def _record_outcomes(self, group: Sequence[IndexedRequest], outcomes: Sequence[tuple[int, Any]]) -> None:
+    def _on_outcomes(self, group: Sequence[IndexedRequest], outcomes: Sequence[tuple[int, Any]]) -> None:
         """Store the results of operations, and make the next operation on each of their keys ready.
 
         Each outcome comes with the position of its operation in `group`.
@@ -419,6 +406,7 @@ class BatchRun:
                 self._ready.appendleft(queued.popleft())
         self._in_flight -= finished
         self._unfinished -= finished
+        self._advance()
 
     def _advance(self) -> None:
         """Finish the batch if every operation has a result. Otherwise start more operations if few are in flight."""
@@ -482,14 +470,13 @@ def _response_too_large() -> Problem:
     return Problem("too-large", detail, outcome="none", limit=RESPONSE_BYTES_MAX)
 
 
-async def prepare_run(context: RequestContext, operations: Sequence[ReceivedOperation], sent_bytes: int) -> BatchRun:
-    """Reserve memory for a batch whose body has about `sent_bytes` bytes, and return its BatchRun. Raises Problem."""
-    names = [
-        operation.key if type(operation) is BatchOperation else summarize(operation).key for operation in operations
-    ]
+async def prepare_run(context: RequestContext, operations: Sequence[ReceivedOperation]) -> BatchRun:
+    """Reserve memory for a batch, and return its BatchRun. Raises Problem."""
+    names = [summarize(operation).key for operation in operations]
     keys = [key for name in names if type(name) is str and 0 < len(key := name.encode()) <= KEY_BYTES_MAX]
-    sizes, left_s = await context.service.budget.reserve_batch(context, keys, sent_bytes)
-    return _new_run(context, sizes, sent_bytes + sum(map(sizes.__getitem__, keys)), left_s)
+    context.traced_keys = chain(context.traced_keys, keys)
+    sizes, left_s = await context.service.budget.reserve_batch(context, keys, context.body_bytes)
+    return _new_run(context, sizes, context.body_bytes + sum(map(sizes.__getitem__, keys)), left_s)
 
 
 async def prepare_deletes(context: RequestContext, sizes: Mapping[bytes, int]) -> BatchRun:

@@ -17,7 +17,7 @@ from kvstore.cluster.model.operations import AddAction, AppendAction, AtomicOper
 from kvstore.cluster.model.outbox import ChangeRequest
 from kvstore.cluster.model.requests import ALWAYS, Condition, FencingToken
 from kvstore.server.http.parsing.conditions import IF_ABSENT, parse_fence, parse_if_match
-from kvstore.server.http.parsing.parameters import QueryParams, parse_ttl
+from kvstore.server.http.parsing.parameters import QueryParams, parse_field, parse_ttl
 
 
 def _own_fields(spec: OperationSpec[Any]) -> set[str]:
@@ -82,12 +82,8 @@ def parse_condition(operation: BatchOperation) -> Condition:
         raise invalid_parameter(
             "create", "a write can have only one condition, so create cannot be combined with if_match"
         )
-    try:
-        return parse_if_match(operation.if_match)
-    except ValueError as error:
-        raise invalid_parameter(
-            "if_match", f"{error}; send the version that a read returned, or * for any version"
-        ) from None
+    advice = "send the version that a read returned, or * for any version"
+    return parse_field("if_match", parse_if_match, operation.if_match, advice)
 
 
 def parse_fence_field(operation: BatchOperation, level: Level) -> FencingToken | None:

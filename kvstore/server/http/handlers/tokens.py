@@ -23,7 +23,7 @@ from kvstore.server.auth.permissions import Permission, PermissionGrant
 from kvstore.server.auth.rates import RATE_PATTERN, parse_rate, rate_text
 from kvstore.server.auth.tokens import TokenRecord
 from kvstore.server.http.parsing.json_bodies import decode_strictly, documented
-from kvstore.server.http.parsing.parameters import duration_ms
+from kvstore.server.http.parsing.parameters import duration_ms, parse_field
 from kvstore.server.http.pipeline.context import RequestContext
 from kvstore.server.http.responses.failures import register_errors
 from kvstore.server.http.responses.problems import Problem
@@ -93,16 +93,10 @@ async def create(context: RequestContext) -> Response:
     name = _validate_name(new.name)
     caller = context.caller
     access = context.service.access
-    try:
-        grants = tuple(dict.fromkeys(map(PermissionGrant.parse, new.allow)))
-    except ValueError as error:
-        raise invalid_parameter("allow", str(error)) from None
+    grants = tuple(dict.fromkeys(parse_field("allow", PermissionGrant.parse, text) for text in new.allow))
     offline_ms = None if new.offline is None else _limited_duration_ms("offline", new.offline)
     audited_offline = {"offline_time": _duration_text(offline_ms)} if offline_ms else {}
-    try:
-        rate_per_s = None if new.rate is None else parse_rate(new.rate)
-    except ValueError as error:
-        raise invalid_parameter("rate", str(error)) from None
+    rate_per_s = None if new.rate is None else parse_field("rate", parse_rate, new.rate)
     audited_rate = {"rate": new.rate} if rate_per_s else {}
     context.audit_entries = [{"name": name, "allow": list(map(str, grants)), **audited_offline, **audited_rate}]
     if access is not None and (unmanaged := _first_unmanaged_grant(caller, grants)) is not None:

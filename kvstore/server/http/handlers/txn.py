@@ -28,6 +28,7 @@ from kvstore.server.http.idempotency.atomic_writes import Edits
 from kvstore.server.http.idempotency.replays import Replay
 from kvstore.server.http.parsing.conditions import IF_ABSENT, IF_EXISTS, parse_if_match, reject_conditions
 from kvstore.server.http.parsing.json_bodies import decode_strictly
+from kvstore.server.http.parsing.parameters import parse_field
 from kvstore.server.http.pipeline import sessions
 from kvstore.server.http.pipeline.context import RequestContext
 from kvstore.server.http.responses.problems import Problem
@@ -45,10 +46,8 @@ def _parse_comparison(comparison: TxnComparison, value_bytes_max: int) -> Atomic
         return AtomicOperation(None, IF_EXISTS if comparison.exists is True else IF_ABSENT)
     if comparison.version is UNSET:
         return AtomicOperation(None, ALWAYS, parse_value(comparison.value, comparison.value_base64, value_bytes_max))
-    try:
-        return AtomicOperation(None, parse_if_match(comparison.version))
-    except ValueError as error:
-        raise invalid_parameter("version", f"{error}; send the version that a read returned") from None
+    condition = parse_field("version", parse_if_match, comparison.version, "send the version that a read returned")
+    return AtomicOperation(None, condition)
 
 
 async def post_txn(context: RequestContext) -> Response:

@@ -13,7 +13,7 @@ from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from math import inf
-from typing import Any
+from typing import Any, TypeVar
 
 import msgspec
 from msgspec.structs import replace
@@ -28,6 +28,8 @@ from kvstore.cluster.model.listing_snapshot import ListingSnapshot
 from kvstore.errors import BadRequest
 from kvstore.server.http.parsing.key_path import percent_decode
 from kvstore.storage.ballot import parse_version
+
+T = TypeVar("T")
 
 # -- Durations ---------------------------------------------------------------------------------------------------------
 
@@ -286,6 +288,14 @@ def _printable_name(name: str) -> str:
     return name if len(name) <= 64 and name.isprintable() and name.isascii() else "?"
 
 
+def parse_field(name: str, parse: Callable[[str], T], text: str, advice: str = "") -> T:
+    """Return `parse(text)`, and convert its ValueError to a BadRequest for the parameter, header or field `name`."""
+    try:
+        return parse(text)
+    except ValueError as error:
+        raise invalid_parameter(name, f"{error}; {advice}" if advice else str(error)) from None
+
+
 def parse_timeout(text: str) -> float:
     """Convert a timeout such as `250ms`, `2s` or `1m` to seconds. Raises BadRequest."""
     return validation.time_ms("timeout", duration_ms("timeout", text, UNITS_MS), 0.001, TIMEOUT_S_MAX) / 1000
@@ -318,10 +328,7 @@ def _integer(name: str, text: str) -> int:
 
 
 def _version(name: str, text: str) -> int:
-    try:
-        return parse_version(text.strip('"'))
-    except ValueError as error:
-        raise invalid_parameter(name, str(error)) from None
+    return parse_field(name, parse_version, text.strip('"'))
 
 
 def _time_ms(name: str, text: str) -> int:

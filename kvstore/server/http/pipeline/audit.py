@@ -10,7 +10,6 @@ from urllib.parse import unquote
 from aiohttp import hdrs
 
 from kvstore.api.error_mapping import rfc3339
-from kvstore.server.auth.audit import AuditLog
 from kvstore.server.auth.tokens import redact_secrets
 from kvstore.server.http.access.authorization import Scope
 from kvstore.server.http.pipeline.context import RequestContext
@@ -20,11 +19,7 @@ from kvstore.server.http.responses.response import REPLAYED, Response
 _UNAUDITED_SCOPES = (Scope.HEALTH, Scope.METRICS, Scope.ANYBODY)
 
 
-def audit_request(audit: AuditLog, routes: RouteTable, context: RequestContext, response: Response | None) -> None:
-    audit.write(_lines(context, routes, response))
-
-
-def _lines(context: RequestContext, routes: RouteTable, response: Response | None) -> list[dict[str, object]]:
+def audit_lines(context: RequestContext, routes: RouteTable, response: Response | None) -> list[dict[str, object]]:
     """Return the audit log lines of a request: one for each operation in its body, or else one for the request.
 
     Requests for health checks, metrics and static files get no line, unless they had an access token and were rejected.

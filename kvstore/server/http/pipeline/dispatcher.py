@@ -30,7 +30,7 @@ from kvstore.server.http.admission.overload import NODE, VITAL
 from kvstore.server.http.admission.rate_limits import RateLimiter
 from kvstore.server.http.parsing.malformed import parse_error_problem, recover_request_line
 from kvstore.server.http.pipeline import event_source
-from kvstore.server.http.pipeline.audit import audit_request
+from kvstore.server.http.pipeline.audit import audit_lines
 from kvstore.server.http.pipeline.context import ClientInfo, OnResponse, RequestContext, Route
 from kvstore.server.http.pipeline.errors import loggable_path, render_problem
 from kvstore.server.http.pipeline.rejections import RETRY_LATER_STATUSES, RejectionSender
@@ -110,8 +110,8 @@ class Dispatcher:
         """Ends a request with the response for an exception. Every exception of a handler must end up here."""
         self.finish_hooks: list[FinishHook] = []
         """The optional features that are in use. The list is empty by default, so that they cost a request nothing."""
-        if service.audit is not None:
-            self.finish_hooks.append(partial(audit_request, service.audit, routes))
+        if (audit := service.audit) is not None:
+            self.finish_hooks.append(lambda context, response: audit.write(audit_lines(context, routes, response)))
         if log_requests:
             self.finish_hooks.append(_log_request)
 

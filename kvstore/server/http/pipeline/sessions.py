@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from kvstore.api.sessions import HEADER, SessionVersions
 from kvstore.api.validation import invalid_parameter
+from kvstore.server.http.parsing.parameters import parse_field
 from kvstore.server.http.pipeline.context import RequestContext
 
 NOTHING_SEEN = f"{HEADER}: {SessionVersions()}\r\n"
@@ -27,11 +28,7 @@ def attach(context: RequestContext, key: bytes | None = None) -> None:
     text = context.request.headers.get(HEADER)
     if text is None:
         return
-    try:
-        session = SessionVersions(text)
-    except ValueError as error:
-        raise invalid_parameter(HEADER, str(error)) from None
-    context.session = session
+    session = context.session = parse_field(HEADER, SessionVersions, text)
     if key is not None:
         version = session.reserve(key)
         if version is None:
