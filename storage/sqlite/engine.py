@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import sqlite3
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
 from typing import TypeVar
@@ -47,7 +47,7 @@ from kvstore.storage.sqlite.ranges.preparation import SummaryPreparer
 from kvstore.storage.sqlite.ranges.scanner import RangeScanner
 from kvstore.storage.sqlite.ranges.summary_updates import SummaryChange, apply_commit, plan_changes, read_old_rows
 from kvstore.storage.sqlite.reading.purgeable import find_purgeable
-from kvstore.storage.sqlite.reading.reader import SqliteReader
+from kvstore.storage.sqlite.reading.reader import SqliteReader, overlay_journal
 from kvstore.storage.sqlite.scrub import scrub_step
 from kvstore.storage.sqlite.thread import OnDone, WorkerThread
 from kvstore.storage.sqlite.writing.statements import batch_statements
@@ -242,7 +242,7 @@ class SqliteEngine:
         journalled = self._journal.all() if self._journal.is_write_blocked else {}
         page = await self._usable_reader().scan(prefix, after, limit, values, value_bytes_max)
         matching = {key: state for key, state in journalled.items() if key.startswith(prefix) and key > (after or b"")}
-        return _overlay_journal(page, matching, limit, values) if matching else page
+        return overlay_journal(page, matching, limit, values) if matching else page
 
     async def read_range(self, query: RangeQuery, as_of_commit: int | None = None) -> RangeBlock:
         """Read a block of a key range. Journalled writes in the range are flushed to the table first, or merged into
@@ -487,16 +487,3 @@ class SqliteEngine:
         """Run `work` in the writer thread and return its result. `on_done` runs even if the caller is cancelled."""
         assert self._thread is not None
         return await self._thread.submit(work, on_done)
-
-
-def _overlay_journal(page: ScanPage, states: Mapping[bytes, ReplicaState], limit: int, values: bool) -> ScanPage:
-    """Merge newer writes from the journal into a page of scan results, without extending the page's key range."""
-    entries = {entry.key: entry for entry in page.entries}
-    last = None if page.complete else page.entries[-1].key
-    for key, state in states.items():
-        if state.record is None or (last is not None and key > last):
-            continue
-        if key not in entries or entries[key].record.ballot < state.record.ballot:
-            entries[key] = ScanEntry.from_record(key, state.record, values)
-    found = [entries[key] for key in sorted(entries)]
-    return ScanPage(found[:limit], page.complete and len(found) <= limit)

@@ -282,6 +282,19 @@ class SqliteReader:
 _UNKNOWN_KEY = ReplicaState()
 
 
+def overlay_journal(page: ScanPage, states: Mapping[bytes, ReplicaState], limit: int, values: bool) -> ScanPage:
+    """Merge newer writes from the journal into a page of scan results, without extending the page's key range."""
+    entries = {entry.key: entry for entry in page.entries}
+    last = None if page.complete else page.entries[-1].key
+    for key, state in states.items():
+        if state.record is None or (last is not None and key > last):
+            continue
+        if key not in entries or entries[key].record.ballot < state.record.ballot:
+            entries[key] = ScanEntry.from_record(key, state.record, values)
+    found = [entries[key] for key in sorted(entries)]
+    return ScanPage(found[:limit], page.complete and len(found) <= limit)
+
+
 def _chunks(keys: list[bytes]) -> Iterator[list[bytes]]:
     return (keys[start : start + KEYS_PER_LOAD[-1]] for start in range(0, len(keys), KEYS_PER_LOAD[-1]))
 
