@@ -15,7 +15,8 @@ Fences = dict[str, int]
 
 DIGEST_BYTES = 8
 _pack = msgspec.msgpack.Encoder().encode
-_unpack = msgspec.msgpack.Decoder(Fences).decode
+unpack_fences = msgspec.msgpack.Decoder(Fences).decode
+"""Decodes the result of pack_fences(). It raises msgspec.MsgspecError for invalid bytes."""
 
 
 def merge_fences(current: Fences | None, incoming: Fences | None) -> Fences | None:
@@ -28,23 +29,16 @@ def merge_fences(current: Fences | None, incoming: Fences | None) -> Fences | No
     return current | higher if higher else current
 
 
-def pack(fences: Mapping[str, int]) -> bytes:
+def pack_fences(fences: Mapping[str, int]) -> bytes:
     """Encode fencing tokens for the database. Equal mappings always produce equal bytes."""
     return _pack(dict(sorted(fences.items())))
 
 
-def unpack(packed: bytes) -> Fences:
-    """Decode fencing tokens that pack() encoded. Raises msgspec.MsgspecError for invalid bytes."""
-    return _unpack(packed)
-
-
 def fences_digest(fences: Mapping[str, int] | None) -> int:
     """Return a 64-bit digest by which replicas compare a key's fencing tokens, or 0 if there are no tokens."""
-    return packed_fences_digest(pack(fences)) if fences else 0
+    return packed_fences_digest(pack_fences(fences)) if fences else 0
 
 
-def packed_fences_digest(packed: bytes | None) -> int:
-    """Return the 64-bit digest of fencing tokens that are already encoded, or 0 for None."""
-    if packed is None:
-        return 0
+def packed_fences_digest(packed: bytes) -> int:
+    """Return the 64-bit digest of fencing tokens that are already encoded."""
     return int.from_bytes(blake2b(packed, digest_size=DIGEST_BYTES).digest(), "big") or 1

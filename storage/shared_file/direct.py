@@ -35,8 +35,8 @@ from kvstore.storage.record import Record
 from kvstore.storage.shared_file import forks, schema
 from kvstore.storage.shared_file.filesystem_check import has_reliable_ctime
 from kvstore.storage.shared_file.rows import decode_entry_row
-from kvstore.storage.sqlite.pragmas import apply_settings
-from kvstore.storage.sqlite.rows import SqlRow, decode_text
+from kvstore.storage.sqlite.pragmas import connect
+from kvstore.storage.sqlite.rows import SqlRow
 from kvstore.storage.unpatched import NativeRLock
 
 READS_BEFORE_SNAPSHOT = 16
@@ -183,14 +183,7 @@ class DirectReader:
 
     def _connect(self, options: str) -> sqlite3.Connection:
         uri = f"{Path(self._path).as_uri()}?{options}"
-        connection = sqlite3.connect(uri, uri=True, isolation_level=None, check_same_thread=False, timeout=0)
-        try:
-            connection.text_factory = decode_text
-            apply_settings(connection, schema.DIRECT_READ_SETTINGS)
-        except BaseException:
-            connection.close()
-            raise
-        return connection
+        return connect(uri, schema.DIRECT_READ_SETTINGS, uri=True, check_same_thread=False, timeout=0)
 
     def _drop_snapshot(self) -> None:
         snapshot, self._snapshot = self._snapshot, None

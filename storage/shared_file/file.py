@@ -28,9 +28,8 @@ from kvstore.storage.shared_file.errors import EntryCorrupt, FileBusy, FileFaile
 from kvstore.storage.shared_file.filesystem_check import network_file_system_of
 from kvstore.storage.shared_file.rows import file_checksum
 from kvstore.storage.shared_file.transaction import CommitState, ReadTransaction, WriteTransaction
-from kvstore.storage.sqlite.errors import MALFORMED_CODES
-from kvstore.storage.sqlite.pragmas import apply_settings
-from kvstore.storage.sqlite.rows import decode_text
+from kvstore.storage.sqlite.errors import is_malformed, primary_code
+from kvstore.storage.sqlite.pragmas import apply_settings, connect
 from kvstore.storage.unpatched import NativeRLock, monotonic, unpatched
 
 T = TypeVar("T")
@@ -198,9 +197,8 @@ class SharedFile:
                 "unreliable. Nothing was changed. Use a local disk, or run a cluster."
             )
         self._reject_foreign_file()
-        connection = sqlite3.connect(self.path, isolation_level=None, check_same_thread=False, timeout=0)
+        connection = connect(self.path, check_same_thread=False, timeout=0)
         try:
-            connection.text_factory = decode_text
             apply_settings(connection, schema.SETTINGS)
             self._ensure_tables(connection)
         except DataDirectoryUnusable as error:
@@ -208,7 +206,7 @@ class SharedFile:
             raise FileUnusable(f"Cannot use {self.path}. {error}") from None
         except BaseException as error:
             connection.close()
-            if isinstance(error, sqlite3.Error) and _primary_code(error) in MALFORMED_CODES:
+            if isinstance(error, sqlite3.Error) and is_malformed(error):
                 raise self._unreadable_file_error(error) from error
             raise
         return connection
@@ -318,7 +316,7 @@ class SharedFile:
                 return
             except sqlite3.Error as error:
                 # SQLite reports BUSY (readers remain) and FULL before the commit point, so both can be rolled back.
-                code = _primary_code(error)
+                code = primary_code(error)
                 if code == sqlite3.SQLITE_FULL or connection is not self._connection:
                     transaction.commit_state = CommitState.NOT_APPLIED
                     raise
@@ -340,7 +338,7 @@ class SharedFile:
                 raise
 
     def _translate_error(self, error: sqlite3.Error) -> StorageError:
-        code = _primary_code(error)
+        code = primary_code(error)
         if code in _BUSY:
             return FileBusy(f"File locked: another process is using {self.path}. Nothing was read or written.")
         if code == sqlite3.SQLITE_FULL:
@@ -350,7 +348,7 @@ class SharedFile:
                 f"Cannot use {self.path}: {error}. Nothing was written. Check that it is a kvstore file, "
                 "and that this user has write permission for the file and its directory."
             )
-        if code in MALFORMED_CODES:
+        if is_malformed(error):
             return EntryCorrupt(
                 f"Corrupt file: SQLite cannot read {self.path}: {error}. Nothing was written. "
                 "Restore the file from a backup."
@@ -382,9 +380,3 @@ def _roll_back(connection: sqlite3.Connection) -> None:
     with suppress(sqlite3.Error):
         if connection.in_transaction:
             connection.execute("ROLLBACK")
-
-
-def _primary_code(error: sqlite3.Error) -> int:
-    """Return SQLite's primary result code for an error, or 0 if Python's sqlite3 module raised the error itself."""
-    code: int = getattr(error, "sqlite_errorcode", 0)
-    return code & 0xFF

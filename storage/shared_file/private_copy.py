@@ -8,7 +8,7 @@ from contextlib import closing, contextmanager
 
 from kvstore.storage.shared_file.errors import EntryCorrupt, FileFailed
 from kvstore.storage.shared_file.transaction import ReadTransaction
-from kvstore.storage.sqlite.rows import decode_text
+from kvstore.storage.sqlite.pragmas import connect
 
 
 class PrivateCopy:
@@ -17,8 +17,7 @@ class PrivateCopy:
     def __init__(self, file: ReadTransaction) -> None:
         """Copy all pages of the file. Raises FileFailed if the temporary file cannot be written."""
         file.last_version()  # The first read locks the file. The copy itself would wait for the lock without a limit.
-        self._connection = sqlite3.connect("", isolation_level=None, check_same_thread=False)
-        self._connection.text_factory = decode_text
+        self._connection = connect("", check_same_thread=False)
         try:
             file.copy_pages(self._connection)
         except sqlite3.Error as error:

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from kvstore.storage.engine import CorruptState
 from kvstore.storage.record import Record, ReplicaState
 from kvstore.storage.shared_file.errors import EntryCorrupt
-from kvstore.storage.sqlite.integrity import header_checksums
+from kvstore.storage.sqlite.integrity import ABSENT, header_checksums, matches_checksum
 from kvstore.storage.sqlite.rows import SIZE, SqlRow, find_row_corruption, format_key, record_row, state_of
 
 VERSION = 3
@@ -31,7 +31,6 @@ FENCES = 7
 
 _LENGTHS = Struct("<3q")
 _NUMBER = Struct("<q")
-_ABSENT = -1
 
 
 class RegisterRow(NamedTuple):
@@ -102,18 +101,14 @@ def decode_register_row(row: SqlRow) -> RegisterRow:
     """Verify and decode the row of a register (an internal record, such as a lock). Raises EntryCorrupt."""
     key, checksum, metadata, value = row
     register = RegisterRow(value, metadata)
-    try:
-        is_valid = _register_checksum(key, register) == checksum
-    except TypeError:
-        is_valid = False
-    if not is_valid:
+    if not matches_checksum(_register_checksum, (key, register, checksum)):
         raise EntryCorrupt(f"the internal record {format_key(key)} is corrupt: it does not match its checksum")
     return register
 
 
 def _register_checksum(key: bytes, register: RegisterRow) -> int:
     parts = (key, register.metadata, register.value)
-    lengths = _LENGTHS.pack(*(_ABSENT if part is None else len(part) for part in parts))
+    lengths = _LENGTHS.pack(*(ABSENT if part is None else len(part) for part in parts))
     return crc32(b"".join((lengths, *(part for part in parts if part is not None))))
 
 

@@ -26,6 +26,9 @@ _HINT = Struct("<4q")
 _LENGTH = Struct("<q")
 _TRAILER = Struct("<I")
 
+Header = tuple[bytes, int, int, int, int, bytes, int, bytes | None, int, int | None]
+"""The columns of a record row before its header checksum, followed by the length of its value."""
+
 
 class ChecksumMismatch(Exception):
     """A journal entry or a row of hash tree leaves does not match its checksum."""
@@ -36,34 +39,12 @@ def value_checksum(value: bytes | None) -> int:
     return 0 if value is None else crc32(value)
 
 
-def header_checksum(
-    key: bytes,
-    promised: int,
-    ballot: int,
-    version: int,
-    weak: int,
-    content_type: bytes,
-    expires_at_ms: int,
-    fences: bytes | None,
-    checksum_of_value: int,
-    value_size: int | None,
-) -> int:
-    """Return the checksum of a record row's columns other than the value.
-
-    Raises struct.error or TypeError if a column has an invalid type or range.
-    """
-    numbers = pack_header_numbers(
-        promised,
-        ballot,
-        version,
-        weak,
-        expires_at_ms,
-        len(key),
-        len(content_type),
-        ABSENT if fences is None else len(fences),
-        ABSENT if value_size is None else value_size,
-        checksum_of_value,
-    )
+def header_checksum(header: Header) -> int:
+    """Return the checksum of a record row's header. Raises struct.error or TypeError if a column is invalid."""
+    key, promised, ballot, version, weak, content_type, expires_at_ms, fences, checksum_of_value, value_size = header
+    fences_size = ABSENT if fences is None else len(fences)
+    lengths = len(key), len(content_type), fences_size, ABSENT if value_size is None else value_size
+    numbers = pack_header_numbers(promised, ballot, version, weak, expires_at_ms, *lengths, checksum_of_value)
     return crc32(b"".join((numbers, key, content_type, fences or b"")))
 
 
@@ -83,7 +64,7 @@ def header_checksums(
     numbers = (promises, ballots, versions, weak)
     if fences is not None:
         columns = (keys, *numbers, content_types, expiries_ms, fences, value_checksums, value_sizes)
-        return list(map(header_checksum, *columns))
+        return list(map(header_checksum, zip(*columns, strict=False)))
     lengths = (map(len, keys), map(len, content_types), repeat(ABSENT), value_sizes)
     headers = map(pack_header_numbers, *numbers, expiries_ms, *lengths, value_checksums)
     return list(map(crc32, map(b"".join, zip(headers, keys, content_types, strict=True))))
@@ -123,10 +104,10 @@ def directory_checksum(incarnation: str, commit_sequence: int) -> int:
     return crc32(_LENGTH.pack(commit_sequence) + incarnation.encode())
 
 
-def matches_checksum(checksum_of: Callable[[Any, Any], int], row: tuple[Any, Any, Any]) -> bool:
-    """Return True if the third column of `row` is the checksum of the first two. Wrong column types give False."""
+def matches_checksum(checksum_of: Callable[..., int], row: tuple[Any, ...]) -> bool:
+    """Return True if the last column of `row` is the checksum of the others. Wrong column types give False."""
     try:
-        return bool(checksum_of(row[0], row[1]) == row[2])
+        return bool(checksum_of(*row[:-1]) == row[-1])
     except (AttributeError, TypeError, struct.error):
         return False
 

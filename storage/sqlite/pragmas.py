@@ -1,13 +1,33 @@
-"""Helpers that set, verify and read SQLite PRAGMAs. schema.py lists the settings and their reasons."""
+"""Helpers that open a SQLite connection, and set, verify and read its PRAGMAs.
+
+schema.py lists the settings and their reasons.
+"""
 
 from __future__ import annotations
 
 import sqlite3
 from collections.abc import Iterable, Sequence
+from pathlib import Path
+from typing import Any
 
 from kvstore.storage.engine import DataDirectoryUnusable
-from kvstore.storage.sqlite.rows import SqlRow
+from kvstore.storage.sqlite.rows import SqlRow, decode_text
 from kvstore.storage.sqlite.schema import PragmaSetting
+
+
+def connect(database: str | Path, settings: Iterable[PragmaSetting] = (), **options: Any) -> sqlite3.Connection:
+    """Open a connection in autocommit mode, and apply the settings. `options` are passed to sqlite3.connect().
+
+    Raises DataDirectoryUnusable or sqlite3.Error.
+    """
+    connection: sqlite3.Connection = sqlite3.connect(database, isolation_level=None, **options)
+    try:
+        connection.text_factory = decode_text
+        apply_settings(connection, settings)
+    except BaseException:
+        connection.close()
+        raise
+    return connection
 
 
 def apply_settings(connection: sqlite3.Connection, settings: Iterable[PragmaSetting]) -> None:

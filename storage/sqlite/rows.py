@@ -14,9 +14,7 @@ import msgspec
 
 from kvstore.storage.ballot import NONE
 from kvstore.storage.engine import CorruptState, RowSummary
-from kvstore.storage.fences import pack as pack_fences
-from kvstore.storage.fences import packed_fences_digest
-from kvstore.storage.fences import unpack as unpack_fences
+from kvstore.storage.fences import pack_fences, packed_fences_digest, unpack_fences
 from kvstore.storage.keyspace import hash_of
 from kvstore.storage.record import Hint, Lineage, Record, ReplicaState
 from kvstore.storage.request_log import RequestLog, request_log_digest
@@ -25,6 +23,7 @@ from kvstore.storage.sqlite.integrity import (
     append_checksum,
     header_checksum,
     hint_checksum,
+    matches_checksum,
     pack_header_numbers,
     strip_checksum,
     value_checksum,
@@ -86,14 +85,14 @@ def record_row(key: bytes, state: ReplicaState) -> SqlRow:
     promised = state.promised
     record = state.record
     if record is None:
-        return (key, promised, 0, 0, 0, b"", 0, None, 0, header_checksum(key, promised, *_NO_RECORD), None)
+        return (key, promised, 0, 0, 0, b"", 0, None, 0, header_checksum((key, promised, *_NO_RECORD)), None)
     assert record.ballot > 0, "ballot 0 is reserved for rows without a record"
     content_type = record.content_type.encode("utf-8", _ANY_TEXT)
     value = record.value
     fences = pack_fences(record.fences) if record.fences else None
     header = (key, promised, record.ballot, record.version, record.weak, content_type, record.expires_at_ms, fences)
     checksum_of_value = value_checksum(value)
-    checksum = header_checksum(*header, checksum_of_value, None if value is None else len(value))
+    checksum = header_checksum((*header, checksum_of_value, None if value is None else len(value)))
     return (*header, checksum_of_value, checksum, value)
 
 
@@ -165,10 +164,7 @@ def hint_of(row: SqlRow) -> Hint | CorruptState:
     state = state_of(record_part)
     if isinstance(state, CorruptState):
         return state
-    try:
-        is_valid = hint_checksum(number, targets, is_only_copy, record_part[CHECKSUM]) == checksum
-    except (struct.error, TypeError):
-        is_valid = False
+    is_valid = matches_checksum(hint_checksum, (number, targets, is_only_copy, record_part[CHECKSUM], checksum))
     if not is_valid or state.record is None:
         return CorruptState(f"a hint for key {format_key(record_part[0])} is corrupt: it does not match its checksum")
     return Hint(record_part[0], state.record, _unpack_targets(targets), bool(is_only_copy))
@@ -221,7 +217,7 @@ def find_row_corruption(row: SqlRow) -> str | None:
     checksum_of_value, checksum, size = row[8 : SIZE + 1]
     covered: SqlRow = (*row[:CHECKSUM], size)
     try:
-        if header_checksum(*covered) != checksum:
+        if header_checksum(covered) != checksum:
             return "is corrupt: its header (ballots, content type, expiry, fencing tokens) does not match its checksum"
         if len(row) > _VALUE:
             value = row[_VALUE]

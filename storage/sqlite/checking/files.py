@@ -29,7 +29,7 @@ from kvstore.storage.sqlite.log_inspection import (
     find_log_corruption,
     may_hold_commits,
 )
-from kvstore.storage.sqlite.pragmas import apply_settings, read_pragma
+from kvstore.storage.sqlite.pragmas import apply_settings, connect, read_pragma
 from kvstore.storage.sqlite.rows import decode_text
 
 CACHE_BYTES = 32 << 20
@@ -135,8 +135,7 @@ def open_read_only(directory: Path) -> Iterator[sqlite3.Connection]:
                 database = _copy_database(directory, until_open)
                 options = ""
             uri = f"{database.absolute().as_uri()}?mode=ro&{options}"
-            connection = stack.enter_context(closing(sqlite3.connect(uri, uri=True, isolation_level=None)))
-            connection.text_factory = decode_text
+            connection = stack.enter_context(closing(connect(uri, uri=True)))
             connection.execute("PRAGMA writable_schema = 1")  # Tolerate a truncated file or a corrupt schema.
             connection.execute("BEGIN")
             read_pragma(connection, "user_version")

@@ -17,9 +17,9 @@ from time import monotonic
 from kvstore.storage.engine import INLINE_KEYS_MAX
 from kvstore.storage.record import ReplicaState
 from kvstore.storage.sqlite import schema
-from kvstore.storage.sqlite.pragmas import apply_settings
+from kvstore.storage.sqlite.pragmas import connect
 from kvstore.storage.sqlite.reading.read_connection import read_only_uri
-from kvstore.storage.sqlite.rows import decode_text, state_of
+from kvstore.storage.sqlite.rows import state_of
 
 EXPECTED_S_PER_KEY = 0.000_05
 """The time that a lookup may take per key without counting as slow. It is less than one random read from an SSD."""
@@ -43,17 +43,8 @@ class InlineReader:
         """Connect and apply the read settings. Raises DataDirectoryUnusable or sqlite3.Error."""
         self._now_s = now_s
         self._paused_until_s = float("-inf")
-        self._connection = sqlite3.connect(
-            read_only_uri(database), uri=True, isolation_level=None, check_same_thread=False
-        )
-        self._connection.text_factory = decode_text
-        try:
-            apply_settings(
-                self._connection, (*schema.READER_SETTINGS, schema.cache_setting(CACHE_BYTES), schema.NO_BUSY_WAIT)
-            )
-        except BaseException:
-            self.close()
-            raise
+        settings = (*schema.READER_SETTINGS, schema.cache_setting(CACHE_BYTES), schema.NO_BUSY_WAIT)
+        self._connection = connect(read_only_uri(database), settings, uri=True, check_same_thread=False)
 
     def load(self, keys: Sequence[bytes]) -> dict[bytes, ReplicaState] | None:
         """Return the stored state of each key, or None if the caller must use a thread to read them.

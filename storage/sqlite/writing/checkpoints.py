@@ -9,7 +9,7 @@ from contextlib import suppress
 from kvstore.storage.engine import RetryableWriteError
 from kvstore.storage.sqlite import schema
 from kvstore.storage.sqlite.data_directory import DataDirectory
-from kvstore.storage.sqlite.errors import rollback_on_error
+from kvstore.storage.sqlite.errors import primary_code, rollback_on_error
 from kvstore.storage.sqlite.writing.reserve import BYTES_MIN, DiskReserve
 
 
@@ -86,7 +86,7 @@ class Checkpointer:
                 try:
                     is_blocked = connection.execute(f"PRAGMA wal_checkpoint({mode})").fetchone()[0]
                 except sqlite3.OperationalError as error:
-                    if error.sqlite_errorcode & 0xFF != sqlite3.SQLITE_FULL:
+                    if primary_code(error) != sqlite3.SQLITE_FULL:
                         raise
                     if not self._reserve.release():  # The log stays as it is until disk space is available.
                         return False

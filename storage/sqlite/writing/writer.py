@@ -36,8 +36,8 @@ from kvstore.storage.sqlite.journals.leaf_sums import LeafSums
 from kvstore.storage.sqlite.journals.replay import read_slots, replay
 from kvstore.storage.sqlite.journals.state_journal import CommitPlan, StateJournal, jitter_of
 from kvstore.storage.sqlite.legacy_indexes import has_legacy_indexes, migrate_indexes
-from kvstore.storage.sqlite.pragmas import read_pragma
-from kvstore.storage.sqlite.rows import SqlRow, decode_text
+from kvstore.storage.sqlite.pragmas import connect, read_pragma
+from kvstore.storage.sqlite.rows import SqlRow
 from kvstore.storage.sqlite.schema import Statement
 from kvstore.storage.sqlite.scrub import repair_rows
 from kvstore.storage.sqlite.writing.checkpoints import Checkpointer
@@ -88,8 +88,7 @@ class SqliteWriter:
         try:
             self._prepare_directory()
             truncation_reason = self._directory.detect_log_truncation()
-            connection = self._connection = sqlite3.connect(self._directory.database, isolation_level=None)
-            connection.text_factory = decode_text
+            connection = self._connection = connect(self._directory.database)
             prepare_database(connection, self._directory.database, self._cache_bytes)
             if truncation_reason is not None:
                 verify_after_log_truncation(connection, truncation_reason)

@@ -18,7 +18,7 @@ class HeaderFields:
 
 
 def checksum(fields: HeaderFields) -> int:
-    return header_checksum(fields.key, 9, 5, 4, 0, fields.content_type, 0, fields.fences, 123, fields.value_size)
+    return header_checksum((fields.key, 9, 5, 4, 0, fields.content_type, 0, fields.fences, 123, fields.value_size))
 
 
 @pytest.mark.parametrize(
