@@ -30,6 +30,7 @@ from kvstore.cluster.tracing.attribution import shift_span, slowest_node, time_s
 from kvstore.cluster.tracing.tracer import Tracer
 from kvstore.errors import KvstoreError
 from kvstore.server.config.node_config import ConfigError, NodeConfig
+from kvstore.server.http.admission.token_bucket import TokenBucket
 from kvstore.server.http.parsing.conditions import fence_from_headers
 from kvstore.server.http.pipeline.context import ClientInfo, RequestContext
 from kvstore.server.http.pipeline.errors import loggable_path
@@ -66,12 +67,11 @@ log = structlog.get_logger()
 
 
 class _FinishedRequest(NamedTuple):
-    """A request that has its response, with the times at which it reached this machine and at which it ended."""
+    """A request that has its response, with the time at which it reached this machine."""
 
     context: RequestContext
     status: int
     arrived_s: float
-    ended_s: float
 
 
 class RequestTracer:
@@ -83,8 +83,8 @@ class RequestTracer:
         self._slow_s = config.slow_request_s
         self._tracer = tracer
         self._exporter = _create_exporter(config)
-        self._log_limit = _TokenBucket(LOG_LINES_PER_S, LOG_LINES_BURST)
-        self._export_limit = _TokenBucket(EXPORTED_TRACES_PER_S, EXPORTED_TRACES_BURST)
+        self._log_limit = TokenBucket(LOG_LINES_PER_S, LOG_LINES_BURST / LOG_LINES_PER_S)
+        self._export_limit = TokenBucket(EXPORTED_TRACES_PER_S, EXPORTED_TRACES_BURST / EXPORTED_TRACES_PER_S)
         self._stall_s = 0.0
         self._stall_effect_until_s = -inf
         self.threshold_s = 0.0
@@ -117,12 +117,12 @@ class RequestTracer:
         if not context.counts_as_latency:
             return
         unlogged_count = None
-        if finished.ended_s - finished.arrived_s >= self._slow_s:
+        if context.ended_s - finished.arrived_s >= self._slow_s:
             self.slow_count += 1
-            if self._log_limit.take():
+            if self._log_limit.take(context.ended_s):
                 unlogged_count = self.slow_count - self._slow_count_at_last_log - 1
                 self._slow_count_at_last_log = self.slow_count
-        if unlogged_count is not None or (exported is not None and self._export_limit.take()):
+        if unlogged_count is not None or (exported is not None and self._export_limit.take(context.ended_s)):
             context.service.tasks.spawn(self._report(finished, exported, unlogged_count), "trace a request")
 
     async def add_trace(self, context: RequestContext, response: Response) -> Response:
@@ -151,7 +151,7 @@ class RequestTracer:
         may_have_waited = context.started_s < self._stall_effect_until_s
         last_data_s = monotonic() - _seconds_since_last_data(context.client) if may_have_waited else inf
         arrived_s = last_data_s if last_data_s < context.started_s - RESOLUTION_S else context.started_s
-        return _FinishedRequest(context, response.status, arrived_s, context.ended_s)
+        return _FinishedRequest(context, response.status, arrived_s)
 
     def _export(self, finished: _FinishedRequest) -> ExportedSpan | None:
         if self._exporter is None:
@@ -169,7 +169,7 @@ class RequestTracer:
             "kvstore.consistency": str(context.level),
             "kvstore.request_id": context.request_id,
         }
-        took_s = finished.ended_s - finished.arrived_s
+        took_s = context.ended_s - finished.arrived_s
         return self._exporter.export_request(
             f"{request.method} {route}", request.headers, finished.status, took_s, attributes
         )
@@ -188,8 +188,8 @@ class RequestTracer:
             _log_slow_request(finished.context, trace, unlogged_count)
 
     async def _build_trace(self, finished: _FinishedRequest) -> RequestTrace:
-        context, status, arrived_s, ended_s = finished
-        started_s = context.started_s
+        context, status, arrived_s = finished
+        started_s, ended_s = context.started_s, context.ended_s
         wait_s = context.admission_wait_s
         admitted_s = min(ended_s, started_s + wait_s) if wait_s >= RESOLUTION_S else started_s
         waits = {"unread in the socket": (arrived_s, started_s), "body or token awaited": (started_s, admitted_s)}
@@ -205,23 +205,6 @@ class RequestTracer:
         root = TraceSpan(context.request.method, self._node, role, 1000 * arrived_s, 1000 * ended_s, spans=spans)
         root = shift_span(root, -root.start_ms)
         return RequestTrace(context.request_id, str(context.level), status, root.end_ms, time_shares(root), root)
-
-
-class _TokenBucket:
-    """A rate limiter that allows `per_s` events per second on average, and up to `burst` events at once."""
-
-    def __init__(self, per_s: float, burst: float) -> None:
-        self._per_s = per_s
-        self._burst = burst
-        self._tokens = burst
-        self._refilled_s = monotonic()
-
-    def take(self) -> bool:
-        now_s = monotonic()
-        tokens = min(self._burst, self._tokens + (now_s - self._refilled_s) * self._per_s)
-        self._tokens = tokens - 1 if tokens >= 1 else tokens
-        self._refilled_s = now_s
-        return tokens >= 1
 
 
 def _log_slow_request(context: RequestContext, trace: RequestTrace, unlogged_count: int) -> None:

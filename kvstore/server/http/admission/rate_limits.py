@@ -1,8 +1,7 @@
 """Counts the requests of each access token at this node, and enforces the token's rate limit.
 
-The limit is a token bucket that holds one second of requests, kept as the time at which it is full again (GCRA). A
-request with many operations may overdraw the bucket, so a batch of any size can succeed. The access token's next
-requests are then rejected until the debt is repaid.
+The limit is a token bucket that holds one second of requests. A request with many operations may overdraw the bucket,
+so a batch of any size can succeed. The access token's next requests are then rejected until the debt is repaid.
 
 The requests that keep a key or a watch alive must pass even then, so they have limits of their own.
 """
@@ -15,6 +14,7 @@ from collections.abc import Callable, Hashable
 from kvstore.api.rate_limits import RATE_LIMITED
 from kvstore.server.auth.keyring import Caller, Keyring
 from kvstore.server.http.admission.rejection_delay import RejectionDelay
+from kvstore.server.http.admission.token_bucket import TokenBucket
 from kvstore.server.http.responses.problems import Problem
 
 BURST_S = 1.0
@@ -25,7 +25,6 @@ RENEWAL_INTERVAL_FRACTION = 0.1
 """A key is renewed without being counted at most once in this fraction of its TTL. Clients renew after a third or a
 quarter of the TTL, so this leaves room for retries.
 """
-_ROUNDING_S = 1e-7
 
 
 class _Intervals:
@@ -48,8 +47,6 @@ class _Intervals:
 class TokenUsage:
     """The counters and the bucket of one access token."""
 
-    __slots__ = ("_full_at_s", "delay", "rate_per_s", "reconnects", "rejected", "renewals", "requests")
-
     def __init__(self, rate_per_s: int | None, delay: RejectionDelay) -> None:
         self.rate_per_s = rate_per_s
         self.delay = delay
@@ -59,23 +56,14 @@ class TokenUsage:
         self.requests = 0
         """The number of requests and operations, including the rejected ones."""
         self.rejected = 0
-        self._full_at_s = 0.0
+        self.bucket = TokenBucket(rate_per_s or math.inf, BURST_S)
         self.renewals = _Intervals()
-        self.reconnects: TokenUsage | None = None
+        self.reconnects = TokenBucket(rate_per_s or math.inf, BURST_S)
         """A second bucket of the same size, for the watches that resume while the first one is empty."""
-
-    def wait_s(self, now_s: float, count: int = 1) -> float:
-        """Return the seconds until the bucket holds `count` requests. The result is not positive if it does now."""
-        assert self.rate_per_s is not None
-        return self._full_at_s + count / self.rate_per_s - BURST_S - _ROUNDING_S - now_s
-
-    def take(self, now_s: float, count: int) -> None:
-        assert self.rate_per_s is not None
-        self._full_at_s = max(self._full_at_s, now_s) + count / self.rate_per_s
 
     def rejects_again(self, now_s: float) -> bool:
         """Return whether another request can be rejected at once, and count the rejection if so."""
-        if self.rate_per_s is None or self.delay.delay_s or self.wait_s(now_s) <= 0:
+        if self.delay.delay_s or self.bucket.wait_s(now_s) <= 0:
             return False
         self.requests += 1
         self.rejected += 1
@@ -111,11 +99,9 @@ class RateLimiter:
         """
         usage = self._usage_of(caller)
         usage.requests += 1
-        if usage.rate_per_s is not None:
-            if usage.wait_s(now_s) > 0:
-                usage.rejected += 1
-                raise RateLimited(caller.name, usage, min(usage.wait_s(now_s), wait_s_max))
-            usage.take(now_s, 1)
+        if usage.rate_per_s is not None and not usage.bucket.take(now_s):
+            usage.rejected += 1
+            raise RateLimited(caller.name, usage, min(usage.bucket.wait_s(now_s), wait_s_max))
 
     def admit_renewal(self, caller: Caller, renewal: Hashable, ttl_s: float | None, now_s: float) -> None:
         """Let the renewal of a key pass, or treat it like any other request if it follows the previous one too soon.
@@ -133,12 +119,10 @@ class RateLimiter:
     def admit_reconnect(self, caller: Caller, now_s: float) -> None:
         """Count a watch that resumes, and raise RateLimited only if both of the caller's buckets are empty."""
         usage = self._usage_of(caller)
-        reconnects = usage.reconnects = usage.reconnects or TokenUsage(usage.rate_per_s, usage.delay)
-        if usage.wait_s(now_s) > 0 >= reconnects.wait_s(now_s):
+        if usage.bucket.wait_s(now_s) > 0 and usage.reconnects.take(now_s):
             usage.requests += 1
-            reconnects.take(now_s, 1)
         else:
-            self.admit(caller, now_s, reconnects.wait_s(now_s))
+            self.admit(caller, now_s, usage.reconnects.wait_s(now_s))
 
     def admit_operations(self, caller: Caller, operations: int, now_s: float) -> None:
         """Count the operations of a request for which admit() has counted one.
@@ -150,11 +134,9 @@ class RateLimiter:
         if usage is None or operations <= 1:
             return
         usage.requests += operations - 1
-        if usage.rate_per_s is not None:
-            if usage.wait_s(now_s, 0) > 0:
-                usage.rejected += operations
-                raise RateLimited(caller.name, usage, usage.wait_s(now_s))
-            usage.take(now_s, operations - 1)
+        if usage.rate_per_s is not None and not usage.bucket.take(now_s, operations - 1, needed=0):
+            usage.rejected += operations
+            raise RateLimited(caller.name, usage, usage.bucket.wait_s(now_s))
 
     def usage_by_name(self) -> dict[str, TokenUsage]:
         """Return the usage of each existing token that has sent a request to this node."""
