@@ -15,6 +15,7 @@ from random import Random
 from kvstore.cluster.coordination.coordinator import Coordinator
 from kvstore.cluster.coordination.driver import ProtocolContext
 from kvstore.cluster.coordination.hints import BYTES_MAX, HintedHandoff
+from kvstore.cluster.coordination.internal_keys import InternalKeys
 from kvstore.cluster.coordination.reading.listing import KeyLister
 from kvstore.cluster.coordination.reading.range_comparison import slices_of_digests
 from kvstore.cluster.coordination.reading.sizes import ValueSizes
@@ -37,7 +38,6 @@ from kvstore.cluster.link.transport import DirectTransport
 from kvstore.cluster.locks.service import ClusterLocks
 from kvstore.cluster.membership.health import NodeHealth
 from kvstore.cluster.membership.topology import Topology
-from kvstore.cluster.model.policies import POLICIES_KEY
 from kvstore.cluster.monitors.clock_skew import ClockSkewMonitor
 from kvstore.cluster.monitors.disk import RESERVE_BYTES, DiskMonitor
 from kvstore.cluster.rebalancing.admin import MembershipAdmin
@@ -147,7 +147,8 @@ class NodeComponents(ABC):
         self._build_primary(purge_after_s)
         self._build_weak_writes(hints_bytes_max)
         self._build_coordinator()
-        self._build_monitors(disk_reserve_bytes)
+        self.disk_monitor = DiskMonitor(self.services, disk_reserve_bytes)
+        self.clock_monitor = ClockSkewMonitor(self.services, clock_offset_max_s)
         self.transactions = TransactionService(
             self.services, self.coordinator, self.primary.intent_waiters, self.fast_path.unprepared
         )
@@ -221,13 +222,12 @@ class NodeComponents(ABC):
         lister = KeyLister(self.services, coordinator.read, self._announce_expiry, deferred)
         self.snapshot_listings = SnapshotListings(self.services, lister, self._announce_expiry, deferred)
         self.page = lister.page
-        self.locks = ClusterLocks(self.services, self.primary, read=coordinator.read, page=self.page)
+        self.locks = ClusterLocks(self.services, self.primary, InternalKeys(self.services, coordinator, self.page))
 
     def _build_routing(self, outbox_bytes_max: int) -> None:
         # History dates an unrecorded write by its version, which must therefore not be older than the last policy.
-        register = self.locks.registers.of(POLICIES_KEY)
-        self.policies = Policies(self.services, self.coordinator.read, register, on_change=self.prepared.clear)
-        self.history = HistoryService(self.services, self.policies, self.coordinator, self.page)
+        self.policies = Policies(self.services, self.locks.registers, on_change=self.prepared.clear)
+        self.history = HistoryService(self.services, self.policies, self.locks.registers.keys)
         router = RequestRouter(
             self.services,
             self.coordinator,
@@ -250,12 +250,6 @@ class NodeComponents(ABC):
 
     async def _announce_expiry(self, expired_until_ms: int) -> None:
         await self.heartbeats.announce_expiry(expired_until_ms)
-
-    def _build_monitors(self, disk_reserve_bytes: int) -> None:
-        self.disk_monitor = DiskMonitor(self._engine, self._commits, self.health, self._tasks, disk_reserve_bytes)
-        self.clock_monitor = ClockSkewMonitor(
-            self._clock, self.ballots, self.health, self._topology, self.node_id, self._clock_offset_max_s
-        )
 
     def _build_recovery(self, directory_identity: str, scrub_period_s: float) -> None:
         self.topology_register = TopologyRegister(self.services, self.adopt_topology)
@@ -288,9 +282,7 @@ class NodeComponents(ABC):
             self.weak_writes.minority_writes,
             self.fast_path.ballot_expiry,
         )
-        self.restorer = BackupRestorer(
-            services, self.locks.registers, self.page, self.restore_status, self.heartbeats.flush
-        )
+        self.restorer = BackupRestorer(services, self.locks.registers, self.restore_status, self.heartbeats.flush)
 
     def _build_repair(self, anti_entropy_interval_s: float, purge_after_s: float) -> None:
         # Each name is the subject of the message that says what is holding back tombstone collection.
@@ -323,7 +315,7 @@ class NodeComponents(ABC):
             partial(self.state_loss.rounds.ballot_upper_bound, margin=False),
             self.watches.needs_previous_epoch,
         )
-        self.admin = MembershipAdmin(self.services, self.topology_register, self.rebalancer, self.adopt_topology)
+        self.admin = MembershipAdmin(self.services, self.topology_register, self.rebalancer)
         self.first_balance = FirstBalance(self.services, self.admin)
 
     # -- callbacks through which a component reaches components that are built after it ------------------------------

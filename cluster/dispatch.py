@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Coroutine
+from functools import partial
 from typing import Any, get_args
 
 from kvstore.cluster.assembly import NodeComponents
@@ -55,6 +56,7 @@ from kvstore.cluster.protocol.messages.snapshots import (
 from kvstore.cluster.protocol.messages.stats import StatsReply, StatsRequest
 from kvstore.cluster.protocol.messages.traces import FetchSpans
 from kvstore.cluster.protocol.messages.watches import ListExpiringKeys, ReadChangeLog
+from kvstore.cluster.recovery.source import serve_recovery
 
 Handler = Callable[[Any, int, Respond, int], None]
 """Handles one type of request. The arguments are those of RequestDispatcher.dispatch."""
@@ -105,7 +107,7 @@ class RequestDispatcher:
             (LockPeerRequest, self._handle_lock_request),
             (IsTxnRunning, _inline(node.transactions.abandoned.handle)),
             (ReadChangeLog | ListExpiringKeys, self._in_task(node.watches.handle, "serve a peer's watch request")),
-            (RaisePromise | Inventory, _inline(node.state_loss.source.handle)),
+            (RaisePromise | Inventory, _inline(partial(serve_recovery, node.services))),
             (RaiseBarrier | ConfirmBarrier | Purge, _inline(node.gc_participant.handle)),
             (CompareRoots | CompareLeaves | CompareEntries | RepairPartition, _inline(node.anti_entropy.handle)),
             (BackupRequest, _inline(node.preimages.handle)),

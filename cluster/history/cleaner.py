@@ -8,8 +8,8 @@ from __future__ import annotations
 import asyncio
 from contextlib import suppress
 
+from kvstore.cluster.coordination.internal_keys import InternalKeys
 from kvstore.cluster.coordination.services import NodeServices
-from kvstore.cluster.history.internal_keys import InternalKeys
 from kvstore.cluster.history.policies import Policies
 from kvstore.cluster.model.history import History, history_key, history_prefix
 from kvstore.cluster.model.locks.register import RegisterError

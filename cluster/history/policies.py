@@ -11,12 +11,10 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterable
 
-from kvstore.cluster.coordination.reading.listing import ReadFunction
 from kvstore.cluster.coordination.services import NodeServices
-from kvstore.cluster.model.consistency import Level
-from kvstore.cluster.model.locks.register import Register
+from kvstore.cluster.locks.replicated_register import ReplicatedRegisters
+from kvstore.cluster.model.locks.register import NotChanged
 from kvstore.cluster.model.policies import POLICIES_KEY, POLICIES_MAX, Policy, PolicyTable
-from kvstore.cluster.model.requests import ReadOk, ReadRequest
 from kvstore.cluster.protocol.messages.policies import AdoptPolicies, PoliciesAdopted
 from kvstore.cluster.protocol.messages.replication import Respond, Unhealthy
 
@@ -58,13 +56,10 @@ class CleanupRequests:
 
 
 class Policies:
-    def __init__(
-        self, services: NodeServices, read: ReadFunction, register: Register, on_change: Callable[[], None]
-    ) -> None:
+    def __init__(self, services: NodeServices, registers: ReplicatedRegisters, on_change: Callable[[], None]) -> None:
         self._on_change = on_change
         self._services = services
-        self._read = read
-        self._register = register
+        self._registers = registers
         self._version = 0
         self.is_current = False
         """True once the table has been read since the node started."""
@@ -85,10 +80,11 @@ class Policies:
 
     async def refresh(self, timeout_s: float = READ_TIMEOUT_S) -> bool:
         """Read the table and adopt it. Return False if no majority of its replicas replied."""
-        found = await self._read(ReadRequest(POLICIES_KEY, Level.STRONG, self._services.topology().majority, timeout_s))
-        if not isinstance(found, ReadOk):
+        try:
+            record = await self._registers.keys.read(POLICIES_KEY, timeout_s)
+        except NotChanged:
             return False
-        version, value = (found.record.version, found.record.value or b"") if found.record else (0, b"")
+        version, value = (record.version, record.value or b"") if record else (0, b"")
         if version >= self._version:
             self._version = version
             if value != self._saved:
@@ -129,7 +125,7 @@ class Policies:
             is_needed = changed.by_prefix != table.by_prefix and len(changed.by_prefix) <= POLICIES_MAX
             return changed.encode() if is_needed else None
 
-        stored = PolicyTable.decode((await self._register.change(apply, timeout_s)).value)
+        stored = PolicyTable.decode((await self._registers.of(POLICIES_KEY).change(apply, timeout_s)).value)
         if stored.by_prefix.get(prefix) != policy:
             raise TooManyPolicies
         self.cleanup.add(prefixes=[prefix])

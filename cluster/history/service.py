@@ -9,11 +9,9 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from kvstore.cluster.coordination.coordinator import Coordinator
-from kvstore.cluster.coordination.reading.listing import ListFunction
+from kvstore.cluster.coordination.internal_keys import InternalKeys
 from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.history.cleaner import HistoryCleaner
-from kvstore.cluster.history.internal_keys import InternalKeys
 from kvstore.cluster.history.policies import Policies
 from kvstore.cluster.model.history import HISTORY_PREFIX, Entry, History, history_key, history_prefix
 from kvstore.cluster.model.keys import REGISTER_PREFIX
@@ -41,11 +39,9 @@ class HistoryService:
     None if no key under the prefix has a policy or a history.
     """
 
-    def __init__(
-        self, services: NodeServices, policies: Policies, coordinator: Coordinator, page: ListFunction
-    ) -> None:
+    def __init__(self, services: NodeServices, policies: Policies, keys: InternalKeys) -> None:
         self._policies = policies
-        self._keys = InternalKeys(services, coordinator, page)
+        self._keys = keys
         self._now_s = services.context.clock.monotonic_s
         self.now_ms = services.context.ballots.now_ms
         self._cleaner = HistoryCleaner(services, policies, self._keys)

@@ -15,6 +15,7 @@ from typing import Any, Protocol
 
 import structlog
 
+from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.locks.wait_queue import LockWaitQueue
 from kvstore.cluster.model.locks.lease_tracker import LeaseTracker
 from kvstore.cluster.model.locks.lock import RegisterLock
@@ -22,8 +23,6 @@ from kvstore.cluster.model.locks.outcomes import LockBusy, LockGranted, LockNotH
 from kvstore.cluster.model.locks.register import Register, RegisterError
 from kvstore.cluster.model.locks.state import GrantId, LockGrant, LockRequest, LockState
 from kvstore.cluster.protocol.messages.locks import LockAcquire, LockStep, LockStepOutcome, WaiterEntry
-from kvstore.cluster.runtime.clock import Clock
-from kvstore.cluster.runtime.tasks import Tasks
 
 CHANGE_TIMEOUT_S = 5.0
 """The timeout for a write to a lock's stored state when no client sets a deadline, such as when a lease expires."""
@@ -71,18 +70,18 @@ class ManagedLock:
     """Holds the queue of waiters for one lock that is in use, and runs the operations on that lock one at a time."""
 
     def __init__(
-        self, lock: RegisterLock, leases: LeaseTracker, manager: LockManagerCallbacks, clock: Clock, tasks: Tasks
+        self, services: NodeServices, lock: RegisterLock, leases: LeaseTracker, manager: LockManagerCallbacks
     ) -> None:
         self._lock = lock
         self._leases = leases
         self._manager = manager
-        self._clock = clock
-        self._tasks = tasks
+        self._clock = services.context.clock
+        self._tasks = services.tasks
         self.queue = LockWaitQueue()
         self._steps: deque[Step] = deque()
         self._needs_recheck = True
         """True if the lock's stored state must be read again, even if the lock was held when it was last read."""
-        self._observed_s = clock.monotonic_s()
+        self._observed_s = self._clock.monotonic_s()
         self._wake = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
 

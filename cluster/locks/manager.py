@@ -191,7 +191,7 @@ class LockManager:
     def _managed_lock(self, key: bytes) -> ManagedLock:
         if key not in self._locks:
             register_lock = RegisterLock(key, self._registers.of(key), self._leases)
-            self._locks[key] = ManagedLock(register_lock, self._leases, self, self._clock, self._services.tasks)
+            self._locks[key] = ManagedLock(self._services, register_lock, self._leases, self)
         return self._locks[key]
 
     # -- callbacks from each ManagedLock -- --------------------------------------------------------------------

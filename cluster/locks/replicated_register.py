@@ -12,11 +12,10 @@ import asyncio
 from collections.abc import Sequence
 from functools import partial
 
-from kvstore.cluster.coordination.reading.listing import ReadFunction
+from kvstore.cluster.coordination.internal_keys import InternalKeys
 from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.coordination.writing.primary import Primary
 from kvstore.cluster.model.changes import Compute, ComputeResult, PutChange
-from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.locks.register import (
     MayBeChanged,
     NotChanged,
@@ -29,8 +28,6 @@ from kvstore.cluster.model.requests import (
     ConditionKind,
     Conflict,
     NodeOverloaded,
-    ReadOk,
-    ReadRequest,
     ReplicasUnavailable,
     TimedOut,
     Unknown,
@@ -39,7 +36,6 @@ from kvstore.cluster.model.requests import (
 from kvstore.cluster.protocol.messages.replication import ChangeOutcome
 from kvstore.cluster.runtime.tasks import set_result_once
 from kvstore.cluster.write_path.batch import Witness, batch_of_one
-from kvstore.storage.record import Record
 
 CONTENT_TYPE = "application/x-kvstore-register"
 RETRY_AFTER_S = 1.0
@@ -52,11 +48,10 @@ ProposalOutcome = ChangeOutcome | ComputeResult
 class ReplicatedRegisters:
     """Creates the ReplicatedRegister for a key, and holds the dependencies that all registers of a node share."""
 
-    def __init__(self, services: NodeServices, primary: Primary, read: ReadFunction) -> None:
-        """Create the factory of replicated registers. `read` is the function with which this node reads a key."""
+    def __init__(self, services: NodeServices, primary: Primary, keys: InternalKeys) -> None:
         self.services = services
         self.primary = primary
-        self.read = read
+        self.keys = keys
         self.has_stepped_down = False
         """True once this node is shutting down.
 
@@ -98,7 +93,7 @@ class ReplicatedRegister:
 
         Raises NotChanged, whose reason is ReplicasUnavailable, NodeOverloaded or TimedOut.
         """
-        record = await self._read_record(timeout_s)
+        record = await self._registers.keys.read(self.key, timeout_s)
         return record.value if record is not None else None
 
     async def change(self, function: RegisterFunction, timeout_s: float) -> RegisterResult:
@@ -112,7 +107,7 @@ class ReplicatedRegister:
             return await self._compute(function, deadline_s)
         while (left_s := deadline_s - self._context.clock.monotonic_s()) > 0:
             try:
-                record = await self._read_record(left_s)
+                record = await self._registers.keys.read(self.key, left_s)
             except NotChanged as error:
                 if isinstance(error.reason, TimedOut):
                     raise NotChanged(ReplicasUnavailable(error.reason.needed, error.reason.got, ())) from None
@@ -131,12 +126,6 @@ class ReplicatedRegister:
             if not isinstance(outcome, Conflict):
                 raise _register_error(outcome)
         raise NotChanged(NodeOverloaded(RETRY_AFTER_S))  # Every attempt lost to a concurrent change.
-
-    async def _read_record(self, timeout_s: float) -> Record | None:
-        found = await self._registers.read(ReadRequest(self.key, Level.STRONG, self._registers.majority, timeout_s))
-        if isinstance(found, ReadOk):
-            return found.record
-        raise NotChanged(found)
 
     async def _compute(self, function: RegisterFunction, deadline_s: float) -> RegisterResult:
         witness = self._witness

@@ -10,20 +10,19 @@ import asyncio
 from collections import defaultdict
 from collections.abc import Collection, Sequence
 
-from kvstore.cluster.coordination.reading.listing import ListFunction, ReadFunction
+from kvstore.cluster.coordination.internal_keys import InternalKeys
 from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.coordination.writing.primary import Primary
 from kvstore.cluster.locks.manager import LockManager
 from kvstore.cluster.locks.proxy import FIRST_REPLY_SHARE, LockProxy, ProxyRequest
 from kvstore.cluster.locks.replicated_register import ReplicatedRegisters, change_failure_of
-from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.locks import outcomes
 from kvstore.cluster.model.locks.lease_tracker import LeaseTracker
 from kvstore.cluster.model.locks.lock import RegisterLock
 from kvstore.cluster.model.locks.register import NotChanged, RegisterError
 from kvstore.cluster.model.locks.state import LockRequest, decode, lock_key, lock_name_of
 from kvstore.cluster.model.locks.vote import Proposal, Vote, VoteDecision, VoteOutcome, vote_key
-from kvstore.cluster.model.requests import ListOk, ListRequest, NodeOverloaded, ReplicasUnavailable, TimedOut
+from kvstore.cluster.model.requests import NodeOverloaded, ReplicasUnavailable, TimedOut
 from kvstore.cluster.protocol.messages.locks import (
     InspectLocks,
     InspectLocksReply,
@@ -55,12 +54,12 @@ waiters in the queue.
 class ClusterLocks:
     """Provides lock and vote operations on one node, and owns that node's lock proxy and lock manager."""
 
-    def __init__(self, services: NodeServices, primary: Primary, read: ReadFunction, page: ListFunction) -> None:
+    def __init__(self, services: NodeServices, primary: Primary, keys: InternalKeys) -> None:
         self._services = services
         self._context = services.context
         self._topology = services.topology
-        self._page = page
-        self.registers = ReplicatedRegisters(services, primary, read)
+        self._keys = keys
+        self.registers = ReplicatedRegisters(services, primary, keys)
         self.proxy = LockProxy(services)
         self.manager = LockManager(services, self.registers)
 
@@ -168,12 +167,12 @@ class ClusterLocks:
         after_key = lock_key(after) if after is not None else None
         while True:
             left_s = deadline_s - self._context.clock.monotonic_s()
-            majority = self._topology().majority
             if left_s <= 0:
-                return TimedOut(majority, 0, ())
-            request = ListRequest(lock_key(prefix), after_key, PAGE_KEYS, True, Level.STRONG, majority, left_s)
-            if not isinstance(listed := await self._page(request), ListOk):
-                return listed
+                return TimedOut(self._topology().majority, 0, ())
+            try:
+                listed = await self._keys.page(lock_key(prefix), after_key, left_s, limit=PAGE_KEYS)
+            except NotChanged as error:
+                return _read_failure_of(error)
             values = [(entry.key, entry.value or b"") for entry in listed.entries]
             inspect_timeout_s = max(INSPECT_TIMEOUT_S, min(LIST_INSPECT_TIMEOUT_S, left_s / 3))
             held += [status for status in await self._statuses(values, inspect_timeout_s) if status.holders]

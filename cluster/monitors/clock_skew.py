@@ -10,16 +10,12 @@ and its ballots do not follow a large step anyway.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
-
 import structlog
 
-from kvstore.cluster.membership.health import HealthFlag, NodeHealth
-from kvstore.cluster.membership.topology import Topology
+from kvstore.cluster.coordination.services import NodeServices
+from kvstore.cluster.membership.health import HealthFlag
 from kvstore.cluster.membership.wall_clocks import ROUNDING_MS, ClockAssessment, ClockStatus, WallClocks
 from kvstore.cluster.model.consistency import majority
-from kvstore.cluster.runtime.ballot_clock import BallotClock
-from kvstore.cluster.runtime.clock import Clock
 
 log = structlog.get_logger()
 
@@ -27,27 +23,16 @@ log = structlog.get_logger()
 class ClockSkewMonitor:
     """Compares wall clocks using heartbeats, sets the BAD_CLOCK health flag, and rejects peers with wrong clocks."""
 
-    def __init__(
-        self,
-        clock: Clock,
-        ballots: BallotClock,
-        health: NodeHealth,
-        topology: Callable[[], Topology],
-        own_id: int,
-        allowed_offset_s: float,
-    ) -> None:
-        self._clock = clock
-        self._ballots = ballots
-        self._health = health
-        self._topology = topology
-        self._own_id = own_id
+    def __init__(self, services: NodeServices, allowed_offset_s: float) -> None:
+        self._services = services
+        self._clock = services.context.clock
         self._allowed_offset_s = allowed_offset_s
         self._clocks = WallClocks(allowed_offset_s * 1000)
         self._assessment = ClockAssessment(ClockStatus.UNKNOWN, {}, {})
         self._rejected: dict[int, str] = {}
         self._has_wall_stepped = False
         self._last_base_ms = self._base_ms()
-        self._stepped_s = clock.monotonic_s()
+        self._stepped_s = self._clock.monotonic_s()
         self._heard_since_step: set[int] = set()
 
     def record_sample(self, node_id: int, wall_ms: int, sent_s: float) -> None:
@@ -97,11 +82,11 @@ class ClockSkewMonitor:
         self._assessment = assessment
         if self.is_skewed:
             reason = self._describe_own_skew(assessment.differing_ms)
-            self._health.set_flag(HealthFlag.BAD_CLOCK, reason)
+            self._services.health.set_flag(HealthFlag.BAD_CLOCK, reason)
             if not was_skewed:
                 log.error("clock skew: this node's wall clock is off, so it rejects writes", reason=reason)
         elif was_skewed:
-            self._health.clear_flag(HealthFlag.BAD_CLOCK)
+            self._services.health.clear_flag(HealthFlag.BAD_CLOCK)
             log.warning("clock skew resolved: this node's wall clock is right again")
         self._update_rejected_peers(assessment)
 
@@ -112,7 +97,7 @@ class ClockSkewMonitor:
 
     def _update_rejected_peers(self, assessment: ClockAssessment) -> None:
         before = self._rejected
-        name_of = self._topology().name_of
+        name_of = self._services.topology().name_of
         self._rejected = {
             node_id: f"Clock skew: the wall clock of {name_of(node_id)} is off. "
             f"It is {_format_offset(ms)} this node's, "
@@ -128,7 +113,8 @@ class ClockSkewMonitor:
 
     def _follow_wall_clock(self) -> None:
         majority_agrees = self._assessment.status is ClockStatus.RIGHT
-        step_s = self._ballots.sync_with_wall_clock(self._allowed_offset_s, is_shared=majority_agrees)
+        ballots = self._services.context.ballots
+        step_s = ballots.sync_with_wall_clock(self._allowed_offset_s, is_shared=majority_agrees)
         is_large_step = abs(step_s) > self._allowed_offset_s
         if is_large_step and majority_agrees:
             log.warning(
@@ -142,7 +128,7 @@ class ClockSkewMonitor:
         self._has_wall_stepped = is_large_step and not majority_agrees
 
     def _describe_own_skew(self, off_ms: dict[int, float]) -> str:
-        members = self._topology().by_node_id
+        members = self._services.topology().by_node_id
         offsets = ", ".join(f"{_format_offset(-ms)} {members[node_id].name}" for node_id, ms in sorted(off_ms.items()))
         two_node_note = " With only two members, it is unknown which clock is right." if len(members) == 2 else ""
         return (
@@ -154,8 +140,8 @@ class ClockSkewMonitor:
     def _base_ms(self) -> float:
         return self._clock.wall_ms() - self._clock.monotonic_s() * 1000
 
-    def _peers(self) -> Iterable[int]:
-        return (node_id for node_id in self._topology().voters if node_id != self._own_id)
+    def _peers(self) -> list[int]:
+        return [node_id for node_id in self._services.topology().voters if node_id != self._services.node_id]
 
 
 def _format_offset(ahead_ms: float) -> str:

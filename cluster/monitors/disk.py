@@ -14,10 +14,10 @@ from functools import partial
 
 import structlog
 
-from kvstore.cluster.membership.health import HealthFlag, NodeHealth
-from kvstore.cluster.runtime.tasks import Tasks, call_safely
-from kvstore.storage.engine import CommitFailed, OutOfDiskSpace, StorageEngine, StorageError, WriteLocked
-from kvstore.storage.group_commit import GroupCommit
+from kvstore.cluster.coordination.services import NodeServices
+from kvstore.cluster.membership.health import HealthFlag
+from kvstore.cluster.runtime.tasks import call_safely
+from kvstore.storage.engine import CommitFailed, OutOfDiskSpace, StorageError, WriteLocked
 
 INTERVAL_S = 0.25
 """The time between two checks of the disk."""
@@ -69,13 +69,11 @@ log = structlog.get_logger()
 class DiskMonitor:
     """Sets and clears this node's READ_ONLY and STUCK health flags according to the state of its disk."""
 
-    def __init__(
-        self, engine: StorageEngine, commits: GroupCommit, health: NodeHealth, tasks: Tasks, reserve_bytes: int
-    ) -> None:
-        self._engine = engine
-        self._commits = commits
-        self._health = health
-        self._reclaimer = SpaceReclaimer(engine, commits, tasks, NEARLY_FULL_INTERVAL_S, URGENT_STEP_BYTES)
+    def __init__(self, services: NodeServices, reserve_bytes: int) -> None:
+        self._engine = services.engine
+        self._commits = services.commits
+        self._health = services.health
+        self._reclaimer = SpaceReclaimer(services, NEARLY_FULL_INTERVAL_S, URGENT_STEP_BYTES)
         self._is_nearly_full = False
         self.reserve_bytes = reserve_bytes
         """The node becomes read-only below this much free space, or below 5% of the disk if that is less."""
@@ -173,19 +171,11 @@ class SpaceReclaimer:
     """
 
     def __init__(
-        self,
-        engine: StorageEngine,
-        commits: GroupCommit,
-        tasks: Tasks,
-        pause_s: float = PAUSE_S,
-        step_bytes: int = STEP_BYTES,
-        delay_s: float = 0.0,
+        self, services: NodeServices, pause_s: float = PAUSE_S, step_bytes: int = STEP_BYTES, delay_s: float = 0.0
     ) -> None:
         """A pass waits until start() has not been called for `delay_s`, so that new rows can reuse the space first."""
         self._delay_s = delay_s
-        self._engine = engine
-        self._commits = commits
-        self._tasks = tasks
+        self._services = services
         self._pause_s = pause_s
         self._step_bytes = step_bytes
         self._task: asyncio.Task[None] | None = None
@@ -195,10 +185,11 @@ class SpaceReclaimer:
     def start(self) -> None:
         """Start reclaiming disk space, or schedule another pass if one is running. Call this after deleting rows."""
         self._is_requested = True
-        self._task = self._tasks.keep_running(self._task, self._run, "reclaim disk space")
+        self._task = self._services.tasks.keep_running(self._task, self._run, "reclaim disk space")
 
     async def _run(self) -> None:
         """Reclaim space until none is left. If the disk is too full even for that, give up until the next start()."""
+        step = partial(self._services.engine.reclaim, self._step_bytes)
         try:
             while self._is_requested:
                 await self._wait_until_deletions_pause()
@@ -206,7 +197,7 @@ class SpaceReclaimer:
                 is_any_left = True
                 while is_any_left:
                     await asyncio.sleep(self._pause_s)
-                    is_any_left = await self._commits.run_exclusive(partial(self._engine.reclaim, self._step_bytes)) > 0
+                    is_any_left = await self._services.commits.run_exclusive(step) > 0
                     self._has_failed = False
         except CommitFailed:
             raise

@@ -55,17 +55,10 @@ SAMPLE_PARTITIONS_MIN = 8
 class MembershipAdmin:
     """Runs the operator's membership commands on this node, and tracks the nodes that are waiting to join."""
 
-    def __init__(
-        self,
-        services: NodeServices,
-        register: TopologyRegister,
-        rebalancer: Rebalancer,
-        adopt_topology: Callable[[Topology], None],
-    ) -> None:
+    def __init__(self, services: NodeServices, register: TopologyRegister, rebalancer: Rebalancer) -> None:
         self._services = services
         self._register = register
         self._rebalancer = rebalancer
-        self._adopt_topology = adopt_topology
         self._now_s = services.context.clock.monotonic_s
         self._candidate_seen_s: dict[Member, float] = {}
 
@@ -336,6 +329,6 @@ class MembershipAdmin:
                 "Preview out of date: the recovery would lose other members or data than the ones that you reviewed. "
                 "Nothing was changed. Run `kvstore cluster recover` again to review the current loss"
             )
-        self._adopt_topology(forced)
+        self._register.adopt_topology(forced)
         await self._services.commits.wait(self._services.commits.ticket)
         return replace(loss, is_done=True)

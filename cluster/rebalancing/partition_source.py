@@ -57,7 +57,7 @@ class PartitionSource:
     def __init__(self, services: NodeServices, throttle: Throttle) -> None:
         self._services = services
         self._throttle = throttle
-        self._space_reclaimer = SpaceReclaimer(services.engine, services.commits, services.tasks)
+        self._space_reclaimer = SpaceReclaimer(services)
         self._dropped = int(services.engine.metadata.get(DROPPED, b"0"))
 
     async def handle(self, request: StreamRequest, respond: Respond, token: int) -> None:

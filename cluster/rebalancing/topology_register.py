@@ -83,7 +83,7 @@ class TopologyRegister:
         `adopt_topology` is called with each chosen topology.
         """
         self._services = services
-        self._adopt_topology = adopt_topology
+        self.adopt_topology = adopt_topology
         self._acceptor = Acceptor()
         shared = services.context
         transport = _RegisterTransport(shared)
@@ -191,7 +191,7 @@ class TopologyRegister:
     def _on_chosen(self, record: Record | None) -> RegisterValue:
         current = _value_of(record)
         if current.following is not None:
-            self._adopt_topology(current.following)
+            self.adopt_topology(current.following)
             raise EpochEnded
         return current
 

@@ -17,41 +17,34 @@ PAGE_ROWS_MAX = 2_000
 log = structlog.get_logger()
 
 
-class RecoverySource:
-    """Helps a peer that has lost state to restore a partition, by giving it a Paxos promise and a list of rows.
+def serve_recovery(services: NodeServices, request: RaisePromise | Inventory, respond: Respond, token: int) -> None:
+    """Help a peer that has lost state to restore a partition, by giving it a Paxos promise and a list of rows.
 
     The source first promises a ballot for a whole partition, which acts as a prepare for all of its keys. Then it lists
     the rows that it holds. Each reply is sent only after the state that it describes is on disk.
     """
+    partition = request.partition
+    reason = services.no_replica_reason(partition) or services.health.partition_rejection(partition, is_read=False)
+    if reason is not None:
+        respond(token, Unhealthy(reason))
+    elif isinstance(request, Inventory):
+        services.tasks.spawn(_list_rows(services, request, respond, token), "list rows for a recovering replica")
+    elif request.ballot >= services.context.ballots.credible_max:
+        respond(token, Unhealthy("the ballot is more than a year in the future, so the sender's clock is wrong"))
+    else:
+        ticket = services.replica.partitions.raise_promise(partition, request.ballot)
+        watermark = services.watermarks.gc_watermarks.get(partition, NONE)
+        services.commits.on_durable(ticket, partial(respond, token, PromiseRaised(watermark)))
 
-    def __init__(self, services: NodeServices) -> None:
-        self._services = services
 
-    def handle(self, request: RaisePromise | Inventory, respond: Respond, token: int) -> None:
-        """Handle a request from a recovering replica, and send the reply through `respond(token, reply)`."""
-        services = self._services
-        partition = request.partition
-        reason = services.no_replica_reason(partition) or services.health.partition_rejection(partition, is_read=False)
-        if reason is not None:
-            respond(token, Unhealthy(reason))
-        elif isinstance(request, Inventory):
-            services.tasks.spawn(self._list_rows(request, respond, token), "list rows for a recovering replica")
-        elif request.ballot >= services.context.ballots.credible_max:
-            respond(token, Unhealthy("the ballot is more than a year in the future, so the sender's clock is wrong"))
-        else:
-            ticket = services.replica.partitions.raise_promise(partition, request.ballot)
-            watermark = services.watermarks.gc_watermarks.get(partition, NONE)
-            services.commits.on_durable(ticket, partial(respond, token, PromiseRaised(watermark)))
-
-    async def _list_rows(self, inventory: Inventory, respond: Respond, token: int) -> None:
-        services = self._services
-        bounds = services.trees.partition_bounds(inventory.partition)
-        limit = min(max(inventory.limit, 1), PAGE_ROWS_MAX)
-        try:
-            await services.commits.wait(services.commits.ticket)
-            page = await services.engine.rows(*bounds, inventory.after, limit)
-        except StorageError as error:
-            log.error("Failed to list rows for a recovering replica", error=str(error))
-            respond(token, Unhealthy(str(error)))
-        else:
-            respond(token, InventoryReply(page.rows, page.complete))
+async def _list_rows(services: NodeServices, inventory: Inventory, respond: Respond, token: int) -> None:
+    bounds = services.trees.partition_bounds(inventory.partition)
+    limit = min(max(inventory.limit, 1), PAGE_ROWS_MAX)
+    try:
+        await services.commits.wait(services.commits.ticket)
+        page = await services.engine.rows(*bounds, inventory.after, limit)
+    except StorageError as error:
+        log.error("Failed to list rows for a recovering replica", error=str(error))
+        respond(token, Unhealthy(str(error)))
+    else:
+        respond(token, InventoryReply(page.rows, page.complete))

@@ -11,11 +11,12 @@ process has started as the same member, or if a row is corrupt and its key canno
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection
 from enum import Enum, IntEnum
+from itertools import chain
 
 from kvstore.cluster.membership.health import HealthFlag
-from kvstore.cluster.membership.topology import intersects_every_majority
+from kvstore.cluster.membership.topology import Topology, intersects_every_majority
 from kvstore.cluster.model.consistency import majority
 from kvstore.cluster.protocol.messages.heartbeats import HeartbeatReply, RememberedState
 
@@ -70,33 +71,23 @@ class StartupCheck:
     """
 
     def __init__(
-        self,
-        own_id: int,
-        members: Callable[[], Iterable[int]],
-        name_of: Callable[[int], str],
-        *,
-        incarnation: str,
-        initial_sequence: int,
-        replica_sets: Callable[[], Iterable[Collection[int]]] | None = None,
+        self, own_id: int, topology: Callable[[], Topology], *, incarnation: str, initial_sequence: int, is_copied: bool
     ) -> None:
         """Start the check for lost state. The node counts as unverified until enough peers have replied.
 
         Args:
             own_id: The id of this node.
-            members: Returns the node ids of all members.
-            name_of: Returns the name of the node with a given id.
+            topology: Returns the current topology.
             incarnation: The random id that the data directory got when it was created.
             initial_sequence: The number of disk commits in the data directory when it was opened.
-            replica_sets: Returns the replica sets that contain this node. Pass it only if the data directory was copied
-                or moved since the last run. A lost write may be known only to the other nodes of one majority, so a
-                node from every such majority must then reply.
+            is_copied: True if the data directory was copied or moved since the last run. A lost write may be known only
+                to the other nodes of one majority, so a node from every such majority must then reply.
         """
         self._own_id = own_id
-        self._members = members
-        self._name_of = name_of
+        self._topology = topology
         self._incarnation = incarnation
         self._initial_sequence = initial_sequence
-        self._replica_sets = replica_sets
+        self.is_copied = is_copied
         self._replied: set[int] = set()
         self._count_qualities: dict[int, int] = {}
         self._is_recovered = False
@@ -134,7 +125,7 @@ class StartupCheck:
         In a two-member cluster, no other node can verify this one, and the peer has no other node to recover from. The
         exception does not apply to a new or copied data directory, because then both nodes have lost state.
         """
-        return set(self._members()) == {self._own_id, recovering} and self.is_own_directory
+        return self._members() == {self._own_id, recovering} and self.is_own_directory
 
     @property
     def is_own_directory(self) -> bool:
@@ -157,25 +148,25 @@ class StartupCheck:
         qualities = self._count_qualities
         lower_bounds = [node_id for node_id in qualities if qualities[node_id] == CountQuality.LOWER_BOUND]
         reliable = {node_id for node_id in qualities if qualities[node_id] != CountQuality.UNRELIABLE}
-        can_recover = len(reliable) >= majority(len(set(self._members())))
+        can_recover = len(reliable) >= majority(len(self._members()))
         if self.is_copied and lower_bounds and can_recover and self._is_quorum(reliable):
             self.mark_lost(
                 "the data directory was copied or moved since the last run and may be out of date. "
-                f"{self._name_of(lower_bounds[0])} has restarted since then and cannot rule that out"
+                f"{self._topology().name_of(lower_bounds[0])} has restarted since then and cannot rule that out"
             )
 
-    @property
-    def is_copied(self) -> bool:
-        """Return True if the data directory was copied or moved since this node last ran."""
-        return self._replica_sets is not None
+    def _members(self) -> set[int]:
+        return {*self._topology().voters, self._own_id}
 
     def _is_quorum(self, replied: Collection[int]) -> bool:
-        members = set(self._members())
+        members = self._members()
         others = set(replied) - {self._own_id}
         if len(others & members) + 1 < majority(len(members)):
             return False
-        sets = self._replica_sets() if self._replica_sets is not None else ()
-        return all(intersects_every_majority(others, replicas) for replicas in sets if len(replicas) > 1)
+        topology = self._topology()
+        sets = chain(*topology.replica_sets, [topology.voters]) if self.is_copied else ()
+        shared = (replicas for replicas in sets if self._own_id in replicas and len(replicas) > 1)
+        return all(intersects_every_majority(others, replicas) for replicas in shared)
 
     def mark_lost(self, reason: str) -> None:
         """Record that this node has lost state. If a loss is already known, the earlier reason is kept."""
@@ -192,9 +183,9 @@ class StartupCheck:
     @property
     def waiting_message(self) -> str:
         """Return the message that tells operators which peers must still confirm that this node has lost no state."""
-        members = sorted(self._members())
-        silent = [self._name_of(node_id) for node_id in members if node_id not in self._replied | {self._own_id}]
-        if self._replica_sets is not None:
+        members = self._members()
+        silent = map(self._topology().name_of, sorted(members - self._replied - {self._own_id}))
+        if self.is_copied:
             return (
                 "this node's data directory was copied or moved since the last run and may be out of date. "
                 "The node serves no requests until the other members have confirmed that it has lost no state. "
@@ -210,7 +201,7 @@ class StartupCheck:
         """Return why a peer's memory of this node shows that this node has lost state, or None if it shows no loss."""
         if remembered is None:
             return None
-        name = self._name_of(node_id)
+        name = self._topology().name_of(node_id)
         if remembered.is_superseded:
             return f"{name} has seen another process running as this member, possibly on a copy of the data directory"
         if self._is_recovered:
@@ -226,7 +217,7 @@ class StartupCheck:
                 f"with another data directory (id {remembered.incarnation})"
             )
         if remembered.commit_sequence > self._initial_sequence:
-            advice = "" if self._replica_sets is None else _NEW_CLUSTER_ADVICE
+            advice = _NEW_CLUSTER_ADVICE if self.is_copied else ""
             return (
                 f"{name} has seen {remembered.commit_sequence} commits from this node, but only "
                 f"{self._initial_sequence} were on disk at startup, so the data directory is out of date{advice}"

@@ -3,7 +3,7 @@
 For that, each node remembers the id of each peer's data directory and the peer's count of disk commits.
 
 StateLossDetector connects the remembered peers (membership/remembered_peers.py), the startup check, the recovery of
-whole partitions, the scrubber, the quarantine of single keys, and the source that serves recovering peers.
+whole partitions, the scrubber, and the quarantine of single keys.
 
 A peer counts as remembered only once its record is on disk. A member that is killed forgets the rest, and would tell
 the peer's next data directory that it has never heard of the peer. So the id of a peer's data directory is stored as
@@ -28,7 +28,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from functools import partial
-from itertools import chain
 
 import structlog
 
@@ -40,7 +39,6 @@ from kvstore.cluster.recovery.partition_recovery import PartitionRecovery
 from kvstore.cluster.recovery.quarantine import Quarantine
 from kvstore.cluster.recovery.rounds import RecoveryRounds
 from kvstore.cluster.recovery.scrubber import Scrubber
-from kvstore.cluster.recovery.source import RecoverySource
 from kvstore.cluster.recovery.startup_check import (
     DIRECTORY_IDENTITY,
     RECOVERY,
@@ -90,12 +88,12 @@ class StateLossDetector:
         """
         engine = services.engine
         commits = services.commits
-        topology = services.topology
         self._context = services.context
         self._engine = engine
         self._commits = commits
         self._health = services.health
         self._tasks = services.tasks
+        self._directory_identity = directory_identity.encode()
         self._on_changed = on_changed
         self._on_lost = on_lost
         self.boot_id = self._new_boot_id()
@@ -113,13 +111,11 @@ class StateLossDetector:
         """
         self.startup_check = StartupCheck(
             services.node_id,
-            lambda: {*topology().voters, services.node_id},
-            lambda node_id: topology().name_of(node_id),
+            services.topology,
             incarnation=engine.incarnation,
             initial_sequence=initial_sequence,
-            replica_sets=self._replica_sets_if_copied(services, directory_identity),
+            is_copied=self._is_copied(),
         )
-        self._directory_identity = directory_identity.encode()
         if unfinished := engine.metadata.get(RECOVERY):
             self.startup_check.mark_lost(unfinished.decode())
         elif engine.log_truncation_reason is not None:
@@ -128,25 +124,15 @@ class StateLossDetector:
         self.rounds = RecoveryRounds(services, clock_offset_max_s)
         if self.startup_check.is_copied:
             self.rounds.randomize_ballots()
-        self.source = RecoverySource(services)
         self.recovery = PartitionRecovery(services, self.rounds, self._on_recovered)
         self.quarantine = Quarantine(services, self.rounds, self.recovery, self.report_loss)
         self.scrubber = Scrubber(services, traffic, scrub_period_s, self.quarantine.handle_corrupt_rows)
         self._health.set_flag(HealthFlag.UNVERIFIED, self.startup_check.waiting_message)
 
-    @staticmethod
-    def _replica_sets_if_copied(services: NodeServices, identity: str) -> Callable[[], list[tuple[int, ...]]] | None:
-        """Return a function that lists this node's replica sets if the data directory is a copy, and otherwise None."""
-        stored = services.engine.metadata.get(DIRECTORY_IDENTITY, b"")
-        if not stored or not identity or stored.split()[0] == identity.encode():
-            return None
-
-        def own_replica_sets() -> list[tuple[int, ...]]:
-            topology = services.topology()
-            sets = chain(*topology.replica_sets, [topology.voters])
-            return [replicas for replicas in sets if services.node_id in replicas]
-
-        return own_replica_sets
+    def _is_copied(self) -> bool:
+        """Return True if the data directory was copied or moved since this node last ran."""
+        stored = self._engine.metadata.get(DIRECTORY_IDENTITY, b"").split()
+        return bool(stored and self._directory_identity) and stored[0] != self._directory_identity
 
     def start(self) -> None:
         """Start the background tasks, and start a recovery if this node is already known to have lost state."""

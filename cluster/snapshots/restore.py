@@ -19,18 +19,15 @@ from itertools import chain
 from msgspec import msgpack
 from msgspec.structs import replace
 
-from kvstore.cluster.coordination.reading.listing import ListFunction
 from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.link.transport import broadcast
 from kvstore.cluster.locks.replicated_register import ReplicatedRegisters
 from kvstore.cluster.membership.topology import ReplicaQuorum
-from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.history import POLICY_AND_HISTORY_KEYS
 from kvstore.cluster.model.keys import REGISTER_PREFIX
 from kvstore.cluster.model.locks import state
 from kvstore.cluster.model.locks.register import RegisterError
 from kvstore.cluster.model.locks.vote import vote_key
-from kvstore.cluster.model.requests import ListOk, ListRequest
 from kvstore.cluster.model.snapshot_bodies import ENTRIES_MAX, RestorePart
 from kvstore.cluster.model.snapshot_entries import RESTORE_KEY, RestoreMarker, SnapshotEntry
 from kvstore.cluster.protocol.messages.replication import Accept, AcceptedMany, AcceptMany, PeerResult
@@ -72,7 +69,6 @@ class BackupRestorer:
         self,
         services: NodeServices,
         registers: ReplicatedRegisters,
-        page: ListFunction,
         status: RestoreStatus,
         send_heartbeats: Callable[[float], Awaitable[None]],
     ) -> None:
@@ -82,7 +78,6 @@ class BackupRestorer:
         self._services = services
         self._context = services.context
         self._registers = registers
-        self._page = page
         self._marker_register = registers.of(RESTORE_KEY)
 
     async def restore_part(self, part: RestorePart) -> None:
@@ -162,18 +157,12 @@ class BackupRestorer:
         Return that marker.
         """
         now_ms = self._context.ballots.now_ms()
-        majority = self._registers.majority
         # Released locks count as data too: nodes remember the fencing tokens that this cluster granted, and would keep
         # accepting them.
         for prefix, description in ((b"", "keys"), (VOTE_PREFIX, "votes"), (LOCK_PREFIX, "locks that have been used")):
-            request = ListRequest(prefix, None, 1, False, Level.STRONG, majority, STEP_TIMEOUT_S)
-            while isinstance(found := await self._page(request), ListOk) and not found.entries and found.next_after:
-                request = replace(request, after=found.next_after)  # The page had time only for deleted keys.
-            if not isinstance(found, ListOk):
-                raise TooFewReplicas("too few members replied to check whether the cluster is empty")
-            if found.entries and not before.is_done:
-                raise SnapshotError(_OTHER_UNFINISHED)
-            if found.entries:
+            if await self._has_keys(prefix):
+                if not before.is_done:
+                    raise SnapshotError(_OTHER_UNFINISHED)
                 again = ", and this backup was already fully restored into it" if before.backup == part.backup else ""
                 raise SnapshotError(
                     f"The cluster is not empty: it contains {description}{again}. "
@@ -186,6 +175,16 @@ class BackupRestorer:
         fence = max(now_ms, part.fence + 1, before.fence)
         began_ms = max(now_ms, self._status.began_ms + 1)
         return await self._swap_marker(before, RestoreMarker(part.backup, fence, began_ms, False))
+
+    async def _has_keys(self, prefix: bytes) -> bool:
+        page_after = partial(self._registers.keys.page, prefix, timeout_s=STEP_TIMEOUT_S, limit=1, values=False)
+        try:
+            found = await page_after(None)
+            while not found.entries and found.next_after:  # The page had time only for deleted keys.
+                found = await page_after(found.next_after)
+        except RegisterError:
+            raise TooFewReplicas("too few members replied to check whether the cluster is empty") from None
+        return bool(found.entries)
 
     async def _swap_marker(self, before: RestoreMarker, after: RestoreMarker) -> RestoreMarker:
         """Change the marker that tracks a restore from `before` to `after`, by compare-and-set.

@@ -57,8 +57,8 @@ class EventFeed:
         self._requester = requester
         self._tasks = Tasks()
         self.subscribers = SubscriberIndex()
-        self._expiries = ExpiryScheduler(requester, self._tasks, self.subscribers)
-        self._tailer = LogTailer(requester, self._tasks, self._on_entry, self._on_gap)
+        self.expiries = ExpiryScheduler(requester, self._tasks, self.subscribers)
+        self.tailer = LogTailer(requester, self._tasks, self._on_entry, self._on_gap)
         self._pending: dict[bytes, dict[int, Votes]] = {}
         """The change log entries whose writes are not yet known to be committed, by key and ballot."""
         self._pending_by_log: defaultdict[int, OrderedDict[ChangeLogEntry, float]] = defaultdict(OrderedDict)
@@ -85,13 +85,12 @@ class EventFeed:
 
         Raises WatchUnavailable if that is not achieved within the timeout, or if the feed has stopped.
         """
-        tailer = self._tailer
-        if not prefix.startswith(tailer.prefixes):
-            tailer.prefixes = covering_prefixes([*tailer.prefixes, prefix])
+        if not prefix.startswith(self.tailer.prefixes):
+            self.tailer.prefixes = covering_prefixes([*self.tailer.prefixes, prefix])
         self._joining += 1
         try:
             async with asyncio.timeout(min(timeout_s, UNAVAILABLE_AFTER_S)):
-                await tailer.wait_until_caught_up()
+                await self.tailer.wait_until_caught_up()
                 if resumes:
                     await self._wait_for_pending(prefix)
         except TimeoutError:
@@ -101,7 +100,7 @@ class EventFeed:
         if self.stop_reason is not None:
             raise WatchUnavailable(self.stop_reason)
         if prefix not in self.subscribers.by_prefix:
-            self.expire_from(prefix, self._requester.now_ms())
+            self.expiries.search([prefix], self._requester.now_ms())
 
     async def _wait_for_pending(self, prefix: bytes) -> None:
         """Wait for the outcome of each write under `prefix` that is now logged but not known to be committed.
@@ -113,26 +112,13 @@ class EventFeed:
         pending = [(entries, entry) for entries in logs for entry in entries if entry.key.startswith(prefix)]
         await poll_until(lambda: not any(entry in entries for entries, entry in pending), float("inf"))
 
-    def expire_from(self, prefix: bytes, from_ms: int) -> None:
-        """Produce events for the values under `prefix` that expire at or after the Unix time `from_ms`."""
-        self._expiries.search([prefix], from_ms)
-
-    def on_topology_changed(self) -> None:
-        """Start tailing the change logs of the members of the new topology."""
-        self._tailer.advance()
-
-    @property
-    def epoch(self) -> int:
-        """Return the oldest topology epoch whose replicas may have logged writes that the watches have yet to read."""
-        return self._tailer.topology.epoch
-
     def id(self) -> str:
         """Return the event id that covers all the events sent so far."""
         positions = {}
-        for node_id, log in self._tailer.contiguous_logs().items():
+        for node_id, log in self.tailer.contiguous_logs().items():
             oldest = next(iter(self._pending_by_log[node_id]), None)
             positions[node_id] = log.boot_id, log.position if oldest is None else min(log.position, oldest.position)
-        return str(WatchCursor(self.epoch, self._expiries.done_ms, positions))
+        return str(WatchCursor(self.tailer.topology.epoch, self.expiries.done_ms, positions))
 
     async def run(self) -> None:
         """Do the periodic work of the watch event feed until it is idle or fails, and then end all its watches."""
@@ -140,7 +126,7 @@ class EventFeed:
         try:
             while (reason := self._reason_to_stop()) is None:
                 self._read_overdue()
-                self._expiries.read_due()
+                self.expiries.read_due()
                 if self._requester.now_s() > self._searched_s + LOOKAHEAD_S / 2:
                     self._search_expiries()
                 await asyncio.sleep(TICK_S)
@@ -156,8 +142,8 @@ class EventFeed:
             self._needed_s = now_s
         if self._requester.services.node_id not in self._requester.services.topology().by_node_id:
             return "this node is no longer a member of its cluster"
-        observed_s = max(self._began_s, self._tailer.complete_until_s)
-        if now_s - UNAVAILABLE_AFTER_S > min(observed_s, self._expiries.failing_since_s or now_s):
+        observed_s = max(self._began_s, self.tailer.complete_until_s)
+        if now_s - UNAVAILABLE_AFTER_S > min(observed_s, self.expiries.failing_since_s or now_s):
             return NO_QUORUM
         if not self._requester.services.context.peer_health.is_clock_right:
             return "this node's clock is wrong, so it cannot tell when values expire"
@@ -167,9 +153,9 @@ class EventFeed:
 
     def _search_expiries(self) -> None:
         if not self._joining:
-            self._tailer.prefixes = covering_prefixes(self.subscribers.by_prefix)
+            self.tailer.prefixes = covering_prefixes(self.subscribers.by_prefix)
         self._searched_s = self._requester.now_s()
-        self._expiries.search(self._tailer.prefixes, self._requester.now_ms())
+        self.expiries.search(self.tailer.prefixes, self._requester.now_ms())
 
     def _on_gap(self) -> None:
         """Tell all watch subscribers that they may have missed events."""
@@ -187,7 +173,7 @@ class EventFeed:
         last_event = self._last_events.get(key)
         if not self.subscribers.is_watched(key) or (last_event is not None and record.ballot <= last_event[1]):
             return
-        self._expiries.schedule(key, record.expires_at_ms)
+        self.expiries.schedule(key, record.expires_at_ms)
         ballots = self._pending.setdefault(key, {})
         votes = ballots.setdefault(record.ballot, {})
         self._pending_by_log[node_id].setdefault(votes.setdefault(node_id, entry), self._requester.now_s())
@@ -226,7 +212,7 @@ class EventFeed:
         self._last_events.move_to_end(key)
         if len(self._last_events) > LAST_EVENTS_MAX:
             self._evicted_rank = max(self._evicted_rank, self._last_events.popitem(last=False)[1][0])
-        self._expiries.schedule(key, record.expires_at_ms)
+        self.expiries.schedule(key, record.expires_at_ms)
         event = WatchEvent(key, kind, record, self.id())
         for subscriber in self.subscribers.subscribers_of(key):
             subscriber.on_event(event)

@@ -36,13 +36,16 @@ class WatchService:
     def on_topology_changed(self) -> None:
         """Notify the change log and the running event feed that the cluster has a new topology."""
         self.log.on_topology_changed()
-        if self._feed is not None and self._feed.stop_reason is None:
-            self._feed.on_topology_changed()
+        if (feed := self._running_feed()) is not None:
+            feed.tailer.advance()
 
     def needs_previous_epoch(self) -> bool:
         """Return True if this node's watches still depend on the replicas of an earlier topology epoch."""
-        feed = self._feed
-        return feed is not None and feed.stop_reason is None and feed.epoch < self.requester.services.topology().epoch
+        feed = self._running_feed()
+        return feed is not None and feed.tailer.topology.epoch < self.requester.services.topology().epoch
+
+    def _running_feed(self) -> EventFeed | None:
+        return self._feed if self._feed is not None and self._feed.stop_reason is None else None
 
     async def handle(self, request: ReadChangeLog | ListExpiringKeys, respond: Respond, token: int) -> None:
         """Reply to a node that requests this replica's change log or expiring keys for its watches."""
@@ -59,10 +62,8 @@ class WatchService:
         `after` is the last event id that the client received, or empty for a new watch. Raises WatchUnavailable if this
         node cannot serve a watch.
         """
-        feed = self._feed
-        if feed is None or feed.stop_reason is not None:
-            feed = EventFeed(self.requester)
-            self._feed = feed
+        if (feed := self._running_feed()) is None:
+            feed = self._feed = EventFeed(self.requester)
             self.requester.services.tasks.spawn(feed.run(), "run the watch event feed")
         await feed.include(prefix, timeout_s, resumes=bool(after))
         return WatchSubscription(self, feed, prefix, after, subscriber)
@@ -141,7 +142,7 @@ class WatchSubscription:
         async with service.resuming:
             missed = await missed_since(service.requester, cursor, self._prefix)
         if missed is not None:
-            self._feed.expire_from(self._prefix, cursor.expired_ms)
+            self._feed.expiries.search([self._prefix], cursor.expired_ms)
         return missed
 
     async def _send_missed(

@@ -383,7 +383,7 @@ MUTANTS = (
         "old-folder-asks-only-a-majority",
         "A node on a copied data directory must hear from one peer of every majority that it was part of.",
         "Writes are lost when the only peer that is up has missed them too.",
-        lambda: [patch.object(StateLossDetector, "_replica_sets_if_copied", lambda *_: None)],
+        lambda: [patch.object(StateLossDetector, "_is_copied", lambda _: False)],
         replace(
             ROUGH, hidden_rollbacks_rate=2.0, down_s=0.7, duration_s=12.0, loss=0.0, tail=0.0, clock_offset_max_s=1.0
         ),

@@ -329,8 +329,8 @@ def trim_and_stay_complete(self: History, *arguments: Any) -> History:
     return self if trimmed is self else structs.replace(trimmed, is_complete=True)
 
 
-def keep_ballots_across_policies(self, services, read, register, on_change, original=Policies.__init__) -> None:
-    original(self, services, read, register, lambda: None)
+def keep_ballots_across_policies(self, services, registers, on_change, original=Policies.__init__) -> None:
+    original(self, services, registers, lambda: None)
 
 
 async def learn_markers_only(self: Any, batch: Any) -> bool:

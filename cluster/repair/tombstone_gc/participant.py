@@ -43,7 +43,7 @@ class GcParticipant:
         self._services = services
         self._oldest_versions = oldest_versions
         self._barriers = services.replica.barriers
-        self._reclaimer = SpaceReclaimer(services.engine, services.commits, services.tasks, delay_s=RECLAIM_DELAY_S)
+        self._reclaimer = SpaceReclaimer(services, delay_s=RECLAIM_DELAY_S)
         self._purging: set[int] = set()
         self.purged = 0
         """The number of rows that tombstone GC has purged on this node since the node started."""

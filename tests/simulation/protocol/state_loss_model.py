@@ -168,7 +168,7 @@ class ListsBeforeThePromise(ModelRecovery):
 
 
 class RecoverySourceReplica(ModelReplica):
-    """A replica that also serves the requests of a recovering peer, as RecoverySource does."""
+    """A replica that also serves the requests of a recovering peer, as serve_recovery() does."""
 
     def handle(self, request: PeerRequest, *arguments: Any) -> PeerResult:
         if isinstance(request, RaisePromise):

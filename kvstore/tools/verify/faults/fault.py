@@ -85,9 +85,8 @@ class Fault(ABC):
         """
         return await self._find_unreachable((observer, self._victim) for observer in self._cluster.others(self._victim))
 
-    @abstractmethod
-    async def end(self) -> None:
-        """Remove the fault, without waiting for the nodes to recover."""
+    async def end(self) -> None:  # noqa: B027
+        """Remove the fault, without waiting for the nodes to recover. By default, nothing is left to undo."""
 
     def _pick_victim(self) -> str:
         """Choose a random node as the only target of the fault, and return its name."""

@@ -38,9 +38,6 @@ class _MembershipFault(Fault):
     async def observe(self) -> str | None:
         return self.evidence
 
-    async def end(self) -> None:
-        """Do nothing, because a membership change is not undone."""
-
     async def _join(self, name: str) -> str:
         await self._cluster.start(name)
         return await self._change("join", {"name": name}, self._cluster.joined | {name})

@@ -97,9 +97,6 @@ class RollingRestartFault(Fault):
         all_drained = len(self._drained) == len(self.victims)
         return f"{', '.join(self._drained)} shut down cleanly" if all_drained else None
 
-    async def end(self) -> None:
-        """Do nothing, because `begin` has already restarted every node."""
-
 
 class WipeFault(Fault):
     """Kills a node, erases its data directory and restarts it, so that the node must recover from total state loss."""
@@ -129,9 +126,6 @@ class WipeFault(Fault):
     async def observe(self) -> str | None:
         now = await self._incarnation()
         return f"{self._victim} came back as a new incarnation" if now not in {None, self._before} else None
-
-    async def end(self) -> None:
-        """Do nothing, because the wiped node recovers its state from its peers by itself."""
 
     async def _incarnation(self) -> str | None:
         return (await self._cluster.member(self._victim, self._victim)).get("incarnation")

@@ -8,6 +8,7 @@ import pytest
 
 from kvstore.cluster.membership.health import HealthFlag
 from kvstore.cluster.membership.remembered_peers import PEERS, PERSIST_AFTER_COMMITS, RememberedPeers
+from kvstore.cluster.membership.topology import initial_topology
 from kvstore.cluster.model.changes import READ_BACK
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.requests import ReadOk, WriteOk
@@ -31,10 +32,10 @@ from tests.support.memory_engine import MemoryDirectory
 WAIT_S = 5.0
 
 
-def new_check(members: int = 3, *, initial_sequence: int = 100) -> StartupCheck:
-    return StartupCheck(
-        0, lambda: range(members), lambda node_id: f"n{node_id}", incarnation="mine", initial_sequence=initial_sequence
-    )
+def new_check(members: int = 3, *, initial_sequence: int = 100, is_copied: bool = False) -> StartupCheck:
+    addresses = {f"n{node_id}": ("localhost", 7000 + node_id) for node_id in range(members)}
+    topology = initial_topology("test", addresses, {}, replicas=members, partitions=1)
+    return StartupCheck(0, lambda: topology, incarnation="mine", initial_sequence=initial_sequence, is_copied=is_copied)
 
 
 def remembered(commit_sequence: int, incarnation: str = "mine") -> RememberedState:
@@ -129,15 +130,7 @@ def test_empty_reply_counts_only_if_the_peer_has_stored_the_query() -> None:
 def test_copied_data_directory_counts_as_outdated_unless_the_peers_have_exact_counts(
     qualities: tuple[CountQuality, ...], integrity: StateIntegrity
 ) -> None:
-    members = range(len(qualities) + 1)
-    check = StartupCheck(
-        0,
-        lambda: members,
-        lambda node_id: f"n{node_id}",
-        incarnation="mine",
-        initial_sequence=100,
-        replica_sets=lambda: [members],
-    )
+    check = new_check(len(qualities) + 1, is_copied=True)
     for node_id, quality in enumerate(qualities, 1):
         check.record_reply(node_id, reply_with(remembered(100), count_quality=quality))
     assert check.integrity is integrity

@@ -1,4 +1,4 @@
-"""Strong reads, listings and conditional writes of the keys that hold histories."""
+"""Strong reads, listings and conditional writes of internal keys, such as those of locks and histories."""
 
 from __future__ import annotations
 
@@ -51,11 +51,12 @@ class InternalKeys:
         after: bytes | None,
         timeout_s: float,
         *,
+        limit: int = PAGE_KEYS,
         values: bool = True,
         start: bytes = b"",
         end: bytes = b"",
     ) -> ListOk:
-        request = ListRequest(prefix, after, PAGE_KEYS, values, Level.STRONG, self._majority, timeout_s, start, end)
+        request = ListRequest(prefix, after, limit, values, Level.STRONG, self._majority, timeout_s, start, end)
         if not isinstance(found := await self._page(request), ListOk):
             raise NotChanged(found)
         return found
