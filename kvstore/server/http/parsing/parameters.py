@@ -39,7 +39,6 @@ LONG_UNITS_MS = {**UNITS_MS, "h": 3_600_000, "d": 86_400_000}
 
 _NUMBER = "0|[1-9][0-9]{0,8}"
 """Matches a non-negative integer. Leading zeros are not allowed, because some programs read them as octal."""
-_NON_NEGATIVE_INTEGER = re.compile(_NUMBER)
 _DURATION = re.compile(f"({_NUMBER})(ms|s|m|h|d)")
 
 
@@ -315,16 +314,19 @@ def parse_ttl(text: str, *, may_be_never: bool = False) -> int:
     return 0 if may_be_never and text == NEVER else validation.ttl_ms(duration_ms("ttl", text))
 
 
-def _non_negative_integer(name: str, text: str) -> int:
-    if _NON_NEGATIVE_INTEGER.fullmatch(text):
-        return int(text)
-    raise invalid_parameter(name, f"{text!a:.40} is not a non-negative integer")
+def _matching(pattern: str, complaint: str, convert: Callable[[str], T], name: str, text: str) -> T:
+    """Convert the text of the parameter `name` if it matches the pattern, and raise BadRequest otherwise."""
+    if not re.fullmatch(pattern, text):
+        raise invalid_parameter(name, f"{text!a:.40} {complaint}")
+    return convert(text)
 
 
-def _integer(name: str, text: str) -> int:
-    if re.fullmatch("[-+ ]?(0|[1-9][0-9]*)", text):  # An unescaped plus sign has been decoded as a space.
-        return int(text)
-    raise invalid_parameter(name, f"{text!a:.40} is not an integer")
+_non_negative_integer = partial(_matching, _NUMBER, "is not a non-negative integer", int)
+# An unescaped plus sign has been decoded as a space.
+_integer = partial(_matching, "[-+ ]?(0|[1-9][0-9]*)", "is not an integer", int)
+_boolean = partial(_matching, "true|false", "is neither true nor false", lambda text: text == "true")
+_idempotency = partial(_matching, "required|auto|logged", "is not one of required, auto, logged", str)
+_change_id = partial(_matching, _CHANGE_ID.pattern, "is not 1 to 64 letters, digits or characters of -._~", str)
 
 
 def _version(name: str, text: str) -> int:
@@ -339,18 +341,6 @@ def _time_ms(name: str, text: str) -> int:
     raise invalid_parameter(name, f"{text!a:.40} is not a time with a zone, such as 2030-01-31T12:00:00Z")
 
 
-def _idempotency(text: str) -> str:
-    if text in ("required", "auto", "logged"):
-        return text
-    raise invalid_parameter("idempotency", f"{text!a:.40} is not one of required, auto, logged")
-
-
-def _change_id(text: str) -> str:
-    if _CHANGE_ID.fullmatch(text):
-        return text
-    raise invalid_parameter("change_id", f"{text!a:.40} is not 1 to 64 letters, digits or characters of -._~")
-
-
 def _snapshot(text: str) -> str:
     if text in (NEW_SNAPSHOT, "false") or ListingSnapshot.from_id(text):
         return "" if text == "false" else text
@@ -360,13 +350,7 @@ def _snapshot(text: str) -> str:
 
 
 def _replica_count(text: str) -> int | str:
-    return int(text) if _NON_NEGATIVE_INTEGER.fullmatch(text) else text  # validation.replicas() checks any other text.
-
-
-def _boolean(name: str, text: str) -> bool:
-    if text in ("true", "false"):
-        return text == "true"
-    raise invalid_parameter(name, f"{text!a:.40} is neither true nor false")
+    return int(text) if re.fullmatch(_NUMBER, text) else text  # validation.replicas() checks any other text.
 
 
 _PARSERS: dict[str, Callable[[str], Any]] = {
@@ -382,8 +366,8 @@ _PARSERS: dict[str, Callable[[str], Any]] = {
     **{name: partial(_version, name) for name in ("at-least", "newer-than", "before", "version")},
     **{name: partial(_time_ms, name) for name in ("at", "since")},
     **{name: partial(_non_negative_integer, name) for name in ("retry_after_ms", "partition")},
-    "idempotency": _idempotency,
-    "change_id": _change_id,
+    "idempotency": partial(_idempotency, "idempotency"),
+    "change_id": partial(_change_id, "change_id"),
     "snapshot": _snapshot,
     "key": lambda text: validation.key(text.encode()),
 }
