@@ -9,10 +9,12 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable
+from dataclasses import dataclass, field
 from functools import partial
 from random import Random
 
 from kvstore.cluster.coordination.coordinator import Coordinator
+from kvstore.cluster.coordination.displaced_writes import DisplacedWrites
 from kvstore.cluster.coordination.driver import ProtocolContext
 from kvstore.cluster.coordination.hints import BYTES_MAX, HintedHandoff
 from kvstore.cluster.coordination.internal_keys import InternalKeys
@@ -22,7 +24,6 @@ from kvstore.cluster.coordination.reading.sizes import ValueSizes
 from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.coordination.superseded_writes import SupersededWrites
 from kvstore.cluster.coordination.write_gate import WriteGate
-from kvstore.cluster.coordination.writing.displaced_writes import DisplacedWrites
 from kvstore.cluster.coordination.writing.fast_path_rules import FastPathRules
 from kvstore.cluster.coordination.writing.forwarding import ForwardHandler
 from kvstore.cluster.coordination.writing.primary import Primary
@@ -77,199 +78,150 @@ CLOCK_CEILING = "clock_ceiling_ms"
 """The node metadata key that stores an upper bound on the timestamps of all Paxos ballots that this node has issued."""
 
 
+@dataclass(kw_only=True, eq=False, repr=False)
 class NodeComponents(ABC):
     """Creates and holds all components of a node. The subclass ClusterNode starts, stops and uses them."""
 
-    def __init__(
-        self,
-        *,
-        node_id: int,
-        topology: Callable[[], Topology],
-        engine: StorageEngine,
-        commits: GroupCommit,
-        transport: DirectTransport,
-        clock: Clock,
-        random: Random,
-        tasks: Tasks,
-        directory_identity: str = "",
-        data_directory: str | None = None,
-        cache_bytes_max: int,
-        clock_offset_max_s: float,
-        disk_reserve_bytes: int = RESERVE_BYTES,
-        hints_bytes_max: int = BYTES_MAX,
-        scrub_period_s: float = 60.0,
-        anti_entropy_interval_s: float = INTERVAL_S,
-        purge_after_s: float = PURGE_AFTER_S,
-        move_bytes_per_s: int = BYTES_PER_S,
-        switch_topology: Callable[[Topology], None] = lambda topology: None,
-        recorder: WaitRecorder | None = None,
-    ) -> None:
-        """Build the components without starting any background task.
+    node_id: int
+    topology: Callable[[], Topology]
+    """Returns the current topology."""
+    switch_topology: Callable[[Topology], None] = lambda topology: None
+    """Must first flush the transport's queued messages, and then make `topology()` return the new topology."""
+    engine: StorageEngine
+    """The node's storage engine, which must be open."""
+    commits: GroupCommit
+    direct_transport: DirectTransport
+    clock: Clock
+    random: Random
+    tasks: Tasks
+    recorder: WaitRecorder = field(default_factory=WaitRecorder)
+    """Collects the trace spans of the transport and the storage engine, if they record any."""
+    directory_identity: str = ""
+    """A string that differs between a data directory and any copy of that directory."""
+    data_directory: str | None = None
+    """The path under which snapshots keep their temporary files."""
+    cache_bytes_max: int
+    clock_offset_max_s: float
+    disk_reserve_bytes: int = RESERVE_BYTES
+    hints_bytes_max: int = BYTES_MAX
+    """The size limit of hints and displaced writes together, and also of the outbox."""
+    scrub_period_s: float = 60.0
+    anti_entropy_interval_s: float = INTERVAL_S
+    purge_after_s: float = PURGE_AFTER_S
+    move_bytes_per_s: int = BYTES_PER_S
 
-        Args:
-            node_id: The id of this node.
-            topology: Returns the current topology.
-            engine: The node's storage engine, which must be open.
-            commits: The group commit that writes to `engine`.
-            transport: Sends requests to other nodes and to this node itself.
-            clock: The source of wall-clock and monotonic time.
-            random: The source of randomness.
-            tasks: Runs the node's background tasks.
-            directory_identity: A string that differs between a data directory and any copy of that directory.
-            data_directory: The path under which snapshots keep their temporary files.
-            cache_bytes_max: The size limit of the replica's record cache.
-            clock_offset_max_s: The largest tolerated difference between the wall clocks of two nodes.
-            disk_reserve_bytes: The free disk space below which the node becomes read-only.
-            hints_bytes_max: The size limit of hints and displaced writes together, and also of the outbox.
-            scrub_period_s: The period of the scrub.
-            anti_entropy_interval_s: The time between two anti-entropy rounds.
-            purge_after_s: The minimum age at which a tombstone is purged.
-            move_bytes_per_s: The bandwidth limit of rebalancing.
-            switch_topology: Called with each new topology. It must first flush the transport's queued messages, and
-                then make `topology()` return the new topology.
-            recorder: Collects the trace spans of the transport and the storage engine, if they record any.
-        """
-        self.node_id = node_id
-        self._topology = topology
-        self._engine = engine
-        self._commits = commits
-        self._clock = clock
-        self._tasks = tasks
-        self._switch_topology = switch_topology
-        self._clock_offset_max_s = clock_offset_max_s
+    def __post_init__(self) -> None:
+        """Build the components without starting any background task."""
         self.hooks = WriteHooks()
         self.health = NodeHealth(self._on_healthy)
-        self.relays = Relays(transport, node_id, topology, clock, random, self.health, self._on_replies)
+        self.relays = Relays(
+            self.direct_transport, self.node_id, self.topology, self.clock, self.random, self.health, self._on_replies
+        )
         self.transport = self.relays.transport
         self.peer_health = self.relays.peer_health
-        self._build_replica(cache_bytes_max)
-        self._build_context(random, recorder or WaitRecorder())
-        self._build_primary(purge_after_s)
-        self._build_weak_writes(hints_bytes_max)
+        self._build_replica()
+        self._build_context()
+        self._build_writers()
         self._build_coordinator()
-        self.disk_monitor = DiskMonitor(self.services, disk_reserve_bytes)
-        self.clock_monitor = ClockSkewMonitor(self.services, clock_offset_max_s)
+        self.disk_monitor = DiskMonitor(self.services, self.disk_reserve_bytes)
+        self.clock_monitor = ClockSkewMonitor(self.services, self.clock_offset_max_s)
         self.transactions = TransactionService(
             self.services, self.coordinator, self.primary.intent_waiters, self.fast_path.unprepared
         )
         self.sizes = ValueSizes(self.services)
-        self._build_routing(hints_bytes_max)
-        self._build_recovery(directory_identity, scrub_period_s)
-        self._build_snapshots_and_heartbeats(data_directory)
-        self._build_repair(anti_entropy_interval_s, purge_after_s)
-        self._build_watches(purge_after_s)
-        self._build_rebalancing(move_bytes_per_s)
+        self._build_routing()
+        self._build_recovery()
+        self._build_snapshots_and_heartbeats()
+        self._build_repair()
+        self._build_watches()
+        self._build_rebalancing()
 
     @abstractmethod
     def adopt_topology(self, topology: Topology) -> None:
         """Switch to `topology` if it has a later epoch than the current topology."""
 
-    def _build_replica(self, cache_bytes_max: int) -> None:
-        ceiling_ms = int(self._engine.metadata.get(CLOCK_CEILING, b"0"))
-        self.ballots = BallotClock(self._clock, self.node_id, ceiling_ms, self._store_clock_ceiling)
-        self.ballots.skew_max_ms = int(2000 * self._clock_offset_max_s)
-        self.trees = HashTrees(self._topology().partitions, self._engine.leaves)
-        self._engine.expect_range_slices(slices_of_digests(self._topology()))
-        self.watermarks = PartitionWatermarks(self.trees.partition_of, self._engine.metadata)
-        states = KeyStates(self.hooks, self._commits, self.trees, self.watermarks, cache_bytes_max, self._on_displaced)
-        self.replica = Replica(self._engine, states, self.ballots, self._tasks, self.health)
+    def _build_replica(self) -> None:
+        ceiling_ms = int(self.engine.metadata.get(CLOCK_CEILING, b"0"))
+        self.ballots = BallotClock(self.clock, self.node_id, ceiling_ms, self._store_clock_ceiling)
+        self.ballots.skew_max_ms = int(2000 * self.clock_offset_max_s)
+        self.trees = HashTrees(self.topology().partitions, self.engine.leaves)
+        self.engine.expect_range_slices(slices_of_digests(self.topology()))
+        self.watermarks = PartitionWatermarks(self.trees.partition_of, self.engine.metadata)
+        states = KeyStates(
+            self.hooks, self.commits, self.trees, self.watermarks, self.cache_bytes_max, self._on_displaced
+        )
+        self.replica = Replica(self.engine, states, self.ballots, self.tasks, self.health)
 
-    def _build_context(self, random: Random, recorder: WaitRecorder) -> None:
-        epoch = self._topology().epoch
-        self.context = ProtocolContext(self.transport, self.ballots, self._clock, random, self.peer_health, epoch)
+    def _build_context(self) -> None:
+        epoch = self.topology().epoch
+        self.context = ProtocolContext(self.transport, self.ballots, self.clock, self.random, self.peer_health, epoch)
         self.services = NodeServices(
             self.context,
             self.replica,
-            self._engine,
-            self._commits,
+            self.engine,
+            self.commits,
             self.watermarks,
             self.trees,
             self.health,
-            self._tasks,
-            self._topology,
+            self.tasks,
+            self.topology,
             self.node_id,
             self.hooks,
+            self.clock_offset_max_s,
         )
-        self.tracer = Tracer(self.services, recorder)
+        self.tracer = Tracer(self.services, self.recorder)
 
-    def _build_primary(self, purge_after_s: float) -> None:
-        self.fast_path = FastPathRules(self.services, self._clock_offset_max_s, purge_after_s)
+    def _build_writers(self) -> None:
+        self.fast_path = FastPathRules(self.services, self.purge_after_s)
         self.prepared = self.fast_path.prepared
-        self.primary = Primary(self.services, self.fast_path, self._clock_offset_max_s)
+        self.primary = Primary(self.services, self.fast_path)
         self.forward_handler = ForwardHandler(self.services, self.primary)
-
-    def _build_weak_writes(self, hints_bytes_max: int) -> None:
         self.superseded_writes = SupersededWrites(self.services)
         self.hooks.on_weak_overwritten = self.superseded_writes.on_overwritten
         self.displaced_writes = DisplacedWrites(self.services, self.superseded_writes, self._on_undelivered_write)
-        self.hints = HintedHandoff(
-            self.services,
-            self.superseded_writes,
-            displace=self.displaced_writes.add_rejected_hint,
-            displaced_usage=lambda: (len(self.displaced_writes), self.displaced_writes.size_bytes),
-            on_added=self._on_undelivered_write,
-            bytes_max=hints_bytes_max,
-        )
-        self.weak_writes = WeakWriteContext(self.services, self.hints, self.displaced_writes, self._clock_offset_max_s)
+        self.hints = HintedHandoff(self.services, self.displaced_writes, self.hints_bytes_max)
+        self.weak_writes = WeakWriteContext(self.services, self.hints, self.displaced_writes)
 
     def _build_coordinator(self) -> None:
         coordinator = Coordinator(self.services, WeakWriter(self.weak_writes), self.primary)
         self.coordinator = coordinator
-        self.write_gate = WriteGate(self._clock, self.hooks, coordinator.running)
+        self.write_gate = WriteGate(self.clock, self.hooks, coordinator.running)
         self.context.submit = coordinator.submit_one
         self.primary_handoff = PrimaryHandoff(self.services, self.primary, coordinator.submit)
         deferred = self.displaced_writes.deferred
-        lister = KeyLister(self.services, coordinator.read, self._announce_expiry, deferred)
-        self.snapshot_listings = SnapshotListings(self.services, lister, self._announce_expiry, deferred)
-        self.page = lister.page
-        self.locks = ClusterLocks(self.services, self.primary, InternalKeys(self.services, coordinator, self.page))
+        self.lister = KeyLister(self.services, coordinator.read, self._announce_expiry, deferred)
+        self.snapshot_listings = SnapshotListings(self.services, self.lister, self._announce_expiry, deferred)
+        internal_keys = InternalKeys(self.services, coordinator, self.lister.page)
+        self.locks = ClusterLocks(self.services, self.primary, internal_keys)
 
-    def _build_routing(self, outbox_bytes_max: int) -> None:
+    def _build_routing(self) -> None:
         # History dates an unrecorded write by its version, which must therefore not be older than the last policy.
         self.policies = Policies(self.services, self.locks.registers, on_change=self.prepared.clear)
         self.history = HistoryService(self.services, self.policies, self.locks.registers.keys)
-        router = RequestRouter(
-            self.services,
-            self.coordinator,
-            self.transactions,
-            self.policies,
-            self._clock_offset_max_s,
-            outbox_bytes_max,
+        self.router = RequestRouter(
+            self.services, self.coordinator, self.transactions, self.policies, self.hints_bytes_max
         )
-        self.enforcer = router.enforcer
-        self.outbox = router.outbox
-        # These entry points are bound methods instead of wrappers, which saves one call per request.
-        self.read = router.read
-        self.begin_read = router.begin_read
-        self.write = router.write
-        self.begin_write = router.begin_write
-        self.begin_writes = router.begin_writes
-        self.begin_change = router.outbox.begin_change
-        self.transact = router.transact
-        self.write_above = router.write_above
+        self.outbox = self.router.outbox
 
-    async def _announce_expiry(self, expired_until_ms: int) -> None:
-        await self.heartbeats.announce_expiry(expired_until_ms)
-
-    def _build_recovery(self, directory_identity: str, scrub_period_s: float) -> None:
+    def _build_recovery(self) -> None:
         self.topology_register = TopologyRegister(self.services, self.adopt_topology)
-        self.traffic = TrafficMeter(self._clock)
+        self.traffic = TrafficMeter(self.clock)
         self.state_loss = StateLossDetector(
             self.services,
             self.traffic,
-            directory_identity=directory_identity,
-            clock_offset_max_s=self._clock_offset_max_s,
-            scrub_period_s=scrub_period_s,
+            directory_identity=self.directory_identity,
+            clock_offset_max_s=self.clock_offset_max_s,
+            scrub_period_s=self.scrub_period_s,
             on_changed=self._send_heartbeats,
             on_lost=self.topology_register.mark_votes_lost,
         )
 
-    def _build_snapshots_and_heartbeats(self, data_directory: str | None) -> None:
+    def _build_snapshots_and_heartbeats(self) -> None:
         """Build the snapshot and heartbeat components together, because heartbeats report whether a backup is being
         restored.
         """
         services = self.services
-        self.preimages = SnapshotPreimages(services, data_directory)
+        self.preimages = SnapshotPreimages(services, self.data_directory)
         self.marks = RangeMarks(services)
         self.snapshots = SnapshotService(services)
         self.restore_status = RestoreStatus(services)
@@ -284,7 +236,7 @@ class NodeComponents(ABC):
         )
         self.restorer = BackupRestorer(services, self.locks.registers, self.restore_status, self.heartbeats.flush)
 
-    def _build_repair(self, anti_entropy_interval_s: float, purge_after_s: float) -> None:
+    def _build_repair(self) -> None:
         # Each name is the subject of the message that says what is holding back tombstone collection.
         oldest_versions = {
             "a hint": self.hints.oldest_version,
@@ -293,18 +245,20 @@ class NodeComponents(ABC):
             "a running backup": self.preimages.oldest,
         }
         self.gc_participant = GcParticipant(self.services, oldest_versions)
-        self.anti_entropy = AntiEntropy(self.services, anti_entropy_interval_s, self.gc_participant.adopt_watermark)
+        self.anti_entropy = AntiEntropy(
+            self.services, self.anti_entropy_interval_s, self.gc_participant.adopt_watermark
+        )
         self.tombstone_gc = TombstoneCollector(
-            self.services, self.anti_entropy.comparer, purge_after_s, self._clock_offset_max_s
+            self.services, self.anti_entropy.comparer, self.purge_after_s, self.clock_offset_max_s
         )
 
-    def _build_watches(self, purge_after_s: float) -> None:
+    def _build_watches(self) -> None:
         peer_requests = WatchRequester(self.services, self.coordinator.read, self.sizes)
-        self.watches = WatchService(peer_requests, self.state_loss.boot_id, purge_after_s)
+        self.watches = WatchService(peer_requests, self.state_loss.boot_id, self.purge_after_s)
         self.hooks.on_accepted = self.watches.log.add
 
-    def _build_rebalancing(self, move_bytes_per_s: int) -> None:
-        self.throttle = Throttle(self._clock, self.traffic, move_bytes_per_s)
+    def _build_rebalancing(self) -> None:
+        self.throttle = Throttle(self.clock, self.traffic, self.move_bytes_per_s)
         self.rebalancer = Rebalancer(
             self.services,
             self.topology_register,
@@ -321,8 +275,8 @@ class NodeComponents(ABC):
     # -- callbacks through which a component reaches components that are built after it ------------------------------
 
     def _store_clock_ceiling(self, ceiling_ms: int, on_durable: Callable[[], None]) -> None:
-        ticket = self._commits.set_metadata(CLOCK_CEILING, str(ceiling_ms).encode())
-        self._commits.on_durable(ticket, on_durable)
+        ticket = self.commits.set_metadata(CLOCK_CEILING, str(ceiling_ms).encode())
+        self.commits.on_durable(ticket, on_durable)
 
     def _on_replies(self, node_id: int, boot: int, commit_sequence: int) -> None:
         self.state_loss.peers.note_commit_sequence(node_id, boot, commit_sequence)
@@ -337,11 +291,14 @@ class NodeComponents(ABC):
         """
         self.gc_participant.note_undelivered_write(partition, version)
 
+    async def _announce_expiry(self, expired_until_ms: int) -> None:
+        await self.heartbeats.announce_expiry(expired_until_ms)
+
     def _send_heartbeats(self) -> None:
         self.heartbeats.send_to_all()
 
     def _on_healthy(self) -> None:
         """Take the primary role back from the nodes that replaced this node while it was unhealthy."""
         self.fast_path.discard_prepared()
-        self.primary_handoff.take_over(range(self.trees.partitions), self._topology().by_node_id)
+        self.primary_handoff.take_over(range(self.trees.partitions), self.topology().by_node_id)
         self.rebalancer.restart_cleanup()  # A recovery may have fetched rows of partitions that have since moved away.

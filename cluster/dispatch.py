@@ -80,12 +80,13 @@ class RequestDispatcher:
         self._services = node.services
         self._health = node.health
         self._replica = node.replica
-        self._topology = node.services.topology
-        self._tasks = node.services.tasks
+        self._topology = node.topology
+        self._tasks = node.tasks
         self._traffic = node.traffic
         self._locks = node.locks
         self._sizes = node.sizes
-        self._collect_stats: Callable[[bool], Awaitable[StatsSample]] | None = None
+        self.collect_stats: Callable[[bool], Awaitable[StatsSample]] | None = None
+        """Returns this node's statistics for a peer, with its recent traffic if the argument is True."""
         relays = RelayHandler(
             node.node_id,
             node.relays,
@@ -126,10 +127,6 @@ class RequestDispatcher:
         }
         if unhandled := set(get_args(PeerRequest)) - self.handlers.keys():
             raise TypeError(f"Missing handler: RequestDispatcher has none for {unhandled}")
-
-    def subscribe_stats_requests(self, collect_stats: Callable[[bool], Awaitable[StatsSample]]) -> None:
-        """Register the callback that collects this node's statistics when a peer asks for them."""
-        self._collect_stats = collect_stats
 
     def dispatch(self, request: PeerRequest, age_ms: int, respond: Respond, token: int) -> None:
         """Handle one request from a peer or from this node itself.
@@ -185,10 +182,10 @@ class RequestDispatcher:
             respond(token, WrongEpoch(self._topology().epoch, b""))
 
     async def _send_stats(self, request: StatsRequest, respond: Respond, token: int) -> None:
-        if self._collect_stats is None:
+        if self.collect_stats is None:
             respond(token, Unhealthy("this node does not collect statistics"))
         else:
-            respond(token, StatsReply(await self._collect_stats(request.with_traffic)))
+            respond(token, StatsReply(await self.collect_stats(request.with_traffic)))
 
     async def _scan(self, scan: Scan | ReadRange, respond: Respond, token: int) -> None:
         allows_unverified = isinstance(scan, ReadRange) and scan.allows_unverified

@@ -15,7 +15,7 @@ from math import inf
 
 from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.coordination.writing.minority_writes import MinorityWrites
-from kvstore.cluster.link.transport import broadcast
+from kvstore.cluster.link.transport import ask_live_nodes
 from kvstore.cluster.membership.failure_detector import HEARTBEAT_INTERVAL_S, half_rate_peers
 from kvstore.cluster.membership.health import HealthFlag
 from kvstore.cluster.membership.links import LinkReports
@@ -67,11 +67,8 @@ class Heartbeats:
         self._transport = services.context.transport
         self._reported_flags: dict[int, int] = {}
         self._is_shutting_down = False
-        self._on_round_trip: Callable[[int, float], None] = lambda node_id, seconds: None
-
-    def subscribe_round_trips(self, on_round_trip: Callable[[int, float], None]) -> None:
-        """Register the one callback that receives the node id and round-trip seconds of each heartbeat."""
-        self._on_round_trip = on_round_trip
+        self.on_round_trip: Callable[[int, float], None] = lambda node_id, seconds: None
+        """Receives the peer's node id and the round-trip time, in seconds, of each heartbeat."""
 
     async def run(self, before_each: Callable[[], None]) -> None:
         """Send heartbeats until cancelled, and call `before_each` before each round of heartbeats."""
@@ -106,9 +103,9 @@ class Heartbeats:
         """Wait until the messages that are in flight between this node and its live peers have arrived, in both
         directions.
         """
-        peers = list(filter(self._transport.is_alive, self._peers))
-        if peers and (timeout_s := min(FLUSH_TIMEOUT_S, deadline_s - self._clock.monotonic_s())) > 0:
-            await broadcast(self._transport, dict.fromkeys(peers, self._new_heartbeat()), timeout_s)
+        timeout_s = min(FLUSH_TIMEOUT_S, deadline_s - self._clock.monotonic_s())
+        if any(map(self._transport.is_alive, self._peers)) and timeout_s > 0:
+            await ask_live_nodes(self._transport, self._peers, self._new_heartbeat(), timeout_s)
             await asyncio.sleep(FLUSH_DELAY_S)
 
     async def announce_expiry(self, expired_until_ms: int) -> None:
@@ -117,8 +114,7 @@ class Heartbeats:
         A member that misses this heartbeat learns the time from the next heartbeat of any other member.
         """
         self._ballots.catch_up(expired_until_ms)
-        peers = filter(self._transport.is_alive, self._peers)
-        await broadcast(self._transport, dict.fromkeys(peers, self._new_heartbeat()), 2 * HEARTBEAT_INTERVAL_S)
+        await ask_live_nodes(self._transport, self._peers, self._new_heartbeat(), 2 * HEARTBEAT_INTERVAL_S)
 
     def handle(self, heartbeat: Heartbeat, respond: Respond, token: int) -> None:
         """Record a peer's heartbeat, and reply at once with this node's own status."""
@@ -149,7 +145,7 @@ class Heartbeats:
     def _on_reply(self, sent_s: float, boot: int, node_id: int, reply: PeerResult) -> None:
         if isinstance(reply, HeartbeatReply):
             round_trip_s = self._clock.monotonic_s() - sent_s
-            self._on_round_trip(node_id, round_trip_s)
+            self.on_round_trip(node_id, round_trip_s)
             self._peer_health.distances.record(node_id, round_trip_s)
             self._clock_monitor.record_sample(node_id, reply.wall_ms, sent_s)
             # A heartbeat that the peer has since sent on the other connection may have newer health flags.

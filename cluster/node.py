@@ -1,14 +1,13 @@
 """ClusterNode, the interface between the cluster package and the server that runs a node.
 
 This module has the node's lifecycle (load, start, topology changes, drain) and its entry points. Client requests enter
-through `read`, `write`, `transact` and `page`, and requests from other nodes through `on_request`. assembly.py builds
-the node's components, routing.py routes the requests from clients, and dispatch.py those from other nodes.
+through `router` (routing.py) and, for listings, `lister`. Requests from other nodes enter through `on_request`
+(dispatch.py). assembly.py builds the node's components.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
 from functools import cached_property
 from typing import Literal, NamedTuple
 
@@ -18,14 +17,13 @@ from kvstore.cluster.assembly import CLOCK_CEILING, NodeComponents
 from kvstore.cluster.coordination.driver import BUDGET_SHARE
 from kvstore.cluster.coordination.reading.range_comparison import slices_of_digests
 from kvstore.cluster.dispatch import Handler, RequestDispatcher
-from kvstore.cluster.link.transport import broadcast
+from kvstore.cluster.link.transport import TIMED_OUT, ask_live_nodes
 from kvstore.cluster.membership.links import BrokenLink
 from kvstore.cluster.membership.topology import Topology
-from kvstore.cluster.model.stats import StatsSample
 from kvstore.cluster.protocol.messages.repair import PartitionRepaired, RepairPartition
 from kvstore.cluster.protocol.messages.replication import PeerResult, ReadRecord, RecordReply, Unhealthy
 from kvstore.cluster.rebalancing.epoch_metadata import NEW_DIRECTORY_REASON, epoch_metadata
-from kvstore.cluster.runtime.tasks import poll_until, set_result_once
+from kvstore.cluster.runtime.tasks import poll_until
 
 DRAIN_POLL_S = 0.01
 """How often a node that is shutting down checks whether its running requests have finished."""
@@ -46,62 +44,50 @@ class ClusterNode(NodeComponents):
 
     # -- lifecycle ---------------------------------------------------------------------------------------------------
 
-    def attach_stats(
-        self, on_round_trip: Callable[[int, float], None], collect_stats: Callable[[bool], Awaitable[StatsSample]]
-    ) -> None:
-        """Connect the server's statistics to this node.
-
-        Args:
-            on_round_trip: Called with the peer's node id and the round-trip time, in seconds, of each heartbeat.
-            collect_stats: Returns this node's statistics for a peer, with its recent traffic if the argument is True.
-        """
-        self.heartbeats.subscribe_round_trips(on_round_trip)
-        self.dispatcher.subscribe_stats_requests(collect_stats)
-
     async def load(self) -> None:
         """Load the undelivered weak writes, such as hints, from disk, and rebuild the hash trees if they are corrupt.
 
         Await this method before the node receives any request. The group commit must already be running.
         """
-        if self._engine.leaves_are_corrupt:
+        if self.engine.leaves_are_corrupt:
             log.warning("Corrupt hash trees on disk; rebuilding them from the stored records")
-            await self._commits.wait(self._commits.set_all_leaves(await self.trees.rebuild(self._engine)))
-        for (key, _), record in (await self._engine.displaced_writes()).items():
+            await self.commits.wait(self.commits.set_all_leaves(await self.trees.rebuild(self.engine)))
+        for (key, _), record in (await self.engine.displaced_writes()).items():
             self.displaced_writes.add_stored(key, record)
         await self.hints.load()
         await asyncio.sleep(self.ballots.restart_delay_s())
 
     async def start(self) -> None:
         """Start the node's background tasks, such as heartbeats, hinted handoff and anti-entropy."""
-        self._tasks.spawn(self.disk_monitor.run(), "monitor the disk")
-        self._tasks.spawn(self.replica.states.cache.key_filter.fill(self._engine), "fill the key filter")
-        self._tasks.spawn(self.replica.states.cache.large_values.fill(self._engine), "find the large values")
-        self._tasks.spawn(self.superseded_writes.outages.run(), "record the outages of peers")
-        self._tasks.spawn(self.displaced_writes.run(), "re-propose displaced writes")
-        self._tasks.spawn(self.hints.run(), "replay hints")
+        self.tasks.spawn(self.disk_monitor.run(), "monitor the disk")
+        self.tasks.spawn(self.replica.states.cache.key_filter.fill(self.engine), "fill the key filter")
+        self.tasks.spawn(self.replica.states.cache.large_values.fill(self.engine), "find the large values")
+        self.tasks.spawn(self.superseded_writes.outages.run(), "record the outages of peers")
+        self.tasks.spawn(self.displaced_writes.run(), "re-propose displaced writes")
+        self.tasks.spawn(self.hints.run(), "replay hints")
         self.state_loss.start()
-        self._tasks.spawn(self.anti_entropy.run(), "run anti-entropy")
-        self._tasks.spawn(self.tombstone_gc.run(), "collect tombstones")
-        self._tasks.spawn(self.locks.manager.run(), "expire lock leases")
-        self._tasks.spawn(self.heartbeats.run(self._before_heartbeat), "send heartbeats")
-        self._tasks.spawn(self.relays.run(), "find routes around broken links")
-        self._tasks.spawn(self.rebalancer.run(), "run membership changes")
-        self._tasks.spawn(self.transactions.abandoned.run(), "finish abandoned transactions")
-        self._tasks.spawn(self.restorer.follow_marker(), "follow the restore marker")
-        self._tasks.spawn(self.policies.run(), "refresh the policies")
-        self._tasks.spawn(self.history.run(), "remove old history entries")
-        self._tasks.spawn(self.outbox.delivery.run(), "deliver the outbox")
-        self._tasks.spawn(self.outbox.delivery.forget_bases(), "forget delivered changes")
+        self.tasks.spawn(self.anti_entropy.run(), "run anti-entropy")
+        self.tasks.spawn(self.tombstone_gc.run(), "collect tombstones")
+        self.tasks.spawn(self.locks.manager.run(), "expire lock leases")
+        self.tasks.spawn(self.heartbeats.run(self._before_heartbeat), "send heartbeats")
+        self.tasks.spawn(self.relays.run(), "find routes around broken links")
+        self.tasks.spawn(self.rebalancer.run(), "run membership changes")
+        self.tasks.spawn(self.transactions.abandoned.run(), "finish abandoned transactions")
+        self.tasks.spawn(self.restorer.follow_marker(), "follow the restore marker")
+        self.tasks.spawn(self.policies.run(), "refresh the policies")
+        self.tasks.spawn(self.history.run(), "remove old history entries")
+        self.tasks.spawn(self.outbox.delivery.run(), "deliver the outbox")
+        self.tasks.spawn(self.outbox.delivery.forget_bases(), "forget delivered changes")
         self.rebalancer.on_new_topology()
 
     def _before_heartbeat(self) -> None:
         self.fast_path.check_isolation()
         if self.is_majority_visible():
-            self.fast_path.majority_seen_s = self._clock.monotonic_s()
+            self.fast_path.majority_seen_s = self.clock.monotonic_s()
 
     def is_majority_visible(self) -> bool:
         """Return True if at least one partition has a majority of replicas that seem writable from this node."""
-        topology = self._topology()
+        topology = self.topology()
         alive = {member.node_id for member in topology.members if self.peer_health.is_writable(member.node_id)}
         partitions = zip(topology.replica_ids, topology.votes, strict=True)
         return any(votes(alive.intersection(node_ids)) >= topology.majority for node_ids, votes in partitions)
@@ -111,16 +97,16 @@ class ClusterNode(NodeComponents):
 
         The new topology reaches the disk no later than any decision that this node makes under it.
         """
-        before = self._topology()
+        before = self.topology()
         state_loss = self.state_loss
         if not topology.is_changed or topology.epoch <= before.epoch or topology.cluster_id != before.cluster_id:
             return
         is_new_directory = not (before.is_changed or state_loss.peers.node_ids or self.topology_register.state.record)
         for name, value in epoch_metadata(topology, self.node_id).items():
-            self._commits.set_metadata(name, value)
-        self._switch_topology(topology)
+            self.commits.set_metadata(name, value)
+        self.switch_topology(topology)
         self.context.epoch = topology.epoch
-        self._engine.expect_range_slices(slices_of_digests(topology))
+        self.engine.expect_range_slices(slices_of_digests(topology))
         self.fast_path.unprepared.topology_changed()
         self.fast_path.ballot_expiry.set_members(topology.by_node_id)
         move = topology.last_change
@@ -154,7 +140,7 @@ class ClusterNode(NodeComponents):
         its peers to stop forwarding writes to it, and then waits for its running requests. Finally it stores an exact
         upper bound on the Paxos ballots that it has issued, for use after the restart.
         """
-        deadline_s = self._clock.monotonic_s() + timeout_s
+        deadline_s = self.clock.monotonic_s() + timeout_s
 
         def announce() -> None:
             self.forward_handler.close()
@@ -166,9 +152,9 @@ class ClusterNode(NodeComponents):
         self.locks.manager.step_down()
         await self.primary_handoff.step_down(announce)
         await self.heartbeats.flush(deadline_s)
-        await poll_until(is_idle, deadline_s - self._clock.monotonic_s(), DRAIN_POLL_S)
+        await poll_until(is_idle, deadline_s - self.clock.monotonic_s(), DRAIN_POLL_S)
         await self.heartbeats.flush(deadline_s)  # The last replies must arrive before their connections close.
-        self._commits.set_metadata(CLOCK_CEILING, str(self.ballots.close()).encode())
+        self.commits.set_metadata(CLOCK_CEILING, str(self.ballots.close()).encode())
 
     # -- requests from clients ---------------------------------------------------------------------------------------
 
@@ -177,25 +163,19 @@ class ClusterNode(NodeComponents):
 
         A replica that seems to be down is not asked, and its entry is None.
         """
-        node_ids = self._topology().replicas_of(key)
-        alive = list(filter(self.transport.is_alive, node_ids))
         read = ReadRecord(key, value=False)
-        return dict.fromkeys(node_ids) | await broadcast(self.transport, dict.fromkeys(alive, read), timeout_s)
+        return await ask_live_nodes(self.transport, self.topology().replicas_of(key), read, timeout_s)
 
     async def repair(self, partition: int, timeout_s: float) -> PartitionRepaired | str:
         """Have one replica run anti-entropy for a partition now. Return its report, or the reason for a failure."""
-        topology = self._topology()
+        topology = self.topology()
         node_id = next(iter(self.peer_health.readable(topology.replica_ids[partition])), None)
         if node_id is None:
             return "no replica of this partition is reachable and healthy"
-        replied: asyncio.Future[PeerResult] = asyncio.get_running_loop().create_future()
         request = RepairPartition(partition, int(timeout_s * BUDGET_SHARE * 1000))
-        self.transport.send(node_id, request, lambda _, reply: set_result_once(replied, reply))
+        reply = await self.services.send(node_id, request, timeout_s)
         name = topology.by_node_id[node_id].name
-        try:
-            async with asyncio.timeout(timeout_s):
-                reply = await replied
-        except TimeoutError:
+        if reply is TIMED_OUT:
             return f"timeout while waiting for {name}, which may still repair the differences that it has found"
         if isinstance(reply, PartitionRepaired):
             return reply
@@ -212,7 +192,7 @@ class ClusterNode(NodeComponents):
 
     def broken_links(self) -> list[BrokenLink]:
         """Return the broken links of this node and of the members that it reaches."""
-        members = self._topology().by_node_id
+        members = self.topology().by_node_id
         return [link for link in self.relays.links.broken if all(node in members for node in link if node is not None)]
 
     # -- requests from other nodes -----------------------------------------------------------------------------------

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable, Coroutine, Sequence
 from functools import partial
 from typing import Any
@@ -16,9 +15,10 @@ from kvstore.cluster.history.enforcement import PolicyEnforcer
 from kvstore.cluster.history.policies import Policies
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.history import Author
+from kvstore.cluster.model.outbox import ChangeRequest
 from kvstore.cluster.model.requests import FencedReadOutcome, ReadRequest, WriteOutcome, WriteRequest
 from kvstore.cluster.outbox.service import Outbox
-from kvstore.cluster.runtime.tasks import set_result_once
+from kvstore.cluster.runtime.tasks import await_callback
 from kvstore.cluster.transactions.outcomes import TransactionOutcome, TransactionRequest
 from kvstore.cluster.transactions.service import TransactionService
 from kvstore.cluster.write_path.batch import OnOutcomes, RunningWrites, report_single
@@ -38,14 +38,12 @@ class RequestRouter:
         coordinator: Coordinator,
         transactions: TransactionService,
         policies: Policies,
-        clock_offset_max_s: float,
         outbox_bytes_max: int,
     ) -> None:
         self._services = services
         self._coordinator = coordinator
         self._transactions = transactions
         self._policies = policies
-        self._clock_offset_max_s = clock_offset_max_s
         self.enforcer = PolicyEnforcer(services, policies, coordinator, self._execute)
         self.outbox = Outbox(services, coordinator, policies, self.enforcer, self.transact, outbox_bytes_max)
         self._outbox_keys = self.outbox.store.by_key
@@ -54,9 +52,8 @@ class RequestRouter:
         """Read a key, honouring the request's consistency level, fencing token and minimum version."""
         if request.key not in self._outbox_keys:
             return await self._read_replicas(request)
-        outcome: asyncio.Future[FencedReadOutcome | Exception] = asyncio.get_running_loop().create_future()
-        self.begin_read(request, partial(set_result_once, outcome))
-        if isinstance(found := await outcome, Exception):
+        found: FencedReadOutcome | Exception = await await_callback(partial(self.begin_read, request))
+        if isinstance(found, Exception):
             raise found
         return found
 
@@ -123,6 +120,10 @@ class RequestRouter:
                 lambda outcomes: on_outcomes([(others[position], outcome) for position, outcome in outcomes]),
             )
 
+    def begin_change(self, request: ChangeRequest, on_outcome: Callable[[Any], None]) -> None:
+        """Start a weak increment or append, which waits in this node's outbox."""
+        self.outbox.begin_change(request, on_outcome)
+
     async def transact(self, request: TransactionRequest, author: Author | None = None) -> TransactionOutcome:
         """Run a transaction or an atomic operation under the policies of its keys."""
         if (prefixes := self._policies.prefixes) and any(key.startswith(prefixes) for key, _ in request.operations):
@@ -143,7 +144,7 @@ class RequestRouter:
     def write_above(self, version: int) -> int:
         """Make this node's later ballots exceed `version` and return it. If it is far ahead, return 0 instead."""
         ballots = self._services.context.ballots
-        if unix_ms_of(version) > ballots.now_ms() + 1000 * self._clock_offset_max_s:
+        if unix_ms_of(version) > ballots.now_ms() + 1000 * self._services.clock_offset_max_s:
             return 0
         ballots.absorb(version)
         return version

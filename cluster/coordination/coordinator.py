@@ -13,7 +13,6 @@ that awaits the result, so cancelling that task does not cancel anything that wa
 
 from __future__ import annotations
 
-import asyncio
 from collections import defaultdict
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -28,7 +27,7 @@ from kvstore.cluster.coordination.writing.forwarding import ForwardedWrites
 from kvstore.cluster.coordination.writing.primary import Primary
 from kvstore.cluster.coordination.writing.weak_writes import WeakWriter
 from kvstore.cluster.membership.health import HealthFlag
-from kvstore.cluster.model.changes import Merge, PutChange, highest_fence_seen
+from kvstore.cluster.model.changes import Merge, PutChange, highest_fence_seen, live_version
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.history import HISTORY_PREFIX
 from kvstore.cluster.model.requests import (
@@ -48,10 +47,9 @@ from kvstore.cluster.model.requests import (
     WriteRequest,
 )
 from kvstore.cluster.protocol.disk_full import change_needs_disk_space
-from kvstore.cluster.protocol.messages.replication import Change, ChangeOutcome, ReadBackResult
+from kvstore.cluster.protocol.messages.replication import Change, ReadBackResult
 from kvstore.cluster.protocol.writes.retries import LoggedResult
-from kvstore.cluster.runtime import tasks
-from kvstore.cluster.runtime.tasks import call_safely
+from kvstore.cluster.runtime.tasks import await_callback, call_safely
 from kvstore.cluster.write_path.batch import ChangeBatch, OnOutcomes, RunningWrites, batch_of_one, report_single
 
 BATCHED_VALUE_BYTES_MAX = 16 * 1024
@@ -66,6 +64,7 @@ class Coordinator:
     """Routes the reads and writes of single keys, and checks their fencing tokens."""
 
     def __init__(self, services: NodeServices, weak_writer: WeakWriter, primary: Primary) -> None:
+        self._services = services
         self._context = services.context
         self._health = services.health
         self._topology = services.topology
@@ -76,7 +75,7 @@ class Coordinator:
         self.deferred = self._displaced.deferred
         self._hooks = services.hooks
         self.running: set[RunningWrites] = set()
-        self.reader = KeyReader(services, self.submit_one, self._displaced.deferred)
+        self.reader = KeyReader(services, self.deferred)
         self.read = self.reader.read
         self._granted_fences = GrantedFences(self.read, lambda: services.topology().majority)
         self.forwarded = 0
@@ -96,9 +95,9 @@ class Coordinator:
             if rejection is not None and not (request.request_id is not None and isinstance(rejection, Conflict)):
                 return rejection
             remaining_s -= self._context.clock.monotonic_s() - began_s
-        outcome: asyncio.Future[WriteOutcome] = asyncio.get_running_loop().create_future()
-        self.begin_writes((request,), remaining_s, partial(report_single, partial(tasks.set_result_once, outcome)))
-        return await outcome
+        return await await_callback(
+            lambda done: self.begin_writes((request,), remaining_s, partial(report_single, done))
+        )
 
     def begin_writes(
         self, requests: Sequence[WriteRequest], timeout_s: float, on_outcomes: Callable[[WriteOutcomes], None]
@@ -257,9 +256,7 @@ class Coordinator:
         if self._hooks.wait is not None:
             await self._hooks.wait([request.key], deadline_s - self._context.clock.monotonic_s())
         change = new_read_back(self._context, fence)
-        finished: asyncio.Future[ChangeOutcome] = asyncio.get_running_loop().create_future()
-        self.submit_one(request.key, change, request.needed, deadline_s, partial(tasks.set_result_once, finished))
-        outcome = await finished
+        outcome = await self._services.propose(request.key, change, deadline_s, request.needed)
         if isinstance(outcome, ReadBackResult):
             names = outcome.replicas
             record = outcome.record
@@ -285,9 +282,7 @@ class Coordinator:
         if isinstance(rejection, InvalidFence) and fence.number < rejection.highest:
             found = await self.read(ReadRequest(key, Level.STRONG, self._topology().majority, timeout_s))
             if isinstance(found, ReadOk) and (seen := highest_fence_seen(found.record, fence)) > fence.number:
-                live = found.record if found.record is not None and found.record.value is not None else None
-                version = live.version if live is not None else None
-                return Conflict(version, found.acks, found.replicas, fence=seen)
+                return Conflict(live_version(found.record), found.acks, found.replicas, fence=seen)
         return rejection
 
 

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Generator, Iterator
+from dataclasses import dataclass, field
 from functools import partial
 from random import Random
 from typing import Any, assert_never
@@ -28,7 +29,7 @@ from kvstore.cluster.protocol.messages.replication import (
     Refused,
     UnderEpoch,
 )
-from kvstore.cluster.protocol.quorum import Quorum, VoteCounter, VoteResult, quorum_of
+from kvstore.cluster.protocol.quorum import Quorum, VoteCounter, VoteResult
 from kvstore.cluster.protocol.steps import Backoff, Propose, Replies, SendRequest, Step
 from kvstore.cluster.runtime.ballot_clock import BallotClock
 from kvstore.cluster.runtime.clock import Clock
@@ -121,28 +122,22 @@ Submit = Callable[[bytes, Change, int, float, OnOutcome], None]
 """A function (key, change, needed, deadline_s, on_outcome) that sends a write to the primary of its key."""
 
 
+@dataclass(eq=False)
 class ProtocolContext:
     """The services that all reads and writes on a node share, such as the transport, clocks and deadline timer."""
 
-    def __init__(
-        self,
-        transport: Transport,
-        ballots: BallotClock,
-        clock: Clock,
-        random: Random,
-        peer_health: PeerHealth,
-        epoch: int = 0,
-    ) -> None:
-        self.transport = transport
-        self.ballots = ballots
-        self.clock = clock
-        self.random = random
-        self.peer_health = peer_health
-        self.deadlines = DeadlineTimer(clock)
-        self.submit: Submit = _coordinator_missing
-        """Sends a write to the primary of its key. It is set later, because the coordinator needs this context."""
-        self.epoch = epoch
-        """The epoch of the topology that this node currently uses."""
+    transport: Transport
+    ballots: BallotClock
+    clock: Clock
+    random: Random
+    peer_health: PeerHealth
+    epoch: int = 0
+    """The epoch of the topology that this node currently uses."""
+    submit: Submit = field(init=False, repr=False)
+    """Sends a write to the primary of its key. It is set later, because the coordinator needs this context."""
+
+    def __post_init__(self) -> None:
+        self.deadlines = DeadlineTimer(self.clock)
 
     def for_epoch(self, epoch: float, request: PeerRequest) -> PeerRequest:
         """Label a request with the topology epoch in which its operation started, if the epoch has changed since.
@@ -150,10 +145,6 @@ class ProtocolContext:
         An unlabelled request is sent under the node's current epoch.
         """
         return request if epoch >= self.epoch else UnderEpoch(int(epoch), request)  # type: ignore[arg-type]
-
-
-def _coordinator_missing(key: bytes, change: Change, needed: int, deadline_s: float, on_outcome: object) -> None:
-    raise AssertionError("Internal error: a write was submitted before the node's request coordinator was created")
 
 
 class ProtocolDriver(HasDeadline):
@@ -164,29 +155,31 @@ class ProtocolDriver(HasDeadline):
         context: ProtocolContext,
         key: bytes,
         steps: Generator[Step, Replies, Any],
-        node_ids: tuple[int, ...],
         deadline_s: float,
         on_end: Callable[[Any], None],
         on_expire: Callable[[], None],
         topology: Topology | None = None,
+        *,
+        node_ids: tuple[int, ...] | None = None,
         votes: VoteCounter | None = None,
     ) -> None:
         """Set up the driver for `steps`, a generator that implements a read or write algorithm.
 
         Exactly one of two callbacks is called: `on_end` with the generator's return value, or `on_expire` at the
-        deadline. `topology` is the cluster topology to use. `votes` counts replicas toward a quorum, and defaults to
-        the topology's rule for the key.
+        deadline. The replicas `node_ids` and the rule `votes` for counting them default to those that `topology` has
+        for the key. Without a topology, the requests belong to no epoch.
         """
         if topology is not None:
             self.epoch = topology.epoch
             votes = votes or topology.votes_of(key)
+            node_ids = topology.replicas_of(key) if node_ids is None else node_ids
         self._votes = votes or len
         self._context = context
         self._key = key
         self._steps = steps
-        self._node_ids = node_ids
+        self._node_ids = node_ids or ()
         self.deadline_s = deadline_s
-        self._wait_s = SLOW_REPLICA_S + context.peer_health.distances.longest_s(node_ids)
+        self._wait_s = SLOW_REPLICA_S + context.peer_health.distances.longest_s(self._node_ids)
         self._on_end = on_end
         self._on_expire = on_expire
         self._round: _Round | None = None
@@ -215,7 +208,7 @@ class ProtocolDriver(HasDeadline):
         elif type(step) is Backoff:
             self._back_off(step)
         elif type(step) is Propose:
-            self._context.submit(self._key, step.change, step.needed, self.deadline_s, self._on_proposal_outcome)
+            self._context.submit(self._key, step.change, step.needed, self.deadline_s, self._resume)
         else:
             assert_never(step)
 
@@ -257,7 +250,7 @@ class ProtocolDriver(HasDeadline):
             self.deadline_s = context.clock.monotonic_s()
             return
         node_ids = step.node_ids or self._node_ids
-        self._round = round_ = _Round(self, step, quorum_of(step.needed, node_ids, self._votes))
+        self._round = round_ = _Round(self, step, Quorum(step.needed, node_ids, self._votes))
         if step.hedge or step.linger:
             self.slow_after_s = context.clock.monotonic_s() + self._wait_s
         for node_id in node_ids:
@@ -270,15 +263,11 @@ class ProtocolDriver(HasDeadline):
     def _back_off(self, backoff: Backoff) -> None:
         longest = min(BACKOFF_S_MIN * 2.0 ** min(backoff.attempt, 64), BACKOFF_S_MAX)
         delay = longest * (0.5 + self._context.random.random() / 2)
-        asyncio.get_running_loop().call_later(delay, self._resume)
+        asyncio.get_running_loop().call_later(delay, self._resume, [])
 
-    def _on_proposal_outcome(self, outcome: ChangeOutcome) -> None:
+    def _resume(self, result: Replies | ChangeOutcome) -> None:
         if not self._is_expired:
-            self.advance(outcome)
-
-    def _resume(self) -> None:
-        if not self._is_expired:
-            self.advance([])
+            self.advance(result)
 
 
 class _Round:
@@ -287,8 +276,6 @@ class _Round:
     def __init__(self, driver: ProtocolDriver, step: SendRequest, quorum: Quorum) -> None:
         self.driver = driver
         self.step = step
-        self.reply_type = step.request.reply_type
-        self.grants = step.grants
         self.quorum = quorum
         self.replies: Replies = []
 
@@ -303,7 +290,9 @@ class _Round:
         self.replies.append((node_id, reply))
         if self.driver.on_accepted is not None and type(reply) is Accepted:
             self.driver.on_accepted(node_id)
-        is_granted = type(reply) is self.reply_type if self.grants is None else self.grants(reply)
+        is_granted = (
+            type(reply) is self.step.request.reply_type if self.step.grants is None else self.step.grants(reply)
+        )
         result = self.quorum.add(is_granted, node_id)
         if result is VoteResult.PENDING:
             if type(reply) is Refused and not (self.step.hedge or self.step.linger):

@@ -12,9 +12,10 @@ from __future__ import annotations
 
 import asyncio
 from collections import OrderedDict
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from typing import assert_never
 
+from kvstore.cluster.coordination.reading.listing import ReadFunction
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.locks.state import decode, lock_key
 from kvstore.cluster.model.requests import (
@@ -22,7 +23,6 @@ from kvstore.cluster.model.requests import (
     InvalidFence,
     NodeOverloaded,
     ReadOk,
-    ReadOutcome,
     ReadRequest,
     ReplicasUnavailable,
     TimedOut,
@@ -33,8 +33,6 @@ CACHED_FENCES_MAX = 10_000
 """How many granted fencing tokens a node caches. They take 5 MB if all lock names have the maximum length. Checking an
 evicted token costs one read.
 """
-
-ReadFunction = Callable[[ReadRequest], Awaitable[ReadOutcome]]
 
 
 class GrantedFences:
@@ -64,7 +62,9 @@ class GrantedFences:
                 return InvalidFence(restore_fence, is_before_restore=True)
             if not state.may_have_granted(fence.number):
                 return InvalidFence(state.fence)
-        self._remember(fence)
+        self._granted[fence] = None
+        if len(self._granted) > CACHED_FENCES_MAX:
+            self._granted.popitem(last=False)
         return None
 
     async def _read_value(self, key: bytes, timeout_s: float) -> bytes | ReplicasUnavailable | NodeOverloaded | None:
@@ -78,8 +78,3 @@ class GrantedFences:
             reason = "the fencing token cannot be verified, because too few replicas of the lock's register replied"
             return ReplicasUnavailable(needed, outcome.got, outcome.replicas, reason)
         assert_never(outcome)
-
-    def _remember(self, fence: FencingToken) -> None:
-        self._granted[fence] = None
-        if len(self._granted) > CACHED_FENCES_MAX:
-            self._granted.popitem(last=False)

@@ -10,7 +10,7 @@ The life of a hint:
 2. It is sent to each target separately once that target is writable, in order and at a limited rate. The message is the
    write's ordinary yielding accept, under the write's own ballot.
 3. A target no longer needs the hint if it has the write, a newer weak write, or a GC watermark above the write. If the
-   target rejects the hint, the write is re-proposed to all replicas as a displaced write (writing/displaced_writes.py).
+   target rejects the hint, the write is re-proposed to all replicas as a displaced write (displaced_writes.py).
    The same happens if this node leaves the cluster, or if the partition of an only-copy hint moves to other replicas.
 4. It is deleted when its last target no longer needs it. At the size limit, the oldest hints are dropped undelivered,
    because anti-entropy also delivers their writes. An only-copy hint is never dropped.
@@ -28,10 +28,10 @@ from functools import partial
 
 import structlog
 
+from kvstore.cluster.coordination.displaced_writes import DisplacedWrites, stored_size
 from kvstore.cluster.coordination.outages import POLL_S
 from kvstore.cluster.coordination.pending_versions import PendingVersions
 from kvstore.cluster.coordination.services import NodeServices
-from kvstore.cluster.coordination.superseded_writes import SupersededWrites
 from kvstore.cluster.protocol.messages.replication import Accept, Accepted, PeerResult, Refused
 from kvstore.cluster.protocol.writes.weak_write import is_acknowledged
 from kvstore.cluster.runtime.clock import sleep_to_tick
@@ -42,8 +42,6 @@ from kvstore.storage.record import Hint, Record
 
 BYTES_MAX = 256 << 20
 """The default limit on the total size of the writes that a node stores for later delivery, such as hints."""
-OVERHEAD_BYTES = 512
-"""The size that a hint is charged in addition to its key and value, for its database row and its entry in memory."""
 INTERVAL_S = 0.5
 """The delay before a failed delivery is retried, unless the target goes down and returns in that time."""
 IN_FLIGHT = 1_024
@@ -81,28 +79,15 @@ class _HintEntry:
 class HintedHandoff:
     """Stores this node's hints for unreachable replicas, and runs the task that delivers the hints."""
 
-    def __init__(
-        self,
-        services: NodeServices,
-        superseded: SupersededWrites,
-        displace: Callable[[bytes, Record, Callable[[], None]], None],
-        displaced_usage: Callable[[], tuple[int, int]],
-        on_added: Callable[[int, int], None],
-        bytes_max: int,
-    ) -> None:
-        """Create an empty hint store.
-
-        Displaced writes (weak writes that wait to be proposed again) count toward `bytes_max` too. `displaced_usage()`
-        returns their number and total size, and `displace(key, record, on_stored)` turns a hint into one.
-        """
+    def __init__(self, services: NodeServices, displaced: DisplacedWrites, bytes_max: int) -> None:
+        """Create an empty hint store. The displaced writes count toward `bytes_max` too."""
         self._context = services.context
         self._engine = services.engine
         self._commits = services.commits
         self._tasks = services.tasks
         self._partition_of = services.trees.partition_of
-        self._store_displaced = displace
-        self._superseded = superseded
-        self._displaced_usage = displaced_usage
+        self._displaced = displaced
+        self._superseded = displaced.superseded
         self._topology = services.topology
         self._own_id = services.node_id
         self.bytes_max = bytes_max
@@ -120,7 +105,7 @@ class HintedHandoff:
         """The number of hint deliveries since this node started. A hint counts once for each target."""
         self.dropped = 0
         """The number of hints that were dropped at the size limit, undelivered, since this node started."""
-        self.on_added = on_added
+        self.on_added = displaced.on_added
         """Called with the partition and version of each new hint, before the hint is on disk."""
 
     # -- storing hints -----------------------------------------------------------------------------------------------
@@ -143,7 +128,7 @@ class HintedHandoff:
         """Store a hint for the target nodes, and call `on_stored` once it is on disk. Return False if there is no
         space.
         """
-        if not self._make_space(stored_size(key, record)):
+        if not self._make_space(key, record):
             return False
         self._last_number += 1
         number = self._last_number
@@ -157,14 +142,13 @@ class HintedHandoff:
 
     def has_capacity(self, key: bytes, record: Record) -> bool:
         """Return True if one more undelivered write would fit in the hint store, after evicting all droppable hints."""
-        used = self.size_bytes - self._droppable_bytes + self._displaced_usage()[1]
-        return used + stored_size(key, record) <= self.bytes_max
+        undroppable_bytes = self.size_bytes - self._droppable_bytes + self._displaced.size_bytes
+        return undroppable_bytes + stored_size(key, record) <= self.bytes_max
 
-    def _make_space(self, size: int) -> bool:
-        """Evict the oldest droppable hints until `size` bytes fit. If that cannot work, evict none and return False."""
-        displaced_bytes = self._displaced_usage()[1]
-        fits = self.size_bytes - self._droppable_bytes + displaced_bytes + size <= self.bytes_max
-        while fits and self.size_bytes + displaced_bytes + size > self.bytes_max:
+    def _make_space(self, key: bytes, record: Record) -> bool:
+        """Evict the oldest droppable hints until a write fits. If that cannot work, evict none and return False."""
+        fits = self.has_capacity(key, record)
+        while fits and self.size_bytes + self._displaced.size_bytes + stored_size(key, record) > self.bytes_max:
             self._remove(next(iter(self._droppable)))
             self.dropped += 1
         if not fits and not self._has_logged_full:
@@ -172,7 +156,7 @@ class HintedHandoff:
                 "Hint storage full: the stored hints may be the only copies of their writes and cannot be dropped. "
                 "Bring the missing nodes back, or raise --hints-bytes-max",
                 hints_bytes=self.size_bytes,
-                kept_aside_bytes=displaced_bytes,
+                kept_aside_bytes=self._displaced.size_bytes,
                 hints_bytes_max=self.bytes_max,
             )
         self._has_logged_full = not fits
@@ -276,7 +260,7 @@ class HintedHandoff:
 
     async def _deliver_pages(self, node_id: int, numbers: deque[int]) -> None:
         try:
-            while numbers and self._is_available(node_id) and self._displaced_usage()[0] < MERGES_MAX:
+            while numbers and self._is_available(node_id) and len(self._displaced) < MERGES_MAX:
                 began_s = self._context.clock.monotonic_s()
                 batch = await self._load_page(node_id, numbers)
                 if batch and not await self._deliver(node_id, batch):
@@ -349,7 +333,7 @@ class HintedHandoff:
             self._commits.on_durable(self._commits.ticket, mark_delivered)
         else:
             entry.is_displaced = True
-            self._store_displaced(hint.key, hint.record, mark_delivered)
+            self._displaced.add_rejected_hint(hint.key, hint.record, mark_delivered)
 
     def _mark_delivered(self, number: int, node_id: int, hint: Hint) -> None:
         """Record that a target no longer needs a hint, and remove the hint if that was its last target."""
@@ -391,8 +375,3 @@ class HintedHandoff:
         heads = [next(iter(waiting)) for waiting in self._waiting.values() if waiting]
         oldest_ms = min((unix_ms_of(self._entries[number].version) for number in heads), default=now_ms)
         return max(now_ms - oldest_ms, 0) / 1000
-
-
-def stored_size(key: bytes, record: Record) -> int:
-    """Return the number of bytes that an undelivered write counts toward the size limit of the hint store."""
-    return OVERHEAD_BYTES + len(key) + len(record.value or b"")

@@ -15,7 +15,7 @@ from kvstore.cluster.protocol.messages.replication import Change, ChangeOutcome,
 from kvstore.cluster.replica.hash_trees import HashTrees
 from kvstore.cluster.replica.replica import Replica
 from kvstore.cluster.replica.watermarks import PartitionWatermarks
-from kvstore.cluster.runtime.tasks import Tasks, poll_until, set_result_once
+from kvstore.cluster.runtime.tasks import Tasks, await_callback, poll_until
 from kvstore.cluster.write_path.hooks import WriteHooks
 from kvstore.storage.engine import StorageEngine
 from kvstore.storage.group_commit import GroupCommit
@@ -39,6 +39,8 @@ class NodeServices:
     topology: Callable[[], Topology]
     node_id: int
     hooks: WriteHooks
+    clock_offset_max_s: float
+    """The largest tolerated difference between the wall clocks of two nodes."""
 
     def holds_partition(self, partition: int) -> bool:
         """Return True if this node has a replica of the partition. An invalid partition number gives False."""
@@ -56,6 +58,9 @@ class NodeServices:
     def down_members(self, topology: Topology) -> list[int]:
         return [node_id for node_id in topology.by_node_id if not self.context.transport.is_alive(node_id)]
 
+    def are_all_members_up(self) -> bool:
+        return not self.down_members(self.topology())
+
     def older_members(self, protocol: int) -> list[int]:
         return self.context.peer_health.older_members(self.topology().by_node_id.keys(), protocol)
 
@@ -67,9 +72,9 @@ class NodeServices:
 
     async def ballots_durable(self) -> None:
         """Wait until the Paxos ballots issued so far may be sent, because an upper bound on them is stored on disk."""
-        done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self.context.ballots.when_durable(partial(set_result_once, done, None))
-        await done
+        durable = asyncio.Event()
+        self.context.ballots.when_durable(durable.set)
+        await durable.wait()
 
     def can_serve(self, node_id: int, protocol: int) -> bool:
         """Return True if the node seems alive and has reported at least this protocol version."""
@@ -89,11 +94,13 @@ class NodeServices:
         for node_id in node_ids:
             self.context.transport.send(node_id, request, lambda *_: None)
 
-    async def propose(self, key: bytes, change: Change, deadline_s: float) -> ChangeOutcome:
-        """Have the key's primary propose a change to a majority. Cancelling the caller does not stop the change."""
-        outcome: asyncio.Future[ChangeOutcome] = asyncio.get_running_loop().create_future()
-        self.context.submit(key, change, self.topology().majority, deadline_s, partial(set_result_once, outcome))
-        return await outcome
+    async def propose(self, key: bytes, change: Change, deadline_s: float, needed: int = 0) -> ChangeOutcome:
+        """Have the key's primary propose a change to a majority, or to `needed` replicas if that is given.
+
+        Cancelling the caller does not stop the change.
+        """
+        needed = needed or self.topology().majority
+        return await await_callback(partial(self.context.submit, key, change, needed, deadline_s))
 
     def remoteness(self, node_id: int) -> tuple[int, bool]:
         """Return a sort key that puts near nodes first, and among those, the nodes of this node's zone."""

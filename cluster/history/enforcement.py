@@ -49,7 +49,6 @@ from kvstore.cluster.transactions.outcomes import (
     TxnIdempotencyKey,
     TxnKeyReused,
 )
-from kvstore.cluster.transactions.steps import are_all_members_up
 from kvstore.storage.request_log import RequestId
 
 GROUP_KEYS_MAX = 32
@@ -206,7 +205,7 @@ class PolicyEnforcer:
             deadline_s = self._now_s() + request.timeout_s
             found = await self._coordinator.read(ReadRequest(key, Level.STRONG, request.needed, request.timeout_s / 2))
             request = replace(request, timeout_s=deadline_s - self._now_s())
-            if isinstance(found, NodeOverloaded | TimedOut) and are_all_members_up(self._services):
+            if isinstance(found, NodeOverloaded | TimedOut) and self._services.are_all_members_up():
                 return NodeOverloaded(RETRY_AFTER_S)  # The read has waited behind other writes of the key.
             if not isinstance(found, ReadOk):
                 return ReplicasUnavailable(request.needed, 0, ())

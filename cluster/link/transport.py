@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from typing import Protocol
 
@@ -18,6 +18,9 @@ from kvstore.cluster.protocol.messages.replication import NoReply, PeerRequest, 
 from kvstore.cluster.protocol.versions import REBALANCING_PROTOCOL
 from kvstore.cluster.runtime.clock import sleep_to_tick
 from kvstore.cluster.runtime.tasks import Tasks, set_result_once
+
+TIMED_OUT = NoReply(sent=True)
+"""The result of a request whose sender stopped waiting. Only `is` tells it from that of a lost connection."""
 
 
 class Transport(Protocol):
@@ -78,14 +81,14 @@ class RoutedTransport:
 
 
 async def send_request(transport: Transport, node_id: int, request: PeerRequest, timeout_s: float) -> PeerResult:
-    """Send one request to a node and return its reply, or NoReply if none arrives within the timeout."""
+    """Send one request to a node and return its reply, or TIMED_OUT if none arrives within the timeout."""
     reply: asyncio.Future[PeerResult] = asyncio.get_running_loop().create_future()
     transport.send(node_id, request, lambda _, result: set_result_once(reply, result))
     try:
         async with asyncio.timeout(timeout_s):
             return await reply
     except TimeoutError:
-        return NoReply(sent=True)
+        return TIMED_OUT
 
 
 async def broadcast(
@@ -106,7 +109,7 @@ async def broadcast(
         stragglers_s: How much longer to wait for the remaining nodes once `is_enough` has returned True.
 
     Returns:
-        A result for every node, in the order of `requests`. A node that did not reply in time has NoReply(sent=True).
+        A result for every node, in the order of `requests`. A node that did not reply in time has TIMED_OUT.
     """
     arrivals: asyncio.Queue[tuple[int, PeerResult]] = asyncio.Queue()
     for node_id, request in requests.items():
@@ -121,7 +124,15 @@ async def broadcast(
             async with asyncio.timeout_at(deadline_s):
                 node_id, result = await arrivals.get()
             results[node_id] = result
-    return {node_id: results.get(node_id, NoReply(sent=True)) for node_id in requests}
+    return {node_id: results.get(node_id, TIMED_OUT) for node_id in requests}
+
+
+async def ask_live_nodes(
+    transport: Transport, node_ids: Collection[int], request: PeerRequest, timeout_s: float
+) -> dict[int, PeerResult | None]:
+    """Send a request to the nodes that seem alive. Return their results, and None for each of the other nodes."""
+    requests = {node_id: request for node_id in node_ids if transport.is_alive(node_id)}
+    return dict.fromkeys(node_ids) | await broadcast(transport, requests, timeout_s)
 
 
 class PeerTransport:

@@ -48,35 +48,27 @@ class PutChange(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
         The put cannot be applied if its condition is false or its fencing token is rejected. If a transaction has
         locked the key, only a put without a condition, fencing token or request id can be applied.
         """
-        if not self.condition.holds(base) or (is_intent(base) and not is_plain_put(self)):
+        if (self.condition.kind and not self.condition.holds(base)) or (is_intent(base) and not is_plain_put(self)):
             return None
         fences = base.fences if base is not None else None
         if self.fence is not None:
-            if self.highest_fence_seen(base) > self.fence.number or self.exceeds_fence_limit(base):
+            if highest_fence_seen(base, self.fence) > self.fence.number or exceeds_fence_limit(base, self.fence):
                 return None
             fences = merge_fences(fences, {self.fence.lock: self.fence.number})
         record = Record(ballot, ballot, False, self.value, self.content_type, self.expires_at_ms, fences)
         return record.derived_from(base, keeps_value=self.keeps_value) if self.condition.kind else record
-
-    def highest_fence_seen(self, base: Record | None) -> int:
-        """Return the highest fencing token that the key has seen for this write's lock, or 0 if there is none."""
-        return 0 if self.fence is None else highest_fence_seen(base, self.fence)
-
-    def exceeds_fence_limit(self, base: Record | None) -> bool:
-        """Return True if this write would make the key store fencing tokens for more than FENCES_MAX locks."""
-        return self.fence is not None and exceeds_fence_limit(base, self.fence)
 
     def conflict(self, committed: Record | None, replicas: tuple[str, ...]) -> Conflict:
         """Return the Conflict that explains why the put was not applied to the `committed` record.
 
         The record and its fencing tokens must already be stored on a majority of replicas.
         """
-        exists = committed is not None and committed.value is not None
-        version = committed.version if committed is not None and exists else None
-        seen = self.highest_fence_seen(committed)
-        if self.fence is not None and seen > self.fence.number:
+        version = live_version(committed)
+        if self.fence is None:
+            return Conflict(version, len(replicas), replicas)
+        if (seen := highest_fence_seen(committed, self.fence)) > self.fence.number:
             return Conflict(version, len(replicas), replicas, fence=seen)
-        too_many_fences = self.condition.holds(committed) and self.exceeds_fence_limit(committed)
+        too_many_fences = self.condition.holds(committed) and exceeds_fence_limit(committed, self.fence)
         return Conflict(version, len(replicas), replicas, too_many_fences=too_many_fences)
 
 
@@ -167,11 +159,9 @@ class ReadBack(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=3):
         """
         if self.fence is None or self.has_reader_fence(committed):
             return None
-        version = committed.version if committed is not None and committed.value is not None else None
-        seen = highest_fence_seen(committed, self.fence)
-        if seen > self.fence.number:
-            return Conflict(version, len(replicas), replicas, fence=seen)
-        return Conflict(version, len(replicas), replicas, too_many_fences=True)
+        if (seen := highest_fence_seen(committed, self.fence)) > self.fence.number:
+            return Conflict(live_version(committed), len(replicas), replicas, fence=seen)
+        return Conflict(live_version(committed), len(replicas), replicas, too_many_fences=True)
 
 
 class Compute:
@@ -219,6 +209,11 @@ def is_plain_put(change: object) -> bool:
 def is_unconditional_put(change: object) -> bool:
     """Return True for a put or a delete that has no condition and no fencing token. The put may have a request id."""
     return type(change) is PutChange and not change.condition.kind and change.fence is None
+
+
+def live_version(record: Record | None) -> int | None:
+    """Return the version of the record's value, or None if the key has no value."""
+    return None if record is None or record.value is None else record.version
 
 
 def highest_fence_seen(base: Record | None, fence: FencingToken) -> int:

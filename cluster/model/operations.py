@@ -13,7 +13,7 @@ from typing import Literal, NamedTuple, assert_never
 from msgspec import Struct
 from msgspec.structs import replace
 
-from kvstore.cluster.model.changes import exceeds_fence_limit, highest_fence_seen
+from kvstore.cluster.model.changes import exceeds_fence_limit, highest_fence_seen, live_version
 from kvstore.cluster.model.requests import ALWAYS, Condition, Conflict, FencingToken
 from kvstore.storage.ballot import NONE
 from kvstore.storage.record import NonNegativeInt64, Record, is_intent
@@ -221,18 +221,16 @@ def size_after(action: Action | None, size: int) -> int:
 
 def _check_conditions(operation: AtomicOperation, record: Record) -> Conflict | InvalidValue | None:
     fence = operation.fence
-    version = _version(record)
+    version = live_version(record)
     if fence is not None and (seen := highest_fence_seen(record, fence)) > fence.number:
         return Conflict(version, 0, (), fence=seen)
     if not operation.condition.holds(record):
         return Conflict(version, 0, ())
     if operation.equals not in (None, record.value):
         return InvalidValue("value-mismatch", version)
-    return (
-        Conflict(version, 0, (), too_many_fences=True)
-        if fence is not None and exceeds_fence_limit(record, fence)
-        else None
-    )
+    if fence is not None and exceeds_fence_limit(record, fence):
+        return Conflict(version, 0, (), too_many_fences=True)
+    return None
 
 
 def _apply_action(operation: AtomicOperation, record: Record, version: int) -> Record | InvalidValue:
@@ -262,7 +260,7 @@ def _apply_action(operation: AtomicOperation, record: Record, version: int) -> R
                 else total
             )
         case AppendAction(suffix, _, bytes_max) if len(old or b"") + len(suffix) > bytes_max:
-            return InvalidValue("too-large", _version(record))
+            return InvalidValue("too-large", live_version(record))
         case AppendAction(suffix, content_type):
             return written((old or b"") + suffix, record.content_type or content_type, kept_expiry_ms)
         case TouchAction():
@@ -278,7 +276,7 @@ def _sum(add: AddAction, record: Record) -> bytes | InvalidValue:
     total = number + int(add.by)
     if int(add.minimum or total) <= total <= int(add.maximum or total) and abs(total) < _COUNTER_END:
         return b"%d" % total
-    return InvalidValue("out-of-range", _version(record), str(number))
+    return InvalidValue("out-of-range", live_version(record), str(number))
 
 
 def _result(operation: AtomicOperation, before: Record, after: Record) -> OperationResult:
@@ -293,7 +291,3 @@ def _result(operation: AtomicOperation, before: Record, after: Record) -> Operat
         case _:
             assert_never(operation.action)
     return OperationResult(after.version, len(after.value or b""), after.expires_at_ms, returned_value)
-
-
-def _version(record: Record) -> int | None:
-    return None if record.value is None else record.version

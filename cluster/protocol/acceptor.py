@@ -148,7 +148,7 @@ class Acceptor:
                 .with_inherited_requests(held)
                 .with_inherited_requests(record)
             )
-        promised = max(promised, state.promised, kept.ballot if kept is not None else NONE)
+        promised = max(promised, state.promised, ballot_in(kept))
         return AcceptorDecision(
             ReplicaState(promised, kept, NONE if kept else state.watermark), Accepted(False), displaced
         )
@@ -207,6 +207,10 @@ class Acceptor:
         return Refused(state.promised, state.ballot, state.version, weak)
 
 
+def ballot_in(record: Record | None) -> int:
+    return record.ballot if record is not None else NONE
+
+
 def newest(records: list[Record | None]) -> Record | None:
     """Return the record with the highest ballot, or None if there is no record."""
-    return max(records, key=lambda record: record.ballot if record is not None else NONE, default=None)
+    return max(records, key=ballot_in, default=None)

@@ -164,9 +164,9 @@ class PreparedBallots:
             return None
         if (record := state.record) is None:
             return PreparedBallot(entry[0], None, entry[2]) if (state.promised, NONE) == entry[:2] else None
-        if (state.promised, record.ballot, fences_digest(record.fences), record.requests) != entry:
-            return None
-        return PreparedBallot(entry[0], record)
+        fences = fences_digest(record.fences) if record.fences else 0
+        is_current = (state.promised, record.ballot, fences, record.requests) == entry
+        return PreparedBallot(entry[0], record) if is_current else None
 
     def clear(self) -> None:
         """Discard all prepared ballots. This is required whenever a key's replicas change."""

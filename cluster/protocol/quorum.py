@@ -52,55 +52,28 @@ class VoteResult(Enum):
 
 
 class Quorum:
-    """Counts the replies to a request that was sent to `contacted` replicas, of which `needed` must grant it."""
+    """Counts the replies to a request that was sent to the `contacted` replicas and must get `needed` votes."""
 
-    __slots__ = ("granted", "needed", "outstanding")
+    __slots__ = ("_granting", "_needed", "_possible", "_votes")
 
-    def __init__(self, needed: int, contacted: int) -> None:
-        self.needed = needed
-        self.outstanding = contacted
-        self.granted = 0
+    def __init__(self, needed: int, contacted: Collection[int], votes: VoteCounter = len) -> None:
+        self._needed = needed
+        self._votes = votes
+        self._possible = set(contacted)
+        """The replicas that have granted the request or still may."""
+        self._granting: set[int] = set()
 
-    def add(self, grants: bool, node_id: int = -1) -> VoteResult:
+    def add(self, grants: bool, node_id: int) -> VoteResult:
         """Count one reply and return the state of the quorum. Pass False for both a refusal and a missing reply."""
-        self.outstanding -= 1
-        self.granted += grants
+        (self._granting.add if grants else self._possible.discard)(node_id)
         return self.result
 
     @property
-    def result(self) -> VoteResult:
-        """Return whether the quorum is reached, impossible or still undecided."""
-        if self.granted >= self.needed:
-            return VoteResult.ACHIEVED
-        if self.granted + self.outstanding < self.needed:
-            return VoteResult.IMPOSSIBLE
-        return VoteResult.PENDING
-
-
-class JointQuorum(Quorum):
-    """A Quorum that tracks which nodes granted the request, for a partition with more than one replica set."""
-
-    __slots__ = ("_granting", "_possible", "_votes")
-
-    def __init__(self, needed: int, contacted: Collection[int], votes: VoteCounter) -> None:
-        super().__init__(needed, len(contacted))
-        self._votes = votes
-        self._possible = set(contacted)
-        self._granting = set[int]()
-
-    def add(self, grants: bool, node_id: int = -1) -> VoteResult:
-        """Count the reply of the given node, and return the state of the quorum."""
-        (self._granting.add if grants else self._possible.discard)(node_id)
-        return super().add(grants)
+    def outstanding(self) -> int:
+        return len(self._possible) - len(self._granting)
 
     @property
     def result(self) -> VoteResult:
-        """Return whether the quorum is reached in all replica sets, impossible or still undecided."""
-        if self._votes(self._granting) >= self.needed:
+        if self._votes(self._granting) >= self._needed:
             return VoteResult.ACHIEVED
-        return VoteResult.IMPOSSIBLE if self._votes(self._possible) < self.needed else VoteResult.PENDING
-
-
-def quorum_of(needed: int, contacted: Collection[int], votes: VoteCounter) -> Quorum:
-    """Create the Quorum that counts the replies of the `contacted` nodes."""
-    return Quorum(needed, len(contacted)) if votes is len else JointQuorum(needed, contacted, votes)
+        return VoteResult.IMPOSSIBLE if self._votes(self._possible) < self._needed else VoteResult.PENDING

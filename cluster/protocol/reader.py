@@ -15,10 +15,11 @@ Reads compare ballots and never values, because two different writes can have eq
 from __future__ import annotations
 
 from collections.abc import Generator, Mapping
+from dataclasses import KW_ONLY, dataclass, field
 
 import msgspec
 
-from kvstore.cluster.protocol.acceptor import newest
+from kvstore.cluster.protocol.acceptor import ballot_in, newest
 from kvstore.cluster.protocol.messages.replication import Accept, Accepted, ReadRecord, RecordReply
 from kvstore.cluster.protocol.quorum import VoteCounter
 from kvstore.cluster.protocol.steps import Backoff, Replies, SendRequest
@@ -41,18 +42,26 @@ class NeedsReadBack(msgspec.Struct, frozen=True, gc=False):
 Steps = Generator[SendRequest | Backoff, Replies, Agreed | NeedsReadBack]
 
 
-class StrongRead:
-    def __init__(
-        self, key: bytes, *, majority: int, needed: int, first: tuple[int, ...], votes: VoteCounter = len
-    ) -> None:
-        """Create the read. `first` lists at least `needed` replicas to try first, starting with the nearest."""
-        self.key = key
-        self.majority = majority
-        self.needed = needed
-        self.first = first
-        self._votes = votes
-        self.held: dict[int, Record | None] = {}
-        """The record of each replica that replied in the latest round, by node id. Values may have been left out."""
+@dataclass(eq=False)
+class _Read:
+    key: bytes
+    _: KW_ONLY
+    needed: int
+    first: tuple[int, ...]
+    """At least `needed` replicas to try first, starting with the nearest."""
+    votes: VoteCounter = len
+    held: dict[int, Record | None] = field(init=False, default_factory=dict)
+    """The record of each replica that replied in the latest round, by node id. Values may have been left out."""
+
+    def _store_records(self, replies: Replies) -> dict[int, Record | None]:
+        """Store the records from the replies in `held`, and return them."""
+        self.held = {node_id: reply.record for node_id, reply in replies if type(reply) is RecordReply}
+        return self.held
+
+
+@dataclass(eq=False, kw_only=True)
+class StrongRead(_Read):
+    majority: int
 
     def run(self) -> Steps:
         """Run the strong read as a generator that yields the requests to send.
@@ -65,13 +74,13 @@ class StrongRead:
         )
         held = self._store_records(replies)
         agreed = self._agreement(held)
-        if agreed is not None and nearest in held and _ballot(held[nearest]) == _ballot(agreed.record):
+        if agreed is not None and nearest in held and ballot_in(held[nearest]) == ballot_in(agreed.record):
             return agreed
         attempt = 0
         while True:
             replies = yield SendRequest(ReadRecord(self.key, value=True), self.needed, linger=True)
             held = self._store_records(replies)
-            if self._votes(held) >= self.needed:
+            if self.votes(held) >= self.needed:
                 agreed = self._agreement(held)
                 return agreed if agreed is not None else (yield from self.write_back(held))
             attempt += 1
@@ -86,23 +95,17 @@ class StrongRead:
         replies = yield SendRequest(Accept(self.key, record, NONE, yielding=record.weak), self.majority)
         accepted: dict[int, Record | None] = {node_id: record for node_id, reply in replies if type(reply) is Accepted}
         self.held = held | accepted
-        return Agreed(record, tuple(self.held)) if self._votes(accepted) >= self.majority else NeedsReadBack()
-
-    def _store_records(self, replies: Replies) -> dict[int, Record | None]:
-        """Store the records from the replies in `held`, by node id, and return them."""
-        self.held = {node_id: reply.record for node_id, reply in replies if type(reply) is RecordReply}
-        return self.held
+        return Agreed(record, tuple(self.held)) if self.votes(accepted) >= self.majority else NeedsReadBack()
 
     def _agreement(self, held: dict[int, Record | None]) -> Agreed | None:
         """Return the record whose ballot a majority holds, or None if there is none or fewer than `needed` replied."""
-        if self._votes(held) < self.needed:
+        if self.votes(held) < self.needed:
             return None
-        ballot = shared_ballot(
-            {node_id: _ballot(record) for node_id, record in held.items()}, self.majority, self._votes
-        )
+        ballots = {node_id: ballot_in(record) for node_id, record in held.items()}
+        ballot = shared_ballot(ballots, self.majority, self.votes)
         if ballot is None:
             return None
-        same = [record for record in held.values() if _ballot(record) == ballot]
+        same = [record for record in held.values() if ballot_in(record) == ballot]
         # Prefer the reply that includes the value. A tombstone has no value, so any reply will do for it.
         record = max(same, key=lambda record: record is not None and record.value is not None)
         return Agreed(record, tuple(held))
@@ -115,25 +118,16 @@ class NewestRecord(msgspec.Struct, frozen=True, gc=False):
     node_ids: tuple[int, ...]
 
 
-class WeakRead:
+class WeakRead(_Read):
     """Runs one weak or eventual read, which returns the newest record among `needed` replicas."""
-
-    def __init__(self, key: bytes, *, needed: int, first: tuple[int, ...], votes: VoteCounter = len) -> None:
-        """Create the read. `first` lists the replicas to try first."""
-        self.key = key
-        self.needed = needed
-        self.first = first
-        self._votes = votes
-        self.held: dict[int, Record | None] = {}
 
     def run(self) -> Generator[SendRequest | Backoff, Replies, NewestRecord]:
         """Yield the read requests to send, and return the newest record once enough replicas have replied."""
         replies = yield SendRequest(ReadRecord(self.key, value=True), self.needed, self.first, hedge=True)
         attempt = 0
         while True:
-            held = {node_id: reply.record for node_id, reply in replies if type(reply) is RecordReply}
-            self.held = held
-            if self._votes(held) >= self.needed:
+            held = self._store_records(replies)
+            if self.votes(held) >= self.needed:
                 return NewestRecord(newest(list(held.values())), tuple(held))
             if attempt:
                 yield Backoff(attempt)
@@ -147,7 +141,3 @@ def shared_ballot(ballots: Mapping[int, int], majority: int, votes: VoteCounter)
         if votes([node_id for node_id in ballots if ballots[node_id] == ballot]) >= majority:
             return ballot
     return None
-
-
-def _ballot(record: Record | None) -> int:
-    return record.ballot if record is not None else NONE

@@ -36,7 +36,6 @@ from kvstore.cluster.protocol.messages.replication import (
     TopologyRequest,
     Unhealthy,
 )
-from kvstore.cluster.protocol.prepared import PreparedBallots
 from kvstore.cluster.protocol.writes.proposer import ChangeRejected, Chosen, Proposer, Uncertain
 from kvstore.cluster.rebalancing.outcomes import ChangeUnavailable, ChangeUnknown
 from kvstore.cluster.runtime.tasks import set_result_once
@@ -199,8 +198,7 @@ class TopologyRegister:
         def new_ballot(lower: int) -> int:
             return self._context.ballots.next_ballot(max(lower, above))
 
-        no_ballots = PreparedBallots(lambda _: None)
-        return Proposer(_key_of(topology), change, majority=needed, new_ballot=new_ballot, prepared=no_ballots)
+        return Proposer(_key_of(topology), change, majority=needed, new_ballot=new_ballot)
 
     async def _run(
         self, topology: Topology, proposer: Proposer, node_ids: tuple[int, ...], deadline_s: float
@@ -210,7 +208,9 @@ class TopologyRegister:
         if self._services.topology() is topology:
             on_end = partial(set_result_once, outcome)
             on_expire = partial(on_end, None)
-            ProtocolDriver(self._context, proposer.key, proposer.run(), node_ids, deadline_s, on_end, on_expire).start()
+            ProtocolDriver(
+                self._context, proposer.key, proposer.run(), deadline_s, on_end, on_expire, node_ids=node_ids
+            ).start()
             await outcome
         if self._services.topology() is not topology:
             raise EpochEnded

@@ -7,7 +7,6 @@ of. They also use a ballot above every ballot that this replica can have replied
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable, Collection
 from functools import partial
 from typing import NamedTuple
@@ -17,10 +16,9 @@ from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.membership.topology import intersects_every_majority
 from kvstore.cluster.model.changes import READ_BACK
 from kvstore.cluster.protocol.messages.replication import PeerRequest, PeerResult
-from kvstore.cluster.protocol.prepared import PreparedBallots
 from kvstore.cluster.protocol.writes.proposer import ChangeRejected, Proposer
 from kvstore.cluster.runtime.ballot_clock import RESERVE_MS
-from kvstore.cluster.runtime.tasks import set_result_once
+from kvstore.cluster.runtime.tasks import await_callback
 from kvstore.storage.ballot import COUNTERS_MAX, ballot_of, unix_ms_of
 from kvstore.storage.record import Record
 
@@ -130,15 +128,10 @@ class RecoveryRounds:
 
         topology = self._topology()
         votes = self.quorum_check(self._services.trees.partition_of(key))
-        no_ballots = PreparedBallots(lambda _: None)
-        proposer = Proposer(key, READ_BACK, majority=1, new_ballot=tick, prepared=no_ballots, votes=votes)
-        outcome: asyncio.Future[object] = asyncio.get_running_loop().create_future()
+        proposer = Proposer(key, READ_BACK, majority=1, new_ballot=tick, votes=votes)
         deadline_s = self._context.clock.monotonic_s() + ROUND_TIMEOUT_S
-        on_end = partial(set_result_once, outcome)
-        ProtocolDriver(
-            self._context, key, proposer.run(), node_ids, deadline_s, on_end, partial(on_end, None), topology, votes
-        ).start()
-        result = await outcome
+        driver = partial(ProtocolDriver, self._context, key, proposer.run(), deadline_s, node_ids=node_ids, votes=votes)
+        result: object = await await_callback(lambda done: driver(done, partial(done, None), topology).start())
         if isinstance(result, ChangeRejected) and self._topology() is topology:
             return ResolvedKey(result.record, highest)
         return None

@@ -20,6 +20,7 @@ This module does no I/O, and the caller passes in the time.
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import dataclass
 
 from kvstore.storage.ballot import NONE
 
@@ -30,13 +31,11 @@ Such a round takes only a few round trips.
 """
 
 
+@dataclass(slots=True)
 class _Barrier:
-    __slots__ = ("broken_by", "until_s", "watermark")
-
-    def __init__(self, watermark: int, until_s: float) -> None:
-        self.watermark = watermark
-        self.until_s = until_s
-        self.broken_by = ""
+    watermark: int
+    until_s: float
+    broken_by: str = ""
 
 
 class Barriers:

@@ -55,11 +55,8 @@ def digest_of_record(key: bytes, record: Record | None) -> int:
 
 def digest(key: bytes, ballot: int, fences: int = 0) -> int:
     """Return the 64-bit digest of a key, its ballot and the digest of its fencing tokens (0 if it has none)."""
-    entry = ballot.to_bytes(8, "big") + key
-    if fences:  # The tokens go into the salt, so that they cannot be confused with the end of the key.
-        hashed = blake2b(entry, digest_size=DIGEST_BYTES, salt=fences.to_bytes(8, "big"))
-    else:
-        hashed = blake2b(entry, digest_size=DIGEST_BYTES)
+    # The tokens go into the salt, so that they cannot be confused with the end of the key. Zeros are the default salt.
+    hashed = blake2b(ballot.to_bytes(8, "big") + key, digest_size=DIGEST_BYTES, salt=fences.to_bytes(8, "big"))
     return int.from_bytes(hashed.digest(), "big")
 
 

@@ -16,7 +16,7 @@ import structlog
 from kvstore.cluster.protocol.messages.replication import ReplicaRequest, Respond, Unhealthy
 from kvstore.cluster.replica.record_cache import CacheEntry
 from kvstore.cluster.replica.states import KeyStates
-from kvstore.cluster.runtime.tasks import Tasks, call_safely, set_result_once
+from kvstore.cluster.runtime.tasks import Tasks, call_safely
 from kvstore.storage.engine import INLINE_KEYS_MAX, CorruptState, StorageEngine, StorageError
 from kvstore.storage.record import ReplicaState
 
@@ -140,9 +140,9 @@ class RecordLoader:
 
     async def drain(self) -> None:
         """Wait until all requests that are currently waiting for a disk read have been processed."""
-        decided: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self.load_keys(list(self._waiting), partial(set_result_once, decided, None))
-        await decided
+        decided = asyncio.Event()
+        self.load_keys(list(self._waiting), decided.set)
+        await decided.wait()
 
     def invalidate(self, key: bytes) -> None:
         """Discard the result of a disk read in progress for the key, because recovery has just changed the key."""

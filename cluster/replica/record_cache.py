@@ -15,7 +15,7 @@ import msgspec
 
 from kvstore.cluster.replica.key_filter import KeyFilter
 from kvstore.cluster.replica.large_values import SMALL_VALUE_BYTES_MAX, LargeValueFilter
-from kvstore.storage.keyspace import hash_of, hashes_of
+from kvstore.storage.keyspace import hashes_of
 from kvstore.storage.record import ReplicaState
 
 ENTRY_OVERHEAD_BYTES = 720
@@ -124,19 +124,10 @@ class RecordCache:
 
     def put(self, key: bytes, state: ReplicaState, ticket: int) -> None:
         """Cache a key's state. `ticket` is the number of the disk commit that will store the state."""
-        entry = self._entries.get(key)
-        if entry is None:
-            size = _size(key, state)
-            position = hash_of(key)
-            self._entries[key] = CacheEntry(state, ticket, size, position)
-            self.key_filter.add_all((position,))
-            self._clock_queue.append(key)
-            self.size_bytes += size
-            if state.record is None:
-                self._note_absent((key,))
+        if (entry := self.get(key)) is None:
+            self.add_loaded({key: state})[key].ticket = ticket
         else:
             self.replace(key, entry, state, ticket)
-            entry.is_used = True
 
     def replace(
         self, key: bytes, entry: CacheEntry, state: ReplicaState, ticket: int, digest: int | None = None

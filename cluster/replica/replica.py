@@ -77,15 +77,13 @@ class Replica:
         self.weak_accepts = [0] * states.trees.partitions
         """For each partition, the number of weak writes that this replica has received directly, and not as merges."""
         self.partitions = PartitionOperations(engine, clock, self.states, self._loader)
-        self.restorer = StateRestorer(engine, tasks, self.states, self._loader, self.barriers, self._acceptor)
+        self.restorer = StateRestorer(engine, tasks, self.states, self._loader, self.barriers)
 
     def handle(self, request: ReplicaRequest, respond: Respond, token: int) -> None:
         """Process a read, or a Paxos prepare or accept. The reply is sent once the state that it reports is on disk."""
-        if self._health.flags:
-            reason = self._rejection_reason(request)
-            if reason is not None:
-                respond(token, Unhealthy(reason))
-                return
+        if self._health.flags and (reason := self._rejection_reason(request)) is not None:
+            respond(token, Unhealthy(reason))
+            return
         entry = self._cache.get(request.key)
         if entry is None:
             self._loader.submit(request, respond, token)
@@ -343,23 +341,15 @@ class Replica:
         must not appear to be absent. With `as_of_commit`, the page need not show the changes of later commits.
         """
         try:
-            while True:
-                repaired_before = self.restorer.repaired_count
-                page = await self._engine.scan(
-                    request.prefix, request.after, request.limit, request.values, SCAN_VALUE_BYTES_MAX, as_of_commit
-                )
-                if self.restorer.repaired_count == repaired_before:
-                    break  # Otherwise the page may lack a key that was repaired during the scan.
+            bounds = request.prefix, request.after, request.limit, request.values, SCAN_VALUE_BYTES_MAX
+            page = await self.restorer.read_between_repairs(lambda: self._engine.scan(*bounds, as_of_commit))
         except StorageError as error:
             log.error("corrupt record found while listing keys", prefix=repr(request.prefix), error=str(error))
             return Unhealthy(str(error))
         last_key = None if page.complete or not page.entries else page.entries[-1].key
         for key, reason in self.states.corrupt.items():
-            if (
-                key.startswith(request.prefix)
-                and key > (request.after or b"")
-                and (last_key is None or key <= last_key)
-            ):
+            is_on_page = key > (request.after or b"") and (last_key is None or key <= last_key)
+            if is_on_page and key.startswith(request.prefix):
                 return Unhealthy(reason)
         return ScanReply(page.entries, page.complete)
 
@@ -375,11 +365,7 @@ class Replica:
                 0 if self._commits.blocked_by or as_of_commit is not None else 2 if query.dead_until_ms else 1
             ):
                 await self._commits.wait(self._commits.ticket)
-            while True:
-                repaired_before = self.restorer.repaired_count
-                block = await self._engine.read_range(query, as_of_commit)
-                if self.restorer.repaired_count == repaired_before:
-                    break  # Otherwise the block may lack a key that was repaired while it was read.
+            block = await self.restorer.read_between_repairs(lambda: self._engine.read_range(query, as_of_commit))
         except StorageError as error:
             log.error("corrupt record found while listing keys", prefix=repr(query.keys.start), error=str(error))
             return Unhealthy(str(error))

@@ -6,8 +6,9 @@ time: either their partition is recovering, or the keys are marked as corrupt.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from functools import partial
+from typing import TypeVar
 
 from kvstore.cluster.protocol.acceptor import Acceptor
 from kvstore.cluster.replica.barriers import Barriers
@@ -22,24 +23,18 @@ from kvstore.storage.record import Record, ReplicaState
 LEAF_ATTEMPTS = 20
 """The most attempts to recompute the checksum of a hash tree leaf while concurrent writes keep changing the leaf."""
 _EMPTY_STATE = ReplicaState()
+Rows = TypeVar("Rows")
 
 
 class StateRestorer:
     """Stores recovered records in a replica, and repairs the hash tree leaves of keys that were corrupt."""
 
     def __init__(
-        self,
-        engine: StorageEngine,
-        tasks: Tasks,
-        states: KeyStates,
-        loader: RecordLoader,
-        barriers: Barriers,
-        acceptor: Acceptor,
+        self, engine: StorageEngine, tasks: Tasks, states: KeyStates, loader: RecordLoader, barriers: Barriers
     ) -> None:
         self._engine = engine
         self._tasks = tasks
         self._barriers = barriers
-        self._acceptor = acceptor
         self._states = states
         self._loader = loader
         self._commits = states.commits
@@ -69,7 +64,7 @@ class StateRestorer:
             is_corrupt = isinstance(state, CorruptState) or key in self._states.corrupt
             if isinstance(state, CorruptState):
                 state = _EMPTY_STATE  # A readable row that only a corrupt index had hidden is valid, and is kept.
-            decision = self._acceptor.restore(self._watermarks.apply(key, state), record, promised)
+            decision = Acceptor().restore(self._watermarks.apply(key, state), record, promised)
             self._loader.invalidate(key)
             ticket = self._states.write(key, None, state.record, decision)
             if is_corrupt:
@@ -84,6 +79,14 @@ class StateRestorer:
         self._states.corrupt.pop(key, None)
         self.repaired_count += 1
         self._tasks.spawn(self.rebuild_leaf(self._trees.leaf_of(key)), "rebuild a leaf")
+
+    async def read_between_repairs(self, read: Callable[[], Awaitable[Rows]]) -> Rows:
+        """Repeat a read of a key range until no key was repaired during it. Such a key could be missing."""
+        while True:
+            repaired_before = self.repaired_count
+            rows = await read()
+            if self.repaired_count == repaired_before:
+                return rows
 
     async def forget(self, keys: Iterable[bytes]) -> None:
         """During recovery, delete keys that the other replicas have already purged.

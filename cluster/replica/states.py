@@ -175,17 +175,13 @@ class KeyStates:
 
     def cache_new(self, keys: list[bytes]) -> dict[bytes, CacheEntry]:
         """Cache those keys that this replica has certainly never held, and return their entries."""
-        added = self.cache.add_new(keys)
-        self._apply_watermarks_to(added)
-        return added
+        return self._with_watermarks(self.cache.add_new(keys))
 
     def cache_loaded(self, found: Mapping[bytes, ReplicaState]) -> dict[bytes, CacheEntry]:
         """Cache states that were read from disk, and return the new entries."""
-        added = self.cache.add_loaded(found)
-        self._apply_watermarks_to(added)
-        return added
+        return self._with_watermarks(self.cache.add_loaded(found))
 
-    def _apply_watermarks_to(self, added: Mapping[bytes, CacheEntry]) -> None:
+    def _with_watermarks(self, added: dict[bytes, CacheEntry]) -> dict[bytes, CacheEntry]:
         """Apply the GC watermark and the Paxos promise of each key's partition to its new cache entry."""
         watermarks = self.watermarks
         if watermarks.gc_watermarks or watermarks.promises:
@@ -193,6 +189,7 @@ class KeyStates:
                 if (updated := watermarks.apply(key, entry.state)) is not entry.state:
                     entry.state = updated
                     entry.ticket = self._watermarks_ticket
+        return added
 
     def apply_watermarks(self, partition: int, ticket: int, *, absent_only: bool = False) -> None:
         """Update a partition's cached keys after its tombstone GC watermark or its partition-wide Paxos promise was

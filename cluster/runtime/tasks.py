@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Coroutine
+from functools import partial
 from typing import Any, TypeVar
 
 import structlog
@@ -30,6 +31,13 @@ def set_result_once(future: asyncio.Future[Result], result: Result) -> None:
     """Set the result of the future, unless the future is already done or cancelled."""
     if not future.done():
         future.set_result(result)
+
+
+async def await_callback(begin: Callable[[Callable[[Result], None]], object]) -> Result:
+    """Call `begin` with a callback, and return the first value that the callback gets."""
+    future: asyncio.Future[Result] = asyncio.get_running_loop().create_future()
+    begin(partial(set_result_once, future))
+    return await future
 
 
 async def await_with_timer(future: asyncio.Future[Result], first_s: float, on_timer: Callable[[], float]) -> Result:

@@ -8,7 +8,6 @@ from math import inf
 
 from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.coordination.writing.intent_waiters import IntentWaitQueue
-from kvstore.cluster.link.transport import send_request
 from kvstore.cluster.model.changes import READ_BACK
 from kvstore.cluster.model.intents import (
     TXN_RECORD_PREFIX,
@@ -26,9 +25,7 @@ from kvstore.cluster.protocol.messages.replication import (
     ScanReply,
     TxnRunningReply,
 )
-from kvstore.cluster.protocol.versions import (
-    TRANSACTION_PROTOCOL,
-)
+from kvstore.cluster.protocol.versions import TRANSACTION_PROTOCOL
 from kvstore.cluster.runtime.byte_pool import BytePool
 from kvstore.cluster.transactions import transaction
 from kvstore.cluster.transactions.steps import RESOLVE_TIMEOUT_S, StepRunner
@@ -101,16 +98,17 @@ class AbandonedTransactions:
         A connected coordinator may be late while no request waits for the key, because the transaction's own large
         values can delay its reply.
         """
-        transport = self._context.transport
         node_id = attempt.node_id
         peer_health = self._context.peer_health
         if peer_health.protocols.get(node_id, 0) < TRANSACTION_PROTOCOL:
             return False
-        if not transport.is_alive(node_id):  # A coordinator that cannot be asked may still send heartbeats.
+        if not self._context.transport.is_alive(
+            node_id
+        ):  # A coordinator that cannot be asked may still send heartbeats.
             is_heard = self._now_s() - peer_health.last_heartbeat_s.get(node_id, -inf) < COORDINATOR_TIMEOUT_S
             return is_heard and not queue.waiting and self._now_s() - queue.held_since_s < HELD_S_MAX
         timeout_s = COORDINATOR_TIMEOUT_S + 4 * peer_health.distances.round_trip_s(node_id)  # TCP may resend a packet.
-        reply = await send_request(transport, node_id, IsTxnRunning(attempt.number), timeout_s)
+        reply = await self._services.send(node_id, IsTxnRunning(attempt.number), timeout_s)
         return reply == TxnRunningReply(True) if isinstance(reply, TxnRunningReply) else not queue.waiting
 
     async def run(self) -> None:

@@ -18,7 +18,6 @@ from kvstore.cluster.model.intents import (
     OUTCOME_RETENTION_MS,
     TxnApplied,
     TxnAttempt,
-    TxnOutcome,
     TxnRecord,
     WriteIntent,
     intent_of,
@@ -33,9 +32,9 @@ from kvstore.cluster.model.operations import (
 )
 from kvstore.cluster.model.requests import Condition, ConditionKind, Conflict
 from kvstore.cluster.protocol.messages.replication import ReadBackResult
-from kvstore.cluster.transactions.history_transaction import HistoryTransaction, KeyChange, Obstacle
+from kvstore.cluster.transactions.history_transaction import HistoryTransaction, KeyChange
 from kvstore.cluster.transactions.outcomes import PendingTransaction, TransactionRequest
-from kvstore.cluster.transactions.transaction import Check, Propose
+from kvstore.cluster.transactions.transaction import Check, Obstacle, Propose
 from kvstore.storage.ballot import NONE, node_id_of
 from kvstore.storage.record import Record
 
@@ -162,10 +161,8 @@ class BatchTransaction(HistoryTransaction):
 
     def _record_intent(self, request: TransactionRequest, result: TxnApplied | OperationFailed) -> WriteIntent:
         """Return the step that stores a member's result. No plain write goes to its key, so it needs no confirming."""
-        key = request.idempotency_key
         began_ms = self.attempt.began_ms
-        assert key is not None
-        txn_outcome = TxnOutcome(self.attempt.number, {}, key.fingerprint, result, key.versioned_fingerprint)
+        txn_outcome = request.outcome(self.attempt.number, {}, result)
         decided = TxnRecord(txn_outcome, kept_until_ms=began_ms + OUTCOME_RETENTION_MS).record(NONE)
         self._locked_bytes += len(decided.value or b"")
         operation = AtomicOperation(

@@ -18,13 +18,11 @@ from msgspec.structs import replace
 from kvstore.cluster.model.history import History, PreparedChange, Writes, history_key
 from kvstore.cluster.model.intents import BUSY, TxnAttempt, WriteIntent
 from kvstore.cluster.model.operations import AtomicOperation, Evaluated, OperationFailed, SetAction, evaluate
-from kvstore.cluster.model.requests import ALWAYS, Condition, ConditionKind, NodeOverloaded, ReplicasUnavailable
+from kvstore.cluster.model.requests import ALWAYS, Condition, ConditionKind
 from kvstore.cluster.protocol.messages.replication import ReadBackResult
 from kvstore.cluster.transactions.outcomes import Recording, TransactionRequest
-from kvstore.cluster.transactions.transaction import GROUP_BYTES_MAX, Check, Observe, Propose, Transaction
+from kvstore.cluster.transactions.transaction import GROUP_BYTES_MAX, Check, Observe, Obstacle, Propose, Transaction
 from kvstore.storage.record import Record
-
-Obstacle = ReplicasUnavailable | NodeOverloaded
 
 
 class KeyChange(NamedTuple):

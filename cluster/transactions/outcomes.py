@@ -113,6 +113,12 @@ class TransactionRequest(Struct, frozen=True):
         actions = ((key, operation.action) for key, operation in self.operations)
         return [key for key, action in actions if isinstance(action, SetAction) and action.value is None]
 
+    def outcome(self, number: int, versions: dict[bytes, int], result: TxnApplied | OperationFailed) -> TxnOutcome:
+        """Return what attempt `number` stores to commit. The result is kept only if a retry could ask for it."""
+        if (key := self.idempotency_key) is None:
+            return TxnOutcome(number, versions, b"", TxnApplied([]))
+        return TxnOutcome(number, versions, key.fingerprint, result, key.versioned_fingerprint)
+
     def disk_full(self, reason: str) -> NoDiskSpace:
         """Return the rejection for a full disk. If the request deletes keys, say why that does not work this time."""
         if self.history is not None and not self.history.coverage.keys().isdisjoint(self.deleted_keys):

@@ -33,10 +33,7 @@ from kvstore.cluster.model.requests import (
     Unknown,
     WriteOk,
 )
-from kvstore.cluster.protocol.messages.replication import (
-    ChangeOutcome,
-    ReadBackResult,
-)
+from kvstore.cluster.protocol.messages.replication import ReadBackResult
 from kvstore.cluster.protocol.versions import (
     BATCH_PROTOCOL,
     FIRST_BALLOT_PROTOCOL,
@@ -44,7 +41,6 @@ from kvstore.cluster.protocol.versions import (
     PRIORITY_LOCK_PROTOCOL,
     TRANSACTION_PROTOCOL,
 )
-from kvstore.cluster.runtime.tasks import set_result_once
 from kvstore.cluster.transactions import transaction
 from kvstore.cluster.transactions.abandoned import AbandonedTransactions
 from kvstore.cluster.transactions.batch_transaction import Batch, BatchTransaction
@@ -61,7 +57,7 @@ from kvstore.cluster.transactions.outcomes import (
     in_partition_of,
 )
 from kvstore.cluster.transactions.priority_lock import PRIORITY_LOCK_KEY, LockStrategy, LockStrategyChooser
-from kvstore.cluster.transactions.steps import RETRY_DELAY_S, StepRunner, are_all_members_up
+from kvstore.cluster.transactions.steps import RETRY_DELAY_S, StepRunner
 from kvstore.cluster.transactions.write_batcher import WriteBatcher, can_be_batched
 from kvstore.storage.ballot import NONE, ballot_of
 
@@ -146,10 +142,9 @@ class TransactionService:
     async def _run_single_operation(
         self, key: bytes, operation: AtomicOperation, needed: int, deadline_s: float
     ) -> TransactionOutcome:
-        finished: asyncio.Future[ChangeOutcome] = asyncio.get_running_loop().create_future()
-        needed = max(needed, self._services.topology().majority)
-        self._context.submit(key, operation, needed, deadline_s, partial(set_result_once, finished))
-        outcome = await finished
+        outcome = await self._services.propose(
+            key, operation, deadline_s, max(needed, self._services.topology().majority)
+        )
         if isinstance(outcome, OperationResult):
             return TxnCompleted(TxnApplied([outcome]), outcome.replicas)
         if isinstance(outcome, Conflict | InvalidValue):
@@ -203,7 +198,7 @@ class TransactionService:
             outcome = await self._run_attempt(txn, pending, strategy, unlocked_keys, check_locally)
             if isinstance(outcome, ReplicasUnavailable) and (conflicts or pending.has_waited):
                 is_late = self._now_s() >= _lock_deadline_s(pending)
-                return BUSY if is_late and are_all_members_up(self._services) else outcome
+                return BUSY if is_late and self._services.are_all_members_up() else outcome
             if outcome != BUSY or (batch is not None and batch.with_record):
                 return outcome
             if strategy is not LockStrategy.AT_ONCE:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from typing import Any
 
 from msgspec.structs import replace
 
@@ -137,8 +136,15 @@ class StepRunner:
         return self._barriers.ended != self._ended_barriers
 
     def _begin(self, steps: Steps) -> asyncio.Future[list[ChangeOutcome]]:
-        phase = _Phase(len(steps))
-        batch = ChangeBatch(steps, self._majority, self._deadline_s, phase.on_outcomes)  # type: ignore[arg-type]
+        finished: asyncio.Future[list[ChangeOutcome]] = asyncio.get_running_loop().create_future()
+        by_index: dict[int, ChangeOutcome] = {}
+
+        def collect(outcomes: Sequence[tuple[int, ChangeOutcome]]) -> None:
+            by_index.update(outcomes)
+            if len(by_index) == len(steps):
+                set_result_once(finished, [by_index[index] for index in range(len(steps))])
+
+        batch = ChangeBatch(steps, self._majority, self._deadline_s, collect)  # type: ignore[arg-type]
         for key, step in steps:
             if type(step) is ResolveIntent:
                 if step.committed:
@@ -150,7 +156,7 @@ class StepRunner:
             elif type(step) is CommitOrAbort:
                 batch.first_ballot, self.first_ballot = self.first_ballot, NONE
         self._submit(batch)
-        return phase.finished
+        return finished
 
     def _submit(self, batch: ChangeBatch) -> None:
         steps: Steps = batch.changes  # type: ignore[assignment]
@@ -173,27 +179,6 @@ class StepRunner:
             is_unsettled = self._may_have_purged() if record is None else needs_read_back(self._context, record)
             outcome = BUSY if is_unsettled else ReadBackResult(record, found.replicas)
         batch.on_outcomes([(index, outcome)])
-
-
-class _Phase:
-    """Collects the outcomes of steps that run concurrently."""
-
-    def __init__(self, count: int) -> None:
-        self._outcomes: list[Any] = [None] * count
-        self._missing = count
-        self.finished: asyncio.Future[list[ChangeOutcome]] = asyncio.get_running_loop().create_future()
-
-    def on_outcomes(self, outcomes: Sequence[tuple[int, ChangeOutcome]]) -> None:
-        for index, outcome in outcomes:
-            self._outcomes[index] = outcome
-        self._missing -= len(outcomes)
-        if not self._missing:
-            set_result_once(self.finished, self._outcomes)
-
-
-def are_all_members_up(services: NodeServices) -> bool:
-    """Return True if no member seems to be down, so that a timeout behind other writes means overload."""
-    return all(map(services.context.transport.is_alive, services.topology().by_node_id.keys() - {services.node_id}))
 
 
 def _ignore(outcomes: object) -> None:

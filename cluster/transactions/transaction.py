@@ -33,6 +33,7 @@ its attempts, including client retries, can store the outcome.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence, Set
+from math import inf
 from typing import assert_never
 
 from msgspec import Struct
@@ -83,6 +84,8 @@ class Observe(Struct, frozen=True):
     """True to wait for a transaction that is changing the key. Otherwise the outcome is BUSY in that case."""
 
 
+Obstacle = ReplicasUnavailable | NodeOverloaded
+"""A reason why an attempt could not lock or read a key. Nothing was applied."""
 Propose = Callable[[Sequence[tuple[bytes, TransactionStep | Observe]]], Awaitable[Sequence[ChangeOutcome]]]
 """A function that runs one or more steps of a transaction (read, lock, commit or unlock) concurrently.
 
@@ -138,7 +141,7 @@ class Transaction:
         unlocked_keys: Set[bytes] = frozenset(),
         may_unlock_later: bool = False,
         check_locally: CheckLocally | None = None,
-    ) -> TxnCompleted | TxnKeyReused | Unknown | ReplicasUnavailable | NodeOverloaded:
+    ) -> TxnCompleted | TxnKeyReused | Unknown | Obstacle:
         """Run one attempt of the transaction, and return its outcome.
 
         After ReplicasUnavailable or NodeOverloaded nothing was applied, and a retry is safe.
@@ -156,7 +159,7 @@ class Transaction:
                 unconfirmed = check_locally(self._held)
             if unconfirmed is None:
                 obstacle = await self.confirm()
-        result = obstacle or self._compute_result()
+        result = obstacle or TxnApplied([self._results[index] for index in range(len(self._results))])
         if isinstance(result, TxnApplied | OperationFailed) and (
             (is_change and obstacle is None) or self._request.idempotency_key is not None
         ):
@@ -180,9 +183,7 @@ class Transaction:
         sizes = self._request.stored_sizes
         return in_chunks(keys, sizes, GROUP_BYTES_MAX) if sizes or not keys else [list(keys)]
 
-    async def _lock_all(
-        self, in_order: bool, unlocked_keys: Set[bytes]
-    ) -> OperationFailed | ReplicasUnavailable | NodeOverloaded | None:
+    async def _lock_all(self, in_order: bool, unlocked_keys: Set[bytes]) -> OperationFailed | Obstacle | None:
         """Lock or read every key of the transaction. Return None on success, or else why the attempt must stop."""
         keys = sorted(self._indexes_by_key)
         has_priority = self.attempt.has_priority
@@ -203,15 +204,12 @@ class Transaction:
                 if (obstacle := (self._on_read if key in unlocked_keys else self._on_lock_outcome)(key, outcome))
             ]
             if obstacles:
-                return min(
-                    obstacles,
-                    key=lambda obstacle: obstacle.index if isinstance(obstacle, OperationFailed) else float("inf"),
-                )
+                return min(obstacles, key=lambda each: each.index if isinstance(each, OperationFailed) else inf)
             if (failure := await self._after_round(is_last=round_keys is rounds[-1])) is not None:
                 return failure
         return None
 
-    async def _after_round(self, *, is_last: bool) -> ReplicasUnavailable | NodeOverloaded | None:
+    async def _after_round(self, *, is_last: bool) -> Obstacle | None:
         """Let a subclass lock further keys. Return None on success, or else why the attempt must stop."""
         return None
 
@@ -222,21 +220,17 @@ class Transaction:
         now_ms = self._request.operations[0][1].now_ms
         return WriteIntent(self.attempt, self._operations_on(key), has_priority or is_alone, holds_other_keys, now_ms)
 
-    def _on_read(
-        self, key: bytes, outcome: ChangeOutcome
-    ) -> OperationFailed | ReplicasUnavailable | NodeOverloaded | None:
+    def _on_read(self, key: bytes, outcome: ChangeOutcome) -> OperationFailed | Obstacle | None:
         """Record the outcome of reading one key. Return None if the operations on it succeed, or else the obstacle."""
         if not isinstance(outcome, ReadBackResult):
-            return outcome if isinstance(outcome, ReplicasUnavailable | NodeOverloaded) else BUSY
+            return outcome if isinstance(outcome, Obstacle) else BUSY
         record = outcome.record
         self._replicas = self._replicas or outcome.replicas
         self._held[key] = ReadBackResult(record and record.without_value(), outcome.replicas)
         self._observed[key] = _state_of(record)
         return self._evaluate(key, record, NONE)
 
-    def _on_lock_outcome(
-        self, key: bytes, outcome: ChangeOutcome
-    ) -> OperationFailed | ReplicasUnavailable | NodeOverloaded | None:
+    def _on_lock_outcome(self, key: bytes, outcome: ChangeOutcome) -> OperationFailed | Obstacle | None:
         """Record the outcome of locking one key. Return None if the key is locked, or else the reason why it is not.
 
         If an operation on the key fails, such as a comparison, the whole transaction fails, even if the other keys are
@@ -309,9 +303,6 @@ class Transaction:
         intent = intent_of(outcome.record) if isinstance(outcome, ReadBackResult) else None
         return intent.version if intent is not None and intent.attempt == self.attempt else None
 
-    def _compute_result(self) -> TxnApplied:
-        return TxnApplied([self._results[index] for index in range(len(self._results))])
-
     async def _decide(
         self, result: TxnApplied | OperationFailed, unconfirmed: Unconfirmed | None, may_unlock_later: bool
     ) -> TxnCompleted | TxnKeyReused | Unknown | NodeOverloaded:
@@ -319,18 +310,9 @@ class Transaction:
 
         Then unlock the keys according to the stored outcome.
         """
-        idempotency_key = self._request.idempotency_key
         needed = self._request.needed
         versions = {key: version for key, version in self.intents.items() if version and isinstance(result, TxnApplied)}
-        proposed = TxnOutcome(self.attempt.number, versions, b"", TxnApplied([]))
-        if idempotency_key is not None:
-            proposed = TxnOutcome(
-                self.attempt.number,
-                versions,
-                idempotency_key.fingerprint,
-                result,
-                idempotency_key.versioned_fingerprint,
-            )
+        proposed = self._request.outcome(self.attempt.number, versions, result)
         version = next(iter(versions.values())) if len(versions) == 1 else None
         commit = CommitOrAbort(self.attempt, proposed)
         if unconfirmed is not None:

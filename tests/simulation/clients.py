@@ -252,7 +252,7 @@ class SimulatedClient:
         operation = self.history.begin(self.loop.time(), process, kind, key)
         request = ReadRequest(key.encode(), level, needed, timeout_s, fence)
         operation.fence = fence.number if fence is not None else 0
-        outcome = await self.call(host, lambda node: node.read(request), timeout_s)
+        outcome = await self.call(host, lambda node: node.router.read(request), timeout_s)
         if isinstance(outcome, ReadOk):
             record = outcome.record
             value = text_of(record.value) if record is not None else None
@@ -275,7 +275,7 @@ class SimulatedClient:
         operations = [self.history.begin(self.loop.time(), f"{process}/{key}", "read", key) for key in keys]
         request = ListRequest(b"k", None, 100, True, Level.STRONG, majority(self.n), options.timeout_s)
         request = replace(request, reverse=self.random.random() < 0.3)
-        outcome = await self.call(host, lambda node: node.page(request), options.timeout_s)
+        outcome = await self.call(host, lambda node: node.lister.page(request), options.timeout_s)
         if not isinstance(outcome, ListOk) or outcome.next_after is not None:
             for operation in operations:
                 self._end(operation, host, "fail", None, type(outcome).__name__)
@@ -316,10 +316,10 @@ class SimulatedClient:
         if level is Level.STRONG and self.options.request_ids and self.random.random() < self.options.request_ids:
             operation.has_request_id = True
             outcome = await self.call_with_retries(
-                host, lambda node, request_id: node.write(replace(request, request_id=request_id))
+                host, lambda node, request_id: node.router.write(replace(request, request_id=request_id))
             )
         else:
-            outcome = await self.call(host, lambda node: node.write(request), self.options.timeout_s)
+            outcome = await self.call(host, lambda node: node.router.write(request), self.options.timeout_s)
         self._finish_write(operation, host, outcome, condition)
         return operation
 
@@ -457,7 +457,7 @@ async def write_batch(node: ClusterNode, requests: Sequence[WriteRequest]) -> li
         if len(outcomes) == len(requests):
             ended.set_result(None)
 
-    node.begin_writes(requests, requests[0].timeout_s, on_outcomes)
+    node.router.begin_writes(requests, requests[0].timeout_s, on_outcomes)
     await ended
     return [outcomes[index] for index in range(len(requests))]
 

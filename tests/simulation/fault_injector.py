@@ -225,7 +225,7 @@ class FaultInjector:
             key = f"k{random.randrange(self._options.keys)}".encode()
             level = random.choice(list(Level))
             request = WriteRequest(key, b"of a copy", "", level, majority(3) if level is Level.STRONG else 1, 1.0)
-            self._loop.create_task(clone.node.write(request), context=clone.lifetime.context.copy())
+            self._loop.create_task(clone.node.router.write(request), context=clone.lifetime.context.copy())
 
     async def _restart(self, random: Random) -> None:
         machine = self._random_machine(random)

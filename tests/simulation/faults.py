@@ -16,11 +16,11 @@ from time import process_time
 from typing import Any
 from unittest.mock import patch
 
+from kvstore.cluster.coordination.displaced_writes import DisplacedWrites
 from kvstore.cluster.coordination.driver import ProtocolDriver
 from kvstore.cluster.coordination.hints import HintedHandoff
 from kvstore.cluster.coordination.reading.key_reader import _ReadRun
 from kvstore.cluster.coordination.reading.listing import KeyLister
-from kvstore.cluster.coordination.writing.displaced_writes import DisplacedWrites
 from kvstore.cluster.coordination.writing.forwarding import ForwardedWrites
 from kvstore.cluster.coordination.writing.minority_writes import MinorityWrites
 from kvstore.cluster.coordination.writing.primary import Primary

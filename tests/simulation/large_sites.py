@@ -53,7 +53,7 @@ class SiteClient(SimulatedClient):
 
     async def put_there(self, key: bytes, value: bytes, level: Level) -> None:
         request = WriteRequest(key, value, "", level, 2 if level is Level.STRONG else 1, 4.0)
-        assert isinstance(await self.call(THERE, lambda node: node.write(request), 4.0), WriteOk)
+        assert isinstance(await self.call(THERE, lambda node: node.router.write(request), 4.0), WriteOk)
 
     async def locally(self, work: Callable[[Any], Any], expected: type) -> Any:
         began_s = self.loop.time()
@@ -65,13 +65,13 @@ class SiteClient(SimulatedClient):
     async def put(self, key: bytes) -> None:
         self.values[key] = b"%d" % next(_NUMBERS)
         await self.locally(
-            lambda node: node.write(WriteRequest(key, self.values[key], "", Level.WEAK, 1, 4.0)), WriteOk
+            lambda node: node.router.write(WriteRequest(key, self.values[key], "", Level.WEAK, 1, 4.0)), WriteOk
         )
 
     async def increment(self, key: bytes) -> None:
         async def begin(node: Any) -> Any:
             outcome = self.loop.create_future()
-            node.begin_change(ChangeRequest(key, AddAction("1"), 0, Level.WEAK, 4.0), outcome.set_result)
+            node.router.begin_change(ChangeRequest(key, AddAction("1"), 0, Level.WEAK, 4.0), outcome.set_result)
             return await outcome
 
         await self.locally(begin, OperationResult)
@@ -80,7 +80,7 @@ class SiteClient(SimulatedClient):
     async def check_reads(self) -> None:
         for key, value in self.values.items():
             request = ReadRequest(key, Level.WEAK, 1, 4.0)
-            found = await self.locally(lambda node, request=request: node.read(request), ReadOk)
+            found = await self.locally(lambda node, request=request: node.router.read(request), ReadOk)
             if (found.record and found.record.value) != value:
                 raise Violation(f"a weak read of {key!r} returned {found.record} instead of {value!r}")
 
@@ -90,7 +90,7 @@ class SiteClient(SimulatedClient):
             await self.put(key)
             await self.check_reads()
         request = ListRequest(b"site/", None, 100, True, Level.WEAK, 1, 4.0)
-        page = await self.locally(lambda node: node.page(request), ListOk)
+        page = await self.locally(lambda node: node.lister.page(request), ListOk)
         if {row.key: row.value for row in page.entries} != self.values:
             raise Violation(f"a weak listing returned {page.entries} instead of {self.values}")
 

@@ -142,7 +142,7 @@ class NodeProcess:
             topology=lambda: self.topology,
             engine=self.engine,
             commits=commits,
-            transport=self.transport,
+            direct_transport=self.transport,
             clock=self.clock,
             random=self.random,
             tasks=self.tasks,

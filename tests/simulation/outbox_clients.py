@@ -43,7 +43,7 @@ class Change:
 
 async def change_at(node: ClusterNode, key: str, action: Any, ttl_ms: int = 0, timeout_s: float = 4.0) -> Any:
     outcome = asyncio.get_running_loop().create_future()
-    node.begin_change(ChangeRequest(key.encode(), action, ttl_ms, Level.WEAK, timeout_s), outcome.set_result)
+    node.router.begin_change(ChangeRequest(key.encode(), action, ttl_ms, Level.WEAK, timeout_s), outcome.set_result)
     return await outcome
 
 
@@ -77,7 +77,9 @@ class OutboxClient(SimulatedClient):
     async def _read(self, host: int, key: str) -> None:
         start_s = self.loop.time()
         request = ReadRequest(key.encode(), Level.WEAK, 1, self.options.timeout_s)
-        if isinstance(found := await self.call(host, lambda node: node.read(request), request.timeout_s), ReadOk):
+        if isinstance(
+            found := await self.call(host, lambda node: node.router.read(request), request.timeout_s), ReadOk
+        ):
             self._check_estimate(host, key, start_s, found.record and found.record.value)
 
     def _check_estimate(self, host: int, key: str, start_s: float, value: bytes | None) -> None:
@@ -100,7 +102,9 @@ class OutboxClient(SimulatedClient):
         """Read the keys strongly, which resolves any intent that a dead coordinator has left."""
         for key in KEYS:
             request = ReadRequest(key.encode(), Level.STRONG, majority(self.n), timeout_s)
-            found = await self.call(self.world.members[0].host, lambda node, one=request: node.read(one), timeout_s)
+            found = await self.call(
+                self.world.members[0].host, lambda node, one=request: node.router.read(one), timeout_s
+            )
             if not isinstance(found, ReadOk) or intent_of(found.record):
                 raise Violation(f"Cannot read {key} after the cluster has converged: {found}")
             _check_final(self.world, key, numbers_in(key, found.record and found.record.value))

@@ -40,11 +40,11 @@ class _Client(SimulatedClient):
     async def put(self, host: int, key: str, value: bytes | None, level: Level = Level.STRONG) -> Any:
         needed = majority(self.n) if level is Level.STRONG else 1
         request = WriteRequest(key.encode(), value, "", level, needed, self.options.timeout_s)
-        return await self.send(host, lambda node: node.write(request))
+        return await self.send(host, lambda node: node.router.write(request))
 
     async def get(self, host: int, key: str) -> Any:
         request = ReadRequest(key.encode(), Level.STRONG, majority(self.n), self.options.timeout_s)
-        return await self.send(host, lambda node: node.read(request))
+        return await self.send(host, lambda node: node.router.read(request))
 
     async def transact(self, host: int, actions: dict[str, Any]) -> Any:
         operations = [(key.encode(), AtomicOperation(action)) for key, action in actions.items()]
@@ -109,7 +109,7 @@ class ProgressClient(_Client):
                 return await self.get(host, key)
             case 2:
                 request = ListRequest(b"shared/", None, 10, True, Level.STRONG, majority(self.n), timeout_s)
-                return await self.send(host, lambda node: node.page(request))
+                return await self.send(host, lambda node: node.lister.page(request))
             case 3:
                 return await self.transact(host, {f"own/{next(self._numbers)}": AddAction("1") for _ in range(2)})
             case 4:

@@ -69,15 +69,17 @@ class Site(SimulatedClient):
 
     async def put(self, key: str, value: bytes | None, level: Level = Level.STRONG, host: int = HERE, **fields: Any):
         request = WriteRequest(key.encode(), value, "", level, 2 if level is Level.STRONG else 1, 4.0, **fields)
-        return await self.send(lambda node: node.write(request), host)
+        return await self.send(lambda node: node.router.write(request), host)
 
     async def get(self, key: str, level: Level = Level.STRONG, host: int = HERE) -> bytes | None:
         request = ReadRequest(key.encode(), level, 2 if level is Level.STRONG else 1, 4.0)
-        record = (await self.send(lambda node: node.read(request), host)).record
+        record = (await self.send(lambda node: node.router.read(request), host)).record
         return record and record.value
 
     async def list_weakly(self, limit: int) -> Any:
-        return await self.send(lambda node: node.page(ListRequest(b"site/", None, limit, True, Level.WEAK, 1, 4.0)))
+        return await self.send(
+            lambda node: node.lister.page(ListRequest(b"site/", None, limit, True, Level.WEAK, 1, 4.0))
+        )
 
     async def increment(self, key: str) -> Any:
         request = TransactionRequest([(key.encode(), AtomicOperation(AddAction("1")))], 2, 4.0)

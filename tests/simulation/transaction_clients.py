@@ -94,7 +94,7 @@ class TransactionClient(SimulatedClient):
         ):
 
             def send(node: ClusterNode, request_id: Any) -> Any:
-                return node.transact(
+                return node.router.transact(
                     replace(
                         request,
                         operations=[(atomic_operations[0][0], replace(atomic_operations[0][1], request_id=request_id))],
@@ -121,7 +121,7 @@ class TransactionClient(SimulatedClient):
         return call.result or (CONNECTION_BROKEN if call.is_in_doubt else outcomes[-1])
 
     async def _send(self, host: int, request: TransactionRequest, call: TransactionCall) -> Any:
-        outcome = await self.call(host, lambda node: node.transact(request), request.timeout_s)
+        outcome = await self.call(host, lambda node: node.router.transact(request), request.timeout_s)
         self.world.trace.note(self.loop.time(), f"{self.name} at n{host} since {call.start:.4f}: {request}: {outcome}")
         if isinstance(outcome, TxnKeyReused):
             raise Violation(f"{self.name} got TxnKeyReused, but no other request used the idempotency key of {request}")
@@ -206,7 +206,7 @@ class TransactionClient(SimulatedClient):
         timeout_s = self.options.timeout_s
         operation = self.history.begin(self.loop.time(), process, "weak-read", last.key)
         request = ReadRequest(last.key.encode(), Level.WEAK, 1, timeout_s, at_least=last.version)
-        found = await self.call(host, lambda node: node.read(request), timeout_s)
+        found = await self.call(host, lambda node: node.router.read(request), timeout_s)
         if not isinstance(found, ReadOk):
             self._end(operation, host, "fail", None, type(found).__name__)
             return

@@ -73,7 +73,7 @@ class RaceClient(SimulatedClient):
     async def put(self, host: int, key: str, value: bytes | None, level: Level, needed: int) -> Any:
         """Send a plain write, and return its outcome."""
         request = WriteRequest(key.encode(), value, "", level, needed, self.options.timeout_s)
-        return await self.call(host, lambda node: node.write(request), request.timeout_s)
+        return await self.call(host, lambda node: node.router.write(request), request.timeout_s)
 
     async def weak_write(
         self,

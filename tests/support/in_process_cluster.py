@@ -222,8 +222,6 @@ class Node(ClusterNode):
     disk_ready: asyncio.Event
     """Clear this event to stall the node's disk. Every commit then waits until the event is set again."""
     clock: VirtualClock
-    commits: GroupCommit
-    tasks: Tasks
 
 
 class Cluster:
@@ -261,7 +259,7 @@ class Cluster:
             topology=lambda: self.topology,
             engine=engine,
             commits=commits,
-            transport=FakeTransport(self.network, node_id),
+            direct_transport=FakeTransport(self.network, node_id),
             clock=clock,
             random=Random(node_id + 100 * self.starts),
             tasks=tasks,
@@ -269,11 +267,7 @@ class Cluster:
             clock_offset_max_s=5.0,
             anti_entropy_interval_s=self.anti_entropy_interval_s,
         )
-        node.engine = engine
         node.disk_ready = disk_ready
-        node.clock = clock
-        node.commits = commits
-        node.tasks = tasks
         self.starts += 1
         self.nodes[node_id : node_id + 1] = [node]
 
@@ -350,7 +344,7 @@ class Cluster:
         request = WriteRequest(
             key, value, "", level, self._needed(level, needed), timeout_s, condition, ttl_ms, fence, queue_ticket
         )
-        return await _await_by_deadline(self.nodes[via].write(request), timeout_s)
+        return await _await_by_deadline(self.nodes[via].router.write(request), timeout_s)
 
     async def get(
         self,
@@ -363,13 +357,13 @@ class Cluster:
         fence: FencingToken | None = None,
     ) -> FencedReadOutcome:
         request = ReadRequest(key, level, self._needed(level, needed), timeout_s, fence)
-        return await _await_by_deadline(self.nodes[via].read(request), timeout_s)
+        return await _await_by_deadline(self.nodes[via].router.read(request), timeout_s)
 
     async def page(
         self, via: int, prefix: bytes, *, level: Level = Level.STRONG, timeout_s: float = 5.0
     ) -> ListOutcome:
         request = ListRequest(prefix, None, 100, True, level, self._needed(level, None), timeout_s)
-        return await _await_by_deadline(self.nodes[via].page(request), timeout_s)
+        return await _await_by_deadline(self.nodes[via].lister.page(request), timeout_s)
 
     def _needed(self, level: Level, needed: int | None) -> int:
         return needed or (majority(self.topology.n) if level is Level.STRONG else 1)

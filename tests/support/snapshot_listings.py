@@ -18,7 +18,7 @@ async def snapshot_page(
 
     async def read_page(snapshot: ListingSnapshot, timeout_s: float) -> ListOutcome:
         after = previous.next_after if previous else None
-        return await node.page(replace(request, after=after, snapshot=snapshot, timeout_s=timeout_s))
+        return await node.lister.page(replace(request, after=after, snapshot=snapshot, timeout_s=timeout_s))
 
     listings = node.snapshot_listings
     try:

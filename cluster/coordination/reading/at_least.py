@@ -16,7 +16,6 @@ from msgspec.structs import replace
 
 from kvstore.cluster.coordination.reading.key_reader import KeyReader
 from kvstore.cluster.coordination.services import NodeServices
-from kvstore.cluster.link.transport import send_request
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.requests import ReadOk, ReadOutcome, ReadRequest, ReplicasUnavailable, VersionMissing
 from kvstore.cluster.model.snapshot_entries import RESTORE_KEY, RestoreMarker
@@ -50,7 +49,7 @@ async def read_at_least(services: NodeServices, reader: KeyReader, request: Read
         lagging = set()
         for node_id in services.context.peer_health.readable(topology.replicas_of(key)):
             timeout_s = min(REPLICA_TIMEOUT_S * rounds, deadline_s - now_s())
-            reply = await send_request(services.context.transport, node_id, ReadRecord(key, value=True), timeout_s)
+            reply = await services.send(node_id, ReadRecord(key, value=True), timeout_s)
             if not isinstance(reply, RecordReply):
                 continue
             if (
@@ -65,8 +64,7 @@ async def read_at_least(services: NodeServices, reader: KeyReader, request: Read
             if reply.record is None or reply.record.version < version:
                 lagging.add(node_id)
         # A member that is down may hold the write as a hint, even if it is no replica of the key.
-        are_all_up = all(map(services.context.transport.is_alive, topology.by_node_id))
-        is_on_no_replica |= are_all_up and lagging.issuperset(topology.replicas_of(key))
+        is_on_no_replica |= not services.down_members(topology) and lagging.issuperset(topology.replicas_of(key))
         if rounds >= LAG_ROUNDS and restored_ms is None:
             restored_ms = await _restored_ms(services, reader, min(REPLICA_TIMEOUT_S, deadline_s - now_s()))
         if restored_ms and unix_ms_of(version) < restored_ms:
@@ -102,5 +100,5 @@ async def _gc_watermark(services: NodeServices, node_id: int, key: bytes, timeou
     The query is a Paxos prepare without a ballot. Such a prepare changes nothing, and its rejection contains that
     version.
     """
-    rejection = await send_request(services.context.transport, node_id, Prepare(key, NONE), timeout_s)
+    rejection = await services.send(node_id, Prepare(key, NONE), timeout_s)
     return rejection.version if isinstance(rejection, Refused) and rejection.ballot == NONE else NONE

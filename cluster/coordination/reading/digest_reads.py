@@ -70,7 +70,6 @@ class _DigestReadCall(HasDeadline):
         """Create an empty request. `epoch` must be the oldest topology epoch among the reads that will share it."""
         self._context = context
         self.epoch = epoch
-        self._is_finished = False
         self.keys: list[bytes] = []
         self.reads: list[tuple[PendingRead, Record | None]] = []
 
@@ -84,10 +83,10 @@ class _DigestReadCall(HasDeadline):
         context.transport.send(node_id, context.for_epoch(self.epoch, DigestRead(self.keys)), self._on_reply)
 
     def _on_reply(self, node_id: int, reply: PeerResult) -> None:
-        if self._is_finished:
+        if not self.reads:
             return
         if type(reply) is not DigestReply or len(reply.ballots) != len(self.reads):
-            self._fall_back()
+            self.on_slow_replicas()
             return
         for (read, record), ballot in zip(self._finish(), reply.ballots, strict=True):
             if ballot == (NONE if record is None else record.ballot):
@@ -97,19 +96,13 @@ class _DigestReadCall(HasDeadline):
 
     def _finish(self) -> list[tuple[PendingRead, Record | None]]:
         """Return the waiting reads and drop the references to them, as a slow replica may keep this object alive."""
-        self._is_finished = True
         self._context.deadlines.discard(self)
         reads = self.reads
         self.reads = []
         self.keys = []
         return reads
 
-    def _fall_back(self) -> None:
+    def on_slow_replicas(self) -> None:
+        """Give up on this replica, and run each read of the batch separately, so that it can use another one."""
         for read, _ in self._finish():
             call_safely(read.start)
-
-    def on_slow_replicas(self) -> None:
-        """Stop waiting for the slow replica, and run each read of the batch separately, so that it can use a faster
-        one.
-        """
-        self._fall_back()

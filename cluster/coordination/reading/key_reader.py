@@ -7,7 +7,6 @@ protocol/reader.py has the algorithms, and digest_reads.py has the fast path of 
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from functools import partial
@@ -15,12 +14,11 @@ from typing import assert_never
 
 from msgspec.structs import replace
 
-from kvstore.cluster.coordination.driver import ProtocolDriver, Submit
+from kvstore.cluster.coordination.driver import ProtocolDriver
 from kvstore.cluster.coordination.expiry import is_expired, needs_read_back, new_read_back
 from kvstore.cluster.coordination.reading.digest_reads import DigestReads
 from kvstore.cluster.coordination.reading.read_repair import repair_replicas
 from kvstore.cluster.coordination.services import NodeServices
-from kvstore.cluster.link.transport import send_request
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.model.changes import Merge
 from kvstore.cluster.model.consistency import Level, adjusted_quorum_size
@@ -38,8 +36,7 @@ from kvstore.cluster.model.requests import (
 from kvstore.cluster.protocol.messages.replication import ChangeOutcome, ReadBackResult, ReadRecord, RecordReply
 from kvstore.cluster.protocol.reader import Agreed, NeedsReadBack, NewestRecord, StrongRead, WeakRead
 from kvstore.cluster.protocol.writes.retries import LoggedResult
-from kvstore.cluster.runtime import tasks
-from kvstore.cluster.runtime.tasks import call_safely
+from kvstore.cluster.runtime.tasks import await_callback, call_safely
 from kvstore.storage.ballot import NONE
 from kvstore.storage.keyspace import partition_of
 from kvstore.storage.record import INTENT_TYPE, Record, is_intent
@@ -54,17 +51,16 @@ OUTCOME_LOOKUP_S = 0.25
 class KeyReader:
     """Chooses the replicas for each read of a single key, and turns their replies into the read's outcome."""
 
-    def __init__(self, services: NodeServices, submit: Submit, deferred: Mapping[bytes, Record]) -> None:
-        """Create the reader. `submit` sends a proposal to its key's primary, and `deferred` has the deferred writes."""
+    def __init__(self, services: NodeServices, deferred: Mapping[bytes, Record]) -> None:
+        """`deferred` has the newest deferred write of each key that has one."""
         self._deferred = deferred
-        self._tasks = services.tasks
+        self._services = services
         self._remoteness = services.remoteness
         self._distances = services.context.peer_health.distances
         self.context = services.context
         self.own_id = services.node_id
         self._replica = services.replica
         self._topology = services.topology
-        self._submit = submit
         self._is_readable = services.context.peer_health.is_readable
         self._rotation = 0
         self._digest_reads = DigestReads(services.context)
@@ -72,9 +68,7 @@ class KeyReader:
 
     async def read(self, request: ReadRequest) -> ReadOutcome:
         """Read a key at the request's consistency level, ignoring the request's fencing token and minimum version."""
-        outcome: asyncio.Future[ReadOutcome] = asyncio.get_running_loop().create_future()
-        self.begin_read(request, partial(tasks.set_result_once, outcome))
-        return await outcome
+        return await await_callback(partial(self.begin_read, request))
 
     def begin_read(
         self,
@@ -113,7 +107,8 @@ class KeyReader:
         if votes(alive) < request.needed:
             if one_is_enough and (unverified := self.context.peer_health.unverified(topology.owners[partition])):
                 node_id = own_id if own_id in unverified else min(unverified, key=self._remoteness)
-                self._tasks.spawn(self._read_unverified(node_id, request, on_outcome), "read an unverified replica")
+                reading = self._read_unverified(node_id, request, on_outcome)
+                self._services.tasks.spawn(reading, "read an unverified replica")
                 return
             on_outcome(ReplicasUnavailable(request.needed, votes(alive), topology.names(alive)))
             return
@@ -122,7 +117,7 @@ class KeyReader:
             sets = topology.replica_sets[partition]
             alive = tuple(sorted(alive, key=lambda node_id: [node_id not in replica_set for replica_set in sets]))
         deadline_s = self.context.clock.monotonic_s() + request.timeout_s
-        read = _ReadRun(self, topology, request, node_ids, alive, deadline_s, waits, on_outcome)
+        read = _ReadRun(self, topology, request, alive, deadline_s, waits, on_outcome)
         two_are_enough = request.needed == topology.majority == 2 and len(alive) > 1 and votes(alive[:2]) >= 2
         if request.level is Level.STRONG and two_are_enough and alive[0] == own_id:
             state = self._replica.peek_readable(request.key)
@@ -151,7 +146,7 @@ class KeyReader:
 
         if request.level is Level.STRONG:
             merge_by_s = deadline_s - request.timeout_s / 2
-            self._submit(request.key, Merge(deferred), self._topology().majority, merge_by_s, on_merged)
+            self.context.submit(request.key, Merge(deferred), self._topology().majority, merge_by_s, on_merged)
         else:
             self.begin_read(request, on_read, with_deferred=False)
 
@@ -159,7 +154,7 @@ class KeyReader:
         self, node_id: int, request: ReadRequest, on_outcome: Callable[[ReadOutcome], None]
     ) -> None:
         read = ReadRecord(request.key, value=True, allows_unverified=True)
-        reply = await send_request(self.context.transport, node_id, read, request.timeout_s)
+        reply = await self._services.send(node_id, read, request.timeout_s)
         if isinstance(reply, RecordReply):
             self.context.ballots.absorb(NONE if reply.record is None else reply.record.ballot)
             names = self._topology().names((node_id,))
@@ -219,7 +214,7 @@ class KeyReader:
             majority = self._topology().majority
             deadline_s = self.context.clock.monotonic_s() + READ_BACK_TIMEOUT_S
             change = new_read_back(self.context)
-            self._submit(key, change, majority, deadline_s, lambda _: self._reading_back.discard(key))
+            self.context.submit(key, change, majority, deadline_s, lambda _: self._reading_back.discard(key))
 
     def _preferred_replicas(self, node_ids: tuple[int, ...]) -> tuple[int, ...]:
         """Return the readable replicas, nearest first. Those at the same distance take turns, to share the load."""
@@ -242,9 +237,8 @@ class _ReadRun:
     reader: KeyReader
     topology: Topology
     request: ReadRequest
-    node_ids: tuple[int, ...]
     alive: tuple[int, ...]
-    """The readable replicas among `node_ids`, in the order in which they are asked."""
+    """The readable replicas, in the order in which they are asked."""
     deadline_s: float
     waits: bool
     on_outcome: Callable[[ReadOutcome], None]
@@ -274,9 +268,7 @@ class _ReadRun:
             targets = alive if request.level is Level.EVENTUAL and reader.own_id not in alive else first
             self._read = WeakRead(key, needed=needed, first=targets, votes=votes)
         steps = self._read.run()
-        ProtocolDriver(
-            reader.context, key, steps, self.node_ids, self.deadline_s, self._on_result, self._on_timeout, topology
-        ).start()
+        ProtocolDriver(reader.context, key, steps, self.deadline_s, self._on_result, self._on_timeout, topology).start()
 
     def _on_result(self, result: Agreed | NewestRecord | NeedsReadBack) -> None:
         context = self.reader.context

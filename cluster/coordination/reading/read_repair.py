@@ -13,6 +13,7 @@ from collections.abc import Callable, Mapping
 from kvstore.cluster.coordination.driver import ProtocolContext
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.model.changes import FORCED_READ_BACK, Merge
+from kvstore.cluster.protocol.acceptor import ballot_in
 from kvstore.cluster.protocol.messages.replication import (
     Accept,
     ChangeOutcome,
@@ -42,9 +43,9 @@ def repair_replicas(
             others = [other for other in topology.replicas_of(key) if other != node_id]
             _send_record(context, topology, key, reply.record, others)
 
-    ballot = _ballot(returned)
-    ahead = [node_id for node_id, record in held.items() if _ballot(record) > ballot]
-    behind = [node_id for node_id, record in held.items() if _ballot(record) < ballot]
+    ballot = ballot_in(returned)
+    ahead = [node_id for node_id, record in held.items() if ballot_in(record) > ballot]
+    behind = [node_id for node_id, record in held.items() if ballot_in(record) < ballot]
     if ahead:
         context.transport.send(ahead[0], ReadRecord(key, value=True), on_fetched)
     elif behind and returned is not None:
@@ -86,7 +87,3 @@ def clear_promise(
 
 def _ignore(outcome: object) -> None:
     """Discard the outcome of a repair. A later repair fixes whatever this one missed."""
-
-
-def _ballot(record: Record | None) -> int:
-    return record.ballot if record is not None else NONE

@@ -6,11 +6,11 @@ These queries are not reads. They need no quorum, and they neither commit nor re
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from typing import Literal, NamedTuple
 
 from kvstore.cluster.coordination.driver import ProtocolContext
-from kvstore.cluster.link.transport import broadcast
+from kvstore.cluster.link.transport import ask_live_nodes
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.model.intents import visible_record
 from kvstore.cluster.model.keys import AFTER_INTERNAL_KEYS
@@ -111,7 +111,8 @@ class ReplicaInspector:
         topology = self._topology()
         now_ms = self._context.clock.wall_ms()
         partition = partition_of(key, topology.partitions)
-        replies = await self._query(topology.owners[partition], ReadRecord(key, value=True), timeout_s)
+        read = ReadRecord(key, value=True)
+        replies = await ask_live_nodes(self._context.transport, topology.owners[partition], read, timeout_s)
         copies = []
         for node_id, reply in replies.items():
             record = visible_record(reply.record) if isinstance(reply, RecordReply) else None
@@ -133,7 +134,7 @@ class ReplicaInspector:
     async def _compare_page(self, scan: Scan, timeout_s: float) -> ComparisonPage:
         topology = self._topology()
         now_ms = self._context.clock.wall_ms()
-        replies = await self._query(topology.by_node_id, scan, timeout_s)
+        replies = await ask_live_nodes(self._context.transport, topology.by_node_id, scan, timeout_s)
         pages = {node_id: reply for node_id, reply in replies.items() if isinstance(reply, ScanReply)}
         entries = {(node_id, entry.key): entry for node_id, page in pages.items() for entry in page.entries}
 
@@ -152,15 +153,6 @@ class ReplicaInspector:
             keys = keys[: scan.limit]
         unresponsive = topology.names(node_id for node_id in replies if node_id not in pages)
         return ComparisonPage([*map(compare_one, keys)], end, unresponsive)
-
-    async def _query(
-        self, node_ids: Iterable[int], request: ReadRecord | Scan, timeout_s: float
-    ) -> dict[int, PeerResult | None]:
-        """Send a request to the nodes and return their replies by node id, with None for nodes that seem to be down."""
-        transport = self._context.transport
-        no_replies = dict.fromkeys(node_ids)
-        alive = list(filter(transport.is_alive, no_replies))
-        return no_replies | await broadcast(transport, dict.fromkeys(alive, request), timeout_s)
 
 
 def _copy(node: str, reply: PeerResult | None, entry: ScanEntry | None, now_ms: int) -> ReplicaCopy:

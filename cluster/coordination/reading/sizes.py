@@ -13,7 +13,6 @@ from collections.abc import Collection, Sequence
 from kvstore.cluster.coordination.driver import SLOW_REPLICA_S
 from kvstore.cluster.coordination.reading.digest_reads import KEYS_MAX
 from kvstore.cluster.coordination.services import NodeServices
-from kvstore.cluster.link.transport import send_request
 from kvstore.cluster.protocol.messages.replication import DigestRead, DigestReply, Respond
 from kvstore.cluster.replica.large_values import SMALL_VALUE_BYTES_MAX
 from kvstore.cluster.runtime.tasks import set_result_once
@@ -70,7 +69,7 @@ class ValueSizes:
         mislead the caller. Keys for which no replica replies in time are left out.
         """
         services = self._services
-        topology = self._services.topology()
+        topology = services.topology()
         first: defaultdict[int, list[bytes]] = defaultdict(list)
         spare: defaultdict[int, list[bytes]] = defaultdict(list)
         count = topology.majority if quorum else 1
@@ -126,9 +125,7 @@ class ValueSizes:
     async def _fetch(self, node_id: int, keys: list[bytes], timeout_s: float) -> Sequence[ScanEntry]:
         if node_id == self._services.node_id:
             return await self._own_entries(keys)
-        reply = await send_request(
-            self._services.context.transport, node_id, DigestRead(keys, wants_sizes=True), timeout_s
-        )
+        reply = await self._services.send(node_id, DigestRead(keys, wants_sizes=True), timeout_s)
         return reply.entries if isinstance(reply, DigestReply) else ()
 
     async def _own_entries(self, keys: Sequence[bytes]) -> list[ScanEntry]:

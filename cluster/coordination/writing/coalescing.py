@@ -28,14 +28,15 @@ from typing import cast
 
 from msgspec.structs import replace
 
-from kvstore.cluster.model.changes import READ_BACK, PutChange, is_plain_put
+from kvstore.cluster.coordination.driver import OnOutcome
+from kvstore.cluster.model.changes import READ_BACK, Compute, PutChange, is_plain_put
 from kvstore.cluster.model.operations import AtomicOperation, is_touch_only
 from kvstore.cluster.model.requests import Condition, ConditionKind, Conflict, Unknown, WriteOk
-from kvstore.cluster.protocol.messages.replication import ChangeOutcome, ReadBackResult
+from kvstore.cluster.protocol.messages.replication import Change, ChangeOutcome, ReadBackResult
 from kvstore.cluster.protocol.prepared import PreparedBallot
 from kvstore.cluster.protocol.writes import retries
 from kvstore.cluster.runtime.ballot_clock import ballot_below
-from kvstore.cluster.write_path.batch import ChangeBatch, PendingWrite
+from kvstore.cluster.write_path.batch import PendingWrite, batch_of_one
 from kvstore.storage.ballot import NONE
 from kvstore.storage.record import Record, is_intent
 
@@ -71,9 +72,21 @@ def coalesce_puts(first: PendingWrite, waiting: deque[PendingWrite], majority: i
     for _ in followers:
         waiting.popleft()
     run = (first, *followers)
-    last = followers[-1]
-    deadline_s = min(write.deadline_s for write in run)
-    return ChangeBatch(((last.key, last.change),), majority, deadline_s, partial(_report_each, run)).pending()
+    return _combined(run, run[-1].change, majority, partial(_report_each, run), is_coalesced=False)
+
+
+def _combined(
+    run: Sequence[PendingWrite],
+    change: Change | Compute,
+    majority: int,
+    report: OnOutcome,
+    *,
+    is_coalesced: bool = True,
+) -> PendingWrite:
+    """Return the one write that stands for `run`. It has their earliest deadline, and gives `report` its outcome."""
+    batch = batch_of_one(run[0].key, change, majority, min(write.deadline_s for write in run), report)
+    batch.is_coalesced = is_coalesced
+    return batch.pending()
 
 
 def _can_join(
@@ -123,22 +136,19 @@ def coalesce_operations(
         record.value, record.content_type, if_unchanged, record.expires_at_ms, keeps_value=is_touch_only(operations)
     )
 
-    def on_outcomes(outcomes: Sequence[tuple[int, ChangeOutcome]]) -> None:
-        ((_, outcome),) = outcomes
+    def report(outcome: ChangeOutcome) -> None:
         before: Record | None = base
         if type(outcome) is Conflict:
             requeue(run)
         elif type(outcome) is not WriteOk:
-            _report_each(run, outcomes)
+            _report_each(run, outcome)
         else:
             for position, (write, operation) in enumerate(zip(run, operations, strict=True), 1):
                 version = ballot_below(outcome.version, len(operations) - position)
                 write.report(operation.outcome(before, version, outcome.replicas))
                 before = operation.apply(before, version)
 
-    deadline_s = min(write.deadline_s for write in run)
-    batch = ChangeBatch(((writes[0].key, put),), majority, deadline_s, on_outcomes, is_coalesced=True)
-    return batch.pending(), retries.with_request_log(put, base, record), len(operations)
+    return _combined(run, put, majority, report), retries.with_request_log(put, base, record), len(operations)
 
 
 def coalesce_retry_safe(
@@ -180,24 +190,18 @@ def coalesce_retry_safe(
         return None
     run = candidates[:count]
 
-    def on_outcomes(outcomes: Sequence[tuple[int, ChangeOutcome]]) -> None:
-        ((_, end),) = outcomes
+    def report(end: ChangeOutcome) -> None:
         undecided = []
         for write in run:
             request = retries.request_id_of(write.change)
-            outcome = (
-                request and type(end) is ReadBackResult and retries.logged_outcome(end.record, request, end.replicas)
-            )
-            if outcome:
+            if type(end) is ReadBackResult and (outcome := retries.logged_outcome(end.record, request, end.replicas)):
                 write.report(outcome)
             else:
                 undecided.append(write.detach(partial(_report_in_doubt, write)).pending())
         if undecided:
             requeue(undecided)
 
-    deadline_s = min(write.deadline_s for write in run)
-    batch = ChangeBatch(((writes[0].key, READ_BACK),), majority, deadline_s, on_outcomes, is_coalesced=True)
-    return batch.pending(), record.with_ballot(prepared.ballot, weak=False), count
+    return _combined(run, READ_BACK, majority, report), record.with_ballot(prepared.ballot, weak=False), count
 
 
 def _report_in_doubt(write: PendingWrite, outcome: ChangeOutcome) -> None:
@@ -205,9 +209,8 @@ def _report_in_doubt(write: PendingWrite, outcome: ChangeOutcome) -> None:
     write.report(retries.outcome_of_retry(outcome, write.batch.needed))
 
 
-def _report_each(run: Sequence[PendingWrite], outcomes: Sequence[tuple[int, ChangeOutcome]]) -> None:
+def _report_each(run: Sequence[PendingWrite], outcome: ChangeOutcome) -> None:
     """Report the outcome of one proposal to each of the writes that were combined into it."""
-    ((_, outcome),) = outcomes
     for position, write in enumerate(run, 1):
         write.report(outcome_of_earlier(outcome, len(run) - position))
 

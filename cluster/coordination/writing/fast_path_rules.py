@@ -24,7 +24,7 @@ node after three heartbeat intervals."""
 class FastPathRules:
     """Decides whether a write may skip the Paxos prepare phase, use an earlier promise, or join a batched prepare."""
 
-    def __init__(self, services: NodeServices, clock_offset_max_s: float, purge_after_s: float) -> None:
+    def __init__(self, services: NodeServices, purge_after_s: float) -> None:
         self._replica = replica = services.replica
         self._services = services
         self._ballots = ballots = services.context.ballots
@@ -33,8 +33,8 @@ class FastPathRules:
         self.ballot_expiry.set_members(services.topology().by_node_id)
         self.prepared = PreparedBallots(replica.peek, self._expired_up_to)
         self.contention = ContentionTracker(services.node_id, now_s, replica.weak_accepts)
-        self.unprepared = UnpreparedPuts(ballots, services.node_id, clock_offset_max_s)
-        self._purgeable_at_start_s = now_s() - max(purge_after_s - clock_offset_max_s, 0.0)
+        self.unprepared = UnpreparedPuts(ballots, services.node_id, services.clock_offset_max_s)
+        self._purgeable_at_start_s = now_s() - max(purge_after_s - services.clock_offset_max_s, 0.0)
         self.majority_seen_s = inf
         """When this node last saw a majority of replicas. A node that has never seen one is not cut off."""
 

@@ -14,8 +14,8 @@ from collections import deque
 from collections.abc import Callable
 from itertools import takewhile
 
-from kvstore.cluster.coordination.driver import HasDeadline, ProtocolContext
-from kvstore.cluster.coordination.writing.key_queue import QUEUE_MAX, RETRY_AFTER_S
+from kvstore.cluster.coordination.driver import ProtocolContext
+from kvstore.cluster.coordination.writing.key_queue import QUEUE_MAX, RETRY_AFTER_S, WaitingWrites
 from kvstore.cluster.model.changes import ReadBack
 from kvstore.cluster.model.intents import BUSY, ResolveIntent, TxnAttempt, WriteIntent, intent_of
 from kvstore.cluster.model.requests import NodeOverloaded
@@ -33,15 +33,15 @@ HOLD_TIMES_LEFT_MIN = 2
 """How much time a transaction must have left to get a key for which many others wait. The unit is the time for which
 the previous transaction kept the key locked.
 """
-NEVER = float("inf")
 
 
-class IntentWaitQueue(HasDeadline):
+class IntentWaitQueue(WaitingWrites):
     """The writes that wait for a transaction to unlock one key. The queue exists while the key is locked or has
     waiters.
     """
 
     def __init__(self, queues: IntentWaitQueues, key: bytes) -> None:
+        super().__init__()
         self._queues = queues
         self.key = key
         self.holder: TxnAttempt | None = None
@@ -49,16 +49,10 @@ class IntentWaitQueue(HasDeadline):
         self.held_since_s = 0.0
         self.held_bytes = 0
         """The size of the holder's intent, which contains the key's old and new value."""
-        self.waiting: deque[PendingWrite] = deque()
 
     def expire(self, now_s: float) -> None:
-        """Reject the waiting writes whose deadline has passed. None of them was applied."""
-        overdue = [write for write in self.waiting if write.deadline_s <= now_s]
-        self.waiting = deque(write for write in self.waiting if write.deadline_s > now_s)
-        self.deadline_s = min((write.deadline_s for write in self.waiting), default=NEVER)
-        self._queues.context.deadlines.add(self)
-        for write in overdue:
-            write.report(NodeOverloaded(RETRY_AFTER_S))
+        self._queues.context.deadlines.add(self)  # The key's lock is still watched if no write waits any longer.
+        super().expire(now_s)
 
     def on_slow_replicas(self) -> None:
         """React when the queue of a key makes no progress.
@@ -69,7 +63,7 @@ class IntentWaitQueue(HasDeadline):
         if self.holder is None:
             self._queues.wake_next(self)
         else:
-            self.slow_after_s = NEVER
+            self.slow_after_s = float("inf")
             self._queues.check_intent(self, self.holder)
 
     def defer_expiring(self, until_s: float) -> None:

@@ -37,11 +37,25 @@ RETRY_AFTER_S = 1.0
 """The retry delay that is suggested to a client whose write timed out in a key's queue, or found the queue full."""
 
 
-class KeyQueue(HasDeadline):
-    """The writes that wait behind the running proposal of one key. The queue is dropped when the key becomes idle."""
+class WaitingWrites(HasDeadline):
+    """A queue of writes that have not been sent to any replica. They are rejected when their deadlines pass."""
 
     def __init__(self) -> None:
         self.waiting: deque[PendingWrite] = deque()
+
+    def expire(self, now_s: float) -> None:
+        overdue = [write for write in self.waiting if write.deadline_s <= now_s]
+        self.waiting = deque(write for write in self.waiting if write.deadline_s > now_s)
+        self.deadline_s = min((write.deadline_s for write in self.waiting), default=float("inf"))
+        for write in overdue:
+            write.report(NodeOverloaded(RETRY_AFTER_S))
+
+
+class KeyQueue(WaitingWrites):
+    """The writes that wait behind the running proposal of one key. The queue is dropped when the key becomes idle."""
+
+    def __init__(self) -> None:
+        super().__init__()
         self.queued_before_proposal = 0
         """How many of the waiting writes were already queued when the running proposal first contacted the replicas."""
         self.reserved_ballot = 0
@@ -109,14 +123,9 @@ class KeyQueue(HasDeadline):
         self.queued_before_proposal = 0
 
     def expire(self, now_s: float) -> None:
-        """Reject the waiting writes whose deadline has passed. None of them was sent to a replica."""
         queued_before = islice(self.waiting, self.queued_before_proposal)
         self.queued_before_proposal = sum(write.deadline_s > now_s for write in queued_before)
-        overdue = [write for write in self.waiting if write.deadline_s <= now_s]
-        self.waiting = deque(write for write in self.waiting if write.deadline_s > now_s)
-        self.deadline_s = min((write.deadline_s for write in self.waiting), default=float("inf"))
-        for write in overdue:
-            write.report(NodeOverloaded(RETRY_AFTER_S))
+        super().expire(now_s)
 
 
 def _background_merge_version(write: PendingWrite) -> int:

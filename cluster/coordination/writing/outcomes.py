@@ -56,8 +56,7 @@ def reply_early(write: PendingWrite, topology: Topology, own_id: int, proposed: 
     node_ids = (own_id, witness.node_id)
     if topology.votes_of(write.key)(node_ids) >= max(write.batch.needed, topology.majority):
         names = topology.names(node_ids)
-        request = retries.request_id_of(write.change)
-        logged = request and retries.logged_outcome(proposed.record, request, names)
+        logged = retries.logged_outcome(proposed.record, retries.request_id_of(write.change), names)
         witness.reply_early(proposed.record.ballot, topology.epoch, logged or outcome_of(write.change, proposed, names))
 
 
@@ -75,16 +74,12 @@ def replicate_and_report(
     )
 
     def on_replicated(node_ids: tuple[int, ...]) -> None:
-        request = retries.request_id_of(write.change)
         names = topology.names(node_ids)
-        logged = request and retries.logged_outcome(record, request, names)
+        logged = retries.logged_outcome(record, retries.request_id_of(write.change), names)
         write.report(logged or outcome_of(write.change, result, names))
 
     def on_timeout() -> None:
         names = topology.names(replication.node_ids)
         write.report(Unknown(batch.needed, max(len(names), topology.majority), names, record.version))
 
-    replicas = topology.replicas_of(key)
-    ProtocolDriver(
-        context, key, replication.run(), replicas, write.deadline_s, on_replicated, on_timeout, topology
-    ).start()
+    ProtocolDriver(context, key, replication.run(), write.deadline_s, on_replicated, on_timeout, topology).start()

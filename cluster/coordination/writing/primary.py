@@ -41,7 +41,7 @@ from kvstore.cluster.coordination.writing.fast_path_rules import FastPathRules
 from kvstore.cluster.coordination.writing.intent_waiters import IntentWaitQueues
 from kvstore.cluster.coordination.writing.key_queue import KeyQueue
 from kvstore.cluster.coordination.writing.outcomes import outcome_of, replicate_and_report, reply_early
-from kvstore.cluster.coordination.writing.rounds import TickBatch, split_accepts, vote_counter
+from kvstore.cluster.coordination.writing.rounds import Accepts, TickBatch, split_accepts
 from kvstore.cluster.coordination.writing.strong_rounds import AcceptRound, ComparingPrepareRound, PrepareRound
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.model.changes import (
@@ -76,13 +76,14 @@ KEY_FROM_THE_FUTURE = "the timestamp in the request's idempotency key is ahead o
 PREPARES_MAX = 512
 """The limit on keys in one Paxos prepare message. A replica may have to load every key from disk before it can reply.
 """
+Prepares = dict[PendingWrite, Prepare]
 log = structlog.get_logger()
 
 
 class Primary:
     """Queues and proposes the strong writes of the keys for which this node is the primary."""
 
-    def __init__(self, services: NodeServices, rules: FastPathRules, clock_offset_max_s: float) -> None:
+    def __init__(self, services: NodeServices, rules: FastPathRules) -> None:
         self.context = context = services.context
         self.own_id = services.node_id
         self.prepared = rules.prepared
@@ -90,7 +91,7 @@ class Primary:
         self.contention = rules.contention
         self._hooks = services.hooks
         self._rules = rules
-        self._clock_offset_max_ms = int(clock_offset_max_s * 1000)
+        self._clock_offset_max_ms = int(services.clock_offset_max_s * 1000)
         self._now_s = context.clock.monotonic_s
         self.queues: dict[bytes, KeyQueue | None] = {}
         """The queue of waiting writes for each key that is being written. The value is None until a second write has to
@@ -183,7 +184,7 @@ class Primary:
 
     def _propose(self, writes: list[PendingWrite], alive: list[int], topology: Topology) -> None:
         """Start writes that have the same replicas, each with as few Paxos round trips as is safe."""
-        available = vote_counter(writes, topology)(alive)
+        available = topology.votes_of(writes[0].key)(alive)
         if available < topology.n:
             self.contention.note_other_proposer()
         if startable := self._startable(writes):
@@ -191,14 +192,10 @@ class Primary:
 
     def _propose_each(self, writes: list[PendingWrite], alive: list[int], available: int, topology: Topology) -> None:
         """Choose the shortest safe path for each write. `available` is the number of votes that `alive` can give."""
-        accepts: list[Accept] = []
-        accept_writes: list[PendingWrite] = []
-        unprepared_accepts: list[Accept] = []
-        unprepared_writes: list[PendingWrite] = []
-        prepares: list[Prepare] = []
-        prepare_writes: list[PendingWrite] = []
-        comparing_prepares: list[Prepare] = []
-        comparing_writes: list[PendingWrite] = []
+        accepts: Accepts = {}
+        unprepared_accepts: Accepts = {}
+        prepares: Prepares = {}
+        comparing_prepares: Prepares = {}
         # Each write gets two ballots: one to propose under, and a higher one for the next write of its key.
         ballots = iter(self.context.ballots.next_ballots(2 * len(writes)))
         expired_up_to = self.prepared.expired_up_to()
@@ -224,46 +221,33 @@ class Primary:
             if queue is not None:
                 queue.queued_before_proposal = len(queue.waiting)
             if accept is not None:
-                accepts.append(accept)
-                accept_writes.append(proposed)
+                accepts[proposed] = accept
             elif may_skip_prepare(key, write.change, ballot, topology):
                 to_prepare = next_ballot if len(write.batch.changes) < BULK_WRITES_MIN else NONE
-                unprepared_accepts.append(accept_after_promises(key, write.change, ballot, to_prepare))  # type: ignore[arg-type]
-                unprepared_writes.append(write)
+                unprepared_accepts[write] = accept_after_promises(key, write.change, ballot, to_prepare)  # type: ignore[arg-type]
             elif is_plain_put(write.change):
-                prepares.append(Prepare(key, ballot))
-                prepare_writes.append(write)
+                prepares[write] = Prepare(key, ballot)
             elif prepared is None and self._rules.may_share_prepare(key, write.change):
-                comparing_prepares.append(Prepare(key, ballot))
-                comparing_writes.append(write)
+                comparing_prepares[write] = Prepare(key, ballot)
             else:
                 call_safely(self.run_full_paxos, write, topology)
-        self.send_accepts(accepts, accept_writes, alive, topology)
+        self.send_accepts(accepts, alive, topology)
         # Unprepared accepts get their own message, because the replicas may have to load these keys from disk first.
-        self.send_accepts(unprepared_accepts, unprepared_writes, alive, topology)
-        self._send_prepares(prepares, prepare_writes, alive, topology, compares=False)
-        self._send_prepares(comparing_prepares, comparing_writes, alive, topology, compares=True)
+        self.send_accepts(unprepared_accepts, alive, topology)
+        self._send_prepares(PrepareRound, prepares, alive, topology)
+        self._send_prepares(ComparingPrepareRound, comparing_prepares, alive, topology)
 
     def _send_prepares(
-        self,
-        prepares: list[Prepare],
-        writes: list[PendingWrite],
-        alive: list[int],
-        topology: Topology,
-        *,
-        compares: bool,
+        self, kind: type[PrepareRound], prepares: Prepares, alive: list[int], topology: Topology
     ) -> None:
-        round_class = ComparingPrepareRound if compares else PrepareRound
         for first in range(0, len(prepares), PREPARES_MAX):
-            chunk = slice(first, first + PREPARES_MAX)
-            request = PrepareMany(prepares[chunk], wants_summaries=True)
-            call_safely(round_class(self, alive, topology, topology.majority, request, writes[chunk]).begin)
+            writes = list(islice(prepares, first, first + PREPARES_MAX))
+            request = PrepareMany([prepares[write] for write in writes], wants_summaries=True)
+            call_safely(kind(self, alive, topology, topology.majority, request, writes).begin)
 
-    def send_accepts(
-        self, accepts: list[Accept], writes: list[PendingWrite], targets: Sequence[int], topology: Topology
-    ) -> None:
-        """Send the Paxos accepts of these writes to the target replicas, batched into as few messages as possible."""
-        for request, chunk in split_accepts(accepts, writes):
+    def send_accepts(self, accepts: Accepts, targets: Sequence[int], topology: Topology) -> None:
+        """Send Paxos accepts to the target replicas, batched into as few messages as possible."""
+        for request, chunk in split_accepts(accepts):
             call_safely(AcceptRound(self, targets, topology, topology.majority, request, chunk).begin)
 
     def continue_prepared(
@@ -391,9 +375,8 @@ class Primary:
         steps = proposer.run(just_promised) if sent is None else proposer.resume(sent)
         on_decided = partial(self.on_decided, write, topology)
         on_timeout = partial(self._on_timeout, write, proposer)
-        node_ids = topology.replicas_of(key)
         driver = ProtocolDriver(
-            self.context, key, steps, node_ids, write.deadline_s, on_decided, on_timeout, topology, votes
+            self.context, key, steps, write.deadline_s, on_decided, on_timeout, topology, votes=votes
         )
         if write.batch.witness is not None:
             driver.on_accepted = partial(self._on_accepted, write, topology, proposer)
@@ -414,20 +397,13 @@ class Primary:
             return
         self._reject_conflicting(key, result.record, names)
         self.intent_waiters.on_committed(key, change, result.record, is_new=isinstance(result, Chosen))
-        request = retries.request_id_of(change)
-        logged = request and retries.logged_outcome(result.record, request, names)
-        if (
-            isinstance(result, ChangeRejected)
-            and not logged
-            and not batch.is_coalesced
-            and self._wait_for_intent(write)
-        ):
+        logged = retries.logged_outcome(result.record, retries.request_id_of(change), names)
+        may_be_blocked = isinstance(result, ChangeRejected) and not logged and not batch.is_coalesced
+        if may_be_blocked and self._wait_for_intent(write):
             return
         # A failed condition needs only a majority. A read whose fencing token is stored on the key counts as applied.
-        is_applied = isinstance(result, Chosen) or (
-            isinstance(change, ReadBack) and change.has_reader_fence(result.record)
-        )
-        is_applied = is_applied or isinstance(logged, WriteOk | OperationResult)
+        has_stored_fence = isinstance(change, ReadBack) and change.has_reader_fence(result.record)
+        is_applied = isinstance(result, Chosen) or has_stored_fence or isinstance(logged, WriteOk | OperationResult)
         needs_more_replicas = topology.votes_of(key)(result.node_ids) < batch.needed
         if needs_more_replicas and result.record is not None and (is_applied or isinstance(change, ResolveIntent)):
             self.release(key)

@@ -17,7 +17,6 @@ from functools import partial
 from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.coordination.writing.forwarding import Resubmit
 from kvstore.cluster.coordination.writing.primary import Primary
-from kvstore.cluster.link.transport import send_request
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.model.changes import Compute
 from kvstore.cluster.protocol.messages.rebalancing import PrimaryHandoffRequest, RebalancingAck
@@ -49,7 +48,7 @@ class PrimaryHandoff:
         self._primary = primary
         self._hooks = services.hooks
         self._resubmit = resubmit
-        self._tasks = services.tasks
+        self._services = services
         self._topology = services.topology
         self._own_id = services.node_id
         self._now_s = services.context.clock.monotonic_s
@@ -72,7 +71,7 @@ class PrimaryHandoff:
 
         if peers:
             self._hold(partitions)
-            self._tasks.spawn(wait_for_peers(), "take over as primary")
+            self._services.tasks.spawn(wait_for_peers(), "take over as primary")
 
     async def _request_handoff(self, node_id: int) -> None:
         """Ask a previous primary to finish its proposals, and wait for the reply for at most HOLD_S.
@@ -87,9 +86,7 @@ class PrimaryHandoff:
             partial(peer_health.supports_rebalancing, node_id), min(OLD_PEER_WAIT_S, deadline_s - self._now_s()), POLL_S
         )
         if peer_health.supports_rebalancing(node_id):
-            await send_request(
-                self._context.transport, node_id, PrimaryHandoffRequest(self._own_id), deadline_s - self._now_s()
-            )
+            await self._services.send(node_id, PrimaryHandoffRequest(self._own_id), deadline_s - self._now_s())
 
     def on_replicas_changed(self, before: Topology) -> None:
         """Take over or give up the primary role for the partitions whose replicas differ from the topology `before`."""

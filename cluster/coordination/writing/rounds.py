@@ -29,7 +29,6 @@ from kvstore.cluster.protocol.messages.replication import (
     PrepareMany,
     PromisedMany,
 )
-from kvstore.cluster.protocol.quorum import VoteCounter
 from kvstore.cluster.runtime.tasks import call_safely
 from kvstore.cluster.write_path.batch import PendingWrite
 
@@ -47,6 +46,9 @@ FENCE_OVERHEAD_BYTES = 12
 """The estimated encoded size of a fencing token without its lock name."""
 REQUEST_BYTES = 64
 """The estimated encoded size of one entry in a key's request log."""
+
+Accepts = dict[PendingWrite, Accept]
+"""Writes that have the same replicas, each with its Paxos accept."""
 
 
 class TickBatch:
@@ -171,7 +173,7 @@ class Round(HasDeadline, Generic[OwnerType]):
         """The replicas that refused or skipped each write, by the write's index in the batch."""
         self._outstanding = set(targets)
         self.epoch = topology.epoch
-        self.count_votes = vote_counter(writes, topology)
+        self.count_votes = topology.votes_of(writes[0].key)
         self.deadline_s = min([batch.replica_deadline_s for batch in {write.batch for write in writes}])
 
     # -- implemented by subclasses -----------------------------------------------------------------------------------
@@ -289,23 +291,18 @@ class Round(HasDeadline, Generic[OwnerType]):
             self._finish()
 
 
-def vote_counter(writes: Sequence[PendingWrite], topology: Topology) -> VoteCounter:
-    """Return the function that counts replica votes for a group of writes that have the same replicas."""
-    return topology.votes_of(writes[0].key)
-
-
-def split_accepts(accepts: list[Accept], writes: list[PendingWrite]) -> Iterator[tuple[AcceptMany, list[PendingWrite]]]:
+def split_accepts(accepts: Accepts) -> Iterator[tuple[AcceptMany, list[PendingWrite]]]:
     """Split Paxos accepts into messages of about ROUND_BYTES_MAX at most, and yield each message with its writes."""
+    writes = list(accepts)
+    messages = list(accepts.values())
     first = 0
     size = 0
-    for last, accept_size in enumerate(map(encoded_size, accepts), 1):
+    for end, accept_size in enumerate(map(encoded_size, messages), 1):
         size += accept_size
-        if size >= ROUND_BYTES_MAX:
-            yield AcceptMany(accepts[first:last]), writes[first:last]
-            first = last
+        if size >= ROUND_BYTES_MAX or end == len(messages):
+            yield AcceptMany(messages[first:end]), writes[first:end]
+            first = end
             size = 0
-    if size:
-        yield AcceptMany(accepts[first:]), writes[first:]
 
 
 def encoded_size(accept: Accept) -> int:

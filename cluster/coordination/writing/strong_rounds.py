@@ -14,7 +14,7 @@ from kvstore.cluster.coordination.driver import ProtocolContext
 from kvstore.cluster.coordination.writing.contention import ContentionTracker
 from kvstore.cluster.coordination.writing.key_queue import KeyQueue
 from kvstore.cluster.coordination.writing.outcomes import reply_early
-from kvstore.cluster.coordination.writing.rounds import Round
+from kvstore.cluster.coordination.writing.rounds import Accepts, Round
 from kvstore.cluster.coordination.writing.unprepared import may_have_recent_requests
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.model.changes import PutChange
@@ -47,10 +47,8 @@ class StrongRoundOwner(Protocol):
     def release(self, key: bytes) -> None:
         """Start the next write that waits for this key."""
 
-    def send_accepts(
-        self, accepts: list[Accept], writes: list[PendingWrite], targets: Sequence[int], topology: Topology
-    ) -> None:
-        """Send the Paxos accepts of these writes to the target replicas."""
+    def send_accepts(self, accepts: Accepts, targets: Sequence[int], topology: Topology) -> None:
+        """Send Paxos accepts to the target replicas."""
 
     def continue_prepared(
         self, write: PendingWrite, prepared: PreparedBallot, node_ids: tuple[int, ...], topology: Topology
@@ -130,6 +128,7 @@ class PrepareRound(Round[StrongRoundOwner]):
 
     request: PrepareMany
     _summaries: dict[int, list[RecordSummary]]
+    always_needs_record = False
 
     def begin(self) -> None:
         """Send the Paxos prepares, and start to collect the replies that say which record each replica holds."""
@@ -140,34 +139,25 @@ class PrepareRound(Round[StrongRoundOwner]):
         if self._undecided and type(reply) is PromisedMany:
             if reply.summaries is not None and len(reply.summaries) == len(self.writes):
                 self._summaries[node_id] = reply.summaries
-            else:
-                reply = self._without_summaries(reply)
+            elif self.always_needs_record:  # The peer's release is too old to send summaries.
+                reply = PromisedMany(skipped=list(range(len(self.writes))))
         super()._on_reply(node_id, reply)
-
-    def _without_summaries(self, reply: PromisedMany) -> PromisedMany:
-        """Return what counts of the reply from a peer whose release is too old to send summaries."""
-        return reply
-
-    def _needs_record(self, ballot: int, summaries: list[RecordSummary]) -> bool:
-        return any(may_have_recent_requests(summary, ballot) for summary in summaries)
 
     def on_granted(self, positions: list[int], node_ids: tuple[int, ...]) -> None:
         """Start the Paxos accept phase for the writes whose prepares a majority of replicas has granted."""
         replies = [self._summaries[node_id] for node_id in node_ids if node_id in self._summaries]
-        accepts: list[Accept] = []
-        writes: list[PendingWrite] = []
+        accepts: Accepts = {}
         for position, next_ballot in zip(positions, self.context.ballots.next_ballots(len(positions)), strict=True):
             ballot = self.request.prepares[position].ballot
             write = self.writes[position]
             summaries = [reply[position] for reply in replies]
-            if self._needs_record(ballot, summaries):
+            if self.always_needs_record or any(may_have_recent_requests(summary, ballot) for summary in summaries):
                 accept = self._accept_on_own_record(position, summaries, node_ids)
             else:
                 accept = accept_after_promises(write.key, write.change, ballot, next_ballot)  # type: ignore[arg-type]
             if accept is not None:
-                accepts.append(accept)
-                writes.append(write)
-        self.owner.send_accepts(accepts, writes, self.targets, self.topology)
+                accepts[write] = accept
+        self.owner.send_accepts(accepts, self.targets, self.topology)
 
     def _accept_on_own_record(
         self, position: int, summaries: list[RecordSummary], node_ids: tuple[int, ...]
@@ -193,8 +183,4 @@ class PrepareRound(Round[StrongRoundOwner]):
 class ComparingPrepareRound(PrepareRound):
     """Sends one Paxos prepare message for several writes that depend on the stored value, so each needs its record."""
 
-    def _without_summaries(self, reply: PromisedMany) -> PromisedMany:
-        return PromisedMany(list(range(len(self.writes))))
-
-    def _needs_record(self, ballot: int, summaries: list[RecordSummary]) -> bool:
-        return True
+    always_needs_record = True

@@ -4,7 +4,7 @@ A write ends in one of these ways:
 
 * Enough replicas accept it. The write succeeds. Hints for replicas that seem to be down are on disk before the
   response is sent. Replicas that turn out to be down get theirs later (minority_writes.py).
-* It needs one acknowledgement, and a replica refuses it or would do so. The write is deferred (displaced_writes.py),
+* It needs one acknowledgement, and a replica refuses it or would do so. The write is deferred (../displaced_writes.py),
   and succeeds once it is on this node's disk.
 * It is an eventual write that needs one acknowledgement, and no replica accepts it. The write still succeeds:
     - If no replica is reachable, or none replies in time, it is stored as an only-copy hint. Messages that were
@@ -22,10 +22,10 @@ from enum import Enum, auto
 from functools import partial
 from typing import assert_never
 
+from kvstore.cluster.coordination.displaced_writes import DisplacedWrites
 from kvstore.cluster.coordination.driver import HasDeadline, ProtocolDriver
 from kvstore.cluster.coordination.hints import HintedHandoff
 from kvstore.cluster.coordination.services import NodeServices
-from kvstore.cluster.coordination.writing.displaced_writes import DisplacedWrites
 from kvstore.cluster.coordination.writing.minority_writes import MinorityWrites
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.model.changes import PutChange
@@ -53,9 +53,7 @@ HINT_STORAGE_FULL = (
 class WeakWriteContext:
     """What the weak and eventual writes of a node share: the places that store them, and the rules for using those."""
 
-    def __init__(
-        self, services: NodeServices, hints: HintedHandoff, displaced: DisplacedWrites, clock_offset_max_s: float
-    ) -> None:
+    def __init__(self, services: NodeServices, hints: HintedHandoff, displaced: DisplacedWrites) -> None:
         self.services = services
         self.context = services.context
         self.hints = hints
@@ -63,7 +61,6 @@ class WeakWriteContext:
         self.minority_writes = MinorityWrites(services, hints, displaced.deferred)
         self._health = services.health
         self._topology = services.topology
-        self._clock_offset_max_s = clock_offset_max_s
         self.in_flight: dict[int, bytes] = {}
         """The key of each running weak write, by version. Such a write may so far exist only in this node's memory."""
 
@@ -97,7 +94,7 @@ class WeakWriteContext:
 
     def horizon(self, ballot: int) -> int:
         """Return an upper bound on the versions that any node with a correct clock can have issued so far."""
-        return self.context.ballots.horizon(ballot, self._clock_offset_max_s)
+        return self.context.ballots.horizon(ballot, self.services.clock_offset_max_s)
 
     def oldest_version(self, partition: int) -> int | None:
         """Return the lowest version among the partition's running weak writes, or None if there are none."""
@@ -141,7 +138,6 @@ class WeakWriteRun(HasDeadline):
             record,
             needed=self._write.batch.needed,
             majority=self._topology.majority,
-            replicas=len(self._node_ids),
             name_of=self._topology.name_of,
             horizon=self._shared.horizon,
             votes=self._topology.votes_of(self._key),
@@ -168,14 +164,7 @@ class WeakWriteRun(HasDeadline):
         steps = self._protocol.run(yielding=has_majority)
         deadline_s = self._write.batch.replica_deadline_s
         driver = ProtocolDriver(
-            self._context,
-            self._key,
-            steps,
-            self._node_ids,
-            deadline_s,
-            self._on_result,
-            self.on_too_few_acks,
-            self._topology,
+            self._context, self._key, steps, deadline_s, self._on_result, self.on_too_few_acks, self._topology
         )
         driver.on_late_reply = partial(self._shared.minority_writes.note_reply, self._record.version)
         driver.start()

@@ -11,7 +11,7 @@ from collections.abc import Iterable
 from functools import partial
 
 from kvstore.cluster.coordination.writing.contention import WeakWriteAnnouncer
-from kvstore.cluster.coordination.writing.rounds import Round, TickBatch, split_accepts, vote_counter
+from kvstore.cluster.coordination.writing.rounds import Accepts, Round, TickBatch, split_accepts
 from kvstore.cluster.coordination.writing.weak_write_run import WeakWriteContext, WeakWriteRun
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.model.consistency import Level
@@ -52,8 +52,8 @@ class WeakWriter:
 
     def _start(self, writes: list[PendingWrite], alive: list[int], topology: Topology) -> None:
         """Start weak writes that have the same replicas, batched into shared messages where possible."""
-        by_quorum: dict[int, tuple[list[Accept], list[PendingWrite]]] = {}
-        available = vote_counter(writes, topology)(alive)
+        by_quorum: dict[int, Accepts] = {}
+        available = topology.votes_of(writes[0].key)(alive)
         for write in writes:
             batch = write.batch
             key = write.key
@@ -71,15 +71,13 @@ class WeakWriter:
             elif available == topology.n and not self._ensure_announced(write, record, topology):
                 continue
             elif available == topology.n and state is not None and not has_promise:
-                accepts, accept_writes = by_quorum.setdefault(batch.needed, ([], []))
-                accepts.append(Accept(key, record, NONE, yielding=True))
-                accept_writes.append(write)
+                by_quorum.setdefault(batch.needed, {})[write] = Accept(key, record, NONE, yielding=True)
             elif available:
                 call_safely(WeakWriteRun(self.shared, write, record, topology).send, has_majority)
             else:
                 call_safely(WeakWriteRun(self.shared, write, record, topology).hint)
-        for needed, (accepts, accept_writes) in by_quorum.items():
-            for request, chunk in split_accepts(accepts, accept_writes):
+        for needed, accepts in by_quorum.items():
+            for request, chunk in split_accepts(accepts):
                 call_safely(_WeakRound(self.shared, alive, topology, needed, request, chunk).begin)
 
     def _stands_in_for_replica(self, key: bytes, topology: Topology) -> bool:

@@ -43,13 +43,14 @@ Correctness depends on these invariants:
 from __future__ import annotations
 
 from collections.abc import Callable, Generator
+from dataclasses import KW_ONLY, dataclass, field
 
 import msgspec
 
 from kvstore.cluster.model.changes import LOWEST_BALLOT, Compute, Merge, PutChange, ReadBack
 from kvstore.cluster.model.intents import TransactionStep
 from kvstore.cluster.model.operations import AtomicOperation
-from kvstore.cluster.protocol.acceptor import newest
+from kvstore.cluster.protocol.acceptor import ballot_in, newest
 from kvstore.cluster.protocol.messages.replication import (
     Accept,
     Accepted,
@@ -103,55 +104,35 @@ class Uncertain(msgspec.Struct, frozen=True, gc=False):
 Steps = Generator[SendRequest | Backoff, Replies, Chosen | ChangeRejected | Uncertain]
 
 
-def _no_clock() -> int:
-    return 0
-
-
+@dataclass(eq=False)
 class Proposer:
     """Runs CASPaxos for one write to one key. Each instance is used once.
 
     The caller may read `sent` and `may_be_applied` at any time, for example to choose the outcome after a timeout.
     """
 
-    def __init__(
-        self,
-        key: bytes,
-        change: Change | Compute,
-        *,
-        majority: int,
-        new_ballot: Callable[[int], int],
-        prepared: PreparedBallots,
-        now_ms: Callable[[], int] = _no_clock,
-        clock_offset_max_ms: int = 0,
-        votes: VoteCounter = len,
-        above: int = NONE,
-        watermark: Callable[[], int] = lambda: NONE,
-    ) -> None:
-        """Create the proposer.
+    key: bytes
+    change: Change | Compute
+    _: KW_ONLY
+    majority: int
+    """The number of votes that a prepare and an accept need."""
+    new_ballot: Callable[[int], int]
+    """Returns a new ballot that is higher than its argument."""
+    prepared: PreparedBallots = field(default_factory=lambda: PreparedBallots(own_state=lambda _: None))
+    """This node's cache of prepared ballots. By default, every attempt begins with a prepare."""
+    now_ms: Callable[[], int] = lambda: 0
+    """Returns this node's time, which decides whether a value has expired. By default nothing expires."""
+    clock_offset_max_ms: int = 0
+    """The most by which the time in the change may count as ahead of this node's time."""
+    votes: VoteCounter = len
+    above: int = NONE
+    """A lower bound for the ballots that the proposer uses."""
+    watermark: Callable[[], int] = lambda: NONE
+    """Returns the highest GC watermark that any replica of the key may have."""
 
-        Args:
-            key: The key to change.
-            change: The change to apply to the key's record.
-            majority: The number of votes that a prepare and an accept need.
-            new_ballot: Returns a new ballot that is higher than its argument.
-            prepared: This node's cache of prepared ballots.
-            now_ms: Returns this node's time, which decides whether a value has expired. By default nothing expires.
-            clock_offset_max_ms: The most by which the time in the change may count as ahead of this node's time.
-            votes: Counts the votes of a group of replicas.
-            above: A lower bound for the ballots that the proposer uses.
-            watermark: Returns the highest GC watermark that any replica of the key may have.
-        """
-        self.key = key
-        self.change = change
-        self.majority = majority
-        self._votes = votes
-        self._new_ballot = new_ballot
-        self._prepared = prepared
-        self._now_ms = now_ms
-        self._clock_offset_max_ms = clock_offset_max_ms
-        self._above = change.record.version if isinstance(change, Merge) else above
-        self._request_id = retries.request_id_of(change)
-        self._partition_watermark = watermark
+    def __post_init__(self) -> None:
+        self._above = self.change.record.version if isinstance(self.change, Merge) else self.above
+        self._request_id = retries.request_id_of(self.change)
         self.may_be_applied = False
         """For a write with a request id: True once it was sent to the replicas, or an earlier attempt of it was found.
         """
@@ -162,8 +143,8 @@ class Proposer:
         self._sent_under = NONE
         """The lowest Paxos ballot under which this proposer's write may already have been committed."""
         self._sent_base: Record | None = None
-        self._is_idempotent = isinstance(change, TransactionStep) or self._request_id is not None
-        self._watermark = NONE
+        self._is_idempotent = isinstance(self.change, TransactionStep) or self._request_id is not None
+        self._reported_watermark = NONE
         """The highest GC watermark of any replica, according to the latest Paxos promises."""
         self.promised = 0
         """The number of replicas that granted the latest Paxos prepare."""
@@ -198,19 +179,19 @@ class Proposer:
         base: Record | None
         agreed: tuple[int, ...]
         while True:
-            prepared = self._prepared.take(self.key)
+            prepared = self.prepared.take(self.key)
             just_promised = () if attempt else just_promised
             if prepared is not None and prepared.ballot > self._above and not self._must_accept:
                 # A prepared ballot saves the round trip of the prepare.
                 ballot = prepared.ballot
                 base = prepared.base
                 agreed = just_promised
-                self._watermark = prepared.watermark
+                self._reported_watermark = prepared.watermark
             else:
-                ballot = self._new_ballot(self._above)
+                ballot = self.new_ballot(self._above)
                 replies = yield SendRequest(Prepare(self.key, ballot), self.majority)
                 promises = self._promises(replies)
-                self.promised = self._votes([node_id for node_id, _ in promises])
+                self.promised = self.votes([node_id for node_id, _ in promises])
                 if self.promised < self.majority:
                     attempt += 1
                     yield Backoff(attempt)
@@ -271,7 +252,7 @@ class Proposer:
             self.sent = proposal.version
         self.may_be_applied |= record is not None and self._request_id is not None
         # The next write after a merge is probably weak too, and a promise would block it.
-        next_ballot = NONE if isinstance(self.change, Merge) else self._new_ballot(ballot)
+        next_ballot = NONE if isinstance(self.change, Merge) else self.new_ballot(ballot)
         return (yield from self._send_accept(Accept(self.key, proposal, next_ballot), record is not None))
 
     def _send_accept(
@@ -284,13 +265,13 @@ class Proposer:
         self.if_chosen = Chosen(accept.record, (), self._sent_base) if is_new else None
         replies = yield SendRequest(accept, self.majority)
         node_ids = tuple(node_id for node_id, reply in replies if type(reply) is Accepted)
-        self.accepted = self._votes(node_ids)
+        self.accepted = self.votes(node_ids)
         if self.accepted < self.majority:
             self.note_failed_accept(replies)
             return None
         promising = [node_id for node_id, reply in replies if type(reply) is Accepted and reply.promised_next]
-        if self._votes(promising) >= self.majority:
-            self._prepared.put(self.key, accept.next_ballot, accept.record)
+        if self.votes(promising) >= self.majority:
+            self.prepared.put(self.key, accept.next_ballot, accept.record)
         return Chosen(accept.record, node_ids, self._sent_base) if is_new else ChangeRejected(accept.record, node_ids)
 
     def note_failed_accept(self, replies: Replies) -> None:
@@ -313,14 +294,16 @@ class Proposer:
             self._sent_base
         ):
             return True
-        return _ballot(base) > self._sent_under or self._watermark >= self._sent_under
+        return ballot_in(base) > self._sent_under or self._reported_watermark >= self._sent_under
 
     def is_purged(self, base: Record | None) -> bool:
         """Return True if this proposal is a weak write of an absent key that is no newer than the purged tombstones.
 
         The key may have been deleted after such a write, so the write counts as superseded.
         """
-        return base is None and isinstance(self.change, Merge) and self.change.record.version <= self._watermark
+        return (
+            base is None and isinstance(self.change, Merge) and self.change.record.version <= self._reported_watermark
+        )
 
     def with_expiry_applied(self, base: Record | None) -> Record | None:
         """Return a tombstone if the value in `base` has expired, and otherwise `base` itself.
@@ -330,8 +313,8 @@ class Proposer:
         """
         if base is None or not base.expires_at_ms or isinstance(self.change, Merge):
             return base
-        own_ms = self._now_ms()
-        now_ms = max(own_ms, min(self.change.now_ms, own_ms + self._clock_offset_max_ms))
+        own_ms = self.now_ms()
+        now_ms = max(own_ms, min(self.change.now_ms, own_ms + self.clock_offset_max_ms))
         return base.as_tombstone() if base.is_expired(now_ms) else base
 
     @property
@@ -345,8 +328,9 @@ class Proposer:
 
     def with_reader_fence(self, base: Record | None, ballot: int) -> Record | None:
         """Return `base` with the fencing token that a read carries added, or `base` itself if nothing is added."""
+        change = self.change
         return (
-            self.change.with_reader_fence(base, ballot, self._watermark) if isinstance(self.change, ReadBack) else base
+            change.with_reader_fence(base, ballot, self._reported_watermark) if isinstance(change, ReadBack) else base
         )
 
     def can_confirm_by_read(self, base: Record | None, is_prepared: bool) -> bool:
@@ -367,7 +351,7 @@ class Proposer:
     def _apply(self, base: Record | None, ballot: int) -> Record | None:
         """Return the record that the write produces from `base`. A retry keeps the version of the first attempt."""
         if base is None:
-            base = tombstone_for_absent_key(self.change, ballot, self._watermark)
+            base = tombstone_for_absent_key(self.change, ballot, self._reported_watermark)
         record = None if self.is_purged(base) else self.change.apply(base, ballot)
         record = record and retries.with_request_log(self.change, base, record)
         if record is None or self.sent is None or isinstance(self.change, Merge):  # A merge sets its own version.
@@ -385,7 +369,7 @@ class Proposer:
         if self._request_id is None:
             return base, self._repropose_own(base, ballot) or self._apply(base, ballot)
         assert isinstance(self.change, PutChange | AtomicOperation)
-        status = retries.look_up(base, self._request_id, max(self._watermark, self._partition_watermark()))
+        status = retries.look_up(base, self._request_id, max(self._reported_watermark, self.watermark()))
         if status is retries.RequestStatus.UNKNOWN or status is retries.RequestStatus.REUSED:
             return status
         if status is not retries.RequestStatus.NEW:
@@ -395,7 +379,7 @@ class Proposer:
         if record is not None or is_intent(base):
             return base, record
         return retries.with_logged_refusal(
-            self.change, base or Record(ballot, max(self._watermark, LOWEST_BALLOT), False, None)
+            self.change, base or Record(ballot, max(self._reported_watermark, LOWEST_BALLOT), False, None)
         ), None
 
     def _confirm_by_read(self, base: Record | None) -> Generator[SendRequest, Replies, tuple[int, ...]]:
@@ -408,17 +392,17 @@ class Proposer:
         replies = yield SendRequest(ReadRecord(self.key, value=False), self.majority)
         held = [(node_id, reply.record) for node_id, reply in replies if type(reply) is RecordReply]
         agreed = tuple(node_id for node_id, record in held if self.is_same(record, base))
-        return agreed if self._votes(agreed) >= self.majority else ()
+        return agreed if self.votes(agreed) >= self.majority else ()
 
     def _keep_unused_ballot(self, ballot: int, base: Record | None) -> None:
         """Cache a Paxos ballot that a majority promised and that is still unused, for the key's next write."""
         if base is not None:
-            self._prepared.put(self.key, ballot, base)
+            self.prepared.put(self.key, ballot, base)
 
     def _promises(self, replies: Replies) -> list[tuple[int, Record | None]]:
         self._note_higher_ballots(replies)
         promised = [(node_id, reply) for node_id, reply in replies if type(reply) is Promised]
-        self._watermark = max((reply.watermark for _, reply in promised), default=NONE)
+        self._reported_watermark = max((reply.watermark for _, reply in promised), default=NONE)
         return [(node_id, reply.record) for node_id, reply in promised]
 
     def _note_higher_ballots(self, replies: Replies) -> None:
@@ -450,10 +434,6 @@ class Proposer:
         """Return the ids of the promising replicas if all of them hold `base`, and otherwise an empty tuple."""
         agree = all(self.is_same(record, base) for _, record in promises)
         return tuple(node_id for node_id, _ in promises) if agree else ()
-
-
-def _ballot(record: Record | None) -> int:
-    return record.ballot if record is not None else NONE
 
 
 def _write_of(record: Record | None) -> tuple[int, bytes | None] | None:

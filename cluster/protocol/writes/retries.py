@@ -93,13 +93,12 @@ def is_forgotten(log: RequestLog, request_id: RequestId) -> bool:
     return request_id.created_ms <= log.forgotten_ms
 
 
-def logged_outcome(record: Record | None, request_id: RequestId, replicas: tuple[str, ...]) -> LoggedResult | None:
-    """Return the outcome that a committed record stores for a request id, or None if it stores none.
+def logged_outcome(record: Record | None, request: RequestId | None, replicas: tuple[str, ...]) -> LoggedResult | None:
+    """Return the outcome that a committed record stores for a request id, or None if there is no id or outcome.
 
     `replicas` are the names of the replicas that committed the record.
     """
-    result = look_up(record, request_id)
-    if isinstance(result, RequestStatus):
+    if request is None or isinstance(result := look_up(record, request), RequestStatus):
         return None
     if isinstance(result, int):
         return WriteOk(result, len(replicas), replicas)

@@ -27,7 +27,7 @@ from kvstore.cluster.protocol.messages.replication import (
 from kvstore.cluster.repair.anti_entropy.differences import Difference, ballot_of
 from kvstore.cluster.repair.anti_entropy.peer_session import PeerSession
 from kvstore.cluster.runtime.byte_pool import in_chunks
-from kvstore.cluster.runtime.tasks import set_result_once
+from kvstore.cluster.runtime.tasks import await_callback
 from kvstore.cluster.runtime.workers import batched
 from kvstore.storage.ballot import NONE
 from kvstore.storage.engine import RowSummary
@@ -131,9 +131,8 @@ async def _copy_newer_record(session: PeerSession, difference: Difference, recor
 
 async def _clear_promise(session: PeerSession, key: bytes, record: Record) -> bool:
     """Run a full consensus round, because a replica has rejected the record after promising a higher ballot."""
-    outcome: asyncio.Future[object] = asyncio.get_running_loop().create_future()
-    clear_promise(session.services.context, session.services.topology(), key, record, partial(set_result_once, outcome))
-    is_cleared = isinstance(await outcome, ReadBackResult)
+    clear = partial(clear_promise, session.services.context, session.services.topology(), key, record)
+    is_cleared = isinstance(await await_callback(clear), ReadBackResult)
     session.counters.keys_cleared += is_cleared
     return is_cleared
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import partial
 from typing import Any, Literal, TypeVar
@@ -19,7 +18,7 @@ from kvstore.cluster.model.policies import POLICIES_KEY
 from kvstore.cluster.model.requests import ListRequest, ReadRequest, ReplicasUnavailable, WriteRequest
 from kvstore.cluster.node import ClusterNode, version_of
 from kvstore.cluster.protocol.messages.repair import PartitionRepaired
-from kvstore.cluster.runtime.tasks import set_result_once
+from kvstore.cluster.runtime.tasks import await_callback
 from kvstore.cluster.snapshots.errors import TooFewReplicas
 from kvstore.cluster.transactions.outcomes import TransactionRequest
 from kvstore.cluster.watching.events import WatchSubscriber, WatchUnavailable
@@ -84,7 +83,7 @@ class ClusterOperations:
     call does not undo the messages that it has sent. The caller must have validated the consistency level, the quorum
     size, and the sizes of keys and values.
 
-    Reads and writes go straight to the methods of ClusterNode, or to those of _NotServing. The attributes for them
+    Reads and writes go straight to the methods of RequestRouter, or to those of _NotServing. The attributes for them
     change with the node's membership, so do not keep their values. Locks and votes use cluster/locks/service.py.
     """
 
@@ -95,19 +94,19 @@ class ClusterOperations:
         self._not_serving = _NotServing(state)
         self.admin = cluster.admin
         self.token_store = NodeTokenStore(state, cluster)
-        self.limit_append = cluster.enforcer.limit_append
-        self.violation_of = cluster.enforcer.violation_of
-        self.write_above = cluster.write_above
+        self.limit_append = cluster.router.enforcer.limit_append
+        self.violation_of = cluster.router.enforcer.violation_of
+        self.write_above = cluster.router.write_above
         state.subscribe(self._choose_target)
 
     def _choose_target(self) -> None:
-        target = self._cluster if self._state.is_serving else self._not_serving
+        target = self._cluster.router if self._state.is_serving else self._not_serving
         self.begin_read = target.begin_read
         self.begin_write = target.begin_write
         self.begin_writes = target.begin_writes
         self.begin_change = target.begin_change
         self.transact = target.transact
-        self.list = target.page
+        self.list = self._cluster.lister.page if self._state.is_serving else self._not_serving.page
         self.sizes = self._cluster.sizes if self._state.is_serving else self._not_serving
 
     def for_snapshots(self) -> ClusterNode:
@@ -183,6 +182,4 @@ class ClusterOperations:
 
 async def await_outcome(begin: Callable[[T, OnOutcome], None], request: T) -> Any:
     """Call a callback-based method of ClusterOperations, such as begin_read, and wait for its outcome."""
-    outcome: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
-    begin(request, partial(set_result_once, outcome))
-    return await outcome
+    return await await_callback(partial(begin, request))

@@ -43,7 +43,7 @@ class NodeTokenStore:
     async def _read(self, level: Level, needed: int, timeout_s: float) -> TableVersion | None:
         if not self._state.is_serving:
             return None
-        found = await self._cluster.read(ReadRequest(TOKENS_KEY, level, needed, timeout_s))
+        found = await self._cluster.router.read(ReadRequest(TOKENS_KEY, level, needed, timeout_s))
         return _table_in(found.record) if isinstance(found, ReadOk) else None
 
     def load(self) -> bytes:

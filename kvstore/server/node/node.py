@@ -191,7 +191,7 @@ class Node:
             topology=self._state.topology,
             engine=self.database.engine,
             commits=self.database.commits,
-            transport=self._transport,
+            direct_transport=self._transport,
             clock=self._clock,
             random=self._random,
             tasks=self._tasks,
@@ -213,7 +213,8 @@ class Node:
         """Start collecting the node's statistics, and register its Prometheus metrics."""
         cluster = self._cluster
         stats = NodeStats(cluster, self._commit_timer, self._metrics, self._config.data)
-        cluster.attach_stats(stats.record_round_trip, stats.sample)
+        cluster.heartbeats.on_round_trip = stats.record_round_trip
+        cluster.dispatcher.collect_stats = stats.sample
         self._tasks.spawn(stats.run(), "measure event loop lag")
         register_node_metrics(self._metrics, NodeParts(cluster, self._view, stats, tls))
 

@@ -17,13 +17,13 @@ class FastPathProposer(Proposer):
     has_started = False
 
     def run(self) -> Steps:
-        prepared = None if self.has_started else self._prepared.take(self.key)
+        prepared = None if self.has_started else self.prepared.take(self.key)
         self.has_started = True
         if prepared is None:
             return (yield from super().run())
-        accept = fast_path_accept(self.key, self.change, prepared, self._new_ballot(prepared.ballot))
+        accept = fast_path_accept(self.key, self.change, prepared, self.new_ballot(prepared.ballot))
         if accept is None:
-            self._prepared.put(self.key, *prepared)
+            self.prepared.put(self.key, *prepared)
             return (yield from super().run())
         self.sent = accept.record.version
         # In the product, one replica that omits the write ends the wait. Model that by sometimes stopping at one grant.
@@ -36,7 +36,7 @@ class FastPathProposer(Proposer):
         if len(accepted) < self.majority:
             return (yield from self.resume(accept))
         if all(reply.promised_next for _, reply in accepted):
-            self._prepared.put(self.key, accept.next_ballot, accept.record)
+            self.prepared.put(self.key, accept.next_ballot, accept.record)
         return Chosen(accept.record, tuple(node_id for node_id, _ in accepted))
 
 
@@ -47,16 +47,16 @@ class PlainPromiseProposer(FastPathProposer):
 
     def run(self) -> Steps:
         change = self.change
-        if not self.is_first or not self.is_plain_put(change) or self.key in self._prepared._ballots:
+        if not self.is_first or not self.is_plain_put(change) or self.key in self.prepared._ballots:
             self.is_first = False
             return (yield from super().run())
         self.is_first = False
-        ballot = self._new_ballot(NONE)
+        ballot = self.new_ballot(NONE)
         replies = yield SendRequest(Prepare(self.key, ballot), self.majority, grants=_is_plain)
         if sum(_is_plain(reply) for _, reply in replies) < self.majority:
             return (yield from super().run())
         assert isinstance(change, PutChange)
-        accept = accept_after_promises(self.key, change, ballot, self._new_ballot(ballot))
+        accept = accept_after_promises(self.key, change, ballot, self.new_ballot(ballot))
         self.sent = accept.record.version
         return (yield from self._send(accept, self.majority))
 
@@ -72,9 +72,9 @@ class SummaryComparingProposer(FastPathProposer):
     def run(self) -> Steps:
         is_first = self.is_first
         self.is_first = False
-        if not is_first or isinstance(self.change, Merge | ReadBack) or self.key in self._prepared._ballots:
+        if not is_first or isinstance(self.change, Merge | ReadBack) or self.key in self.prepared._ballots:
             return (yield from super().run())
-        ballot = self._new_ballot(NONE)
+        ballot = self.new_ballot(NONE)
         replies = yield SendRequest(Prepare(self.key, ballot), self.majority, grants=_is_plain)
         summaries = {
             node_id: summary_of(reply.record, reply.watermark) for node_id, reply in replies if _is_plain(reply)
@@ -83,15 +83,15 @@ class SummaryComparingProposer(FastPathProposer):
         if len(summaries) < self.majority or prepared is None:
             return (yield from super().run())
         self.has_started = True
-        accept = fast_path_accept(self.key, self.change, prepared, self._new_ballot(ballot))
+        accept = fast_path_accept(self.key, self.change, prepared, self.new_ballot(ballot))
         if accept is None:
-            self._prepared.put(self.key, *prepared)
+            self.prepared.put(self.key, *prepared)
             return (yield from Proposer.run(self, tuple(summaries)))
         self.sent = accept.record.version
         return (yield from self._send(accept, self.majority))
 
     def prepared_from(self, ballot: int, summaries: list[RecordSummary]) -> PreparedBallot | None:
-        return prepared_from(ballot, self._prepared.own_state(self.key), summaries)
+        return prepared_from(ballot, self.prepared.own_state(self.key), summaries)
 
 
 def _is_plain(reply: PeerResult) -> bool:
@@ -103,12 +103,12 @@ class UnpreparedProposer(FastPathProposer):
 
     def run(self) -> Steps:
         change = self.change
-        if self.has_started or not self.may_skip_prepare(change) or self.key in self._prepared._ballots:
+        if self.has_started or not self.may_skip_prepare(change) or self.key in self.prepared._ballots:
             return (yield from super().run())
         self.has_started = True
         assert isinstance(change, PutChange)
-        ballot = self._new_ballot(NONE)
-        accept = accept_after_promises(self.key, change, ballot, self._new_ballot(ballot))
+        ballot = self.new_ballot(NONE)
+        accept = accept_after_promises(self.key, change, ballot, self.new_ballot(ballot))
         self.sent = accept.record.version
         return (yield from self._send(accept, self.majority))
 

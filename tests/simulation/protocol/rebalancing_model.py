@@ -37,7 +37,7 @@ from kvstore.cluster.protocol.messages.replication import (
     WrongEpoch,
 )
 from kvstore.cluster.protocol.prepared import PreparedBallots
-from kvstore.cluster.protocol.quorum import Quorum, VoteCounter, VoteResult, quorum_of
+from kvstore.cluster.protocol.quorum import Quorum, VoteCounter, VoteResult
 from kvstore.cluster.protocol.reader import Agreed, StrongRead
 from kvstore.cluster.protocol.steps import Backoff, Replies, SendRequest
 from kvstore.cluster.protocol.writes.fast_path import accept_after_promises
@@ -341,7 +341,7 @@ class RebalancingModel:
         node_ids = step.node_ids or run.topology.replicas_of(KEY)
         votes = len if type(step) is SingleSetRequest else self._votes(run.topology)
         run.step = step
-        run.quorum = quorum_of(step.needed, node_ids, votes)
+        run.quorum = Quorum(step.needed, node_ids, votes)
         run.replies = []
         for node_id in self.random.sample(node_ids, len(node_ids)):
             is_cut = (

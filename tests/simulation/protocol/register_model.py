@@ -23,6 +23,7 @@ from dataclasses import dataclass, field
 from random import Random
 from typing import Any
 
+from kvstore.cluster.model import changes
 from kvstore.cluster.model.changes import FORCED_READ_BACK, Merge, PutChange, ReadBack
 from kvstore.cluster.model.requests import (
     ALWAYS,
@@ -372,7 +373,7 @@ class RegisterModel:
     def _note_fence(self, change: PutChange, number: int, end: Chosen | ChangeRejected) -> None:
         if isinstance(end, Chosen):
             self.reported_fences.append((end.record.version, False, number))
-        elif end.record is not None and (seen := change.highest_fence_seen(end.record)) > number:
+        elif end.record is not None and (seen := changes.highest_fence_seen(end.record, change.fence)) > number:
             self.reported_fences.append((end.record.version, True, seen))
 
     def keeps_fences(self) -> bool:
@@ -442,7 +443,7 @@ class RegisterModel:
             record,
             needed=needed,
             majority=MAJORITY,
-            replicas=REPLICAS,
+            node_ids=range(REPLICAS),
             name_of=lambda node_id: f"n{node_id}",
             may_defer=self.options.deferred_writes and needed == 1,
         )
@@ -614,7 +615,7 @@ class RegisterModel:
         run.number += 1
         grant = step.request.reply_type
         run.grants = step.grants or (lambda reply: type(reply) is grant)
-        run.quorum = Quorum(step.needed, len(node_ids))
+        run.quorum = Quorum(step.needed, node_ids)
         run.replies = []
         for node_id in node_ids:
             if node_id == run.node and self.random.random() < self.options.own_first:
@@ -694,7 +695,7 @@ class RegisterModel:
             return
         if reply is not None:
             run.replies.append((node_id, reply))
-        if run.quorum.add(reply is not None and run.grants(reply)) is VoteResult.PENDING:
+        if run.quorum.add(reply is not None and run.grants(reply), node_id) is VoteResult.PENDING:
             return
         run.quorum = None
         if self.random.random() < self.options.crash:

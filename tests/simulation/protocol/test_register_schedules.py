@@ -112,7 +112,7 @@ class IgnoresWatermark(Proposer):
 
     def _promises(self, replies: Replies) -> list[tuple[int, Record | None]]:
         promises = super()._promises(replies)
-        self._watermark = NONE
+        self._reported_watermark = NONE
         return promises
 
 

@@ -44,7 +44,7 @@ class WrongClockModel(RegisterModel):
                 record,
                 needed=needed,
                 majority=MAJORITY,
-                replicas=REPLICAS,
+                node_ids=range(REPLICAS),
                 name_of=lambda node_id: f"n{node_id}",
                 horizon=lambda ballot: ballot + (ALLOWED_OFFSET << NODE_ID_BITS),
             )

@@ -437,7 +437,7 @@ async def test_internal_keys_are_listed_in_pages() -> None:
     after: bytes | None = None
     while True:
         request = ListRequest(b"\0lock/", after, 10, True, Level.STRONG, 2, 5.0)
-        page = await cluster.nodes[1].page(request)
+        page = await cluster.nodes[1].lister.page(request)
         assert isinstance(page, ListOk)
         found += [entry.key for entry in page.entries]
         after = page.next_after
@@ -455,11 +455,13 @@ async def test_ungranted_fence_below_the_current_fence_is_a_conflict() -> None:
     def write(number: int) -> WriteRequest:
         return WriteRequest(b"key", b"v", "", Level.STRONG, majority, 5.0, fence=FencingToken("lock", number))
 
-    assert isinstance(await cluster.nodes[1].write(write(granted.fence - 1)), InvalidFence)  # The key has no fence yet.
-    written = await cluster.nodes[1].write(write(granted.fence))
+    assert isinstance(
+        await cluster.nodes[1].router.write(write(granted.fence - 1)), InvalidFence
+    )  # The key has no fence yet.
+    written = await cluster.nodes[1].router.write(write(granted.fence))
     assert isinstance(written, WriteOk)
     for node_id in range(3):
-        refused = await cluster.nodes[node_id].write(write(granted.fence - 1))
+        refused = await cluster.nodes[node_id].router.write(write(granted.fence - 1))
         assert isinstance(refused, Conflict)
         assert (refused.fence, refused.version) == (granted.fence, written.version)
-    assert isinstance(await cluster.nodes[1].write(write(granted.fence + 1)), InvalidFence)
+    assert isinstance(await cluster.nodes[1].router.write(write(granted.fence + 1)), InvalidFence)

@@ -7,7 +7,8 @@ import asyncio
 import pytest
 
 from kvstore.cluster.coordination import hints as hints_module
-from kvstore.cluster.coordination.hints import IN_FLIGHT, RATE_PER_S, REPLY_TIMEOUT_S, stored_size
+from kvstore.cluster.coordination.displaced_writes import stored_size
+from kvstore.cluster.coordination.hints import IN_FLIGHT, RATE_PER_S, REPLY_TIMEOUT_S
 from kvstore.cluster.coordination.outages import POLL_S
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.requests import ReadOk, ReplicasUnavailable, Unknown, WriteOk

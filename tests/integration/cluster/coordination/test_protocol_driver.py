@@ -60,10 +60,10 @@ class ProtocolRun:
             context,
             b"key",
             steps,
-            ALL,
             _now_s() + timeout_s,
             self._finish("ended"),
             lambda: self._finish("expired")(None),
+            node_ids=ALL,
         ).start()
 
     def _finish(self, status: str) -> Callable[[Any], None]:

@@ -87,7 +87,7 @@ class RequestPath:
             return list(await asyncio.gather(*(cluster.put(0, key, value, **options) for key in keys)))  # type: ignore[arg-type]
         reported = BatchOutcomes()
         requests = [WriteRequest(key, value, "", self.level, 2, timeout_s, condition) for key in keys]
-        cluster.nodes[0].begin_writes(requests, timeout_s, reported)
+        cluster.nodes[0].router.begin_writes(requests, timeout_s, reported)
         await until(lambda: len(reported) == len(keys), timeout_s + 0.5)
         return [reported[index] for index in range(len(keys))]
 

@@ -30,13 +30,13 @@ async def with_policy(policy: Policy) -> Cluster:
 async def write(cluster: Cluster, letter: bytes | None) -> None:
     node = cluster.nodes[0]
     request = WriteRequest(KEY, letter and letter * 1_000, "", Level.STRONG, 2, 5.0)
-    enforcer = PolicyEnforcer(node.services, node.policies, node.coordinator, node.transact)
+    enforcer = PolicyEnforcer(node.services, node.policies, node.coordinator, node.router.transact)
     assert isinstance((await enforcer.write([request], 5.0, None))[0], WriteOk)
 
 
 async def stored(cluster: Cluster, prefix: bytes = VALUE_PREFIX) -> list[bytes]:
     """Return the first byte of each stored value."""
-    page = await cluster.nodes[1].page(ListRequest(prefix, None, 100, True, Level.STRONG, 2, 5.0))
+    page = await cluster.nodes[1].lister.page(ListRequest(prefix, None, 100, True, Level.STRONG, 2, 5.0))
     return [row.value[:1] for row in page.entries]
 
 
@@ -95,7 +95,9 @@ async def test_head_stays_short_unless_a_member_would_drop_its_pages(protocol: i
     for _ in range(30):
         cluster.nodes[0].peer_health.protocols |= {1: HISTORY_PAGES_PROTOCOL, 2: protocol}
         await write(cluster, b"a")
-    (head,) = (await cluster.nodes[1].page(ListRequest(HISTORY_PREFIX, None, 9, True, Level.STRONG, 2, 5.0))).entries
+    (head,) = (
+        await cluster.nodes[1].lister.page(ListRequest(HISTORY_PREFIX, None, 9, True, Level.STRONG, 2, 5.0))
+    ).entries
     assert len(History.decode(KEY, head.value).entries) == head_entries
     assert len((await cluster.nodes[2].history.entries(KEY, 0, None, 100, 5.0))[0]) == 30
 

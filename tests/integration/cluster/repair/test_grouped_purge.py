@@ -129,7 +129,7 @@ async def test_weak_listing_sees_a_late_delete_below_the_gc_watermark():
         await node.replica.partitions.purge(0, watermark, 0)
     for node_id in (0, 1):
         assert isinstance(await cluster.send(node_id, Accept(b"key", Record(late, late, False, None), NONE)), Accepted)
-    page = await cluster.nodes[2].page(ListRequest(b"", None, 10, True, Level.WEAK, 2, 5.0))
+    page = await cluster.nodes[2].lister.page(ListRequest(b"", None, 10, True, Level.WEAK, 2, 5.0))
     assert page.entries == []
 
 

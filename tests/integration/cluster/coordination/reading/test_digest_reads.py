@@ -244,7 +244,7 @@ async def test_late_digest_reply_is_ignored() -> None:
     cluster.network.add_rule(Delivery.DELIVERED, ReadRecord, target=1, reply_delay_s=1)
     replied: list[ReadOutcome] = []
     for key in KEYS:
-        cluster.nodes[0].begin_read(ReadRequest(key, Level.STRONG, 2, 5.0), replied.append)
+        cluster.nodes[0].router.begin_read(ReadRequest(key, Level.STRONG, 2, 5.0), replied.append)
     await asyncio.sleep(3)
     assert sorted(map(str, values_of(replied))) == sorted(str(b"value of " + key) for key in KEYS)
 
@@ -286,7 +286,7 @@ async def test_failing_read_callback_does_not_block_other_reads() -> None:
     def fail(outcome: ReadOutcome) -> None:
         raise RuntimeError("this callback fails")
 
-    cluster.nodes[0].begin_read(ReadRequest(KEYS[0], Level.STRONG, 2, 5.0), fail)
+    cluster.nodes[0].router.begin_read(ReadRequest(KEYS[0], Level.STRONG, 2, 5.0), fail)
     elapsed_s, outcomes = await timed(get_all(cluster, KEYS))
     assert values_of(outcomes) == [b"value of " + key for key in KEYS]
     assert elapsed_s < 0.1

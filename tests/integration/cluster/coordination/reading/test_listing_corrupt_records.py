@@ -94,7 +94,7 @@ async def test_later_page_with_a_corrupt_record_comes_from_another_replica(level
     found: list[bytes] = []
     after: bytes | None = None
     while True:
-        page = await cluster.nodes[2].page(ListRequest(b"key-", after, 3, True, level, 1, 5.0))
+        page = await cluster.nodes[2].lister.page(ListRequest(b"key-", after, 3, True, level, 1, 5.0))
         found += listed_keys(page)
         assert isinstance(page, ListOk)
         if page.next_after is None:

@@ -24,7 +24,7 @@ EVERYTHING = ListRequest(b"", None, 1_000, True, Level.STRONG, 2, 5.0)
 async def all_pages(node, request):
     pages = []
     while True:
-        page = await node.page(request)
+        page = await node.lister.page(request)
         assert isinstance(page, ListOk), page
         assert len(page.entries) <= request.limit
         pages.append(page)
@@ -97,9 +97,9 @@ async def test_ranges_directions_and_delimiters_match_a_model(count, fault, monk
 async def test_reverse_listing_needs_a_quorum_of_upgraded_nodes(monkeypatch):
     cluster = await form_cluster()
     run_older_release(cluster, 1, monkeypatch)
-    assert isinstance(await cluster.nodes[0].page(replace(EVERYTHING, reverse=True)), ListOk)
+    assert isinstance(await cluster.nodes[0].lister.page(replace(EVERYTHING, reverse=True)), ListOk)
     cluster.network.cut_off(2)
-    refused = await cluster.nodes[0].page(replace(EVERYTHING, reverse=True))
+    refused = await cluster.nodes[0].lister.page(replace(EVERYTHING, reverse=True))
     assert isinstance(refused, ReplicasUnavailable)
     assert "upgrade" in refused.reason
 

@@ -70,7 +70,7 @@ def start_batch(
 ) -> BatchOutcomes:
     reported = BatchOutcomes()
     requests = [WriteRequest(key, value, "", Level.STRONG, 2, timeout_s, condition) for key in keys]
-    cluster.nodes[0].begin_writes(requests, timeout_s, reported)
+    cluster.nodes[0].router.begin_writes(requests, timeout_s, reported)
     return reported
 
 
@@ -117,7 +117,7 @@ async def test_batches_that_wait_for_the_same_keys_share_proposals() -> None:
 async def test_batch_prepares_first_while_another_node_sends_weak_writes() -> None:
     cluster, keys = await with_new_keys()
     await asyncio.sleep(QUIET_PERIOD_S + 1)
-    await cluster.nodes[1].write(WriteRequest(keys[0], b"weak", "", Level.WEAK, 3, 5.0))
+    await cluster.nodes[1].router.write(WriteRequest(keys[0], b"weak", "", Level.WEAK, 3, 5.0))
     recorded = record_requests(cluster)
     await put_batch(cluster, keys, b"strong")
     prepares = [request for _, request in recorded if isinstance(request, PrepareMany)]
@@ -212,7 +212,7 @@ async def test_put_skipped_by_one_replica_does_not_split_the_outcomes_of_the_oth
     cluster.network.add_rule(Delivery.DELIVERED, AcceptMany, target=2, reply_delay_s=0.01)
     calls: list[WriteOutcomes] = []
     requests = [WriteRequest(key, b"new", "", Level.STRONG, 2, 5.0) for key in keys]
-    cluster.nodes[0].begin_writes(requests, 5.0, calls.append)
+    cluster.nodes[0].router.begin_writes(requests, 5.0, calls.append)
     await asyncio.sleep(1.0)
     assert sorted(len(outcomes) for outcomes in calls) == [1, COUNT - 1]
 
@@ -248,7 +248,7 @@ async def test_callback_that_fails_synchronously_does_not_lose_other_outcomes() 
         raise RuntimeError("this callback fails")
 
     requests = [WriteRequest(key, b"new", "", Level.STRONG, 2, 1.0) for key in MANY_KEYS[:20]]
-    cluster.nodes[0].begin_writes(requests, 1.0, report)
+    cluster.nodes[0].router.begin_writes(requests, 1.0, report)
     await asyncio.sleep(2.0)
     assert {type(outcome) for outcome in reported.values()} == {WriteOk, ReplicasUnavailable}
     assert len(reported) == 20
@@ -299,7 +299,7 @@ async def test_batches_keep_their_guarantees_under_random_faults(seed: int) -> N
             )
             for key in random.sample(MANY_KEYS[:60], random.randrange(1, 60))
         ]
-        random.choice(nodes).begin_writes(requests, timeout_s, reported)
+        random.choice(nodes).router.begin_writes(requests, timeout_s, reported)
         batches.append((requests, reported, loop.time() + timeout_s))
         await asyncio.sleep(random.choice([0, 0, 0.001, 0.02, 0.1]))
     network.heal()

@@ -67,7 +67,7 @@ def start_batch(
     requests = [
         WriteRequest(key, value, "", Level.STRONG, needed, 99.0, (conditions or {}).get(key, ALWAYS)) for key in keys
     ]
-    cluster.nodes[via].begin_writes(requests, timeout_s, reported)
+    cluster.nodes[via].router.begin_writes(requests, timeout_s, reported)
     return reported
 
 
@@ -227,7 +227,7 @@ async def test_failing_callback_does_not_lose_other_outcomes() -> None:
         raise RuntimeError("this callback fails")
 
     requests = [WriteRequest(key, b"new", "", Level.STRONG, 2, 5.0) for key in KEYS]
-    cluster.nodes[0].begin_writes(requests, 5.0, report)
+    cluster.nodes[0].router.begin_writes(requests, 5.0, report)
     await asyncio.sleep(1.0)
     assert len(reported) == len(KEYS)
     assert all(isinstance(outcome, WriteOk) for outcome in reported.values())
@@ -361,8 +361,10 @@ def operations_of(cluster: Cluster) -> SimpleNamespace:
     """Return what a batch needs of ClusterOperations, for keys without a policy."""
     node = cluster.nodes[0]
     return SimpleNamespace(
-        begin_read=node.begin_read,
-        begin_writes=lambda requests, timeout_s, on_outcomes, _: node.begin_writes(requests, timeout_s, on_outcomes),
+        begin_read=node.router.begin_read,
+        begin_writes=lambda requests, timeout_s, on_outcomes, _: node.router.begin_writes(
+            requests, timeout_s, on_outcomes
+        ),
     )
 
 

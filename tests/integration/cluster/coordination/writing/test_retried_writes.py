@@ -31,7 +31,7 @@ async def test_retry_gets_the_first_result_after_a_plain_write(event: str, later
     request = retry_safe_put(cluster, key)
     if event == "primary returns":  # Only the other replicas will have the request id.
         directory = await cluster.kill(0)
-    first = await cluster.nodes[1].write(request)
+    first = await cluster.nodes[1].router.write(request)
     await asyncio.sleep(ROUND_TRIP_S)
     if event == "primary returns":
         await cluster.start_node(0, directory)
@@ -41,7 +41,7 @@ async def test_retry_gets_the_first_result_after_a_plain_write(event: str, later
     else:
         cluster.nodes[0].prepared.clear()
     later = await cluster.put(1, key, later_value)
-    retry = await cluster.nodes[1].write(request)
+    retry = await cluster.nodes[1].router.write(request)
     first_version, later_version, retry_version = assert_written([first, later, retry])
     assert retry_version == first_version < later_version
     found = await cluster.get(2, key)
@@ -54,7 +54,7 @@ async def test_plain_puts_do_not_read_uncached_records_whose_request_ids_are_old
     cluster = await form_cluster()
     keys = keys_with_same_replicas(cluster, 3)
     for key in keys:
-        assert isinstance(await cluster.nodes[1].write(retry_safe_put(cluster, key)), WriteOk)
+        assert isinstance(await cluster.nodes[1].router.write(retry_safe_put(cluster, key)), WriteOk)
     await asyncio.sleep(RECENT_RECORD_MS / 1000 + 1)
     cluster.nodes[0].primary.contention.note_other_proposer()
     for key in keys:

@@ -241,7 +241,7 @@ async def test_write_is_not_sent_if_too_few_replicas_remain_at_the_end_of_the_ti
     cluster = await with_cached_keys()
     node = cluster.nodes[0]
     outcomes = list[WriteOutcome]()
-    node.begin_write(WriteRequest(KEYS[0], b"new", "", Level.WEAK, 2, 0.5), outcomes.append)
+    node.router.begin_write(WriteRequest(KEYS[0], b"new", "", Level.WEAK, 2, 0.5), outcomes.append)
     cluster.network.cut_off(1)
     cluster.network.cut_off(2)
     if not is_own_healthy:

@@ -22,7 +22,7 @@ def test_refusal_because_of_the_watermark_counts_as_an_acknowledgement() -> None
 
 def test_weak_write_succeeds_if_the_merge_finds_it_superseded_by_the_watermark() -> None:
     write = WeakWrite(
-        b"k", weak_record(WATERMARK), needed=1, majority=2, replicas=3, name_of=lambda node_id: f"n{node_id}"
+        b"k", weak_record(WATERMARK), needed=1, majority=2, node_ids=range(3), name_of=lambda node_id: f"n{node_id}"
     )
     steps: Generator[Any, Any, Any] = write.run()
     next(steps)

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import asyncio
 
-from kvstore.cluster.coordination.driver import OnOutcome
-from kvstore.cluster.coordination.hints import stored_size
-from kvstore.cluster.coordination.writing.displaced_writes import (
+from kvstore.cluster.coordination.displaced_writes import (
     CONCURRENT_MERGES_MAX,
     FAILURES_MAX,
     INTERVAL_S,
     MERGE_TIMEOUT_S,
+    stored_size,
 )
+from kvstore.cluster.coordination.driver import OnOutcome
 from kvstore.cluster.model.requests import ReadOk, TimedOut, WriteOk
 from kvstore.cluster.protocol.messages.replication import Accept, Change, Prepare, ReadRecord
 from kvstore.storage.record import Record

@@ -14,9 +14,7 @@ import asyncio
 from collections import Counter, deque
 from collections.abc import Callable
 from functools import partial
-from itertools import filterfalse
 
-from kvstore.cluster.coordination.hints import stored_size
 from kvstore.cluster.coordination.outages import POLL_S
 from kvstore.cluster.coordination.pending_versions import PendingVersions
 from kvstore.cluster.coordination.services import NodeServices
@@ -34,7 +32,6 @@ from kvstore.cluster.protocol.messages.replication import (
 from kvstore.cluster.runtime.clock import sleep_to_tick
 from kvstore.cluster.runtime.tasks import call_safely
 from kvstore.storage.ballot import NONE, node_id_of, unix_ms_of
-from kvstore.storage.keyspace import partition_of
 from kvstore.storage.record import Record
 
 INTERVAL_S = 0.5
@@ -55,8 +52,16 @@ MERGE_TIMEOUT_S = 5.0
 """The timeout for re-proposing one weak write that a replica rejected or overwrote. After a timeout it is retried
 later.
 """
+OVERHEAD_BYTES = 512
+"""The size that an undelivered write is charged in addition to its key and value, for its row and its entry in memory.
+"""
 
 OnMerged = Callable[[WriteOk], None]
+
+
+def stored_size(key: bytes, record: Record) -> int:
+    """Return the number of bytes that an undelivered write counts toward the size limit of the hint store."""
+    return OVERHEAD_BYTES + len(key) + len(record.value or b"")
 
 
 class DisplacedWrites:
@@ -71,12 +76,13 @@ class DisplacedWrites:
         self._context = services.context
         self._topology = services.topology
         self._services = services
+        self._partition_of = services.trees.partition_of
         self._delete_from_disk = services.commits.drop_displaced
         self.on_added = on_added
         self._records: dict[bytes, dict[int, Record]] = {}
         self.deferred: dict[bytes, Record] = {}
         """The newest deferred write of each key that has one."""
-        self._superseded = superseded
+        self.superseded = superseded
         self._in_flight = Counter[bytes]()
         """The number of running proposals for each key that has any."""
         self._retrying: dict[bytes, int] = {}
@@ -121,7 +127,7 @@ class DisplacedWrites:
         self.add(key, record)
         if node_id_of(record.version) == self._services.node_id:
             self._mark_deferred(key, record)
-            self._superseded.outages.note_missed(record.version)
+            self.superseded.outages.note_missed(record.version)
 
     def add_rejected_hint(self, key: bytes, record: Record, on_stored: Callable[[], None]) -> None:
         """Store the write of a hint on disk, and then merge it without a pause, because it has waited already."""
@@ -219,13 +225,12 @@ class DisplacedWrites:
     def _on_merge_outcome(self, key: bytes, record: Record, on_merged: OnMerged | None, outcome: ChangeOutcome) -> None:
         if not isinstance(outcome, WriteOk | ReadBackResult):
             if self._is_deferred(key, record):
-                down = filterfalse(self._context.transport.is_alive, self._topology().by_node_id)
-                self._superseded.outages.note_missed(record.version, down)
+                self.superseded.outages.note_missed(record.version, self._services.down_members(self._topology()))
             self._finish(key, None)
             return
         committed = outcome.record if isinstance(outcome, ReadBackResult) else None
         if committed is not None and self._is_deferred(key, record):
-            self._superseded.on_rejected(key, record.version, committed.value_version)
+            self.superseded.on_rejected(key, record.version, committed.value_version)
         # If a majority already had the write, nothing was proposed, and the replica that rejected it still lacks it.
         if (committed is not None and committed.version == record.version) or self._would_vanish(key, record, outcome):
             self._propose(key, FORCED_READ_BACK, partial(self._on_repaired, key, record.version))
@@ -301,6 +306,3 @@ class DisplacedWrites:
             self._delete_from_disk(key, old)
         if not records:
             self._records.pop(key, None)
-
-    def _partition_of(self, key: bytes) -> int:
-        return partition_of(key, self._topology().partitions)
