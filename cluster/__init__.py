@@ -3,12 +3,14 @@
 Start reading at node.py, whose ClusterNode is the interface to the server, and at assembly.py, which shows how the
 components fit together. The subpackages form layers, and each imports only from the layers below it:
 
+    outbox                                                     weak increments and appends that wait for a quorum
     history                                                    policies for prefixes, and the history of keys
     rebalancing, snapshots, transactions, watching, tracing    features that are built on reads and writes
     locks, recovery, repair                                    locks, and keeping replicas complete and equal
+    monitors                                                   the checks of this node's disk and clock
     coordination                                               executes reads and writes across replicas
-    link, replica, monitors                                    connections, this node's data, its disk and clock
-    membership, admission                                      topology, node health and overload protection
+    link, replica                                              connections, and this node's data
+    membership, admission, write_path                          topology, health, overload, and the hooks of writes
     protocol                                                   messages and the CASPaxos algorithms, without I/O
     model                                                      requests, outcomes and changes, shared with the client
     runtime                                                    clocks, tasks and other utilities

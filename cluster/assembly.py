@@ -210,7 +210,6 @@ class NodeComponents(ABC):
             self.services,
             self.traffic,
             directory_identity=self.directory_identity,
-            clock_offset_max_s=self.clock_offset_max_s,
             scrub_period_s=self.scrub_period_s,
             on_changed=self._send_heartbeats,
             on_lost=self.topology_register.mark_votes_lost,
@@ -248,9 +247,7 @@ class NodeComponents(ABC):
         self.anti_entropy = AntiEntropy(
             self.services, self.anti_entropy_interval_s, self.gc_participant.adopt_watermark
         )
-        self.tombstone_gc = TombstoneCollector(
-            self.services, self.anti_entropy.comparer, self.purge_after_s, self.clock_offset_max_s
-        )
+        self.tombstone_gc = TombstoneCollector(self.services, self.anti_entropy.comparer, self.purge_after_s)
 
     def _build_watches(self) -> None:
         peer_requests = WatchRequester(self.services, self.coordinator.read, self.sizes)

@@ -31,6 +31,7 @@ from kvstore.cluster.link.span_recorder import RecordedWait
 from kvstore.cluster.link.tls import TlsConnectionError, TlsLayer, connect
 from kvstore.cluster.membership.topology import Member, Topology, encode_topology
 from kvstore.cluster.protocol.messages.replication import (
+    STREAMED_REPLIES,
     AcceptMany,
     NoReply,
     PeerRequest,
@@ -324,7 +325,7 @@ class _OutgoingConnection(DiallingConnection):
             if number not in self._in_flight:
                 continue
             on_reply, wait = self._in_flight[number]
-            if not has_more(reply):
+            if not (type(reply) in STREAMED_REPLIES and has_more(reply)):
                 del self._in_flight[number]
                 if wait is not None:
                     self._local.recorder.end(wait, self.heard_s, replies.sent_s)

@@ -182,7 +182,7 @@ class Acceptor:
 
     def with_fences_of(self, record: Record, other: Record) -> Record:
         """Return `record` with the fencing tokens of `other` merged in, or the same object if they add nothing."""
-        return record.with_fences(other.fences)
+        return record if other.fences is None else record.with_fences(other.fences)
 
     def with_requests_of(self, record: Record, earlier: Record) -> Record:
         """Return `record` with the request ids of the record `earlier` added, so that retries are still recognised.

@@ -48,11 +48,11 @@ class ResolvedKey(NamedTuple):
 class RecoveryRounds:
     """Picks safe ballots for recovery, and runs consensus rounds among the other replicas of a key."""
 
-    def __init__(self, services: NodeServices, clock_offset_max_s: float) -> None:
+    def __init__(self, services: NodeServices) -> None:
         self._services = services
         self._context = services.context
         self._topology = services.topology
-        self._offset_ms = int(clock_offset_max_s * 1000)
+        self._offset_ms = int(services.clock_offset_max_s * 1000)
         self.peer_ballots: dict[int, int] = {}
         """The highest ballot that each peer has reported, by node id."""
 

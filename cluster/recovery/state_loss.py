@@ -70,7 +70,6 @@ class StateLossDetector:
         traffic: TrafficMeter,
         *,
         directory_identity: str,
-        clock_offset_max_s: float,
         scrub_period_s: float,
         on_changed: Callable[[], None],
         on_lost: Callable[[], None],
@@ -81,7 +80,6 @@ class StateLossDetector:
             services: The shared components of this node.
             traffic: The measure of client traffic, for which the scrub slows down.
             directory_identity: A string that differs between a data directory and any copy of that directory.
-            clock_offset_max_s: The largest tolerated offset of a node's wall clock.
             scrub_period_s: The period of the scrub.
             on_changed: Called when this node's health flags have changed, and peers should be notified at once.
             on_lost: Called when this node is found to have lost state.
@@ -121,7 +119,7 @@ class StateLossDetector:
         elif engine.log_truncation_reason is not None:
             self.startup_check.mark_lost(engine.log_truncation_reason)
             commits.set_metadata(RECOVERY, engine.log_truncation_reason.encode())
-        self.rounds = RecoveryRounds(services, clock_offset_max_s)
+        self.rounds = RecoveryRounds(services)
         if self.startup_check.is_copied:
             self.rounds.randomize_ballots()
         self.recovery = PartitionRecovery(services, self.rounds, self._on_recovered)

@@ -388,6 +388,8 @@ Respond = Callable[[int, PeerReply], None]
 """A callback that sends the reply to a peer's request, given the number that identifies the request. It is called once
 per request, unless has_more() is true for the reply.
 """
+STREAMED_REPLIES = frozenset({RelayedReply, EarlyReply, ForwardManyReply})
+"""The only types of reply for which has_more() can be true."""
 
 
 def has_more(reply: PeerReply) -> bool:

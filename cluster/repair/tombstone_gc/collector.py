@@ -55,11 +55,9 @@ class TombstoneCollector:
     It does so by raising each partition's GC watermark, the ballot up to which tombstones may be purged.
     """
 
-    def __init__(
-        self, services: NodeServices, comparer: ReplicaComparer, purge_after_s: float, clock_offset_max_s: float
-    ) -> None:
+    def __init__(self, services: NodeServices, comparer: ReplicaComparer, purge_after_s: float) -> None:
         """Set up the collector. Raises ValueError if `purge_after_s` is below `shortest_purge_after_s()`."""
-        shortest_s = shortest_purge_after_s(clock_offset_max_s)
+        shortest_s = shortest_purge_after_s(services.clock_offset_max_s)
         if purge_after_s < shortest_s:
             raise ValueError(
                 f"Invalid purge age: tombstones must be at least {shortest_s:g} s old before they are purged"
