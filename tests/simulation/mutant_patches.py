@@ -213,7 +213,7 @@ async def adopt_topology_without_vote(
     self: TopologyRegister, topology: Topology, function: Any = lambda current: current
 ) -> RegisterValue:
     if topology.change is None and (following := function(await _original_update(self, topology)).following):
-        self._adopt_topology(following)
+        self.adopt_topology(following)
     return await _original_update(self, topology, function)
 
 
