@@ -116,7 +116,7 @@ def test_every_exit_code_is_listed() -> None:
 
 
 def test_every_metric_is_listed() -> None:
-    exported = set(re.findall(r'"(kvstore_\w+)"', python_source("kvstore/server")))
+    exported = set(re.findall(r'(?:"|def )(kvstore_\w+)["(]', python_source("kvstore/server")))
     listed = re.findall(r"^\| `(kvstore_\w+)`", read_page("reference/metrics.md"), re.MULTILINE)
 
     assert {name.removesuffix("_total") for name in listed} == exported

@@ -22,9 +22,9 @@ from typing import Any
 import time_machine
 
 from kvstore.backends.file import transaction_runner
+from kvstore.cluster.runtime import workers
 from kvstore.cluster.runtime.clock import SystemClock
 from kvstore.storage import unpatched
-from kvstore.tools.transfer import loader
 from tests.specification.stores.environments import Environment
 from tests.support.virtual_time import WALL_START_MS, VirtualTimeLoop
 
@@ -129,7 +129,7 @@ class VirtualEnvironment(Environment):
             (time, "monotonic", loop.time),
             (SystemClock, "monotonic_s", staticmethod(loop.time)),
             (transaction_runner, "WorkerThread", lambda _: SimpleNamespace(submit=partial(loop.run_in_executor, None))),
-            (loader, "Thread", lambda target, daemon: SimpleNamespace(start=target)),
+            (workers, "Thread", lambda target, name, daemon: SimpleNamespace(start=target)),
             (socket.socket, "setsockopt", _set_option),
             (socket.socket, "getsockname", _tcp_address(socket.SocketType.getsockname)),
             (socket.socket, "getpeername", _tcp_address(socket.SocketType.getpeername)),
