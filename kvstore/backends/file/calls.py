@@ -17,6 +17,7 @@ from kvstore.storage.shared_file.errors import EntryCorrupt, FileBusy, FileUnusa
 from kvstore.storage.shared_file.transaction import ReadTransaction, WriteTransaction
 
 T = TypeVar("T")
+Transaction = TypeVar("Transaction", bound=ReadTransaction)
 
 
 class NeedsWriteTransaction(Exception):
@@ -36,6 +37,10 @@ class FileCall(Struct, frozen=True):
     runner: TransactionRunner
     clock: Clock
     timeout_s: float
+
+    def timed(self, work: Callable[[Transaction, int], T]) -> Callable[[Transaction], T]:
+        """Give `work` the time within its transaction. An earlier time could expire a value from after a clock step."""
+        return lambda file: work(file, self.clock.wall_ms())
 
     async def read(self, work: Callable[[ReadTransaction], T]) -> T:
         """Run `work` in a read transaction, and again in a write transaction if it raises NeedsWriteTransaction."""

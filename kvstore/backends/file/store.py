@@ -199,8 +199,7 @@ class FileStore(LocalStore):
         """Call `work` with a transaction and the current time, to read one page of a listing or a count."""
         call = self._call(options.timeout_s)
         if (snapshot := options.snapshot) is None:
-            now_ms = self._clock.wall_ms()
-            return await call.read(lambda file: work(file, now_ms))
+            return await call.read(call.timed(work))
         join = partial(snapshots.join, snapshot, snapshot.id)
         return await call.read(lambda file: work(file, join(file, self._clock.wall_ms)))
 
@@ -243,7 +242,8 @@ class FileStore(LocalStore):
         work = partial(entries.run_operations, items, level, author, is_batch=batch is not None)
         valid = [item for item in items if isinstance(item, ValidatedOp)]
         if not any(local_ops.may_change(item.edit) for item in valid):
-            return await self._call(options.timeout_s).read(partial(work, now_ms=self._clock.wall_ms()))
+            call = self._call(options.timeout_s)
+            return await call.read(call.timed(work))
 
         def identify() -> Fingerprints:
             versioned = local_ops.fingerprint(valid) if batch is None else fingerprints.batch_fingerprint(batch)
@@ -272,7 +272,7 @@ class FileStore(LocalStore):
             work = partial(idempotency.run_once, key, request, work)
             lookup = partial(idempotency.recorded_results, key, request)
         try:
-            return await call.write(lambda file: work(file, self._clock.wall_ms()), is_read=is_read)
+            return await call.write(call.timed(work), is_read=is_read)
         except Unavailable as error:  # The file is locked, read-only or full, but it may still be readable.
             with suppress(StorageError):
                 if lookup and (results := await self._runner.read(lookup, RECORD_LOOKUP_TIMEOUT_S)) is not None:

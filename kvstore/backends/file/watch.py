@@ -28,7 +28,7 @@ _EVENT_ID = re.compile("([0-9a-f]{1,15})-([0-9a-f]{1,8})")
 
 async def changes(call: FileCall, prefix: bytes, after: str | None, with_values: bool) -> AsyncGenerator[EventBatch]:
     """Stream the changes to the keys with a prefix, as Store.changes() specifies."""
-    position = newest = await call.read(partial(_start_log, call.clock.wall_ms()))
+    position = newest = await call.read(call.timed(_start_log))
     if after:
         parts = _EVENT_ID.fullmatch(after)
         position = (int(parts[1], 16), int(parts[2], 16)) if parts else (0, 0)
@@ -38,7 +38,7 @@ async def changes(call: FileCall, prefix: bytes, after: str | None, with_values:
     while True:
         previous = position
         try:
-            position, batch = await call.read(partial(_poll, prefix, with_values, position, call.clock.wall_ms()))
+            position, batch = await call.read(call.timed(partial(_poll, prefix, with_values, position)))
         except ReadTimedOut as error:  # Another process keeps the file locked.
             is_blocked = True
             yield EventBatch((), id=_event_id(position), error=error)
@@ -54,7 +54,7 @@ def _event_id(position: ChangeCursor) -> str:
     return "{:x}-{:x}".format(*position)
 
 
-def _start_log(now_ms: int, file: ReadTransaction) -> ChangeCursor:
+def _start_log(file: ReadTransaction, now_ms: int) -> ChangeCursor:
     """Turn on the file's change log if this is its first watch, and return the position of the newest change."""
     entries.sweep(file, now_ms, CHANGES_KEPT)
     if not file.changes.is_enabled:
@@ -65,11 +65,11 @@ def _start_log(now_ms: int, file: ReadTransaction) -> ChangeCursor:
 
 
 def _poll(
-    prefix: bytes, with_values: bool, position: ChangeCursor, now_ms: int, file: ReadTransaction
+    prefix: bytes, with_values: bool, position: ChangeCursor, file: ReadTransaction, now_ms: int
 ) -> tuple[ChangeCursor, EventBatch]:
     """Read the changes after `position`, and return the new position with the events for the watched prefix."""
     if not file.changes.is_enabled:  # The file was overwritten with a copy from before its first watch.
-        return _start_log(now_ms, file), EventBatch((), is_reset=True)
+        return _start_log(file, now_ms), EventBatch((), is_reset=True)
     entries.sweep(file, now_ms, POLL_CHANGES_MAX)
     if (found := file.changes.read_after(position, POLL_CHANGES_MAX)) is None:
         return file.changes.last(), EventBatch((), is_reset=True)

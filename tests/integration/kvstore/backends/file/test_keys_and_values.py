@@ -57,6 +57,23 @@ async def test_malformed_version_is_rejected(db: AsyncClient) -> None:
         await db.put("a", "x", if_match="12")
 
 
+@pytest.mark.parametrize("call", ["get", "count", "watch"])
+async def test_read_from_before_a_clock_step_does_not_expire_a_later_value(
+    db: AsyncClient, clock: ShiftedClock, monkeypatch: pytest.MonkeyPatch, call: str
+) -> None:
+    """Only the call's first reading of the clock is ahead, as if the put had followed it after a step back."""
+    await db.put("k", "x", ttl=60)
+    ahead_ms = iter([clock.wall_ms() + 61_000])
+    wall_ms = clock.wall_ms
+    monkeypatch.setattr(clock, "wall_ms", lambda: next(ahead_ms, 0) or wall_ms())
+    if call == "watch":
+        async with db.watch("k"):
+            pass
+    else:
+        await (db.batch([Get("k")]) if call == "get" else db.count("k"))
+    assert await db.exists("k")
+
+
 async def test_expired_keys_stay_expired_when_the_clock_is_set_back(db: AsyncClient, clock: ShiftedClock) -> None:
     for key in ("got", "listed", "batched", "put over", "swept"):
         await db.put(key, "x", ttl=60, fence=None)
