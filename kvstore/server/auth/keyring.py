@@ -92,12 +92,8 @@ class Keyring:
         """Maps Authorization headers to their callers, so that a known access token is not hashed again. The cache is
         cleared when any token changes.
         """
-        self.valid_until_s = float("-inf")
-        self.valid_until_ms = 0
-        self.generation = 0
-        """A counter that increases whenever an access token may have changed, so that cached authorizations can be
-        invalidated.
-        """
+        self._valid_until_s = float("-inf")
+        self._valid_until_ms = 0
         self._waiters: list[asyncio.Future[bool]] = []
         self._refresh_requested = asyncio.Event()
         self._read_root()
@@ -120,7 +116,7 @@ class Keyring:
         Both clocks are checked, because the wall clock can be set back and the monotonic clock stops while a machine is
         suspended.
         """
-        return now_ms < self.valid_until_ms and self._loop.time() < self.valid_until_s
+        return now_ms < self._valid_until_ms and self._loop.time() < self._valid_until_s
 
     def is_revoked(self, secret: str) -> bool:
         """Return True if this node has learned since its last strong read that an access token was revoked."""
@@ -197,11 +193,10 @@ class Keyring:
             self._adopted = found
             self._revoked.clear()
         self._version = self._checked_version = found.version
-        self.generation += 1
         self._read_s = started_s
         self._read_ms = started_ms
-        self.valid_until_s = started_s + VALID_FOR_S
-        self.valid_until_ms = started_ms + int(VALID_FOR_S * 1000)
+        self._valid_until_s = started_s + VALID_FOR_S
+        self._valid_until_ms = started_ms + int(VALID_FOR_S * 1000)
         return True
 
     async def _apply_revocations(self) -> None:
@@ -223,7 +218,6 @@ class Keyring:
         }
         self._offline_tokens = [row for row in rows if row.offline_ms]
         self.callers_by_header.clear()
-        self.generation += 1
 
     def _state_to_save(self) -> SavedTokens:
         age_ms = self._monotonic_age_ms()
@@ -242,6 +236,5 @@ class Keyring:
             log.warning("cannot load the root token file; the previous root token stays valid", reason=problem)
         if digest != self._root_digest:
             self.callers_by_header.clear()
-            self.generation += 1
         self._root_digest = digest
         self._root_error = problem

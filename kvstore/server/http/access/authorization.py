@@ -18,7 +18,7 @@ from aiohttp import hdrs
 from kvstore.api import request_ids
 from kvstore.api.error_mapping import rfc3339
 from kvstore.api.operations import OperationSpec
-from kvstore.api.paths import CONSOLE, KEYS, LIVE
+from kvstore.api.paths import CONSOLE, LIVE
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.requests import FencingToken
 from kvstore.server.auth.keyring import ROOT, Caller, Keyring
@@ -51,13 +51,6 @@ TOKENS_UNCONFIRMED = "this node cannot verify tokens, because it cannot reach a 
 CREATE_OFFLINE = "A token that is created with `--offline` keeps working for weak and eventual requests."
 OFFLINE_TIME_OVER = "The `--offline` time of this token has passed since the node last read the tokens."
 OFFLINE_IS_WEAK_ONLY = "Until then, this `--offline` token works here only for weak and eventual requests."
-
-_CachedAuthorization = tuple[Caller, tuple[str, ...], int, float, int]
-"""A cached permission check, reused for key reads or writes with the same headers. Without it a GET is 5 % slower.
-
-The fields are the caller, the permitted key prefixes, a counter that shows whether any access token has changed since,
-and the expiry time on the monotonic clock and on the wall clock.
-"""
 
 
 class Scope(Enum):
@@ -132,8 +125,6 @@ class AuthContext(Protocol):
     request: AnyRequest
     query: str
     caller: Caller
-    parse_cache: dict[Any, Any]
-    started_s: float
     token_refresh_succeeded: bool | None
     is_offline: bool
     params: QueryParams
@@ -183,18 +174,6 @@ class AccessControl:
 
         Raises KvstoreError if the request is rejected, or TokenRefreshNeeded if the check must be repeated later.
         """
-        # Only /v1/kv/{key} uses the cache. Other routes can have the same headers and kind but need other permissions.
-        is_key_route = context.request.raw_path.startswith(KEYS)
-        cached: _CachedAuthorization | None = context.parse_cache.get(route.kind) if is_key_route else None
-        is_cache_valid = False
-        if cached is not None:
-            caller, prefixes, loads, until_s, until_ms = cached
-            is_cache_valid = (
-                loads == self.keyring.generation and context.started_s < until_s and self._wall_ms() < until_ms
-            )
-            if is_cache_valid and rest_of_path.startswith(prefixes):
-                context.caller = caller
-                return
         scope, permissions, _ = route.requires
         if scope in self._open_scopes:
             return
@@ -203,26 +182,6 @@ class AccessControl:
             raise self._undeclared_permissions()
         for permission in permissions:
             self._check_permission(context, route, permission, rest_of_path)
-        if context.is_offline:
-            return  # The result depends on the query, so it must not be cached with the headers.
-        if is_key_route and len(permissions) == 1 and context.parse_cache and not is_cache_valid:
-            # The parse cache is not empty, so these headers have been seen before and are worth caching a result for.
-            context.parse_cache[route.kind] = self._cache_entry(context.caller, permissions[0])
-
-    def _cache_entry(self, caller: Caller, permission: Permission) -> _CachedAuthorization:
-        prefixes = (
-            span.start.decode() for span in caller.permissions.permitted_ranges(permission, b"") if not span.is_single
-        )
-        keyring = self.keyring
-        # The cached prefixes are compared with a path that is still percent-encoded, where '%' has another meaning.
-        literal_prefixes = tuple(prefix for prefix in prefixes if "%" not in prefix)
-        return (
-            caller,
-            literal_prefixes,
-            keyring.generation,
-            keyring.valid_until_s,
-            min(keyring.valid_until_ms, caller.expires_ms or keyring.valid_until_ms),
-        )
 
     def _check_permission(
         self, context: AuthContext, route: ProtectedRoute, permission: Permission, rest_of_path: str

@@ -128,9 +128,9 @@ class Dispatcher:
 
         Raises KvstoreError, OverloadRejection or TokenRefreshNeeded.
         """
-        is_guarded = _GUARD_PASSED in context.parse_cache
-        if not is_guarded:
+        if _GUARD_PASSED not in context.parse_cache:
             self._guard.check(request)
+            context.parse_cache[_GUARD_PASSED] = True
         path, _, query = request.raw_path.partition("?")
         by_method, name = self._routes.find(path)
         route = by_method.get(request.method)
@@ -141,8 +141,6 @@ class Dispatcher:
             self._access.check(context, route, name)
             if self._rates is not None and route.is_rate_limited and route.kind != VITAL:
                 route = _limit_rate(self._rates, context, route)
-        if not is_guarded:  # This follows access control, which takes an empty cache to mean that the headers are new.
-            context.parse_cache[_GUARD_PASSED] = True
         if self._view.restore_status.is_unfinished and route.kind not in (NODE, VITAL):
             raise Problem("restore-unfinished", f"Restore unfinished: {UNFINISHED}. Nothing was done.")
         admission = self._overload.admit(route.kind, self.in_flight, context.started_s)
