@@ -292,13 +292,12 @@ class HttpStore:
 
         reads = [isinstance(operation, values.Get) for operation in operations]
         body = legacy_batch_body.batch_body(operations)
-        has_changes = any(isinstance(operation, values.Incr | values.Append) for operation in operations)
-        has_values = has_changes or any(reads)
+        has_values = any(isinstance(operation, values.Get | values.Incr | values.Append) for operation in operations)
         first_key = operations[0].key.encode() if operations and not has_values else None
         request = Request("POST", BATCH, query_of(options), JSON, body, may_repeat=all(reads), routing_key=first_key)
         # A batch with reads gets no generated idempotency key, because the node would have to store the response, with
         # up to 16 MiB of values.
-        decoder = partial(batch_results.decode, operations, has_values)
+        decoder = partial(batch_results.decode, operations)
         try:
             return await self._send_non_atomic(request, options, decoder, generate_key=not any(reads))
         except OutcomeUnknown as error:
