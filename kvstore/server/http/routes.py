@@ -154,10 +154,8 @@ def _add_key_routes(routes: _Routes) -> None:
     write(PUT, kv.put_or_delete, None, serve_fast=kv.begin_put)
     write(DELETE, kv.put_or_delete, None)
     for spec in ATOMIC:
-        if spec in CHANGES:
-            write(spec, partial(weak_changes.serve, spec), _accepts_json, serve_fast=partial(weak_changes.begin, spec))
-        else:
-            write(spec, partial(atomic_operations.serve, spec), _accepts_json, is_renewable=spec is TOUCH)
+        serve = weak_changes.serve if spec in CHANGES else atomic_operations.serve
+        write(spec, partial(serve, spec), _accepts_json, is_renewable=spec is TOUCH)
 
 
 def _add_multi_key_routes(routes: _Routes, streams: WatchStreams) -> None:

@@ -73,17 +73,8 @@ JsonObject = dict[str, Any]
 
 async def parse_action(spec: OperationSpec[Any], context: RequestContext) -> Action:
     """Read the request body, and build the operation's action. Invalid headers are rejected before the body is read."""
-    content_type = content_type_of(spec, context)
+    content_type = content_type_to_store(context.request.headers) if spec.has_value else ""
     body = await context.read_body(context.service.value_bytes_max if spec.has_value or spec.integers else 0)
-    return action_of(spec, context, body, content_type)
-
-
-def content_type_of(spec: OperationSpec[Any], context: RequestContext) -> str:
-    return content_type_to_store(context.request.headers) if spec.has_value else ""
-
-
-def action_of(spec: OperationSpec[Any], context: RequestContext, body: bytes, content_type: str) -> Action:
-    """Build the operation's action from the request's body and query. Raises BadRequest."""
     if body and spec.integers and not spec.has_value:
         advice = f"give the amount in the query, as in ?{next(iter(spec.integers))}=5"
         raise invalid_parameter("body", f"{spec.noun} takes no request body; {advice}")

@@ -1,6 +1,6 @@
 """Handles POST /v1/incr/{key} and /v1/append/{key}, whose weak and eventual requests go to the node's outbox.
 
-Like a put, such a request needs no asyncio task. All other requests run as atomic operations.
+All other requests run as atomic operations.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from kvstore.api.operations import OperationSpec
 from kvstore.cluster.model.consistency import Level
-from kvstore.cluster.model.operations import Action, AtomicOperation, InvalidValue, OperationResult
+from kvstore.cluster.model.operations import AtomicOperation, InvalidValue, OperationResult
 from kvstore.cluster.model.outbox import ChangeRequest
 from kvstore.server.http.handlers import atomic_operations
 from kvstore.server.http.handlers.operation_fields import weak_change
@@ -28,39 +28,14 @@ from kvstore.server.http.responses.response import REPLAYED, Response
 async def serve(spec: OperationSpec[Any], context: RequestContext) -> Response | None:
     action = await atomic_operations.parse_action(spec, context)
     if context.params.level is not Level.STRONG:
-        change = _change_of(context, action)
+        edit, _ = atomic_operations.edit_of(context, action)  # This rejects conditions and fences.
+        sessions.attach(context)
+        change = weak_change(context.name, edit, context.params)
         if not keys.has_key(context):
-            await _start_after_waiting(context, change)
+            left_s = await context.service.budget.reserve_key(context, change.key, context.body_bytes)
+            _start(context, replace(change, timeout_s=left_s))
             return None
     return await atomic_operations.write(context, action)
-
-
-def begin(spec: OperationSpec[Any], context: RequestContext, body: bytes) -> None:
-    """Handle a request whose whole body has already arrived."""
-    if context.params.level is Level.STRONG or keys.has_key(context):
-        context.body = body
-        context.run_in_task(serve(spec, context))
-        return
-    service = context.service
-    content_type = atomic_operations.content_type_of(spec, context)
-    context.body_bytes = service.bodies.account_for(body, service.value_bytes_max)
-    change = _change_of(context, atomic_operations.action_of(spec, context, body, content_type))
-    if service.budget.try_reserve(context, change.key, len(body)):
-        _start(context, change)
-    else:
-        context.run_in_task(_start_after_waiting(context, change))
-
-
-def _change_of(context: RequestContext, action: Action) -> ChangeRequest:
-    edit, _ = atomic_operations.edit_of(context, action)  # This rejects conditions and fences.
-    sessions.attach(context)
-    return weak_change(context.name, edit, context.params)
-
-
-async def _start_after_waiting(context: RequestContext, change: ChangeRequest) -> None:
-    """Wait until memory can be reserved for the value, then start the change."""
-    left_s = await context.service.budget.reserve_key(context, change.key, context.body_bytes)
-    _start(context, replace(change, timeout_s=left_s))
 
 
 def _start(context: RequestContext, change: ChangeRequest) -> None:
