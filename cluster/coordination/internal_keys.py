@@ -9,6 +9,7 @@ from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.history import History, history_key
 from kvstore.cluster.model.locks.register import MayBeChanged, NotChanged
 from kvstore.cluster.model.requests import (
+    ALWAYS,
     Condition,
     ConditionKind,
     Conflict,
@@ -61,9 +62,9 @@ class InternalKeys:
             raise NotChanged(found)
         return found
 
-    async def write(self, key: bytes, value: bytes | None, version: int, timeout_s: float) -> int:
-        """Write or delete a key if it has this version. Return the new version, or 0 if the key has changed."""
-        condition = Condition(ConditionKind.IF_VERSION, version)
+    async def write(self, key: bytes, value: bytes | None, version: int | None, timeout_s: float) -> int:
+        """Write or delete a key, if it has the given version. Return the new version, or 0 if the key has changed."""
+        condition = ALWAYS if version is None else Condition(ConditionKind.IF_VERSION, version)
         request = WriteRequest(key, value, "", Level.STRONG, self._majority, timeout_s, condition)
         outcome = await self._coordinator.write(request)
         if not isinstance(outcome, WriteOk | Conflict):

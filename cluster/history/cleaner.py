@@ -1,6 +1,9 @@
 """Deletes the history entries that have exceeded a limit, in the background, so that no write has to.
 
-Readers already leave such entries out, so this work only frees space. It may fail or race with writers at any point.
+Readers already leave such entries out, so that work only frees space. It may fail or race with writers at any point.
+
+A sweep also stores the entry of a value that was written while history was off. Otherwise that entry would vanish with
+the value, and the entries that it has pushed out would return.
 """
 
 from __future__ import annotations
@@ -58,6 +61,13 @@ class HistoryCleaner:
         members = self._services.topology().by_node_id
         return not any(is_alive(other) for other in members if other < self._services.node_id)
 
+    async def resume(self, prefix: bytes, timeout_s: float) -> None:
+        """Start the sweep after a policy change at once if history has been off. The background work completes it."""
+        if any(period.was_removed for period in self._policies.table.ended):
+            with suppress(RegisterError, TimeoutError):
+                async with asyncio.timeout(timeout_s):
+                    await self.sweep(prefix)
+
     async def sweep(self, prefix: bytes = b"") -> None:
         """Trim and clean the histories of all keys with a prefix. Raises RegisterError."""
         after = None
@@ -66,9 +76,14 @@ class HistoryCleaner:
             for row in found.entries:
                 history = History.decode(b"", row.value)
                 coverage = self._policies.table.coverage_of(history.key)
-                if (kept := history.trimmed(coverage, self._now_ms())) is not history:
+                kept, values = history, {}
+                if coverage.keep_versions and history.may_lack_current(coverage, self._now_ms()):
+                    kept, values = history.including(await self._keys.read(history.key, TIMEOUT_S))
+                for name, value in values.items():
+                    await self._keys.write(name, value, None, TIMEOUT_S)
+                if (kept := kept.trimmed(coverage, self._now_ms())) is not history:
                     await self._keys.write(row.key, kept.encode(), row.version, TIMEOUT_S)
-                if kept.has_leftovers or not kept.is_needed(coverage, self._now_ms()):
+                if values or kept.has_leftovers or not kept.is_needed(coverage, self._now_ms()):
                     await self.clean(history.key, TIMEOUT_S, DELETES_AT_ONCE)
             if (after := found.next_after) is None:
                 return

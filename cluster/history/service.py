@@ -47,6 +47,7 @@ class HistoryService:
         self._cleaner = HistoryCleaner(services, policies, self._keys)
         self.run = self._cleaner.run
         self.sweep = self._cleaner.sweep
+        self.resume = self._cleaner.resume
 
     async def entries(
         self, key: bytes, below: int, version: int | None, limit: int, timeout_s: float
@@ -187,8 +188,8 @@ class HistoryService:
 
     async def _recorded_entries(self, history: History, timeout_s: float, at_ms: int = -1) -> list[Entry]:
         """Return the entries within the limits. The key is read only if it can have changed without a record."""
-        is_covered = self._policies.table.coverage_of(history.key).covers(history.last_ms, self.now_ms())
-        current = None if is_covered or not history.entries else await self._keys.read(history.key, timeout_s)
+        may_lack = history.may_lack_current(self._policies.table.coverage_of(history.key), self.now_ms())
+        current = await self._keys.read(history.key, timeout_s) if may_lack else None
         return (await self._timeline(history, current, timeout_s, at_ms)).recorded
 
     async def _timeline(self, history: History, current: Record | None, timeout_s: float, at_ms: int = -1) -> Timeline:

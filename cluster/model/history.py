@@ -205,6 +205,10 @@ class History(Struct, frozen=True, array_like=True):
         entry = replace(Entry.of(current, max(unix_ms_of(current.version), self.last_ms)), before=Before.UNKNOWN)
         return self._with_newest(entry), self.value_writes(entry, current)
 
+    def may_lack_current(self, coverage: Coverage, now_ms: int) -> bool:
+        """Return True if the key can have changed without a record since its newest entry."""
+        return bool(self.entries) and not coverage.covers(self.last_ms, now_ms)
+
     @property
     def last_ms(self) -> int:
         """The lowest time that the next entry may have."""

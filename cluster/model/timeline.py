@@ -108,7 +108,9 @@ class Timeline:
         if state is None:
             return RollbackStep(key, version, "unknown")
         if entry is None or not entry.is_restorable(self._now_ms) or ownership.ends_with_session(entry.content_type):
-            return None if current is None else RollbackStep(key, version, "delete", reason=state.doubt)
+            if current is not None:
+                return RollbackStep(key, version, "delete", reason=state.doubt)
+            return RollbackStep(key, version, "unknown") if state.doubt == "before-policy" else None
         return (
             RollbackStep(key, version, "put", entry) if entry in self.entries else RollbackStep(key, version, "unknown")
         )

@@ -1,8 +1,8 @@
 """A transaction that also writes the history entries of its keys, so that an entry exists exactly if its change does.
 
 Once a key is locked, its old and new record are known. The attempt then reads the key's history, and locks the internal
-keys that must change. Only the holder of a key adds to its history, so these locks rarely conflict and need no confirm
-phase.
+keys that must change. Only the holder of a key adds a change to its history, so these locks rarely conflict and need no
+confirm phase.
 
 All entries get one time, which is chosen once all keys are locked. Any time therefore lies before the whole transaction
 or after it, and two transactions with a common key have their times in the order of their commits.

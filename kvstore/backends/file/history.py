@@ -15,7 +15,7 @@ from kvstore.api.validation import invalid_parameter
 from kvstore.backends.file.calls import FileCall
 from kvstore.backends.file.entries import live_record
 from kvstore.backends.file.listing import PAGE_VALUE_BYTES_MAX
-from kvstore.backends.file.policies import read_history, read_policies
+from kvstore.backends.file.policies import read_history, read_policies, write_history
 from kvstore.backends.history import (
     ChangesPage,
     HistoryPage,
@@ -86,7 +86,7 @@ class FileHistory:
     def _recorded_entries(self, file: ReadTransaction, history: History, at_ms: int = -1) -> list[Entry]:
         """Return the entries within the limits. The key is read only if it can have changed without a record."""
         current = None
-        if not read_policies(file).table.coverage_of(history.key).covers(history.last_ms, self._now_ms()):
+        if history.may_lack_current(read_policies(file).table.coverage_of(history.key), self._now_ms()):
             with suppress(EntryCorrupt):
                 current = live_record(file, history.key, self._now_ms())
         return self._timeline(file, history, current, at_ms).recorded
@@ -226,10 +226,19 @@ class FileHistory:
         """Trim the histories under a prefix from the one named `first` on, and return where to go on."""
         names = file.register_keys(first, end_of_subtree(history_prefix(prefix)), HISTORIES_PER_WRITE + 1)
         for name in names[:HISTORIES_PER_WRITE]:
-            history = History.decode(b"", file.register(name).value)
+            history = self._store_current(file, History.decode(b"", file.register(name).value))
             if not read_policies(file).tidy(file, history, self._now_ms(), HISTORIES_PER_WRITE):
                 return name
         return names[-1] if len(names) > HISTORIES_PER_WRITE else None
+
+    def _store_current(self, file: WriteTransaction, history: History) -> History:
+        """Store the entry of a value that was written while history was off, as the sweep of a cluster does."""
+        coverage = read_policies(file).table.coverage_of(history.key)
+        if coverage.keep_versions and history.may_lack_current(coverage, self._now_ms()):
+            with suppress(EntryCorrupt):
+                history, writes = history.including(live_record(file, history.key, self._now_ms()))
+                write_history(file, writes | {history_key(history.key): history.encode()})
+        return history
 
 
 def _next_histories(

@@ -118,6 +118,19 @@ def test_erase_keeps_the_current_value_and_a_removed_policy_keeps_the_history(db
     assert texts(db, prefix) == ["current", "recorded", "public"]
 
 
+@pytest.mark.parametrize("value", [b"small", b"large" * 200])
+def test_entry_that_an_unrecorded_value_has_pushed_out_does_not_return(db, prefix, value):
+    key = f"{prefix}a"
+    db.set_policy(prefix, keep_versions=3)
+    db.put(key, "secret")
+    db.remove_policy(prefix)
+    db.put(key, value)
+    db.set_policy(prefix, keep_versions=1)
+    db.remove_policy(prefix)
+    db.delete(key)
+    assert [entry.value for entry in db.history(key)] == [value]
+
+
 async def test_rollback_writes_an_old_version_even_from_a_weak_client(db, address, prefix):
     async with kvstore.connect_async(address, timeout=30, consistency="weak") as weak:
         assert [await weak.set_policy(prefix, keep_versions=20)] == await weak.policies()

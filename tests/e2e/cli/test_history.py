@@ -162,6 +162,8 @@ def test_prefix_rollback_leaves_alone_a_key_that_may_be_older_than_its_policy(
     assert "history was not on yet" in result.err
     assert "the plan may be incomplete" in result.err
     assert values(client) == {"c/k": b"v"}
+    client.delete("c/k")
+    assert local(*command, "--yes").json()["unknown"] == ["c/k"]
 
 
 def test_prefix_rollback_leaves_alone_the_key_of_a_live_registration(local: Cli, client: kvstore.Client) -> None:

@@ -51,6 +51,9 @@ class History(Keys):
         if policy.keep_for and not policy.keep_versions:
             policy = replace(policy, keep_versions=KEEP_VERSIONS_MAX)
         self.add_state(policies=self.state.policies | {prefix: policy})
+        for key, history in self.histories.items():
+            if history.recorded and self.state.history_policy(key):
+                history.recorded = self.entries(key)
         self.trim()
         return {"prefix": prefix, **vars(policy)}
 

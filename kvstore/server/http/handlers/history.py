@@ -106,6 +106,8 @@ async def _change_policy(context: RequestContext, policy: Policy | None) -> bool
     if missing := await policies.announce(timeout_s / 2):
         detail = f"Outcome unknown: the change is stored, but may not be in force yet on {', '.join(missing)}. {REPEAT}"
         raise Problem("outcome-unknown", detail, outcome="unknown")
+    if policy and policy.keep_versions:
+        await cluster.history.resume(context.params.prefix.encode(), timeout_s / 4)
     return had_policy
 
 
