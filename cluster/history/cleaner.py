@@ -14,7 +14,7 @@ from contextlib import suppress
 from kvstore.cluster.coordination.internal_keys import InternalKeys
 from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.history.policies import Policies
-from kvstore.cluster.model.history import History, history_key, history_prefix
+from kvstore.cluster.model.history import History, Writes, history_key, history_prefix
 from kvstore.cluster.model.locks.register import RegisterError
 from kvstore.cluster.runtime.workers import for_each_concurrently
 from kvstore.storage.live_row import LiveRow
@@ -76,7 +76,7 @@ class HistoryCleaner:
             for row in found.entries:
                 history = History.decode(b"", row.value)
                 coverage = self._policies.table.coverage_of(history.key)
-                kept, values = history, {}
+                kept, values = history, Writes()
                 if coverage.keep_versions and history.may_lack_current(coverage, self._now_ms()):
                     kept, values = history.including(await self._keys.read(history.key, TIMEOUT_S))
                 for name, value in values.items():

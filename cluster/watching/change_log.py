@@ -19,7 +19,7 @@ from kvstore.cluster.model.changes import LOWEST_BALLOT
 from kvstore.cluster.protocol.messages.replication import PeerReply, Unhealthy
 from kvstore.cluster.protocol.messages.watches import ChangeLogEntry, ChangeLogPage, ReadChangeLog
 from kvstore.cluster.watching.events import rank_of
-from kvstore.storage.record import INTENT_TYPE, Record, ReplicaState, is_intent
+from kvstore.storage.record import INTENT_TYPE, Record, ReplicaState
 
 PAGES_MAX = 32
 """The number of pages that the change log keeps. Together they hold about 35,000 entries with small values."""
@@ -92,8 +92,12 @@ class ChangeLog:
             is_locked = record.content_type == INTENT_TYPE
             rank = rank_of(record) if is_locked else 2 * record.version + (value is None)
             size = len(value) if value else 0
-            previous_rank = rank_of(before) if before is not None else self._rank_of_absent_key(key) if rank & 1 else 1
-            if rank == previous_rank and not is_locked and not is_intent(before):
+            was_locked = before is not None and before.content_type == INTENT_TYPE
+            if before is None:
+                previous_rank = self._rank_of_absent_key(key) if rank & 1 else 1
+            else:
+                previous_rank = rank_of(before) if was_locked else 2 * before.version + (before.value is None)
+            if rank == previous_rank and not is_locked and not was_locked:
                 continue
             has_value = size <= VALUE_BYTES_MAX and not is_locked
             logged = record

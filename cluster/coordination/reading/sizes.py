@@ -14,7 +14,6 @@ from kvstore.cluster.coordination.driver import SLOW_REPLICA_S
 from kvstore.cluster.coordination.reading.digest_reads import KEYS_MAX
 from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.protocol.messages.replication import DigestRead, DigestReply, Respond
-from kvstore.cluster.replica.large_values import SMALL_VALUE_BYTES_MAX
 from kvstore.cluster.runtime.tasks import set_result_once
 from kvstore.storage.engine import ScanEntry, StorageError
 
@@ -29,28 +28,10 @@ class ValueSizes:
     def __init__(self, services: NodeServices) -> None:
         self._services = services
         self._cache = services.replica.states.cache
+        self.cached_size = services.replica.cached_size
+        self.size_bound = services.replica.size_bound
         self._queued: dict[int, list[_Lookup]] = {}
         """The pending lookups of value sizes, grouped by the id of the node to ask. Each group is sent as one batch."""
-
-    def cached_size(self, key: bytes) -> int | None:
-        """Return the size of a key's value if this node knows it without reading its disk or asking a peer, or else
-        None.
-        """
-        if (entry := self._cache.get(key)) is not None:
-            record = entry.state.record
-            return 0 if record is None or record.value is None else len(record.value)
-        services = self._services
-        if not self._cache.key_filter.is_new(key) or services.health.flags:
-            return None
-        return 0 if services.node_id in services.topology().replicas_of(key) else None
-
-    def size_bound(self, key: bytes) -> int | None:
-        """Return what cached_size() returns, or else an upper bound if the key's value is known to be small."""
-        if (size := self.cached_size(key)) is not None or not self._cache.large_values.is_small(key):
-            return size
-        services = self._services
-        is_held = not services.health.flags and services.node_id in services.topology().replicas_of(key)
-        return SMALL_VALUE_BYTES_MAX if is_held else None
 
     def cached_sizes(self, keys: Sequence[bytes]) -> list[int | None]:
         """Return what cached_size() returns for each of the keys."""

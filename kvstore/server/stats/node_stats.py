@@ -75,12 +75,12 @@ class NodeStats:
             due_s = self._now_s() + pause_s
             cpu_s = time.process_time()
             await asyncio.sleep(pause_s)
-            late_s = max(0.0, self._now_s() - due_s)
+            late_s = max(0.0, (now_s := self._now_s()) - due_s)
             stalled_s = max(0.0, late_s - (time.process_time() - cpu_s))
-            self._lags.add(late_s)
-            self._stalls.add(stalled_s)
+            self._lags.add((now_s, late_s))
+            self._stalls.add((now_s, stalled_s))
             self.stalled_s += stalled_s
-            if self._now_s() - self._snapshots[-1].at_s >= 1:
+            if now_s - self._snapshots[-1].at_s >= 1:
                 self._snapshots.append(self._snapshot_counters())
                 self._record_traffic(self._snapshots[-1])
 
@@ -88,7 +88,7 @@ class NodeStats:
         self._traffic.record(self._cluster.context.clock.wall_ms() / 1000, *windows.traffic_totals(snapshot.requests))
 
     def record_round_trip(self, node_id: int, round_trip_s: float) -> None:
-        self._round_trips[node_id].add(round_trip_s)
+        self._round_trips[node_id].add((self._now_s(), round_trip_s))
 
     def round_trips(self) -> dict[str, LatencyStats]:
         """Return the round-trip statistics of each peer that has recently replied to a heartbeat, by node name."""
