@@ -16,7 +16,7 @@ from kvstore.errors import KvstoreError
 from kvstore.tools.copy.backup_source import CopySource
 from kvstore.tools.copy.checkpoint import CopyCheckpoint
 from kvstore.tools.copy.endpoint import StoreEndpoint
-from kvstore.tools.copy.pairs import KeyPair, PageBoundaries, Pages, merge_listings
+from kvstore.tools.copy.pairs import KeyPair, Pages, merge_listings
 from kvstore.tools.copy.policies import PolicyCopier
 from kvstore.tools.copy.report import CopyReport, Differences, is_too_large
 
@@ -65,8 +65,6 @@ class Copier:
     def __post_init__(self) -> None:
         self._recorded_equal_keys = False
         """Whether the checkpoint file already lists the keys that were equal in source and target from the start."""
-        self._boundaries: list[str] = []
-        """Keys that the previous pass saw about one page apart, with which the target is listed faster."""
 
     async def run(self) -> None:
         """Copy the keys that differ between source and target, and then compare all keys again.
@@ -120,9 +118,7 @@ class Copier:
         report = self.report
         kept = Differences()
         report.checked = 0
-        boundaries = PageBoundaries()
-        async for pairs in walk(self.source.pages(), self.target.pages(self._boundaries), phase, report):
-            boundaries.add(pairs)
+        async for pairs in walk(self.source.pages(), self.target.pages(), phase, report):
             report.checked += sum(pair.wanted is not None for pair in pairs)
             if not self._recorded_equal_keys:
                 self.checkpoint.record(pair.wanted for pair in pairs if pair.wanted and not pair.difference)
@@ -132,7 +128,6 @@ class Copier:
             differing = (pair for pair in pairs if pair.difference and pair.key not in target_only)
             yield [pair for pair in differing if pair.key not in report.refused]
         report.kept = kept
-        self._boundaries = boundaries.keys
         self._recorded_equal_keys = True
 
     async def write(self, pairs: Sequence[KeyPair]) -> None:

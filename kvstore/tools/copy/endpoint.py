@@ -9,11 +9,9 @@ from __future__ import annotations
 import asyncio
 import re
 import secrets
-from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from contextlib import asynccontextmanager
 from functools import cached_property, partial
-from itertools import islice, pairwise
 from math import inf
 from time import monotonic
 
@@ -23,8 +21,7 @@ from kvstore.api.rate_limits import is_rate_limited
 from kvstore.backends.copy_state import CopyState
 from kvstore.backends.halving import send_halving_if_too_large
 from kvstore.backends.history import history_store_of
-from kvstore.backends.local_store import LocalStore
-from kvstore.backends.store import BatchResults, CallOptions, ListOptions, Store
+from kvstore.backends.store import BatchResults, CallOptions, Store
 from kvstore.cluster.model.policies import Policy, PolicyTable
 from kvstore.cluster.runtime.workers import in_batches
 from kvstore.errors import KvstoreError
@@ -49,11 +46,7 @@ EXPIRING_MAX = 200
 An engine such as etcd may have to create a lease for each such key. That takes time, which would make the keys in a
 large batch expire late.
 """
-CONCURRENT_SECTIONS = 3
-"""How many sections of a listing are fetched at once. etcd then prepares one page while the copy decodes another."""
 is_probe = re.compile(re.escape(PROBE_PREFIX) + "[0-9a-f]{16}$").search
-_SectionPage = tuple[list[KeyState], ListOptions, str | None]
-"""The keys of a page, the section of the listing that it belongs to, and the `after` argument for the next page."""
 
 
 class StoreEndpoint:
@@ -146,38 +139,29 @@ class StoreEndpoint:
             if after is None:
                 return total
 
-    async def pages(self, boundaries: Sequence[str] = ()) -> Pages:
-        """Yield all keys and their values in pages, and fetch the next pages while the caller processes one.
-
-        `boundaries` are sorted keys about one page apart. They split the listing into sections that can be fetched
-        concurrently. They are ignored for a cluster, whose listing is fast and whose nodes may be too old for ranges.
-        """
-        edges = ["", *(boundaries if isinstance(self.store, LocalStore) else ()), ""]
-        sections = (ListOptions(start, end) for start, end in pairwise(edges))
-        fetching = deque(self._fetch(section, None) for section in islice(sections, CONCURRENT_SECTIONS))
+    async def pages(self) -> Pages:
+        """Yield all keys and their values in pages, and fetch the next page while the caller processes one."""
+        fetching = self._fetch(None)
         try:
-            while fetching:
-                items, section, after = await fetching.popleft()
+            while True:
+                items, after = await fetching
                 if after is not None:
-                    fetching.appendleft(self._fetch(section, after))
-                elif (following := next(sections, None)) is not None:
-                    fetching.append(self._fetch(following, None))
+                    fetching = self._fetch(after)
                 if items:
                     yield items
+                if after is None:
+                    return
         finally:
-            for task in fetching:
-                if not task.cancel() and not task.cancelled():
-                    task.exception()  # Retrieve the exception, so that asyncio does not log it.
+            if not fetching.cancel() and not fetching.cancelled():
+                fetching.exception()  # Retrieve the exception, so that asyncio does not log it.
 
-    def _fetch(self, section: ListOptions, after: str | None) -> asyncio.Task[_SectionPage]:
-        async def attempt() -> _SectionPage:
-            page = await self.store.page(
-                self.prefix, after, LIST_LIMIT_MAX, self._options, with_values=True, listing=section
-            )
+    def _fetch(self, after: str | None) -> asyncio.Task[tuple[list[KeyState], str | None]]:
+        async def attempt() -> tuple[list[KeyState], str | None]:
+            page = await self.store.page(self.prefix, after, LIST_LIMIT_MAX, self._options, with_values=True)
             items = [_item(entry) for entry in page.entries if not is_probe(entry.key)]
             if self.after_read:
                 await self.after_read([(item.key, item.version) for item in items], False)
-            return items, section, page.next
+            return items, page.next
 
         return asyncio.ensure_future(self.retry(attempt))
 

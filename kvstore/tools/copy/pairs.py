@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import AsyncGenerator, AsyncIterator, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator
 from math import inf
 from time import monotonic
 from typing import NamedTuple
 
 from msgspec import Struct
 
-from kvstore.api.limits import LIST_LIMIT_MAX, OPERATIONS_MAX
+from kvstore.api.limits import OPERATIONS_MAX
 
 EXPIRY_SLACK_S = 5.0
 """Expiry times this close count as equal, because copying a TTL takes time and engines round to whole seconds."""
@@ -75,20 +75,6 @@ class KeyPair(NamedTuple):
     def is_expiring(self) -> bool:
         """Whether the key is missing or about to expire in both the source and the target."""
         return all(item.expires_s < monotonic() + EXPIRY_SLACK_S for item in (self.wanted, self.found) if item)
-
-
-class PageBoundaries:
-    """Collects the keys at which a listing can be split into sections of at most one page each."""
-
-    def __init__(self) -> None:
-        self.keys: list[str] = []
-        self._section_keys = 0
-
-    def add(self, chunk: Sequence[KeyPair]) -> None:
-        self._section_keys += len(chunk)
-        if self._section_keys > LIST_LIMIT_MAX:
-            self.keys.append(chunk[0].key)
-            self._section_keys = len(chunk)
 
 
 async def merge_listings(source: Pages, target: Pages) -> AsyncGenerator[list[KeyPair]]:

@@ -6,8 +6,6 @@ from contextlib import closing
 from pathlib import Path
 from typing import Any
 
-import pytest
-
 from kvstore import AsyncClient, Put
 from kvstore.backends.file.store import FileStore
 from kvstore.cli.common.terminal.progress import ProgressDisplay
@@ -28,12 +26,7 @@ class StoreWithEmptyPages(FileStore):
         return ListPage(tuple(entry for entry in page.entries if not entry.key.endswith("dead")), page.next)
 
 
-@pytest.mark.parametrize("section_keys", [1, 2, 1_000])
-async def test_copy_and_export_continue_past_empty_pages(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, section_keys: int
-) -> None:
-    """The second pass of the copy lists the target in sections of `section_keys` keys."""
-    monkeypatch.setattr("kvstore.tools.copy.pairs.LIST_LIMIT_MAX", section_keys)
+async def test_copy_and_export_continue_past_empty_pages(tmp_path: Path) -> None:
     stores = [StoreWithEmptyPages(str(tmp_path / name)) for name in ("old.db", "new.db")]
     source, target = (StoreEndpoint(store, "", 60, print) for store in stores)
     async with AsyncClient(stores[0]) as old, AsyncClient(stores[1]) as new:
