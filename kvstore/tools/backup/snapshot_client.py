@@ -32,8 +32,6 @@ This is long enough for a node to restart, so that progress is not lost.
 """
 DELETE_TIMEOUT_S = 2.0
 """How long to retry the request that deletes a snapshot. A failure of that request is ignored."""
-PAGES_AFTER_WRONG_GUESS = 16
-"""After a page was read in vain, for example because of deleted keys, this many pages are requested one at a time."""
 CONCURRENT_PARTS = 4
 """The number of restore requests in flight. The replicas then have work while they wait for a disk commit."""
 T = TypeVar("T")
@@ -47,8 +45,7 @@ class SnapshotDownload:
 
     def __init__(self, nodes: Nodes) -> None:
         self._nodes = nodes
-        self._requested: dict[bytes, asyncio.Task[SnapshotPage]] = {}
-        """The requests in flight, by the key after which their page starts."""
+        self._next_page: asyncio.Task[SnapshotPage] | None = None
         self.omitted: set[str] = set()
         self.is_saved = False
         """The caller sets this when the backup is on disk, so that the nodes update their last-backup metric."""
@@ -59,9 +56,9 @@ class SnapshotDownload:
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        for task in self._requested.values():
-            task.cancel()
-        await asyncio.gather(*self._requested.values(), return_exceptions=True)
+        if self._next_page:
+            self._next_page.cancel()
+            await asyncio.gather(self._next_page, return_exceptions=True)
         query = {"saved": "true"} if self.is_saved else {}
         request = Request("DELETE", self._path, query, may_repeat=True, is_timed=False)
         with suppress(KvstoreError):
@@ -70,37 +67,19 @@ class SnapshotDownload:
     async def blocks(self, on_progress: OnProgress) -> AsyncIterator[list[SnapshotEntry]]:
         """Yield the snapshot's entries in key order, page by page, and report the estimated progress after each page.
 
-        The nodes prepare the next page while the caller works on the current one, and also the page after that if they
-        can guess where it starts. The pages that are used never overlap, so each transaction has only one outcome.
+        The nodes prepare the next page while the caller works on the current one.
         """
         resolver = SnapshotIntentResolver(self.snapshot.moment_ms)
         values_read = 0
-        pages_without_guess = 0
-        after: bytes | None = b""
-        await self._request_page(b"")
-        while after is not None:
-            page = await self._requested[after]
-            del self._requested[after]
-            after = page.next
-            pages_without_guess -= 1
-            if self._requested and after not in self._requested:
-                pages_without_guess = PAGES_AFTER_WRONG_GUESS
-                await asyncio.gather(*self._requested.values(), return_exceptions=True)
-                self._requested.clear()
-            if after is not None:
-                await self._request_page(after)
-            if page.ahead is not None and pages_without_guess <= 0:
-                await self._request_page(page.ahead)
+        self._next_page = asyncio.ensure_future(self._fetch_page(b""))
+        while self._next_page:
+            page = await self._next_page
+            self._next_page = None if page.next is None else asyncio.ensure_future(self._fetch_page(page.next))
+            await asyncio.sleep(0)  # The task must send its request before the caller's work blocks the event loop.
             yield resolver.resolve(page.entries)
             self.omitted.update(page.lacks)
             values_read += page.values
-            on_progress(1 if after is None else min(0.99, values_read / max(self.snapshot.values, 1)))
-
-    async def _request_page(self, after: bytes) -> None:
-        """Start to fetch the page after the key `after`, unless it has been requested already."""
-        if after not in self._requested:
-            self._requested[after] = asyncio.create_task(self._fetch_page(after))  # noqa: TID251 - __aexit__ ends it
-            await asyncio.sleep(0)  # The task must send its request before the caller's work blocks the event loop.
+            on_progress(1 if page.next is None else min(0.99, values_read / max(self.snapshot.values, 1)))
 
     async def _fetch_page(self, after: bytes) -> SnapshotPage:
         accept = f"{PACKED_SNAPSHOT_TYPE}, application/json"
