@@ -364,11 +364,7 @@ class Etcd:
             self._probe_s = monotonic() - began_s
             return member
 
-        race = Race(attempt, HEAD_START_S)
-        try:
-            chosen = await race.first_result(untried)
-        finally:
-            await race.stop()
+        chosen = await Race(attempt, HEAD_START_S).run(untried)
         if chosen is None:
             raise _unreachable_error(failures)
         self._members.sort(key=lambda other: other != chosen)

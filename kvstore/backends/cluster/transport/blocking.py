@@ -7,7 +7,6 @@ a connection whose exchange was interrupted is never used again.
 from __future__ import annotations
 
 import ssl
-from collections import defaultdict, deque
 from collections.abc import Awaitable, Mapping
 from contextlib import suppress
 from typing import Any
@@ -15,13 +14,10 @@ from typing import Any
 from kvstore.api.shared_calls import Call
 from kvstore.backends.cluster.transport.blocking_connection import BlockingConnection
 from kvstore.backends.cluster.transport.connection_errors import NOT_HTTP, lost_response_error
-from kvstore.backends.cluster.transport.known_addresses import KnownAddresses
 from kvstore.backends.cluster.transport.messages import ExchangeResult, Pending, encode_request
-from kvstore.backends.cluster.transport.open_ports import OpenPorts
 from kvstore.backends.cluster.transport.response_parser import ResponseParser, response_of
-from kvstore.backends.cluster.transport.small_client import SLOW_S, OnResponse, SmallClient
+from kvstore.backends.cluster.transport.small_client import SLOW_S, SmallClient
 from kvstore.backends.cluster.transport.sockets import IDLE_TIMEOUT_S
-from kvstore.backends.credentials import Credentials
 from kvstore.backends.scheduling.blocking_call import CURRENT_CALL, READABLE, WRITABLE, suspend
 from kvstore.backends.tls_errors import certificate_error, certificate_failure
 from kvstore.storage.interruptions import raise_if_interruption
@@ -36,13 +32,6 @@ Without a limit, a burst of calls would leave a connection per call at every nod
 
 class BlockingTransport(SmallClient[BlockingConnection]):
     """Pools the connections of one client's blocking calls. Any number of threads and greenlets may use it."""
-
-    def __init__(
-        self, addresses: KnownAddresses, credentials: Credentials, on_response: OnResponse, open_ports: OpenPorts
-    ) -> None:
-        super().__init__(addresses, credentials, on_response, open_ports)
-        self._idle: defaultdict[str, deque[BlockingConnection]] = defaultdict(deque)
-        """The idle connections to each endpoint, with the most recently used one last."""
 
     def send(self, endpoint: str, call: Call) -> BlockingExchange:
         """Start to send an API call on an idle connection. Its result is Pending.NOT_SENT if there is none."""
@@ -71,15 +60,6 @@ class BlockingTransport(SmallClient[BlockingConnection]):
             with suppress(IndexError):
                 while True:
                     idle.pop().close()
-
-    def _take_idle(self, endpoint: str) -> BlockingConnection | None:
-        idle = self._idle[endpoint]
-        try:
-            while not (connection := idle.pop()).is_usable():
-                connection.close()
-        except IndexError:
-            return None
-        return connection
 
     def _close_surplus_connections(self) -> None:
         pools = list(self._idle.values())

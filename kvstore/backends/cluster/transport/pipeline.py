@@ -48,7 +48,6 @@ class Pipeline(SmallClient[PipelineConnection]):
         self.read_buffer = memoryview(bytearray(READ_BYTES))
         """All connections read into this buffer, and copy their bytes out at once."""
         self._queued: defaultdict[str, list[PipelineExchange]] = defaultdict(list)
-        self._idle: defaultdict[str, list[PipelineConnection]] = defaultdict(list)
         self._busy: set[PipelineConnection] = set()
         self._connecting: dict[asyncio.Task[None], list[PipelineExchange]] = {}
         self.sharing_endpoints: set[str] = set()
@@ -119,15 +118,6 @@ class Pipeline(SmallClient[PipelineConnection]):
         for endpoint, exchanges in queued.items():
             for first in range(0, len(exchanges), SHARED_CALLS_MAX):
                 self._start(endpoint, exchanges[first : first + SHARED_CALLS_MAX])
-
-    def _take_idle(self, endpoint: str) -> PipelineConnection | None:
-        idle = self._idle[endpoint]
-        while idle:
-            connection = idle.pop()
-            if connection.is_usable():
-                return connection
-            connection.close("the connection was idle for too long")
-        return None
 
     def _start(self, endpoint: str, exchanges: list[PipelineExchange]) -> None:
         if (connection := self._take_idle(endpoint)) is not None:

@@ -9,6 +9,7 @@ errors.
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
+from collections import defaultdict, deque
 from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 from typing import Any, Generic, Protocol, TypeVar
@@ -56,6 +57,8 @@ class Connection(Closable, Protocol):
     is_accepted: bool
     """Whether the node is certain to respond on this connection even if it shuts down. See open_ports.py."""
 
+    def is_usable(self) -> bool: ...
+
 
 ConnectionType = TypeVar("ConnectionType", bound=Connection)
 
@@ -71,6 +74,8 @@ class SmallClient(ABC, Generic[ConnectionType]):
         self.on_response = on_response
         self.open_ports = open_ports
         self.is_closed = False
+        self._idle: defaultdict[str, deque[ConnectionType]] = defaultdict(deque)
+        """The idle connections to each endpoint, with the most recently used one last."""
 
     @abstractmethod
     def send(self, endpoint: str, call: Call) -> Exchange:
@@ -102,6 +107,16 @@ class SmallClient(ABC, Generic[ConnectionType]):
         if isinstance(result, KvstoreError):
             raise result
         return result
+
+    def _take_idle(self, endpoint: str) -> ConnectionType | None:
+        """Remove a connection that the server has not closed from the pool, and return it."""
+        idle = self._idle[endpoint]
+        try:
+            while not (connection := idle.pop()).is_usable():
+                connection.close()
+        except IndexError:
+            return None
+        return connection
 
     async def _open(self, endpoint: str, timeout_s: float) -> ConnectionType:
         """Return a new connection. Raise NoNodeReachable, or RuntimeError if the client has been closed meanwhile."""
@@ -140,10 +155,6 @@ class SmallClient(ABC, Generic[ConnectionType]):
             return await exchange.wait(deadline_s)
         finally:
             exchange.abandon()
-
-    @abstractmethod
-    def _take_idle(self, endpoint: str) -> ConnectionType | None:
-        """Remove a connection that the server has not closed from the pool, and return it."""
 
     @abstractmethod
     async def _open_at(self, endpoint: str, address_info: Any) -> ConnectionType:
