@@ -170,7 +170,7 @@ class ClientTransport:
         self._call(name, partial(self._store.write, Delete(key), _call_options(name)))
 
     def list(self, name: str, prefix: str, limit: int) -> None:
-        self._call(name, partial(self._store.page, prefix, None, limit, _call_options(name), with_values=False))
+        self._call(name, partial(self._store.page, prefix, None, limit, _call_options(name)))
 
     def acquire(self, name: str, lock: str, owner: str, ttl_s: float, wait_s: float) -> LockLease | None:
         arguments = {"owner": owner, "ttl_s": ttl_s, "wait_s": wait_s, "permits": 1, "timeout_s": None}

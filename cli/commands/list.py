@@ -6,6 +6,7 @@ import sys
 from typing import Any
 
 import click
+from msgspec.structs import replace
 
 from kvstore.api.limits import LIST_LIMIT_MAX
 from kvstore.backends import snapshots
@@ -45,15 +46,13 @@ def list_command(
     columns += ["value"] if values else []
 
     async def print_pages(store: Store, call_options: CallOptions) -> None:
-        listing = to_list_options(**view)
+        call_options = replace(call_options, listing=to_list_options(**view), with_values=values)
         remaining = limit or sys.maxsize
         position = after
         is_empty = True
         with RowStream("keys", columns, options.output) as rows:
             while remaining > 0:
-                page = await store.page(
-                    prefix, position, min(remaining, LIST_LIMIT_MAX), call_options, with_values=values, listing=listing
-                )
+                page = await store.page(prefix, position, min(remaining, LIST_LIMIT_MAX), call_options)
                 if page.entries or (page.next is None and is_empty):  # An empty page would repeat the table's header.
                     rows.add([_row(entry) for entry in page.entries])
                     is_empty = False
@@ -65,9 +64,9 @@ def list_command(
 
     async def print_snapshot(store: Store, call_options: CallOptions) -> None:
         snapshots.require_strong(options.consistency)
-        listing = to_list_options(**view)
+        call_options = replace(call_options, listing=to_list_options(**view), with_values=values)
         listed = snapshots.MemorySink()
-        await snapshots.scan(store, prefix, after, limit, call_options, listed, with_values=values, listing=listing)
+        await snapshots.scan(store, prefix, after, limit, call_options, listed)
         with RowStream("keys", columns, options.output) as rows:
             for first in range(0, len(listed.entries) or 1, LIST_LIMIT_MAX):
                 rows.add([_row(entry) for entry in listed.entries[first : first + LIST_LIMIT_MAX]])

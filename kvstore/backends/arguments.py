@@ -322,8 +322,6 @@ def normalize_operation(operation: S) -> S:
 
 def normalize_batch_operation(operation: object) -> BatchStep | BadRequest:
     """Normalize one operation of a batch. Return a BadRequest instead of raising it, so that the others still run."""
-    if type(operation) is Put and _is_plain_put(operation):  # A bulk load consists of these, so they skip the copy.
-        return operation if type(operation.value) is bytes else Put(operation.key, to_bytes(operation.value))
     if not isinstance(operation, BatchStep):
         raise TypeError(
             f"A batch operation must be a Put, Get, Delete, Incr or Append, not {type(operation).__name__}. "
@@ -332,23 +330,11 @@ def normalize_batch_operation(operation: object) -> BatchStep | BadRequest:
     if isinstance(operation, Put) and operation.keep_ttl:
         return _invalid_argument("keep_ttl", "a batch does not support it; use put() or txn()")
     try:
+        if type(operation) is Put and operation == Put(operation.key, operation.value):  # A bulk load has no options.
+            return Put(to_text("a key", operation.key), to_bytes(operation.value))
         return normalize_operation(operation)
     except BadRequest as error:
         return error
-
-
-def _is_plain_put(put: Put) -> bool:
-    """Return True if a put has an ASCII key and no options, so that only its value can need a conversion."""
-    return (
-        type(put.key) is str
-        and put.key.isascii()
-        and put.if_match is UNSET
-        and put.create is False
-        and put.keep_ttl is False
-        and put.fence is None
-        and put.ttl is None
-        and put.content_type is None
-    )
 
 
 def normalize_comparison(argument: object) -> Compare:

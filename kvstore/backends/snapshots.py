@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from kvstore.api import validation
 from kvstore.backends.scheduling import waits
-from kvstore.backends.store import PLAIN_LISTING, CallOptions, ListOptions, Snapshot, Store
+from kvstore.backends.store import CallOptions, Snapshot, Store
 from kvstore.cluster.runtime.backoff import BackoffSchedule
 from kvstore.errors import ConditionFailed, KvstoreError, ReadTimedOut, TooLarge
 from kvstore.values import Entry, ListPage, Receipt
@@ -109,15 +109,7 @@ class MemorySink:
 
 
 async def scan(
-    store: Store,
-    prefix: str,
-    after: str | None,
-    limit: int | None,
-    options: CallOptions,
-    sink: PageSink,
-    *,
-    with_values: bool,
-    listing: ListOptions = PLAIN_LISTING,
+    store: Store, prefix: str, after: str | None, limit: int | None, options: CallOptions, sink: PageSink
 ) -> int | None:
     """Pass all pages of a snapshot listing to `sink`, and return the snapshot's `last_version`."""
 
@@ -127,7 +119,7 @@ async def scan(
         remaining = sys.maxsize if limit is None else limit
         position = after
         while True:
-            page = await store.page(prefix, position, remaining, options, with_values=with_values, listing=listing)
+            page = await store.page(prefix, position, remaining, options)
             sink.add(page)
             remaining -= len(page.entries)
             if (position := page.next) is None or remaining <= 0:

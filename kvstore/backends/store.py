@@ -51,6 +51,22 @@ class Snapshot(Struct):
     """Frees what the store keeps for the remaining pages, if it keeps anything."""
 
 
+class ListOptions(Struct, frozen=True):
+    """The bounds, the order and the delimiter of a listing. An empty string means that the option is not set."""
+
+    start: str = ""
+    """The lowest key to list, in either order."""
+    end: str = ""
+    """The key below which all listed keys lie, in either order."""
+    reverse: bool = False
+    delimiter: str = ""
+    """The keys that contain this text after the listing's prefix are listed as their common prefixes."""
+
+
+PLAIN_LISTING = ListOptions()
+"""The options of a listing of all keys with a prefix, in ascending order."""
+
+
 class CallOptions(Struct, frozen=True):
     """The options of one call, such as its consistency level and its timeout. None selects the store's default."""
 
@@ -74,22 +90,9 @@ class CallOptions(Struct, frozen=True):
     """False if a call for a single key must fail at once when it exceeds a rate limit."""
     is_registration: bool = False
     """True if the write belongs to a registered key, which its history then notes."""
-
-
-class ListOptions(Struct, frozen=True):
-    """The bounds, the order and the delimiter of a listing. An empty string means that the option is not set."""
-
-    start: str = ""
-    """The lowest key to list, in either order."""
-    end: str = ""
-    """The key below which all listed keys lie, in either order."""
-    reverse: bool = False
-    delimiter: str = ""
-    """The keys that contain this text after the listing's prefix are listed as their common prefixes."""
-
-
-PLAIN_LISTING = ListOptions()
-"""The options of a listing of all keys with a prefix, in ascending order."""
+    listing: ListOptions = PLAIN_LISTING
+    with_values: bool = False
+    """True if the entries that page() returns must have their values."""
 
 
 class ReceivedPage(Struct, frozen=True):
@@ -111,9 +114,7 @@ class ReceivedPage(Struct, frozen=True):
 
 
 class PageReader(Protocol):
-    async def page(
-        self, prefix: str, after: str | None, limit: int, with_values: bool, listing: ListOptions, is_large: bool
-    ) -> ReceivedPage:
+    async def page(self, prefix: str, after: str | None, limit: int, is_large: bool) -> ReceivedPage:
         """Read a page like Store.page(). With `is_large`, it may have LARGE_PAGE_FACTOR times `limit` entries."""
 
 
@@ -176,16 +177,7 @@ class Store(Protocol):
     async def delete_page(self, prefix: str, after: str | None, options: CallOptions) -> PageCount:
         """Delete one page of the keys that start with `prefix` and sort after the key `after`."""
 
-    async def page(
-        self,
-        prefix: str,
-        after: str | None,
-        limit: int,
-        options: CallOptions,
-        *,
-        with_values: bool,
-        listing: ListOptions = PLAIN_LISTING,
-    ) -> values.ListPage:
+    async def page(self, prefix: str, after: str | None, limit: int, options: CallOptions) -> values.ListPage:
         """Return up to `limit` (1 to 1,000) entries that start with `prefix` and follow `after` in the listing's order.
 
         A page may be short or empty even though more pages follow. Only `next` tells whether it is the last one.

@@ -18,7 +18,7 @@ from kvstore.backends.cluster.encoding.responses import Result
 from kvstore.backends.cluster.nodes import Nodes, Request
 from kvstore.backends.cluster.older_nodes import OLDER_MEMBER, send_with_new_listing_options
 from kvstore.backends.cluster.transport.messages import NodeResponse
-from kvstore.backends.store import CallOptions, ListOptions, PageCount, ReceivedPage
+from kvstore.backends.store import CallOptions, PageCount, ReceivedPage
 from kvstore.values import Entry, ListPage, common_prefix_entry
 
 _ACCEPT = {"Accept": f"{PACKED_PAGE_TYPE}, application/json"}
@@ -40,14 +40,13 @@ class HttpPageReader:
         self._options = options
         self._timeout_s = timeout_s
 
-    async def page(
-        self, prefix: str, after: str | None, limit: int, with_values: bool, listing: ListOptions, is_large: bool
-    ) -> ReceivedPage:
+    async def page(self, prefix: str, after: str | None, limit: int, is_large: bool) -> ReceivedPage:
         """Return one page of a listing. Raise Unsupported if no node knows the listing's options."""
         if self._options.snapshot is not None:
             limit = min(limit, LIST_LIMIT_MAX)
-        values = "true" if with_values else None
+        values = "true" if self._options.with_values else None
         query = query_of(self._options, prefix=prefix or None, values=values, after=after, limit=limit)
+        listing = self._options.listing
         reverse = "true" if listing.reverse else ""
         texts = {"start": listing.start, "end": listing.end, "reverse": reverse, "delimiter": listing.delimiter}
         parameters = {name: text for name, text in texts.items() if text}

@@ -31,7 +31,7 @@ from kvstore.backends.cluster.transport.messages import NodeResponse
 from kvstore.backends.credentials import NO_CREDENTIALS, Credentials
 from kvstore.backends.events import EventBatch
 from kvstore.backends.scheduling import waits
-from kvstore.backends.store import PLAIN_LISTING, TIMEOUT_S, BatchResults, CallOptions, ListOptions, PageCount
+from kvstore.backends.store import TIMEOUT_S, BatchResults, CallOptions, PageCount
 from kvstore.cluster.model.locks.outcomes import BreakResult
 from kvstore.errors import (
     BadRequest,
@@ -256,19 +256,9 @@ class HttpStore:
                     raise
         return await send(LIST_LIMIT_MAX)
 
-    async def page(
-        self,
-        prefix: str,
-        after: str | None,
-        limit: int,
-        options: CallOptions,
-        *,
-        with_values: bool,
-        listing: ListOptions = PLAIN_LISTING,
-    ) -> values.ListPage:
+    async def page(self, prefix: str, after: str | None, limit: int, options: CallOptions) -> values.ListPage:
         """Return one page of the keys with this prefix."""
-        received = await self.page_reader(options).page(prefix, after, limit, with_values, listing, is_large=False)
-        return received.decode()
+        return (await self.page_reader(options).page(prefix, after, limit, is_large=False)).decode()
 
     def page_reader(self, options: CallOptions) -> HttpPageReader:
         from kvstore.backends.cluster.listing import HttpPageReader  # noqa: PLC0415 - for a fast CLI start
@@ -288,7 +278,7 @@ class HttpStore:
 
     async def batch(self, operations: Sequence[values.BatchStep], options: CallOptions) -> BatchResults:
         """Run a batch of independent operations, and return one result per operation, in the same order."""
-        from kvstore.backends.cluster.encoding import batch_results, legacy_batch_body  # noqa: PLC0415 - for a fast CLI start
+        from kvstore.backends.cluster.encoding import legacy_batch_body  # noqa: PLC0415 - for a fast CLI start
 
         reads = [isinstance(operation, values.Get) for operation in operations]
         body = legacy_batch_body.batch_body(operations)
@@ -297,7 +287,7 @@ class HttpStore:
         request = Request("POST", BATCH, query_of(options), JSON, body, may_repeat=all(reads), routing_key=first_key)
         # A batch with reads gets no generated idempotency key, because the node would have to store the response, with
         # up to 16 MiB of values.
-        decoder = partial(batch_results.decode, operations)
+        decoder = partial(responses.batch_results_of, operations)
         try:
             return await self._send_non_atomic(request, options, decoder, generate_key=not any(reads))
         except OutcomeUnknown as error:

@@ -42,7 +42,7 @@ from kvstore.backends.local_ops import BatchItem, ValidatedOp
 from kvstore.backends.local_store import LocalStore
 from kvstore.backends.orphaned_locks import ACQUIRE_UNKNOWN, RELEASE_UNKNOWN, OrphanedLocks, advising
 from kvstore.backends.scheduling import timers
-from kvstore.backends.store import PLAIN_LISTING, TEMPORARY_ERRORS, BatchResults, CallOptions, ListOptions, PageCount
+from kvstore.backends.store import TEMPORARY_ERRORS, BatchResults, CallOptions, PageCount
 from kvstore.backends.version_filter import VersionFilter
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.locks import vote
@@ -113,20 +113,11 @@ class EngineStore(LocalStore):
         timeout_s = options.timeout_s
         return await version_filter.apply(found, lambda: self._call(timeout_s, is_read=True).current_revision())
 
-    async def page(
-        self,
-        prefix: str,
-        after: str | None,
-        limit: int,
-        options: CallOptions,
-        *,
-        with_values: bool,
-        listing: ListOptions = PLAIN_LISTING,
-    ) -> values.ListPage:
+    async def page(self, prefix: str, after: str | None, limit: int, options: CallOptions) -> values.ListPage:
         """Return one page of the keys with a prefix."""
-        scanner = await self._scanner(ListCursor(prefix, after, listing), options)
+        scanner = await self._scanner(ListCursor(prefix, after, options.listing), options)
         count = validation.limit(limit) if options.snapshot is None else min(limit, LIST_LIMIT_MAX)
-        return await scanner.page(count, with_values)
+        return await scanner.page(count, options.with_values)
 
     async def count_page(self, prefix: str, after: str | None, options: CallOptions) -> PageCount:
         """Count one page of the keys with a prefix, without fetching their values."""

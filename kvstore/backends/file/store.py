@@ -42,7 +42,7 @@ from kvstore.backends.local_ops import BatchItem, ValidatedOp
 from kvstore.backends.local_store import LocalStore
 from kvstore.backends.scheduling import waits
 from kvstore.backends.scheduling.threads import may_wait_for_threads
-from kvstore.backends.store import PLAIN_LISTING, TIMEOUT_S, BatchResults, CallOptions, ListOptions, PageCount
+from kvstore.backends.store import TIMEOUT_S, BatchResults, CallOptions, PageCount
 from kvstore.backends.version_filter import VersionFilter
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.history import Author
@@ -171,19 +171,11 @@ class FileStore(LocalStore):
         deleted, next_after = await self._write_once(identify, work, options, bounds[0])
         return deleted, next_after
 
-    async def page(
-        self,
-        prefix: str,
-        after: str | None,
-        limit: int,
-        options: CallOptions,
-        *,
-        with_values: bool,
-        listing: ListOptions = PLAIN_LISTING,
-    ) -> values.ListPage:
+    async def page(self, prefix: str, after: str | None, limit: int, options: CallOptions) -> values.ListPage:
         """Return one page of the keys with a prefix."""
         self._consistency_level(options)
-        cursor = ListCursor(prefix, after, listing)
+        cursor = ListCursor(prefix, after, options.listing)
+        with_values = options.with_values
         if options.snapshot is None:
             count, size = validation.limit(limit), file_listing.PAGE_VALUE_BYTES_MAX
             return await self._read_page(

@@ -14,7 +14,7 @@ from kvstore.backends.store import BatchResults
 from kvstore.client.methods.base import ClientBase, exists_as_version_mismatch
 from kvstore.client.methods.overloads import BatchOptions
 from kvstore.cluster.runtime.workers import in_batches
-from kvstore.errors import BadRequest, Exists, KvstoreError, NotApplied, OutcomeUnknown, TooLarge
+from kvstore.errors import BadRequest, KvstoreError, NotApplied, OutcomeUnknown, TooLarge
 from kvstore.values import (
     Append,
     BatchStep,
@@ -99,10 +99,7 @@ class AsyncBatches(ClientBase):
         options = self._call_options(consistency, timeout, idempotency_key, r=r, w=w)
         steps = [normalize_batch_operation(operation) for operation in operations]
         sent = [step for step in steps if not isinstance(step, BadRequest)]
-        outcomes = await (await self._open_store()).batch(sent, options)
-        if len(sent) == len(steps) and Exists not in map(type, outcomes):
-            return outcomes
-        results = iter(outcomes)
+        results = iter(await (await self._open_store()).batch(sent, options))
         return [
             step if isinstance(step, BadRequest) else exists_as_version_mismatch(operation, next(results))
             for operation, step in zip(operations, steps, strict=True)

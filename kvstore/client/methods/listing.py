@@ -10,7 +10,7 @@ from kvstore.api.list_pages import LARGE_PAGE_FACTOR
 from kvstore.backends import snapshots
 from kvstore.backends.scheduling import timers
 from kvstore.backends.scheduling.tasks import cancel_from_anywhere, ignore_error
-from kvstore.backends.store import PLAIN_LISTING, CallOptions, ListOptions, PrefetchingStore, ReceivedPage, StoreOpener
+from kvstore.backends.store import CallOptions, PrefetchingStore, ReceivedPage, StoreOpener
 from kvstore.values import Entry, ListPage
 
 FIRST_PAGE_KEYS = 100
@@ -41,16 +41,12 @@ class KeyPager:
         limit: int | None,
         options: CallOptions,
         *,
-        values: bool,
-        listing: ListOptions = PLAIN_LISTING,
-        snapshot: bool = False,
+        snapshot: bool,
     ) -> None:
         self._open_store = open_store
         self._prefix = prefix
         self._after = after
         self._options = options
-        self._values = values
-        self._listing = listing
         self._snapshot = snapshot
         self._remaining = limit
         self._page_keys = FIRST_PAGE_KEYS
@@ -99,8 +95,7 @@ class KeyPager:
 
     async def copy_snapshot_to(self, sink: snapshots.PageSink) -> None:
         """Pass the pages of a snapshot to `sink` instead of collecting them in memory. The cursor does not move."""
-        arguments = self._prefix, self._after, self._remaining, self._options, sink
-        await snapshots.scan(await self._open_store(), *arguments, with_values=self._values, listing=self._listing)
+        await snapshots.scan(await self._open_store(), self._prefix, self._after, self._remaining, self._options, sink)
 
     async def _may_prefetch(self) -> bool:
         store = await self._open_store()
@@ -123,10 +118,8 @@ class KeyPager:
         limit = self._page_keys if self._remaining is None else min(self._remaining, self._page_keys)
         store = await self._open_store()
         if isinstance(store, PrefetchingStore):
-            reader = store.page_reader(self._options)
-            return await reader.page(self._prefix, self._after, limit, self._values, self._listing, is_large)
-        arguments = self._prefix, self._after, limit, self._options
-        return ReceivedPage.of(await store.page(*arguments, with_values=self._values, listing=self._listing))
+            return await store.page_reader(self._options).page(self._prefix, self._after, limit, is_large)
+        return ReceivedPage.of(await store.page(self._prefix, self._after, limit, self._options))
 
     def _advance(self, page: ReceivedPage) -> None:
         if self._remaining is not None:

@@ -9,6 +9,8 @@ from collections.abc import AsyncIterator
 from contextlib import aclosing
 from typing import Literal, Unpack, overload
 
+from msgspec.structs import replace
+
 from kvstore.backends import prefixes, snapshots
 from kvstore.backends.arguments import to_limit, to_list_options, to_prefix, to_text
 from kvstore.client.methods.base import ClientBase
@@ -65,16 +67,12 @@ class AsyncPrefixes(ClientBase):
         """
         if snapshot:
             snapshots.require_strong(consistency)
-        return KeyPager(
-            self._open_store,
-            to_prefix("prefix", prefix),
-            to_prefix("after", after) or None,
-            to_limit(limit),
-            self._call_options(consistency, timeout, r=r),
-            values=values,
-            listing=to_list_options(start, end, reverse, delimiter),
-            snapshot=snapshot,
-        )
+        prefix = to_prefix("prefix", prefix)
+        after = to_prefix("after", after) or None
+        limit = to_limit(limit)
+        options = self._call_options(consistency, timeout, r=r)
+        options = replace(options, listing=to_list_options(start, end, reverse, delimiter), with_values=values)
+        return KeyPager(self._open_store, prefix, after, limit, options, snapshot=snapshot)
 
     @overload
     def list(

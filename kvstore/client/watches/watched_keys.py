@@ -28,7 +28,7 @@ from kvstore.backends.store import CallOptions, Store, StoreOpener
 from kvstore.client.watches.outage import Outage
 from kvstore.errors import NoNodeReachable, ReadFailed, Unavailable
 from kvstore.storage.ballot import version_text
-from kvstore.values import Entry, ListPage
+from kvstore.values import Entry
 
 T = TypeVar("T")
 
@@ -144,7 +144,7 @@ class WatchedKeys:
         return new
 
     async def _is_stored(self, store: Store, event: Event) -> bool:
-        page = await self._with_retries(partial(_read_page, store, event.key, None, 1, with_values=False))
+        page = await self._with_retries(partial(store.page, event.key, None, 1, CallOptions("strong")))
         return any((entry.key, entry.version) == (event.key, event.version) for entry in page.entries)
 
     def _remember(self, event: Event) -> Event:
@@ -177,8 +177,9 @@ class WatchedKeys:
     async def _snapshot(self, store: Store) -> AsyncIterator[Sequence[Entry]]:
         """Yield the watched keys at one moment, as a single page."""
         listed = snapshots.MemorySink()
-        arguments = store, self._prefix, None, 1 if self._is_one_key else None, CallOptions(), listed
-        version = await self._with_retries(partial(snapshots.scan, *arguments, with_values=self._values))
+        limit = 1 if self._is_one_key else None
+        options = CallOptions(with_values=self._values)
+        version = await self._with_retries(partial(snapshots.scan, store, self._prefix, None, limit, options, listed))
         self._snapshot_version = "" if version is None else version_text(version)
         yield [entry for entry in listed.entries if not self._is_one_key or entry.key == self._prefix]
 
@@ -216,7 +217,7 @@ class WatchedKeys:
         after = None
         limit = 1 if self._is_one_key else LIST_LIMIT_MAX
         while True:
-            read = partial(_read_page, store, self._prefix, after, limit, with_values=with_values)
+            read = partial(store.page, self._prefix, after, limit, CallOptions("strong", with_values=with_values))
             page = await (self._with_retries(read) if retry else read())
             if self._is_one_key and page.entries:  # A key sorts before all longer keys that start with it.
                 yield page.entries if page.entries[0].key == self._prefix else ()
@@ -243,7 +244,3 @@ class WatchedKeys:
 def _rank(event: Event) -> tuple[str, bool]:
     """Return the place of an event in the history of its key. An expiry has the version of the value that it ends."""
     return event.version, event.kind != "put"
-
-
-async def _read_page(store: Store, prefix: str, after: str | None, limit: int, *, with_values: bool) -> ListPage:
-    return await store.page(prefix, after, limit, CallOptions("strong"), with_values=with_values)

@@ -15,6 +15,8 @@ from functools import cached_property, partial
 from math import inf
 from time import monotonic
 
+from msgspec.structs import replace
+
 from kvstore import errors, values
 from kvstore.api.limits import LIST_LIMIT_MAX, OPERATIONS_MAX, TTL_S_MIN
 from kvstore.api.rate_limits import is_rate_limited
@@ -84,7 +86,7 @@ class StoreEndpoint:
         """
         after = None
         while True:  # A page can be empty if it begins with many deleted keys.
-            read = partial(self.store.page, self.prefix, after, SAMPLE_KEYS, CallOptions("strong"), with_values=False)
+            read = partial(self.store.page, self.prefix, after, SAMPLE_KEYS, CallOptions("strong"))
             try:
                 page = await read()
             except errors.Overloaded as error:
@@ -96,7 +98,7 @@ class StoreEndpoint:
 
     async def ping(self) -> None:
         """Check that the store serves strong reads, without retries. A listing needs a quorum of every partition."""
-        await self.store.page(self.prefix, None, 1, CallOptions("strong"), with_values=False)
+        await self.store.page(self.prefix, None, 1, CallOptions("strong"))
 
     async def is_same_as(self, target: StoreEndpoint) -> bool:
         """Return True if this endpoint and `target` are the same store, even under different addresses.
@@ -157,7 +159,7 @@ class StoreEndpoint:
 
     def _fetch(self, after: str | None) -> asyncio.Task[tuple[list[KeyState], str | None]]:
         async def attempt() -> tuple[list[KeyState], str | None]:
-            page = await self.store.page(self.prefix, after, LIST_LIMIT_MAX, self._options, with_values=True)
+            page = await self.store.page(self.prefix, after, LIST_LIMIT_MAX, replace(self._options, with_values=True))
             items = [_item(entry) for entry in page.entries if not is_probe(entry.key)]
             if self.after_read:
                 await self.after_read([(item.key, item.version) for item in items], False)

@@ -14,12 +14,12 @@ import msgspec
 from kvstore.api import paths
 from kvstore.api.durations import duration_text
 from kvstore.api.operation_json import BatchOperation, TxnBody, TxnComparison, TxnOperation
-from kvstore.api.operations import PUT, spec_of
+from kvstore.api.operations import spec_of
 from kvstore.backends.arguments import to_bytes, ttl_seconds
 from kvstore.backends.cluster.encoding.requests import JSON, fence_text, query_of, specific_fields
 from kvstore.backends.cluster.node_request import Request
 from kvstore.backends.store import CallOptions
-from kvstore.values import Compare, Fence, Get, Put, TxnStep
+from kvstore.values import Compare, Fence, Get, TxnStep
 
 _CONTROL_BYTES = bytes(set(range(32)) - set(b"\b\t\n\f\r"))
 """The control characters that JSON writes as six bytes each."""
@@ -48,16 +48,12 @@ def transaction_of(compare: Sequence[Compare], steps: Sequence[TxnStep], options
 
 def operation_json(json_type: type[OperationT], step: Any, set_value: _ValueSetter) -> OperationT:
     """Convert an operation of the Python API to its JSON form."""
-    if type(step) is Put and not step.keep_ttl:  # This is the most frequent operation, and it has no specific fields.
-        spec = PUT
-        operation = json_type("put", step.key)
-    else:
-        spec = spec_of(step)
-        operation = json_type(cast(Any, spec.name), step.key, **specific_fields(spec, step))
+    spec = spec_of(step)
+    operation = json_type(cast(Any, spec.name), step.key, **specific_fields(spec, step))
     if isinstance(step.fence, Fence):
         operation.fence = fence_text(step.fence)
     if spec.has_value:
-        set_value(operation, step.value if type(step.value) is bytes else to_bytes(step.value))
+        set_value(operation, to_bytes(step.value))
         if step.content_type is not None:
             operation.content_type = step.content_type
     elif isinstance(step, Get):

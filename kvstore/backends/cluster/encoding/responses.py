@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import base64
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from datetime import datetime
 from functools import lru_cache
@@ -21,6 +21,7 @@ from kvstore.api.paths import UNKNOWN_PATH_DETAIL
 from kvstore.backends.cluster.transport.connection_errors import port_hint
 from kvstore.backends.cluster.transport.messages import NodeResponse
 from kvstore.backends.cluster.transport.node_endpoints import url_of
+from kvstore.backends.store import BatchResults
 from kvstore.cluster.runtime.clock import SystemClock
 from kvstore.errors import ERROR_CLASS_BY_CODE, KvstoreError, NotApplied, OutcomeUnknown, ReadFailed
 from kvstore.values import (
@@ -126,7 +127,22 @@ def describe_foreign_response(response: NodeResponse) -> str:
     )
 
 
-def batch_result_of(operation: BatchStep, result: Mapping[str, Any], receipt: Receipt | None) -> Value | Written | int:
+def batch_results_of(operations: Sequence[BatchStep], response: NodeResponse) -> BatchResults:
+    """Return the result or the error of each operation of a batch."""
+    receipt = receipt_of(response.headers)
+    results: BatchResults = []
+    for operation, result in zip(operations, response.json()["results"], strict=True):
+        is_read = isinstance(operation, Get)
+        if result["status"] < 400:
+            results.append(_batch_result_of(operation, result, receipt))
+        elif is_read and result["status"] == 404:
+            results.append(None)
+        else:
+            results.append(error_of_fields(result["status"], result, {}, is_read))
+    return results
+
+
+def _batch_result_of(operation: BatchStep, result: Mapping[str, Any], receipt: Receipt | None) -> Value | Written | int:
     """Decode the JSON result of one successful operation of a batch.
 
     `receipt` says which replicas served the batch as a whole.
