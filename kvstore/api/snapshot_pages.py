@@ -7,7 +7,6 @@ from collections.abc import Iterable
 from msgspec import Struct
 
 from kvstore.cluster.model.intents import TXN_RECORD_PREFIX, TxnOutcome, intent_of, txn_record_of
-from kvstore.cluster.model.keys import AFTER_INTERNAL_KEYS
 from kvstore.cluster.model.snapshot_entries import SnapshotEntry
 from kvstore.storage.record import INTENT_TYPE
 
@@ -50,17 +49,7 @@ class SnapshotIntentResolver:
 
         Expired values, and the internal records of transactions' outcomes, are left out.
         """
-        snapshot_ms = self._snapshot_ms
-        resolved = [
-            entry  # Nearly all entries are live values of application keys, so they pass without a function call.
-            if entry.key >= AFTER_INTERNAL_KEYS
-            and entry.value is not None
-            and entry.content_type != INTENT_TYPE
-            and not 0 < entry.expires_at_ms <= snapshot_ms
-            else self._resolve_entry(entry)
-            for entry in entries
-        ]
-        return list(filter(None, resolved))
+        return list(filter(None, map(self._resolve_entry, entries)))
 
     def _resolve_entry(self, found: SnapshotEntry) -> SnapshotEntry | None:
         """Return the entry that belongs in the backup, or None if the key is left out."""

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from functools import lru_cache
 from typing import Annotated, Any
 
 import msgspec
@@ -13,8 +12,6 @@ from kvstore.api import validation
 from kvstore.api.limits import DEFAULT_CONTENT_TYPE
 from kvstore.api.operation_json import BatchBody, BatchOperation
 from kvstore.api.operations import CHANGES, INCR
-from kvstore.cluster.model.consistency import Level
-from kvstore.cluster.model.keys import KEY_BYTES_MAX
 from kvstore.cluster.model.operations import AtomicOperation
 from kvstore.cluster.model.requests import FencingToken, ReadRequest, WriteRequest
 from kvstore.server.http.handlers.operation_fields import (
@@ -53,7 +50,6 @@ ReceivedOperation = BatchOperation | Raw
 """An operation of a batch, either already decoded or still raw JSON."""
 _decode_batch = msgspec.json.Decoder(BatchBody).decode
 _encode = msgspec.json.Encoder().encode
-_valid_content_type = lru_cache(64)(validation.content_type)
 CHANGE_NAMES = tuple(spec.name for spec in CHANGES)
 _PUT_ONLY_FIELDS = ("value", "value_base64", "content_type", "ttl")
 
@@ -70,8 +66,6 @@ class BatchChange(Struct, frozen=True, gc=False):
 
     key: bytes
     edit: AtomicOperation
-    level: Level
-    timeout_s: float
     fence: FencingToken | None
     value: bytes | None
     """The bytes to append, which count towards the size limits of the batch."""
@@ -121,32 +115,24 @@ def parse_operation(
 ) -> ReadRequest | WriteRequest | BatchChange:
     """Validate one operation of a batch, and return its request. Raises BadRequest."""
     operation = received if isinstance(received, BatchOperation) else decode_json(received, BatchOperation)
-    key = operation.key.encode()
-    if not 0 < len(key) <= KEY_BYTES_MAX or "\0" in operation.key:  # Text from JSON is always valid UTF-8.
-        validation.key(key)
+    key = validation.key(operation.key.encode())
+    level = params.level
     if operation.op in CHANGE_NAMES:
-        edit = parse_atomic(operation, params.level, value_bytes_max)
-        return BatchChange(key, edit, params.level, params.timeout_s, edit.fence, getattr(edit.action, "value", None))
-    if not operation.by is operation.min is operation.max is UNSET:
-        reject_fields(operation, tuple(INCR.integers))
+        edit = parse_atomic(operation, level, value_bytes_max)
+        return BatchChange(key, edit, edit.fence, getattr(edit.action, "value", None))
+    reject_fields(operation, tuple(INCR.integers))
     if operation.op == "get":
         reject_fields(operation, (*_PUT_ONLY_FIELDS, "if_match", "create"))
-        return ReadRequest(
-            key, params.level, params.reads_needed, params.timeout_s, parse_fence_field(operation, params.level)
-        )
+        return ReadRequest(key, level, params.reads_needed, params.timeout_s, parse_fence_field(operation, level))
     if operation.op == "delete":
         reject_fields(operation, _PUT_ONLY_FIELDS)
         value = None
         content_type = ""
     else:
         value = parse_value(operation.value, operation.value_base64, value_bytes_max)
-        content_type = _valid_content_type(operation.content_type or DEFAULT_CONTENT_TYPE)
-    level = params.level
-    needed = params.writes_needed
-    timeout_s = params.timeout_s
-    if operation.if_match is operation.create is operation.ttl is operation.fence is UNSET:  # the usual case
-        return WriteRequest(key, value, content_type, level, needed, timeout_s)
+        content_type = validation.content_type(operation.content_type or DEFAULT_CONTENT_TYPE)
     condition = validation.condition(parse_condition(operation), level)
     fence = parse_fence_field(operation, level)
     ttl_ms = 0 if operation.ttl is UNSET else parse_ttl(operation.ttl)
-    return WriteRequest(key, value, content_type, level, needed, timeout_s, condition, ttl_ms, fence)
+    needed = params.writes_needed
+    return WriteRequest(key, value, content_type, level, needed, params.timeout_s, condition, ttl_ms, fence)

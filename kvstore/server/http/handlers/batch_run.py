@@ -23,7 +23,6 @@ import structlog
 from msgspec.structs import replace
 
 from kvstore.api.limits import BATCH_BYTES_MAX
-from kvstore.api.operations import OPERATIONS
 from kvstore.api.paths import value_fields
 from kvstore.api.size_limits import check_sent
 from kvstore.cluster.model.consistency import Level
@@ -37,7 +36,6 @@ from kvstore.cluster.transactions.outcomes import TransactionRequest, TxnComplet
 from kvstore.errors import KvstoreError, Outcome
 from kvstore.server.auth.keyring import Caller
 from kvstore.server.auth.permissions import Permission
-from kvstore.server.http.access.authorization import permissions_of
 from kvstore.server.http.admission.value_budget import BUDGET_BYTES, SMALL_BYTES
 from kvstore.server.http.handlers.atomic_operations import operation_problem, result_fields
 from kvstore.server.http.handlers.batch_parsing import (
@@ -48,7 +46,7 @@ from kvstore.server.http.handlers.batch_parsing import (
     summarize,
 )
 from kvstore.server.http.handlers.listing import expires_in_field
-from kvstore.server.http.handlers.operation_fields import weak_change
+from kvstore.server.http.handlers.operation_fields import PERMISSIONS, weak_change
 from kvstore.server.http.parsing.parameters import QueryParams
 from kvstore.server.http.pipeline.context import RequestContext
 from kvstore.server.http.pipeline.service import HttpService
@@ -95,7 +93,6 @@ IndexedRequest = tuple[int, KeyRequest]
 
 _PENDING: Result = {}
 """Stands in for the result of an operation that has not finished."""
-_DELETED: Result = {"status": 200}
 log = structlog.get_logger()
 
 
@@ -108,13 +105,13 @@ class BatchRun:
         params: QueryParams,
         request_id: str,
         caller: Caller,
-        sizes: Mapping[bytes, int] | None = None,
+        sizes: Mapping[bytes, int],
         retry_until_s: float = 0.0,
     ) -> None:
         """Prepare to run a batch.
 
-        `sizes` maps each key to the size of its stored value. Pass it only if the values of all operations do not fit
-        into IN_FLIGHT_BYTES_MAX together. Rejections for overload are retried until the loop time `retry_until_s`.
+        `sizes` maps each key to the size of its stored value. Rejections for overload are retried until the loop time
+        `retry_until_s`.
         """
         self._sizes = sizes
         self._bytes_in_flight = 0
@@ -141,7 +138,6 @@ class BatchRun:
         self._in_flight_max = IN_FLIGHT_MAX
         self._starts_max = IN_FLIGHT_MAX
         """The number of operations that may start in one event loop iteration."""
-        self._reports_versions = True
         self._unfinished = 0
         """The number of operations that have no result yet."""
         self._is_starting = False
@@ -161,27 +157,22 @@ class BatchRun:
         return self._results
 
     async def delete_all(self, keys: Collection[bytes]) -> list[Result]:
-        """Delete distinct keys that are known to be valid, and return the results of only those deletes that failed."""
+        """Delete distinct keys that are known to be valid, and return the results of only those deletes that failed.
+
+        Raises Problem before any delete starts if the caller may not write one of the keys.
+        """
+        if (access := self._service.access) is not None:
+            for key in keys:
+                access.require(self._caller, Permission.WRITE, key)
         params = self._params
         level, needed, timeout_s = params.level, params.writes_needed, params.timeout_s
         self._starts_max = max(DELETES_PER_BLOCK_MIN, -(-len(keys) // BLOCKS_PER_DELETE))
         self._in_flight_max = 2 * self._starts_max
-        self._reports_versions = False
-        failures = []
-        if (access := self._service.access) is not None:
-            permitted = []
-            for key in keys:
-                try:
-                    access.require(self._caller, Permission.WRITE, key)
-                    permitted.append(key)
-                except Problem as problem:
-                    failures.append(problem_document(problem, "not-applied", self._request_id))
-            keys = permitted
         self._results = [_PENDING] * len(keys)
         self._ready.extend(enumerate([WriteRequest(key, None, "", level, needed, timeout_s) for key in keys]))
         self._unfinished = len(keys)
         await self._run()
-        return failures + [result for result in self._results if result is not _DELETED]
+        return [result for result in self._results if result["status"] != 200]
 
     async def _run(self) -> None:
         if self._unfinished:
@@ -192,26 +183,20 @@ class BatchRun:
         """Yield an audit log entry for each operation, with its status if the operation has finished by then."""
         for summary, result in zip(map(summarize, operations), self._results, strict=False):
             if summary.op in ("get", "put", "delete", *CHANGE_NAMES) and isinstance(summary.key, str):
-                right = Permission.READ if summary.op == "get" else Permission.WRITE
+                right = PERMISSIONS[summary.op][0]
                 key = summary.key[:KEY_BYTES_MAX]
                 yield {"method": summary.op.upper(), "right": right, "key": key, "status": result.get("status")}
 
     def _enqueue(self, operations: Sequence[ReceivedOperation]) -> None:
         """Validate and authorise each operation, then queue it or store its error result. Raises TooLarge."""
-        params = self._params
-        value_bytes_max = self._service.value_bytes_max
         access = self._service.access
         keys = set[bytes]()
         sent_bytes = 0
         for index, operation in enumerate(operations):
             try:
-                request = parse_operation(operation, params, value_bytes_max)
+                request = parse_operation(operation, self._params, self._service.value_bytes_max)
                 if access is not None:
-                    right = Permission.READ if type(request) is ReadRequest else Permission.WRITE
-                    access.require(self._caller, right, request.key, request.fence)
-                    if type(request) is BatchChange:
-                        spec = OPERATIONS[summarize(operation).op]
-                        access.require_all(self._caller, permissions_of(spec), request.key, None)
+                    access.require_all(self._caller, PERMISSIONS[summarize(operation).op], request.key, request.fence)
             except KvstoreError as error:
                 self._results[index] = self._rejected_result(operation, Problem.from_error(error))
                 continue
@@ -250,8 +235,7 @@ class BatchRun:
             if started >= self._starts_max:
                 asyncio.get_running_loop().call_soon(self._start_ready)
                 break
-            count = min(capacity, self._starts_max - started, len(self._ready))
-            group = [self._ready.popleft() for _ in range(count)] if self._sizes is None else self._take_fitting(count)
+            group = self._take_fitting(min(capacity, self._starts_max - started, len(self._ready)))
             if not group:
                 break
             started += len(group)
@@ -272,7 +256,7 @@ class BatchRun:
 
     def _cost(self, request: KeyRequest) -> int:
         """Return the bytes of memory that an operation needs for the stored value and the new value."""
-        stored = self._sizes.get(request.key, 0) if self._sizes else 0
+        stored = self._sizes.get(request.key, 0)
         return stored if isinstance(request, ReadRequest) else stored + len(request.value or b"")
 
     def _cannot_be_returned(self, request: KeyRequest) -> bool:
@@ -324,30 +308,30 @@ class BatchRun:
     def _start_single(self, item: IndexedRequest, left_s: float) -> None:
         _, request = item
         on_outcome = partial(self._on_outcome, item)
-        if left_s < request.timeout_s:
-            request = replace(request, timeout_s=left_s)
+        is_strong = self._params.level is Level.STRONG
         overload = self._service.overload
         admission = overload.reads if isinstance(request, ReadRequest) else overload.writes
-        if request.level is Level.STRONG and not overload.can_meet_deadline(admission, request.timeout_s):
+        if is_strong and not overload.can_meet_deadline(admission, left_s):
             on_outcome(NodeOverloaded(admission.expected_s()))
             return
         try:
             if isinstance(request, ReadRequest):
-                self._cluster.begin_read(request, on_outcome)
+                self._cluster.begin_read(replace(request, timeout_s=left_s), on_outcome)
             elif isinstance(request, WriteRequest):
-                self._cluster.begin_write(request, on_outcome, Author(self._caller.name))
-            elif request.level is Level.STRONG:
-                self._service.tasks.spawn(self._run_strong_change(request, on_outcome), "run an atomic operation")
+                self._cluster.begin_write(replace(request, timeout_s=left_s), on_outcome, Author(self._caller.name))
+            elif is_strong:
+                work = self._run_strong_change(request, left_s, on_outcome)
+                self._service.tasks.spawn(work, "run an atomic operation")
             else:
-                params = replace(self._params, timeout_s=request.timeout_s)
+                params = replace(self._params, timeout_s=left_s)
                 self._cluster.begin_change(weak_change(request.key, request.edit, params), on_outcome)
         except KvstoreError as error:
             on_outcome(Problem.from_error(error))
         except Exception as error:
             on_outcome(error)
 
-    async def _run_strong_change(self, change: BatchChange, on_outcome: Callable[[Any], None]) -> None:
-        request = TransactionRequest([(change.key, change.edit)], self._params.writes_needed, change.timeout_s)
+    async def _run_strong_change(self, change: BatchChange, left_s: float, on_outcome: Callable[[Any], None]) -> None:
+        request = TransactionRequest([(change.key, change.edit)], self._params.writes_needed, left_s)
         outcome: Any
         try:
             outcome = await self._cluster.transact(request, Author(self._caller.name))
@@ -397,12 +381,10 @@ class BatchRun:
                 continue
             if type(outcome) is NodeOverloaded and self._schedule_retry(group[position]):
                 continue
-            is_reported = self._reports_versions or type(outcome) is not WriteOk
-            results[index] = self._build_result(request, outcome) if is_reported else _DELETED
+            results[index] = self._build_result(request, outcome)
             finished += 1
-            if self._sizes is not None:
-                self._bytes_in_flight -= self._cost(request)
-            if self._queued_by_key and (queued := self._queued_by_key.get(request.key)):
+            self._bytes_in_flight -= self._cost(request)
+            if queued := self._queued_by_key.get(request.key):
                 self._ready.appendleft(queued.popleft())
         self._in_flight -= finished
         self._unfinished -= finished
@@ -476,17 +458,15 @@ async def prepare_run(context: RequestContext, operations: Sequence[ReceivedOper
     keys = [key for name in names if type(name) is str and 0 < len(key := name.encode()) <= KEY_BYTES_MAX]
     context.traced_keys = chain(context.traced_keys, keys)
     sizes, left_s = await context.service.budget.reserve_batch(context, keys, context.body_bytes)
-    return _new_run(context, sizes, context.body_bytes + sum(map(sizes.__getitem__, keys)), left_s)
+    return _new_run(context, sizes, left_s)
 
 
 async def prepare_deletes(context: RequestContext, sizes: Mapping[bytes, int]) -> BatchRun:
     """Reserve memory to delete keys whose values have the given sizes, and return their BatchRun. Raises Problem."""
-    total_bytes = sum(sizes.values())
-    return _new_run(context, sizes, total_bytes, await context.service.budget.reserve(context, total_bytes))
+    return _new_run(context, sizes, await context.service.budget.reserve(context, sum(sizes.values())))
 
 
-def _new_run(context: RequestContext, sizes: Mapping[bytes, int], total_bytes: int, left_s: float) -> BatchRun:
-    large_sizes = sizes if total_bytes > IN_FLIGHT_BYTES_MAX else None
+def _new_run(context: RequestContext, sizes: Mapping[bytes, int], left_s: float) -> BatchRun:
     retry_until_s = context.started_s + RETRY_FRACTION * context.params.timeout_s
     params = replace(context.params, timeout_s=left_s)
-    return BatchRun(context.service, params, context.request_id, context.caller, large_sizes, retry_until_s)
+    return BatchRun(context.service, params, context.request_id, context.caller, sizes, retry_until_s)

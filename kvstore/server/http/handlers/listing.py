@@ -218,8 +218,7 @@ def _list_item(row: LiveRow, now_ms: int) -> ListItem:
         "size": row.size,
         "content_type": row.content_type,
     }
-    if row.expires_at_ms:
-        item |= expires_in_field(row, now_ms)
+    item |= expires_in_field(row, now_ms)
     if row.value is not None:
         item |= value_fields(row.value)
     return item

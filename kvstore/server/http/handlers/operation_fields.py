@@ -16,6 +16,7 @@ from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.operations import AddAction, AppendAction, AtomicOperation
 from kvstore.cluster.model.outbox import ChangeRequest
 from kvstore.cluster.model.requests import ALWAYS, Condition, FencingToken
+from kvstore.server.http.access.authorization import permissions_of
 from kvstore.server.http.parsing.conditions import IF_ABSENT, parse_fence, parse_if_match
 from kvstore.server.http.parsing.parameters import QueryParams, parse_field, parse_ttl
 
@@ -25,6 +26,8 @@ def _own_fields(spec: OperationSpec[Any]) -> set[str]:
     return {*(("value", "value_base64", "content_type") if spec.has_value else ()), *spec.integers, *spec.options}
 
 
+PERMISSIONS = {op: permissions_of(spec) for op, spec in OPERATIONS.items()}
+"""The permissions that each operation needs for its key. The audit log shows the first one."""
 _ALL_FIELDS = set().union(*map(_own_fields, OPERATIONS.values()))
 _FORBIDDEN_FIELDS = {op: tuple(sorted(_ALL_FIELDS - _own_fields(spec))) for op, spec in OPERATIONS.items()}
 
@@ -69,8 +72,7 @@ def parse_value(text: str | UnsetType, encoded: str | UnsetType, value_bytes_max
         value = a2b_base64(encoded, strict_mode=True) if text is UNSET else text.encode()  # type: ignore[arg-type]
     except ValueError:
         raise invalid_parameter("value_base64", "the field must contain base64 (RFC 4648, with padding)") from None
-    if len(value) > value_bytes_max:
-        validation.value_size(len(value), value_bytes_max)
+    validation.value_size(len(value), value_bytes_max)
     return value
 
 

@@ -180,20 +180,15 @@ def _validate_part(part: RestorePart, value_bytes_max: int) -> list[tokens.Token
         raise validation.invalid_parameter(
             "entries", "the last part of a restore must have no entries; send them in an earlier part"
         )
-    too_large = [item for item in part.entries if item.value and len(item.value) > value_bytes_max]
-    largest = max([part.value_bytes, *(len(item.value or b"") for item in too_large if item.is_user_value)])
+    largest = max([part.value_bytes, *(len(item.value or b"") for item in part.entries if item.is_user_value)])
     if largest > value_bytes_max:
         detail = (
             f"Value too large: the backup has a value of {largest:,} bytes. {_effect_of_rejection(part)}. "
             "Start the nodes with a higher --value-bytes-max."
         )
         raise Problem("too-large", detail, limit=value_bytes_max)
-    # The decoder has checked the length of each key, and ASCII without NUL is always valid.
-    all_keys = b"".join([entry.key for entry in part.entries])
-    are_keys_valid = all_keys.isascii() and REGISTER_PREFIX not in all_keys
     for entry in part.entries:
-        if not are_keys_valid:
-            validation.key(entry.key.removeprefix(REGISTER_PREFIX))
+        validation.key(entry.key.removeprefix(REGISTER_PREFIX))
         for name in entry.fences or ():
             validation.lock_name(name.encode())
     for content_type in {item.content_type for item in part.entries if item.content_type or item.is_user_value}:

@@ -10,7 +10,6 @@ from msgspec import UNSET
 from kvstore.api import validation
 from kvstore.api.limits import BATCH_BODY_BYTES_MAX, VALUE_BYTES_CEILING
 from kvstore.api.operation_json import TxnBody, TxnComparison, TxnOperation
-from kvstore.api.operations import OPERATIONS
 from kvstore.api.size_limits import bytes_sent, check_sent
 from kvstore.api.validation import invalid_parameter
 from kvstore.cluster.model.consistency import Level
@@ -19,10 +18,9 @@ from kvstore.cluster.model.requests import ALWAYS
 from kvstore.cluster.transactions.outcomes import TxnCompleted
 from kvstore.errors import KvstoreError
 from kvstore.server.auth.permissions import Permission
-from kvstore.server.http.access.authorization import permissions_of
 from kvstore.server.http.handlers import atomic_operations
 from kvstore.server.http.handlers.atomic_operations import JsonObject
-from kvstore.server.http.handlers.operation_fields import parse_atomic, parse_value
+from kvstore.server.http.handlers.operation_fields import PERMISSIONS, parse_atomic, parse_value
 from kvstore.server.http.idempotency import atomic_writes
 from kvstore.server.http.idempotency.atomic_writes import Edits
 from kvstore.server.http.idempotency.replays import Replay
@@ -34,7 +32,7 @@ from kvstore.server.http.pipeline.context import RequestContext
 from kvstore.server.http.responses.problems import Problem
 from kvstore.server.http.responses.response import Response, json_response
 
-_PERMISSIONS = {"compare": (Permission.READ,)} | {op: permissions_of(spec) for op, spec in OPERATIONS.items()}
+_PERMISSIONS = {"compare": (Permission.READ,)} | PERMISSIONS
 
 
 def _parse_comparison(comparison: TxnComparison, value_bytes_max: int) -> AtomicOperation:

@@ -145,7 +145,6 @@ class WatchStream(Response):
         self._connection = cast(ServerConnection, context.aiohttp_request.protocol)
         self.wants_values = context.params.values
         self._is_chunked = context.request.version == HttpVersion11
-        self._sees_all = context.caller.name is None
         self.watch: WatchSubscription | None = None
         self.is_due = False
         self._has_sent_headers = False
@@ -214,9 +213,7 @@ class WatchStream(Response):
 
     def on_event(self, event: WatchEvent) -> None:
         """Queue an event for the client if the client may read the event's key."""
-        if self._reset_reason is None and (
-            self._sees_all or self._context.caller.permissions.allows(Permission.READ, event.key)
-        ):
+        if self._reset_reason is None and self._context.caller.permissions.allows(Permission.READ, event.key):
             if self._backlog_bytes > BURST_BYTES_MAX:
                 self.reset(TOO_SLOW)
             else:

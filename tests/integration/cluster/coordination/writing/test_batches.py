@@ -380,7 +380,7 @@ async def test_http_batch_continues_while_some_puts_hang() -> None:
         overload=NO_OVERLOAD,
         access=None,
     )
-    run = BatchRun(cast(HttpService, service), QueryParams(Level.STRONG, 2, 2, 0.5), "id", AUTH_DISABLED)
+    run = BatchRun(cast(HttpService, service), QueryParams(Level.STRONG, 2, 2, 0.5), "id", AUTH_DISABLED, {})
     results = await run.results(parse_batch(json.dumps(body).encode()))
     assert [result["status"] for result in results].count(200) == len(MANY_KEYS) - 2
 
@@ -422,8 +422,7 @@ async def test_http_batch_applies_the_operations_of_a_key_in_order(seed: int, mo
                 operations.append({"op": "put", "key": key, "value": value, "create": kind == "create"})
                 expected.append((412 if is_refused else 200, None))
                 existing[key] = existing[key] if is_refused else value
-        run = BatchRun(
-            cast(HttpService, service), QueryParams(Level.STRONG, 2, random.choice([2, 3]), 20.0), "id", AUTH_DISABLED
-        )
+        params = QueryParams(Level.STRONG, 2, random.choice([2, 3]), 20.0)
+        run = BatchRun(cast(HttpService, service), params, "id", AUTH_DISABLED, {})
         results = await run.results(parse_batch(json.dumps({"operations": operations}).encode()))
         assert [(result["status"], result.get("value")) for result in results] == expected

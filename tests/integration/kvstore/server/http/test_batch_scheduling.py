@@ -41,7 +41,7 @@ def codes(results: list[dict[str, Any]]) -> list[Any]:
 
 def start_batch(node: HttpNode, *operations: Any, timeout_s: float = 5.0) -> asyncio.Task[list[dict[str, Any]]]:
     """Run a batch in a task, without an HTTP request."""
-    run = BatchRun(node.server.service, QueryParams(Level.STRONG, 1, 1, timeout_s), "id", AUTH_DISABLED, None, inf)
+    run = BatchRun(node.server.service, QueryParams(Level.STRONG, 1, 1, timeout_s), "id", AUTH_DISABLED, {}, inf)
     raw = parse_batch(json.dumps({"operations": operations}).encode())
     return asyncio.get_running_loop().create_task(run.results(raw))
 
