@@ -30,6 +30,10 @@ VERSION = 1
 Hashing other fields needs a new version, and the old version must stay supported.
 """
 
+KEY_REUSED_DETAIL = (
+    "Idempotency key reused: it was already used for a different request. Nothing was done. "
+    "Use a new idempotency key for each distinct request."
+)
 _CONDITIONS = {
     ConditionKind.ALWAYS: "always",
     ConditionKind.IF_VERSION: "if-version",
@@ -142,11 +146,7 @@ class Fingerprints(NamedTuple):
         if match is FingerprintMatch.UNSURE:
             raise incomparable_record_error()
         if match is FingerprintMatch.DIFFERENT:
-            detail = (
-                "Idempotency key reused: it was already used for a different request. Nothing was done. "
-                "Use a new idempotency key for each distinct request."
-            )
-            raise BadRequest(detail, code="idempotency-key-reused")
+            raise BadRequest(KEY_REUSED_DETAIL, code="idempotency-key-reused")
 
 
 def incomparable_record_error() -> OutcomeUnknown:

@@ -122,8 +122,7 @@ class HttpServer:
             budget=ValueBudget(cluster, view, config.value_bytes_max, wall_ms),
             change_ids=ChangeIds(str(config.advertised_http)),
         )
-        own_hosts = [config.http.host, *(member.host for member in config.members)]
-        guard = RequestGuard(own_hosts, config.allowed_hosts, self._member_hosts, self.service.scheme)
+        guard = RequestGuard(config, self._member_hosts, self.service.scheme)
         self._streams = WatchStreams(int(WATCHERS_SHARE * sockets_max()))
         self.routes = build_route_table(self.service, self._streams)
         self._dispatcher = Dispatcher(self.service, guard, self.routes, tracer, config.log_level == "debug")

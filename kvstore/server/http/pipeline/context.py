@@ -12,7 +12,7 @@ from typing import Any, Protocol, TypeVar, cast
 from aiohttp import web
 from multidict import istr
 
-from kvstore.api import sessions
+from kvstore.api import request_ids, sessions
 from kvstore.api.paths import REGISTRATION
 from kvstore.cluster.admission.controller import AdmissionController
 from kvstore.cluster.model.history import Author
@@ -24,7 +24,6 @@ from kvstore.server.http.admission.value_budget import release_when_sent
 from kvstore.server.http.parsing.conditions import IDEMPOTENCY_KEY
 from kvstore.server.http.parsing.parameters import QueryParams
 from kvstore.server.http.pipeline.errors import PATHS_WITH_RECEIPT, render_problem, unexpected_error_problem
-from kvstore.server.http.pipeline.retries import IdempotencyState
 from kvstore.server.http.pipeline.service import HttpService
 from kvstore.server.http.request_types import AnyRequest, FastRequest, Headers
 from kvstore.server.http.responses.problems import Problem, adjust_for_overload, warn_of_earlier_attempt
@@ -79,6 +78,32 @@ class Route(ProtectedRoute):
     """Whether a request counts against its token's rate limit. A request of the kind VITAL never does."""
     renewal: Route | None = None
     """The route for a request with KV-Renewal whose token has a rate limit. Its handler applies the limit."""
+
+
+class IdempotencyState:
+    """Decides whether a rejected request may be a retry, and therefore what its error response may claim."""
+
+    def __init__(self, request: AnyRequest) -> None:
+        key = None if request.method in ("GET", "HEAD", "OPTIONS") else request.headers.get(IDEMPOTENCY_KEY)
+        is_request_id = key is not None and key.lstrip('"').startswith(request_ids.PREFIX)
+        query = request.raw_path.partition("?")[2]
+        is_change_retry = request.method == "POST" and "&retry_after_ms=" in f"&{query}"
+        self.may_be_unannounced_retry = is_change_retry or (
+            is_request_id and f"idempotency={request_ids.LOGGED}" not in query.split("&")
+        )
+        """True if this write may be a retry, so that an error response must not claim that it was "not applied".
+
+        This concerns a write whose Idempotency-Key is a request id. With `idempotency=logged`, the client library keeps
+        track of earlier attempts itself. Without that parameter, the caller has taken the id from a write with an
+        unknown outcome, and only the key's request log can tell whether that write was applied. It also concerns
+        every retry of a weak or eventual increment or append.
+        """
+        self.may_look_up = key is not None and not is_request_id
+        """True until the node has looked for a stored response, which it does at most once. There is no lookup for a
+        request id, because only a Paxos proposal can read the request log reliably.
+        """
+        self.has_record = False
+        """True once the node has found or stored an outcome under the request's idempotency key or change id."""
 
 
 class RequestOwner(Protocol):

@@ -12,7 +12,7 @@ from typing import Any
 import msgspec
 
 from kvstore.api.error_origin import PROBLEM_TYPE_PREFIX
-from kvstore.api.idempotency.fingerprints import VERSION
+from kvstore.api.idempotency.fingerprints import KEY_REUSED_DETAIL, VERSION
 from kvstore.errors import KvstoreError, Outcome
 from kvstore.server.http.responses.response import NOSNIFF, Response
 from kvstore.server.member.cluster_view import ClusterView
@@ -95,11 +95,6 @@ def adjust_for_overload(problem: Problem, view: ClusterView, took_s: float) -> P
     return adjusted
 
 
-def outcome_if_not_started(method: str) -> Outcome:
-    """Return the `outcome` field of the error response to a request that was rejected before any work started."""
-    return "none" if method in ("GET", "HEAD", "OPTIONS") else "not-applied"
-
-
 def problem_document(problem: Problem, default_outcome: Outcome, request_id: str) -> dict[str, ProblemField]:
     """Return the JSON fields of an error response (RFC 9457). `default_outcome` is used if the error has no outcome."""
     status, title = CODES[problem.code]
@@ -117,7 +112,8 @@ def problem_document(problem: Problem, default_outcome: Outcome, request_id: str
 
 def problem_response(problem: Problem, method: str, request_id: str) -> Response:
     """Return an HTTP response whose body describes the error as JSON (RFC 9457)."""
-    body = msgspec.json.encode(problem_document(problem, outcome_if_not_started(method), request_id))
+    default_outcome: Outcome = "none" if method in ("GET", "HEAD", "OPTIONS") else "not-applied"
+    body = msgspec.json.encode(problem_document(problem, default_outcome, request_id))
     receipt = f"KV-Receipt: {problem.receipt_header}\r\n" if problem.receipt_header else ""
     headers = f"{_PROBLEM_HEADERS}Cache-Control: no-store\r\n{receipt}{problem.headers}"
     response = Response(problem.status or CODES[problem.code][0], headers, body)
@@ -133,11 +129,7 @@ def overloaded(detail: str, retry_after_s: float = 1.0) -> Problem:
 
 def idempotency_key_reused() -> Problem:
     """Return the HTTP error for an idempotency key that an earlier, different request has used."""
-    detail = (
-        "Idempotency key reused: it was already used for a different request. Nothing was done. "
-        "Use a new idempotency key for each distinct request."
-    )
-    return Problem("idempotency-key-reused", detail, fingerprint_version=VERSION)
+    return Problem("idempotency-key-reused", KEY_REUSED_DETAIL, fingerprint_version=VERSION)
 
 
 def warn_of_earlier_attempt(error: KvstoreError, *, is_unknown: bool = True) -> Problem:
