@@ -87,11 +87,9 @@ class GroupCommit:
 
     def drop_all(self, keys: Collection[bytes], leaves: Mapping[int, int]) -> int:
         """Queue the removal of many keys and the hash tree leaves that it changes. Return the batch number."""
-        pending = self._pending
-        for key in pending.states.keys() & keys:
-            del pending.states[key]
-        pending.drop.update(keys)
-        pending.leaves.update(leaves)
+        for key in keys:
+            self.drop(key)
+        self._pending.leaves.update(leaves)
         return self._schedule_commit()
 
     def set_leaf(self, leaf: int, total: int) -> None:

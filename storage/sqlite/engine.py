@@ -99,10 +99,7 @@ class SqliteEngine:
         self._flusher = JournalFlusher(self._journal, self._commit_flush_step, lambda: self.commit_sequence)
         self._ranges = RangeScanner()
         self._preparer = SummaryPreparer(
-            self._ranges,
-            partial(SqliteEngine.read_range, self),
-            lambda *query: self._usable_reader().fetch_step(*query),
-            self._flusher.flush_gradually,
+            self._ranges, lambda *query: self._usable_reader().fetch_step(*query), self._flusher
         )
         self._in_flight: asyncio.Future[None] | None = None
         """A future that completes when the current transaction is committed or rolled back. None if there is none."""

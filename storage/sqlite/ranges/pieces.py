@@ -14,6 +14,7 @@ from itertools import accumulate
 from typing import Any, NamedTuple
 
 import msgspec
+from msgspec.structs import replace
 
 from kvstore.storage.ballot import BALLOT_MAX, NONE
 from kvstore.storage.engine import StorageError
@@ -35,6 +36,8 @@ IS_TOMBSTONE = "value_checksum = 0 AND typeof(value) = 'null'"
 _DEAD = 0
 _LIVE = 1
 _UNDECIDED = 2
+_END_OF_TIME_MS = (1 << 63) - 1
+"""No expiry time is later than this, so only a value without a TTL is live after it."""
 _IN_RANGE = "FROM records WHERE key >= ?1 AND key < ?2"
 _IS_COMPARED = (
     f"(ballot > ?6 OR ballot AND NOT ({{is_dead}} AND "
@@ -139,22 +142,14 @@ async def read_piece(fetch: Fetch, keys: KeyRange, query: RangeQuery, expects_pe
 
     `expects_permanent` says that the rows are probably all values without a TTL, for which there is a faster query.
     """
-    piece = await _read_permanent_piece(fetch, keys, query) if expects_permanent else None
+    piece = None
+    if expects_permanent:
+        piece = await read_live_piece(fetch, keys, replace(query, live_after_ms=_END_OF_TIME_MS))
     if piece is None and not query.wants_rows:
         piece = await read_plain_piece(fetch, keys, query)
     if piece is None:
         piece = _piece_of(await fetch(_piece_sql(*_shape_of(query)), _parameters(keys, query)), keys, query)
     return piece
-
-
-async def _read_permanent_piece(fetch: Fetch, keys: KeyRange, query: RangeQuery) -> Piece | None:
-    """Read only the summary of a piece. Return None unless every row is a value without a TTL."""
-    if query.wants_rows or query.wants_ballots or query.wants_fenced_keys:
-        return None
-    groups = await fetch(_permanent_piece_sql(query.slices), (keys.start, keys.end))
-    if not groups or sum(group[2] for group in groups) != groups[0][0]:
-        return None
-    return _piece_of([group[1:] for group in groups], keys, query)
 
 
 async def read_plain_piece(fetch: Fetch, keys: KeyRange, query: RangeQuery) -> Piece | None:
@@ -170,16 +165,16 @@ async def read_plain_piece(fetch: Fetch, keys: KeyRange, query: RangeQuery) -> P
     return _piece_of([group[1:] for group in groups], keys, query)
 
 
-async def read_live_block(fetch: Fetch, keys: KeyRange, query: RangeQuery) -> RangeBlock | None:
+async def read_live_piece(fetch: Fetch, keys: KeyRange, query: RangeQuery) -> Piece | None:
     """Read all rows in `keys` with the fastest query, which works only if every row is live.
 
-    Return None if a row is not live, or if a value could take the block to its `bytes_max`. Raises StorageError for a
-    corrupt row.
+    Return None if a row is not live, or if a value could take the block to its `bytes_max`. The query does not read
+    `first_expiry_ms`, so the piece may be cached only if no row has a TTL. Raises StorageError for a corrupt row.
     """
     groups = await fetch(_live_block_sql(*_shape_of(query)), _parameters(keys, query)[:5])
     if any(scanned != live for _, scanned, _, _, _, _, live, *_ in groups):
         return None
-    return _piece_of(groups, keys, query).block
+    return _piece_of(groups, keys, query)
 
 
 def _parameters(keys: KeyRange, query: RangeQuery) -> tuple[Any, ...]:
@@ -255,14 +250,6 @@ def _summary_columns(slices: int, compared: str) -> list[str]:
             for inner, outer in DIGEST_PRIMES
         ),
     ]
-
-
-@cache
-def _permanent_piece_sql(slices: int) -> str:
-    """Return a query with the number of all rows, followed by the columns of _piece_sql() for values without a TTL."""
-    results = [f"(SELECT count(*) {_IN_RANGE})", *_summary_columns(slices, ""), "count(*)", *["NULL"] * 8]
-    rows = f"{_IN_RANGE} AND expires_at_ms = 0 AND {HAS_VALUE}"
-    return f"SELECT {', '.join(results)} {rows} {'' if slices == 1 else 'GROUP BY slice'}"
 
 
 @cache

@@ -10,12 +10,12 @@ valid as the load goes on, and this module splits those that have grown too long
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass
 
 from kvstore.storage.engine import StorageError
-from kvstore.storage.ranges import END_OF_KEYS, UNLIMITED, KeyRange, RangeBlock, RangeQuery
+from kvstore.storage.ranges import END_OF_KEYS, UNLIMITED, KeyRange, RangeQuery
+from kvstore.storage.sqlite.journals.flusher import JournalFlusher
 from kvstore.storage.sqlite.ranges.pieces import Fetch, key_at
 from kvstore.storage.sqlite.ranges.scanner import RangeScanner
 
@@ -58,21 +58,10 @@ class _Writes:
 class SummaryPreparer:
     """Follows the committed writes, and caches the summaries of ranges that may have filled with dead keys."""
 
-    def __init__(
-        self,
-        scanner: RangeScanner,
-        read_range: Callable[[RangeQuery, int | None], Awaitable[RangeBlock]],
-        fetch: Fetch,
-        flush_gradually: Callable[[float], Awaitable[None]],
-    ) -> None:
-        """`read_range` is the engine's method of that name, which reads through `scanner`.
-
-        `flush_gradually` is the JournalFlusher's method of that name.
-        """
-        self._flush_gradually = flush_gradually
+    def __init__(self, scanner: RangeScanner, fetch: Fetch, flusher: JournalFlusher) -> None:
         self._scanner = scanner
-        self._read_range = read_range
         self._fetch = fetch
+        self._flusher = flusher
         self.slices = 1
         """The number of slices that the summaries need."""
         self._recent = _Writes()
@@ -138,7 +127,7 @@ class SummaryPreparer:
         With `stops_for_writes`, give up and return False if the writes resume, so that the reads do not slow them.
         """
         if flushes_journal:
-            await self._flush_gradually(FLUSH_S)
+            await self._flusher.flush_gradually(FLUSH_S)
         keys = writes.keys
         rows_left = ROWS_PER_KEY * writes.count
         while rows_left > 0:
@@ -147,7 +136,7 @@ class SummaryPreparer:
             query = RangeQuery(
                 keys, 0, 0, rows_left, slices=self.slices, dead_until_ms=UNLIMITED, live_after_ms=UNLIMITED
             )
-            block = await self._read_range(query, 0)  # A read as of commit 0 does not flush the journal.
+            block = await self._scanner.read(self._fetch, query)
             if block.last is None:
                 break
             rows_left -= block.scanned

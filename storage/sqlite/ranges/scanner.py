@@ -19,7 +19,7 @@ from kvstore.storage.sqlite.ranges.pieces import (
     fit_to_limits,
     key_at,
     keys_at,
-    read_live_block,
+    read_live_piece,
     read_piece,
 )
 from kvstore.storage.sqlite.ranges.summary_cache import Interval, SummaryCache
@@ -231,8 +231,8 @@ async def _read_live_parts(fetch: Fetch, query: RangeQuery) -> tuple[list[Part],
     step = DECODED_ROWS if query.wants_rows else query.limit
     ends = await keys_at(fetch, query.keys, [*range(step - 1, query.limit - 1, step), query.limit - 1])
     spans = list(_split(query.keys, ends))
-    blocks = await asyncio.gather(*(read_live_block(fetch, span, query) for span in spans))
-    return list(zip(spans, blocks, strict=True)), ends[-1]
+    pieces = await asyncio.gather(*(read_live_piece(fetch, span, query) for span in spans))
+    return [(span, piece.block if piece else None) for span, piece in zip(spans, pieces, strict=True)], ends[-1]
 
 
 def _split(keys: KeyRange, ends: Iterable[bytes | None]) -> Iterator[KeyRange]:

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import sqlite3
 from bisect import bisect_left
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import cache
 from operator import itemgetter
@@ -155,7 +155,10 @@ def _summarize(rows: Sequence[_Row], interval: Interval) -> Piece | None:
     if _UNDECIDED in expiries_ms or oldest_dead <= max(interval.watermarks, default=NONE):
         return None
     block = RangeBlock(scanned=len(rows))
-    for number, in_slice in _by_slice(rows, interval.slices):
+    by_slice: dict[int, list[_Row]] = {}
+    for row in rows:
+        by_slice.setdefault(row[0] * interval.slices >> HASH_BITS, []).append(row)
+    for number, in_slice in by_slice.items():
         first, second = (
             sum([ballot % inner * (key_hash + 1) % outer * (key_hash + 1) % inner for key_hash, ballot, _ in in_slice])
             for inner, outer in DIGEST_PRIMES
@@ -164,12 +167,3 @@ def _summarize(rows: Sequence[_Row], interval: Interval) -> Piece | None:
     first_expiry_ms = min(expiries_ms - dead_expiries_ms - {0}, default=UNLIMITED)
     newest = max(map(_ballot_of, rows), default=NONE)
     return Piece(block, None, None, first_expiry_ms, max({0, *dead_expiries_ms}), oldest_dead, newest)
-
-
-def _by_slice(rows: Sequence[_Row], slices: int) -> Iterable[tuple[int, Sequence[_Row]]]:
-    if slices == 1:
-        return [(0, rows)]
-    by_slice: dict[int, list[_Row]] = {}
-    for row in rows:
-        by_slice.setdefault(row[0] * slices >> HASH_BITS, []).append(row)
-    return by_slice.items()
