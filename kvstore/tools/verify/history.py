@@ -22,6 +22,7 @@ from __future__ import annotations
 
 from collections import defaultdict, deque
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
+from contextlib import suppress
 from enum import StrEnum
 from functools import partialmethod
 from operator import attrgetter
@@ -412,14 +413,10 @@ def _without_unset(fields: Mapping[str, Any]) -> dict[str, Any]:
 
 def version_number(version: Any) -> int | None:
     """Return a key's version (an integer or a hexadecimal string) as a comparable number, or None if it is neither."""
-    if isinstance(version, bool):
-        return None
-    if isinstance(version, int):
-        return version
-    try:
-        return int(version, 16) if isinstance(version, str) else None
-    except ValueError:
-        return None
+    if isinstance(version, str):
+        with suppress(ValueError):
+            return int(version, 16)
+    return version if isinstance(version, int) and not isinstance(version, bool) else None
 
 
 def group_by(items: Iterable[Item], group_of: Callable[[Item], Group]) -> dict[Group, list[Item]]:

@@ -96,6 +96,8 @@ class LoadGenerator:
                     workload = WORKLOADS[name](f"{plan.prefix}{number}/" if number else plan.prefix, self._members)
                 self._workers.append((workload, self._new_worker(name, workload_index, number)))
         self._first_workers = dict(reversed(self._workers))
+        self.skipped: dict[str, str] = {}
+        """The workloads that the store cannot run, each with the reason."""
 
     async def __aenter__(self) -> LoadGenerator:
         if self._members.nodes is not None:
@@ -112,17 +114,15 @@ class LoadGenerator:
     async def __aexit__(self, *raised: object) -> None:
         await self._exit_stack.aclose()
 
-    async def set_up(self, progress: RunProgress) -> dict[str, str]:
-        """Prepare the store for the workloads. Drop those that cannot run, and return the reason for each."""
-        skipped = {}
+    async def set_up(self, progress: RunProgress) -> None:
+        """Prepare the store for the workloads, and drop those that cannot run."""
         for workload, worker in self._first_workers.items():
             worker.store.timeout_s = FINAL_READ_TIMEOUT_S
             if (reason := await workload.set_up(worker)) is not None:
-                skipped[workload.name] = reason
+                self.skipped[workload.name] = reason
                 progress.print_line(f"skipped {workload.name}: {reason}")
             worker.store.timeout_s = TIMEOUT_S
-        self._workers = [(workload, worker) for workload, worker in self._workers if workload.name not in skipped]
-        return skipped
+        self._workers = [(workload, worker) for workload, worker in self._workers if workload.name not in self.skipped]
 
     def record_disk_loss(self, node: str) -> None:
         if (name := WeakChangeWorkload.name) in self.plan.workloads:
@@ -130,8 +130,8 @@ class LoadGenerator:
             recorder.ok(recorder.begin(next(self.journal.numbers), OperationKind.DISK_LOSS, node, workload=name))
 
     def history(self) -> History:
-        """Return the history recorded so far."""
-        return self.journal.recorder.history()
+        """Return the history recorded so far, without the failed set-up of skipped workloads."""
+        return History(op for op in self.journal.recorder.history() if op.extra.get("workload") not in self.skipped)
 
     async def run(self, time_s: float, progress: RunProgress, schedule: FaultSchedule | None = None) -> list[str]:
         """Run the workloads for `time_s` seconds, or until the fault schedule ends if that takes longer.

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import random
 import time
-from collections.abc import Container, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
@@ -55,14 +55,14 @@ async def run_on_nodes(plan: RunPlan, nodes: Mapping[str, str], progress: RunPro
     notes: list[str] = []
     async with LoadGenerator(plan, nodes) as load:
         try:
-            skipped = await load.set_up(progress)
+            await load.set_up(progress)
             await load.run(plan.time_s, progress)
             progress.print_line("running the final reads")
             notes += await load.finish()
         finally:
             notes += await load.tear_down()
             notes.append(f"kept the keys under {plan.prefix} (--keep)" if plan.keep else await load.clean())
-        return RunResult(_without(skipped, load.history()), notes=notes, skipped=skipped)
+        return RunResult(load.history(), notes=notes, skipped=load.skipped)
 
 
 async def run_local(plan: RunPlan, progress: RunProgress) -> RunResult:
@@ -94,7 +94,7 @@ async def run_local(plan: RunPlan, progress: RunProgress) -> RunResult:
         clocks_agree = set(faults).isdisjoint(GROUPS["clock"])
         async with LoadGenerator(plan, urls, spare_addresses, clocks_agree=clocks_agree) as load:
             cluster.on_disk_loss = load.record_disk_loss
-            skipped = await load.set_up(progress)
+            await load.set_up(progress)
             failures = await load.run(WARM_UP_S + plan.time_s, progress, schedule)
             await cluster.heal()
             try:
@@ -107,13 +107,8 @@ async def run_local(plan: RunPlan, progress: RunProgress) -> RunResult:
                 failures = await load.finish()
             schedule.count_affected(load.journal.timings)
             notes = [skip_message] if skip_message else []
-            history = _without(skipped, load.history())
-            return RunResult(history, schedule.faults, schedule.unobserved_kinds(), failures, notes, skipped)
-
-
-def _without(workloads: Container[str], history: History) -> History:
-    """Return the history without the failed set-up of skipped workloads."""
-    return History(operation for operation in history if operation.extra.get("workload") not in workloads)
+            history = load.history()
+            return RunResult(history, schedule.faults, schedule.unobserved_kinds(), failures, notes, load.skipped)
 
 
 async def _mount_small_disk(directory: Path, plan: RunPlan) -> tuple[SmallDisk | None, str]:

@@ -53,7 +53,8 @@ async def findings_for(node: ClusterHarness, bug: str, workload: str, directory:
 
     with FaultyNode(node.url("n1"), bug) as faulty:
         async with LoadGenerator(RunPlan(directory, 0, workloads=[workload]), {"n1": faulty.url}) as load:
-            assert not await load.set_up(SilentProgress())
+            await load.set_up(SilentProgress())
+            assert not load.skipped
             await asyncio.gather(*starmap(run_steps, load._workers))
             await load.finish()
             assert not await load.tear_down()

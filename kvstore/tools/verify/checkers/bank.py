@@ -62,12 +62,10 @@ def _audit_problem(audit: Operation, transfers: Mapping[str, Operation]) -> str 
 
 def _skipped_transfers(key: str, audits: Sequence[Operation], transfers: Mapping[str, Operation]) -> Iterable[Finding]:
     """Report audits that show a transfer, but lack one that was acknowledged before that transfer began."""
-    acknowledged = sorted(
-        (item for item in transfers.items() if item[1].is_ok), key=lambda item: item[1].completed or 0
-    )
+    acknowledged = sorted((op for op in transfers.values() if op.is_ok), key=lambda op: op.completed or 0)
     for audit in audits:
         shown = transfers.keys() & map(str, audit.result)
-        earlier = next((transfer for name, transfer in acknowledged if name not in shown), None)
+        earlier = next((transfer for transfer in acknowledged if str(transfer.argument) not in shown), None)
         later = max((transfers[name] for name in shown), key=lambda transfer: transfer.invoked, default=None)
         # The set checker reports a missing transfer that was acknowledged before the audit began.
         if earlier and later and audit.invoked < (earlier.completed or 0) < later.invoked:

@@ -143,8 +143,6 @@ def _fence_order(name: str, grants: Sequence[_Grant]) -> Iterable[Finding]:
 
 def _stale_writes(lock: str, key: str, writes: Sequence[Operation]) -> Iterable[Finding]:
     for write, highest in with_highest_predecessor([write for write in writes if write.is_ok], _fence):
-        if highest is not None and _fence(write) < _fence(highest):
-            late = _fence(write)
-            first = _fence(highest)
+        if highest is not None and (late := _fence(write)) < (first := _fence(highest)):
             message = f"Key {key!r} accepted a write with the stale fence {late} of lock {lock!r} after fence {first}."
             yield Finding(FENCE, key, message, (highest, write), details={"fence": late, "before": first})

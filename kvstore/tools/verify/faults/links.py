@@ -30,6 +30,7 @@ from kvstore.cluster.link.frames import FRAME_BYTES_MAX, LENGTH_BYTES, decode_re
 from kvstore.cluster.link.handshake import Hello, decode_handshake
 from kvstore.cluster.protocol.messages.heartbeats import Heartbeat
 from kvstore.cluster.protocol.messages.replication import Accept, Prepare, ReadRecord
+from kvstore.cluster.runtime.tasks import Tasks
 from kvstore.tools.local.cluster import HOST, PROXIED_PORT_OFFSET, Layout
 
 HANDSHAKE_FRAMES = 2
@@ -45,8 +46,6 @@ DUPLICATE_DELAY_S = 0.05
 """To simulate duplication, a proxy sends a second copy of a network frame up to this long after the first."""
 POLL_EVERY_S = 0.01
 """The interval at which a proxy checks whether a held or delayed frame may be sent."""
-CLOSE_WITHIN_S = 5.0
-"""How long `LinkProxies.close` waits for the connection handlers to finish."""
 DUPLICABLE = (ReadRecord, Prepare, Accept, Heartbeat)
 """The types of peer request that are idempotent, and that a proxy may therefore deliver twice."""
 
@@ -114,7 +113,7 @@ class LinkProxies:
         self._conditions: dict[Link, LinkConditions] = {}
         self._open: dict[Link, set[asyncio.WriteTransport]] = {}
         self._servers: list[asyncio.Server] = []
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks = Tasks()
         self.counters: Counter[str] = Counter()
         """How many frames or connections each kind of simulated network fault has affected so far.
 
@@ -130,10 +129,7 @@ class LinkProxies:
     async def close(self) -> None:
         for server in self._servers:
             server.close()
-        for task in list(self._tasks):
-            task.cancel()
-        if self._tasks:
-            await asyncio.wait(self._tasks, timeout=CLOSE_WITHIN_S)
+        await self._tasks.cancel_all()
 
     # -- Controlling links -----------------------------------------------------------------------------------------
 
@@ -169,43 +165,32 @@ class LinkProxies:
 
     # -- Forwarding frames -----------------------------------------------------------------------------------------
 
-    async def _accept(self, target: str, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        task = asyncio.current_task()
-        assert task is not None
-        self._tasks.add(task)
-        try:
-            # close() cancels the handler, and asyncio would log a cancelled handler as an error.
-            with contextlib.suppress(OSError, EOFError, ValueError, msgspec.MsgspecError, asyncio.CancelledError):
-                await self._serve(target, reader, writer)
-        finally:
-            self._tasks.discard(task)
-            writer.transport.abort()
+    def _accept(self, target: str, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        task = self._tasks.spawn(self._serve(target, reader, writer), f"proxy a connection to {target}")
+        task.add_done_callback(lambda _: writer.transport.abort())
 
     async def _serve(self, target: str, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        first = await _read_frame(reader)
-        greeting = decode_handshake(first[LENGTH_BYTES:])
-        if not isinstance(greeting, Hello):
-            return
-        source = greeting.identity.name
-        pair = source, target
-        if pair in self._cut:
-            self.counters["refused"] += 1
-            return
-        listen = self._addresses[target].listen
-        node_reader, node_writer = await asyncio.open_connection(listen.host, listen.port)
-        transports = self._open.setdefault(pair, set())
-        transports.add(writer.transport)
-        requests = _Direction(self, pair, reader, node_writer)
-        replies = _Direction(self, (target, source), node_reader, writer)
-        pumps = [asyncio.ensure_future(requests.run(first)), asyncio.ensure_future(replies.run())]
-        try:
-            await asyncio.wait(pumps, return_when=asyncio.FIRST_COMPLETED)
-        finally:
-            for pump in pumps:
-                pump.cancel()
-            await asyncio.gather(*pumps, return_exceptions=True)
-            transports.discard(writer.transport)
-            node_writer.transport.abort()
+        """Forward a connection to the node `target`. The first error in either direction ends both."""
+        with contextlib.suppress(OSError, EOFError, ValueError, msgspec.MsgspecError, ExceptionGroup):
+            first = await _read_frame(reader)
+            greeting = decode_handshake(first[LENGTH_BYTES:])
+            if not isinstance(greeting, Hello):
+                return
+            source = greeting.identity.name
+            pair = source, target
+            if pair in self._cut:
+                self.counters["refused"] += 1
+                return
+            listen = self._addresses[target].listen
+            node_reader, node_writer = await asyncio.open_connection(listen.host, listen.port)
+            self._open.setdefault(pair, set()).add(writer.transport)
+            try:
+                async with asyncio.TaskGroup() as group:
+                    group.create_task(_Direction(self, pair, reader, node_writer).run(first))
+                    group.create_task(_Direction(self, (target, source), node_reader, writer).run())
+            finally:
+                self._open[pair].discard(writer.transport)
+                node_writer.transport.abort()
 
     def conditions(self, pair: Link) -> LinkConditions:
         return self._conditions.get(pair, NORMAL)

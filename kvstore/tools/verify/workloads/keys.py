@@ -80,16 +80,16 @@ class RegisterWorkload(Workload):
 
     def _next_key(self, worker: WorkloadClient) -> str:
         self._calls += 1
-        return self._key(self._calls - 1, worker.rng.randrange(KEYS_AT_ONCE))
+        return self._key_after(self._calls - 1, worker.rng.randrange(KEYS_AT_ONCE))
 
-    def _key(self, calls: int, index: int) -> str:
+    def _key_after(self, calls: int, index: int) -> str:
         """Return the name of one of the keys that the workload uses once it has run `calls` operations."""
-        return f"{self._prefix}{self.name}-{calls // (KEYS_AT_ONCE * self.calls_per_key)}-{index}"
+        return self._key(f"{calls // (KEYS_AT_ONCE * self.calls_per_key)}-{index}")
 
     def _all_keys(self) -> list[str]:
         """Return every key that the workload may have used so far."""
         generations = range(0, self._calls + 1, KEYS_AT_ONCE * self.calls_per_key)
-        return [self._key(calls, index) for calls in generations for index in range(KEYS_AT_ONCE)]
+        return [self._key_after(calls, index) for calls in generations for index in range(KEYS_AT_ONCE)]
 
 
 class ConvergenceWorkload(RegisterWorkload):
@@ -220,9 +220,6 @@ class CounterWorkload(Workload):
 
     def final_reads(self, worker: WorkloadClient) -> FinalReads:
         return (read_counter(worker, self._key(number)) for number in range(COUNTERS))
-
-    def _key(self, number: int) -> str:
-        return f"{self._prefix}counter-{number}"
 
 
 async def read_counter(worker: WorkloadClient, key: str) -> Completion[Value | None]:

@@ -38,7 +38,7 @@ class LockWorkload(Workload):
         """Acquire a lock, write the protected key with the fencing token, and release the lock."""
         number = worker.rng.randrange(LOCKS)
         owner = f"p{worker.process}"
-        lock = f"{self._prefix}lock-{number}"
+        lock = self._key(number)
         request = partial(
             worker.store.acquire, lock, owner=owner, ttl_s=LEASE_S, wait_s=WAIT_S, permits=1, timeout_s=None
         )
@@ -90,7 +90,7 @@ class VoteWorkload(Workload):
         if self._proposals and worker.rng.random() < READ_SHARE:
             await self._read_result(worker, worker.rng.randrange(self._count))
             return
-        name = self._vote_name(self._proposals // CANDIDATES)
+        name = self._key(self._proposals // CANDIDATES)
         candidate = f"c{self._proposals}"
         self._proposals += 1
         request = partial(worker.client.vote, name, candidate)
@@ -99,15 +99,12 @@ class VoteWorkload(Workload):
     def final_reads(self, worker: WorkloadClient) -> FinalReads:
         return (self._read_result(worker, number) for number in range(self._count))
 
-    def _vote_name(self, number: int) -> str:
-        return f"{self._prefix}vote-{number}"
-
     @property
     def _count(self) -> int:
         return -(-self._proposals // CANDIDATES)
 
     async def _read_result(self, worker: WorkloadClient, number: int) -> Completion[Decision | None]:
-        name = self._vote_name(number)
+        name = self._key(number)
         return await worker.call(OperationKind.RESULT, name, partial(worker.client.vote_result, name), _winner_fields)
 
 

@@ -53,7 +53,7 @@ class MixedWorkload(RegisterWorkload):
             await self._run_stage(worker, stage, key)
         elif worker.clocks_agree and self._new_key_due_s <= now_s:
             self._new_key_due_s = now_s + NEW_KEY_EVERY_S
-            await self._run_stage(worker, 1, f"{self._prefix}{self.name}-quiet-{worker.new_value()}")
+            await self._run_stage(worker, 1, self._key(f"quiet-{worker.new_value()}"))
 
     def final_reads(self, worker: WorkloadClient) -> FinalReads:
         """Yield a strong read of every busy key, and of the quiet keys that no other test client has read."""

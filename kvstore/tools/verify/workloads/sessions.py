@@ -34,22 +34,19 @@ class SessionWorkload(Workload):
 
     async def step(self, worker: WorkloadClient) -> None:
         """Send one weak or eventual read or write to a random node, within the client's read-your-writes session."""
-        key = f"{self._prefix}session-{worker.rng.randrange(KEYS_AT_ONCE)}"
+        key = self._key(worker.rng.randrange(KEYS_AT_ONCE))
         level = worker.rng.choice(WEAK_LEVELS)
         member = worker.rng.choice(list(self._members.clients))
-        nodes = self._members.nodes
-        fields: dict[str, Any]
-        if worker.rng.random() < WRITE_SHARE:
-            kind = OperationKind.WEAK_PUT
-            fields = {"value": worker.new_value()}
+        value = worker.new_value() if worker.rng.random() < WRITE_SHARE else None
+        if (nodes := self._members.nodes) is None:
+            request = partial(_send_with_client, self._members.clients[member], worker, key, value, level)
         else:
-            kind = OperationKind.WEAK_READ
-            fields = {"claims": [MONOTONIC_READS, READ_YOUR_WRITES]}
-        if nodes is None:
-            request = partial(_send_with_client, self._members.clients[member], worker, key, fields.get("value"), level)
+            request = partial(_send_with_header, nodes, member, worker, key, value, level)
+        if value is None:
+            claims = [MONOTONIC_READS, READ_YOUR_WRITES]
+            await worker.call(OperationKind.WEAK_READ, key, request, dict, level=level, asked=member, claims=claims)
         else:
-            request = partial(_send_with_header, nodes, member, worker, key, fields.get("value"), level)
-        await worker.call(kind, key, request, dict, level=level, asked=member, **fields)
+            await worker.call(OperationKind.WEAK_PUT, key, request, dict, level=level, asked=member, value=value)
 
 
 async def _send_with_client(

@@ -274,6 +274,9 @@ class Workload(ABC):
         """Return the reads that `finish` runs one after another to capture the final state."""
         return ()
 
+    def _key(self, suffix: int | str) -> str:
+        return f"{self._prefix}{self.name}-{suffix}"
+
 
 class RotatingKeyWorkload(Workload):
     """A workload that uses one key at a time and regularly moves on to a new key.
@@ -301,6 +304,3 @@ class RotatingKeyWorkload(Workload):
         while self._finished * self.steps_per_key < self._steps:
             self._finished += 1
             yield self.read_key(worker, self._key(self._finished - 1))
-
-    def _key(self, number: int) -> str:
-        return f"{self._prefix}{self.name}-{number}"
