@@ -30,21 +30,20 @@ This keeps both stores busy, and leaves capacity for applications.
 async def walk(source: Pages, target: Pages, phase: str, report: CopyReport) -> AsyncIterator[list[KeyPair]]:
     """Yield the state of every key in both the source and the target of a copy, in chunks.
 
-    Progress is reported under the label `phase`.
+    The source's keys are counted in `report.checked`, and progress is reported under the label `phase`.
     """
-    done = 0
+    report.checked = 0
     async for pairs in merge_listings(source, target):
+        report.checked += sum(pair.wanted is not None for pair in pairs)
         yield pairs
-        done += sum(pair.wanted is not None for pair in pairs)
-        report.advance(phase, done)
-    report.keys = done
+        report.advance(phase, report.checked)
+    report.keys = report.checked
 
 
 async def check(source: CopySource, target: CopySource, report: CopyReport) -> None:
     """Compare the source with the target and record the differences in the report. Nothing is written."""
     async for pairs in walk(source.pages(), target.pages(), "checking", report):
         report.different.add(pairs)
-    report.checked = report.keys or 0
 
 
 @dataclass
@@ -117,9 +116,7 @@ class Copier:
         """Compare source and target, and yield chunks of the keys to write to or delete from the target."""
         report = self.report
         kept = Differences()
-        report.checked = 0
         async for pairs in walk(self.source.pages(), self.target.pages(), phase, report):
-            report.checked += sum(pair.wanted is not None for pair in pairs)
             if not self._recorded_equal_keys:
                 self.checkpoint.record(pair.wanted for pair in pairs if pair.wanted and not pair.difference)
             unwanted = [] if self.deletes else [pair.found for pair in pairs if pair.found and not pair.wanted]

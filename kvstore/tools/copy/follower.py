@@ -87,7 +87,7 @@ class Follower:
         await self._sync_policies()
         is_current = not self._changes.has_gap and self._policies_copied_s > -inf
         if is_current and not report.refused:
-            self.lag.advance(min(reported_until_s, self._policies_copied_s))
+            self.lag.copied_until_s = min(reported_until_s, self._policies_copied_s)
         if not self.has_caught_up and behind_s < CAUGHT_UP_S and is_current:
             await self._on_caught_up()
             self.has_caught_up = True

@@ -21,17 +21,14 @@ class ReplicationLag:
     """
 
     def __init__(self, source: StoreEndpoint, target: StoreEndpoint) -> None:
-        self._copied_until_s = monotonic()
-        self._reached_s = dict.fromkeys((source, target), self._copied_until_s)
+        self.copied_until_s = monotonic()
+        """The target has every change that the source reported before this monotonic time."""
+        self._reached_s = dict.fromkeys((source, target), self.copied_until_s)
 
     @property
     def seconds(self) -> float:
-        """The current lag. Until the first call of advance(), it is the time since the copy started."""
-        return monotonic() - min(self._copied_until_s, *self._reached_s.values())
-
-    def advance(self, copied_until_s: float) -> None:
-        """Record that the target has every change that the source reported before this monotonic time."""
-        self._copied_until_s = copied_until_s
+        """The current lag. Until the copy has caught up, it is the time since the copy started."""
+        return monotonic() - min(self.copied_until_s, *self._reached_s.values())
 
     async def ping_forever(self) -> None:
         """Keep reading from both stores, and record when each one last responded."""

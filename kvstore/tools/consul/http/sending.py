@@ -45,7 +45,5 @@ class Sender:
             if request.transport is not None:
                 request.transport.abort()
         finally:
-            self._bodies[body] -= 1
-            if not self._bodies[body]:
-                del self._bodies[body]
+            self._bodies -= Counter([body])  # This removes the body when its count falls to zero.
         return stream
