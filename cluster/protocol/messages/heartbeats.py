@@ -5,8 +5,6 @@ Heartbeats detect failed peers, clock skew, and nodes that have lost their store
 
 from __future__ import annotations
 
-from typing import ClassVar
-
 import msgspec
 
 from kvstore.cluster.protocol.versions import STATIC_MEMBERSHIP_PROTOCOL
@@ -65,7 +63,6 @@ class HeartbeatReply(msgspec.Struct, frozen=True, array_like=True, gc=False, tag
 class Heartbeat(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=10):
     """Tells a peer that the sender is alive, and reports the sender's time, health and identity."""
 
-    reply_type: ClassVar[type] = HeartbeatReply
     wall_ms: int
     commit_sequence: int
     health_flags: int = 0

@@ -9,7 +9,7 @@ the client is connected to. The *lock manager* runs on the primary of the lock's
 
 from __future__ import annotations
 
-from typing import Annotated, ClassVar
+from typing import Annotated
 
 import msgspec
 
@@ -54,13 +54,13 @@ class WaiterEntry(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class LockStepReply(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=41):
-    """The lock manager's reply to an acquire, a renewal or a release."""
+    """The lock manager's reply to LockAcquire and LockStep."""
 
     outcome: LockStepOutcome
 
 
 class LockQueueReply(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=42):
-    """The lock manager's confirmation that it has updated its queue of waiters."""
+    """The reply to RegisterWaiters and LockWithdraw: the lock manager has updated its queue of waiters."""
 
     tickets: list[tuple[int, int]]
     """The queue ticket of each registered waiter, as (waiter number, ticket) pairs."""
@@ -99,7 +99,6 @@ class LockAcquire(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=41
     If the lock is busy and `waits` is set, the manager queues the request and replies immediately with LockQueued.
     """
 
-    reply_type: ClassVar[type] = LockStepReply
     waiting: WaiterEntry
     waits: bool
     budget_ms: int
@@ -111,7 +110,6 @@ class LockAcquire(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=41
 class LockStep(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=42):
     """Asks the node that manages a lock to renew or release it for the holder that the secret `token` identifies."""
 
-    reply_type: ClassVar[type] = LockStepReply
     key: LockKey
     token: bytes
     is_release: bool
@@ -123,14 +121,12 @@ class LockStep(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=42):
 class RegisterWaiters(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=43):
     """Tells the lock manager which clients on the sending node are waiting for its locks."""
 
-    reply_type: ClassVar[type] = LockQueueReply
     waiting: list[WaiterEntry]
 
 
 class LockWithdraw(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=44):
     """Tells the lock manager that a client has stopped waiting for a lock."""
 
-    reply_type: ClassVar[type] = LockQueueReply
     key: LockKey
     node_id: int
     number: int
@@ -142,21 +138,18 @@ class InspectLocks(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=4
     Each lock's key comes with the lock's stored state, which the sender has just read.
     """
 
-    reply_type: ClassVar[type] = InspectLocksReply
     locks: list[tuple[LockKey, bytes]]
 
 
 class LockConfirm(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=46):
     """Asks a client's node whether the client is still waiting, before the lock is granted to that client."""
 
-    reply_type: ClassVar[type] = LockWaiterReply
     number: int
 
 
 class LockOffer(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=47):
     """Tells a waiting client's node that the client has been granted the lock, so that the node can respond to it."""
 
-    reply_type: ClassVar[type] = LockWaiterReply
     number: int
     granted: LockGranted
 
@@ -164,7 +157,6 @@ class LockOffer(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=47):
 class CollectWaiters(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=48):
     """Asks a node for its clients that wait for locks in a partition, so that a new lock manager can queue them."""
 
-    reply_type: ClassVar[type] = CollectWaitersReply
     partition: int
 
 

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import ClassVar
-
 import msgspec
 
 
@@ -16,5 +14,3 @@ class PoliciesAdopted(msgspec.Struct, frozen=True, array_like=True, gc=False, ta
 
 class AdoptPolicies(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=121):
     """Asks a member to read the policies, and to reply once it enforces them and has them on its disk."""
-
-    reply_type: ClassVar[type] = PoliciesAdopted

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import ClassVar
-
 from msgspec import Struct
 
 from kvstore.storage.ballot import Ballot
@@ -11,7 +9,7 @@ from kvstore.storage.ranges import RangeBlock, RangeQuery
 
 
 class RangeReply(Struct, frozen=True, array_like=True, gc=False, tag=110):
-    """The reply to ReadRange, with what the replica has on disk in the first part of the range."""
+    """The reply to ReadRange and ReadMarkedRange: what the replica has on disk in the first part of the range."""
 
     block: RangeBlock
     watermarks: dict[int, Ballot]
@@ -21,7 +19,6 @@ class RangeReply(Struct, frozen=True, array_like=True, gc=False, tag=110):
 class ReadRange(Struct, frozen=True, array_like=True, omit_defaults=True, gc=False, tag=110):
     """Asks a replica for the digest of a key range, and optionally for its rows. It needs RANGE_PROTOCOL."""
 
-    reply_type: ClassVar[type] = RangeReply
     query: RangeQuery
     allows_unverified: bool = False
     """True for a weak read that no verified replica can serve. See NodeHealth.serves_weak_alone."""

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from typing import ClassVar
 from zlib import crc32
 
 import msgspec
@@ -15,13 +14,12 @@ _decode_states = msgspec.msgpack.Decoder(list[ReplicaState | None]).decode
 
 
 class RebalancingAck(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=50):
-    """Confirms that a rebalancing request was carried out."""
+    """Confirms that a PrimaryHandoffRequest or RaiseWatermarks was carried out."""
 
 
 class PrimaryHandoffRequest(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=52):
     """Asks a previous primary to reply once it has finished its writes to the keys that the sender is taking over."""
 
-    reply_type: ClassVar[type] = RebalancingAck
     node_id: int
 
 
@@ -48,7 +46,6 @@ class ListPartition(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=
     The replica first waits until all requests that it received earlier are on disk.
     """
 
-    reply_type: ClassVar[type] = ListPartitionReply
     partition: int
     after: tuple[int, bytes] | None
     limit: int
@@ -76,7 +73,6 @@ class FetchStatesReply(msgspec.Struct, frozen=True, array_like=True, gc=False, t
 class FetchStates(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=54):
     """Asks a replica for the stored record and promise of each key, up to about `bytes_max` bytes in total."""
 
-    reply_type: ClassVar[type] = FetchStatesReply
     partition: int
     keys: list[bytes]
     bytes_max: int
@@ -88,7 +84,6 @@ class RaiseWatermarks(msgspec.Struct, frozen=True, array_like=True, gc=False, ta
     `watermark` is the GC watermark, and `promise` is the Paxos promise for all keys.
     """
 
-    reply_type: ClassVar[type] = RebalancingAck
     partition: int
     watermark: Ballot
     promise: Ballot
@@ -104,7 +99,6 @@ class MeasurePartitionReply(msgspec.Struct, frozen=True, array_like=True, gc=Fal
 class MeasurePartition(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=56):
     """Asks a replica how much data it holds for a partition."""
 
-    reply_type: ClassVar[type] = MeasurePartitionReply
     partition: int
 
 
@@ -135,7 +129,6 @@ class ProgressReply(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=
 class ProgressRequest(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=57):
     """Asks a member for its progress in the current membership change."""
 
-    reply_type: ClassVar[type] = ProgressReply
     is_streamed: bool = False
     """True if all moving partitions have been copied. From then on, a weak write that gets overwritten and has to be
     re-proposed is also on the new replicas, so a leaving member need not wait for it.

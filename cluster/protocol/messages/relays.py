@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import ClassVar
-
 import msgspec
 
 
@@ -27,7 +25,6 @@ class RelayFailed(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=10
 class Relay(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=100):
     """Carries a request from `source` to the relaying member, and from there to `target`."""
 
-    reply_type: ClassVar[type] = RelayedReply
     source: int
     target: int
     epoch: int

@@ -7,8 +7,6 @@ one byte string.
 
 from __future__ import annotations
 
-from typing import ClassVar
-
 import msgspec
 
 from kvstore.storage.ballot import Ballot
@@ -46,7 +44,6 @@ class EntriesCompared(msgspec.Struct, frozen=True, array_like=True, gc=False, ta
 class CompareRoots(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=11):
     """Asks a replica in which partitions it differs from the sender, by hash tree root or by tombstone GC progress."""
 
-    reply_type: ClassVar[type] = RootsCompared
     node_id: int
     """The id of the sender."""
     roots: list[tuple[int, int]]
@@ -61,7 +58,6 @@ class CompareRoots(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1
 class CompareLeaves(msgspec.Struct, frozen=True, array_like=True, gc=False, omit_defaults=True, tag=12):
     """Asks a replica which leaves of a partition's hash tree have different checksums from the sender's."""
 
-    reply_type: ClassVar[type] = LeavesCompared
     partition: int
     sums: bytes
     short: bool = False
@@ -71,7 +67,6 @@ class CompareLeaves(msgspec.Struct, frozen=True, array_like=True, gc=False, omit
 class CompareEntries(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=13):
     """Asks a replica to compare its records in a range of hash tree leaves with the digests of the sender's records."""
 
-    reply_type: ClassVar[type] = EntriesCompared
     first: int
     """The number of the first hash tree leaf to compare."""
     count: int
@@ -105,7 +100,6 @@ class PartitionRepaired(msgspec.Struct, frozen=True, array_like=True, gc=False, 
 class RepairPartition(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=19):
     """Asks a replica to compare a partition with the other replicas now, and to repair the differences."""
 
-    reply_type: ClassVar[type] = PartitionRepaired
     partition: int
     budget_ms: int
 
@@ -114,7 +108,7 @@ class RepairPartition(msgspec.Struct, frozen=True, array_like=True, gc=False, ta
 
 
 class BarrierReply(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=34):
-    """A member's reply that says whether a partition's tombstones may be purged up to the proposed ballot."""
+    """The reply to RaiseBarrier and ConfirmBarrier: whether tombstones may be purged up to the proposed ballot."""
 
     is_clear: bool
     """True if the member has had no undelivered or running write as old as the tombstones to purge, from the time that
@@ -129,7 +123,6 @@ class BarrierReply(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=3
 class RaiseBarrier(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=14):
     """Asks a member to start no more writes in a partition up to the ballot `watermark`, ahead of tombstone GC."""
 
-    reply_type: ClassVar[type] = BarrierReply
     partition: int
     watermark: Ballot
 
@@ -137,7 +130,6 @@ class RaiseBarrier(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1
 class ConfirmBarrier(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=15):
     """Asks a member to confirm that no write as old as the tombstones to purge has appeared since RaiseBarrier."""
 
-    reply_type: ClassVar[type] = BarrierReply
     partition: int
     watermark: Ballot
 
@@ -155,7 +147,6 @@ class Purge(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=16):
     write that old.
     """
 
-    reply_type: ClassVar[type] = Purged
     partition: int
     watermark: Ballot
 
@@ -175,7 +166,6 @@ class PromiseRaised(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=
 class RaisePromise(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=17):
     """Asks a replica to promise a ballot for every key of a partition, like one Prepare for all the keys."""
 
-    reply_type: ClassVar[type] = PromiseRaised
     partition: int
     ballot: Ballot
 
@@ -190,7 +180,6 @@ class InventoryReply(msgspec.Struct, frozen=True, array_like=True, gc=False, tag
 class Inventory(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=18):
     """Asks a replica for a page of its rows in a partition, sorted by key hash and then key, starting after `after`."""
 
-    reply_type: ClassVar[type] = InventoryReply
     partition: int
     after: tuple[int, bytes] | None
     limit: int

@@ -1,7 +1,7 @@
 """The messages between nodes for reads and writes, and the unions of all request and reply types.
 
-The `reply_type` of a request is the reply that means success. The messages of other features are in the neighbouring
-modules.
+A request whose replies are counted toward a quorum has a `reply_type`, which is the reply that means success. The
+messages of other features are in the neighbouring modules.
 
 Messages are encoded as msgpack arrays, so tags and field order must not change. One frame carries many messages
 (cluster/link/frames.py). The frame states the sender's topology epoch once, and that epoch applies to every message in
@@ -220,7 +220,6 @@ class DigestRead(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=6):
     The replica reports only what it knows without waiting.
     """
 
-    reply_type: ClassVar[type] = DigestReply
     keys: list[Key]
     wants_sizes: bool = False
     """Asks for the sizes of the values in place of the ballots. Older nodes ignore it, and send no sizes."""
@@ -237,7 +236,6 @@ class Prepare(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=2):
 class PrepareMany(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=9):
     """Carries prepares for several keys. The replica decides each one separately, and its reply contains no values."""
 
-    reply_type: ClassVar[type] = PromisedMany
     prepares: list[Prepare]
     wants_summaries: bool = False
     """True to ask for a short summary of each key's record, for writes that depend on the value. Older nodes ignore it.
@@ -260,14 +258,12 @@ class Accept(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=3):
 class AcceptMany(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=7):
     """Carries Paxos accepts (phase 2) for several keys. The replica decides each one separately."""
 
-    reply_type: ClassVar[type] = AcceptedMany
     accepts: list[Accept]
 
 
 class Forward(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=4):
     """Asks the key's primary to propose a write. The primary drops the request if it arrives after its deadline."""
 
-    reply_type: ClassVar[type] = ForwardReply
     key: Key
     change: Change
     needed: int
@@ -288,7 +284,6 @@ class ForwardMany(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=8)
     several replies (see has_more).
     """
 
-    reply_type: ClassVar[type] = ForwardManyReply
     puts: list[tuple[Key, PutChange]]
     needed: int
     budget_ms: int
@@ -297,7 +292,6 @@ class ForwardMany(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=8)
 class Scan(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=5):
     """Asks a replica for a page of its keys that have `prefix` and sort after `after`, including tombstones."""
 
-    reply_type: ClassVar[type] = ScanReply
     prefix: bytes
     after: bytes | None
     limit: int
@@ -307,14 +301,12 @@ class Scan(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=5):
 class IsTxnRunning(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=60):
     """Asks the coordinator of a transaction whether the attempt with this id is still running."""
 
-    reply_type: ClassVar[type] = TxnRunningReply
     number: int
 
 
 class UnderEpoch(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=50):
     """Wraps a request that belongs to an earlier topology epoch than the one that its sender is now in."""
 
-    reply_type: ClassVar[type] = object
     epoch: int
     request: ReadRecord | DigestRead | Prepare | PrepareMany | Accept | AcceptMany | Scan | ReadRange | RepairRequest
 
@@ -322,7 +314,6 @@ class UnderEpoch(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=50)
 class TopologyRequest(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=51):
     """Wraps a Paxos request with which the members agree on the next cluster topology. The Paxos key is the epoch."""
 
-    reply_type: ClassVar[type] = object
     request: ReadRecord | Prepare | Accept
 
 

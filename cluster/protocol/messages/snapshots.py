@@ -7,7 +7,6 @@ from typing import ClassVar
 
 from msgspec import Struct
 
-from kvstore.cluster.protocol.messages.ranges import RangeReply
 from kvstore.storage.ranges import KeyRange, RangeBlock, RangeQuery
 from kvstore.storage.record import Record
 
@@ -111,7 +110,6 @@ class HoldReply(Struct, frozen=True, array_like=True, gc=False, tag=113):
 class MarkRange(Struct, frozen=True, array_like=True, gc=False, tag=112):
     """Asks a replica to preserve the current records of some key ranges."""
 
-    reply_type: ClassVar[type] = SnapshotAck
     snapshot: str
     epoch: int
     ranges: list[KeyRange]
@@ -120,7 +118,6 @@ class MarkRange(Struct, frozen=True, array_like=True, gc=False, tag=112):
 class SealRange(Struct, frozen=True, array_like=True, gc=False, tag=113):
     """Asks a replica to confirm that no marked key has changed so far. Later changes do not affect the snapshot."""
 
-    reply_type: ClassVar[type] = SnapshotAck
     snapshot: str
     expiry_ms: int
     """The time by which the listing judges TTLs. The replica refuses reads with another `live_after_ms`."""
@@ -129,7 +126,6 @@ class SealRange(Struct, frozen=True, array_like=True, gc=False, tag=113):
 class ReadMarkedRange(Struct, frozen=True, array_like=True, gc=False, tag=114):
     """Asks a replica for a block as it was at the mark. It acts as the seal if it overtakes SealRange."""
 
-    reply_type: ClassVar[type] = RangeReply
     snapshot: str
     query: RangeQuery
 
@@ -137,14 +133,12 @@ class ReadMarkedRange(Struct, frozen=True, array_like=True, gc=False, tag=114):
 class DropMark(Struct, frozen=True, array_like=True, gc=False, tag=115):
     """Tells a replica to free the snapshot of a listing."""
 
-    reply_type: ClassVar[type] = SnapshotAck
     snapshot: str
 
 
 class HoldWrites(Struct, frozen=True, array_like=True, gc=False, tag=116):
     """Asks a member to delay new client writes to some key ranges, and to reply once the running ones have finished."""
 
-    reply_type: ClassVar[type] = HoldReply
     hold: str
     ranges: list[KeyRange]
     length_ms: int
@@ -154,7 +148,6 @@ class HoldWrites(Struct, frozen=True, array_like=True, gc=False, tag=116):
 class ReleaseWrites(Struct, frozen=True, array_like=True, gc=False, tag=117):
     """Tells a member to end a hold."""
 
-    reply_type: ClassVar[type] = HoldReply
     hold: str
 
 

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import ClassVar
-
 import msgspec
 
 from kvstore.cluster.model.stats import StatsSample
@@ -18,6 +16,5 @@ class StatsReply(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=85)
 class StatsRequest(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=85):
     """Asks a member for its recent performance statistics."""
 
-    reply_type: ClassVar[type] = StatsReply
     with_traffic: bool = False
     """Whether to include the traffic of the last 15 minutes. An older node ignores this field."""

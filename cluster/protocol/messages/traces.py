@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from enum import StrEnum
-from typing import ClassVar
 
 import msgspec
 
@@ -59,7 +58,6 @@ class FetchSpansReply(msgspec.Struct, frozen=True, array_like=True, tag=80):
 class FetchSpans(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=80):
     """Asks a peer for the trace spans that it recorded while it handled the earlier request with this number."""
 
-    reply_type: ClassVar[type] = FetchSpansReply
     requester: str
     number: int
     key: bytes | None

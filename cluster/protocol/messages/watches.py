@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import ClassVar
-
 import msgspec
 
 from kvstore.storage.record import NonNegativeInt64, Record
@@ -45,7 +43,6 @@ class ReadChangeLog(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=
     A position is only valid until the replica restarts. `boot_id` identifies the process that the position came from.
     """
 
-    reply_type: ClassVar[type] = ChangeLogPage
     prefixes: tuple[bytes, ...]
     boot_id: int
     position: int
@@ -66,7 +63,6 @@ class ExpiringKeys(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=6
 class ListExpiringKeys(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=62):
     """Asks a replica for its keys after `after` whose values expire between the Unix times `from_ms` and `until_ms`."""
 
-    reply_type: ClassVar[type] = ExpiringKeys
     prefix: bytes
     after: bytes
     from_ms: NonNegativeInt64

@@ -613,8 +613,7 @@ class RegisterModel:
             return
         node_ids = step.node_ids or tuple(range(REPLICAS))
         run.number += 1
-        grant = step.request.reply_type
-        run.grants = step.grants or (lambda reply: type(reply) is grant)
+        run.grants = step.grants or (lambda reply: type(reply) is step.request.reply_type)
         run.quorum = Quorum(step.needed, node_ids)
         run.replies = []
         for node_id in node_ids:

@@ -97,7 +97,9 @@ class ModelRecovery:
         """Send the request until all the nodes have granted it, and return their replies."""
         node_ids = node_ids or self.others
         while True:
-            replies = yield SendRequest(request, len(node_ids), node_ids)
+            replies = yield SendRequest(
+                request, len(node_ids), node_ids, grants=lambda reply: type(reply) is reply_type
+            )
             granted = [reply for _, reply in replies if type(reply) is reply_type]
             if len(granted) == len(node_ids):
                 return granted

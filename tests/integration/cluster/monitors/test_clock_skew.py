@@ -17,7 +17,7 @@ from kvstore.cluster.model.requests import (
     WriteOk,
 )
 from kvstore.cluster.node import ClusterNode
-from kvstore.cluster.protocol.messages.heartbeats import Heartbeat
+from kvstore.cluster.protocol.messages.heartbeats import Heartbeat, HeartbeatReply
 from kvstore.cluster.protocol.messages.replication import (
     Accept,
     Accepted,
@@ -203,12 +203,12 @@ async def test_peers_reject_writes_from_a_node_that_has_not_noticed_its_bad_cloc
     record = Record(ballot, ballot, True, b"refused")
     for request in (Prepare(key, ballot), Accept(key, record, NONE), Forward(key, PutChange(b"refused", ""), 2, 500)):
         assert isinstance(await send_over_network(skewed, 1, request), Unhealthy)
-    for harmless in (
-        ReadRecord(key, True),
-        Forward(key, READ_BACK, 2, 500),
-        Heartbeat(skewed.clock.wall_ms(), 0, 0, 0),
+    for harmless, reply_type in (
+        (ReadRecord(key, True), RecordReply),
+        (Forward(key, READ_BACK, 2, 500), ForwardReply),
+        (Heartbeat(skewed.clock.wall_ms(), 0, 0, 0), HeartbeatReply),
     ):
-        assert isinstance(await send_over_network(skewed, 1, harmless), harmless.reply_type)
+        assert isinstance(await send_over_network(skewed, 1, harmless), reply_type)
     skewed.clock.wall_step_ms = 0
     await wait_for_heartbeats()
     assert cluster.nodes[1].rejection_reason(0) is None
