@@ -1,10 +1,9 @@
-"""Limits the memory that concurrent operations use, with a semaphore that counts bytes and a way to chunk keys."""
+"""Limits the memory that concurrent operations use, with a semaphore that counts bytes."""
 
 from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 
 
@@ -73,23 +72,3 @@ class BytePool:
             return None
         self.used += size
         return Reservation(self, size)
-
-
-def in_chunks(
-    keys: Iterable[bytes], sizes: Mapping[bytes, int], bytes_max: int, count_max: int | None = None
-) -> Iterator[list[bytes]]:
-    """Split the keys, in order, into chunks of at most `bytes_max` bytes and `count_max` keys.
-
-    A key whose size exceeds `bytes_max` gets a chunk of its own.
-    """
-    chunk: list[bytes] = []
-    total = 0
-    for key in keys:
-        if chunk and (total + sizes[key] > bytes_max or len(chunk) == count_max):
-            yield chunk
-            chunk = []
-            total = 0
-        chunk.append(key)
-        total += sizes[key]
-    if chunk:
-        yield chunk

@@ -18,7 +18,7 @@ def batched(items: Sequence[Item], size: int) -> Iterator[Sequence[Item]]:
 
 
 def in_batches(
-    items: Iterable[Item], size_of: Callable[[Item], int], size_max: int, count_max: int
+    items: Iterable[Item], size_of: Callable[[Item], int], size_max: int, count_max: int | None = None
 ) -> Iterator[list[Item]]:
     """Group items into batches within both limits. An item that exceeds `size_max` gets a batch of its own."""
     batch: list[Item] = []

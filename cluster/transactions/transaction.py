@@ -61,7 +61,7 @@ from kvstore.cluster.model.operations import (
 )
 from kvstore.cluster.model.requests import Conflict, NodeOverloaded, ReplicasUnavailable, Unknown, WriteOk
 from kvstore.cluster.protocol.messages.replication import ChangeOutcome, ReadBackResult
-from kvstore.cluster.runtime.byte_pool import in_chunks
+from kvstore.cluster.runtime.workers import in_batches
 from kvstore.cluster.transactions.outcomes import TransactionRequest, TxnCompleted, TxnKeyReused
 from kvstore.storage.ballot import NONE
 from kvstore.storage.record import Record, is_intent
@@ -181,7 +181,7 @@ class Transaction:
     def _in_groups(self, keys: Collection[bytes]) -> Iterable[list[bytes]]:
         """Split keys, in order, into groups whose values fit in memory together."""
         sizes = self._request.stored_sizes
-        return in_chunks(keys, sizes, GROUP_BYTES_MAX) if sizes or not keys else [list(keys)]
+        return in_batches(keys, sizes.__getitem__, GROUP_BYTES_MAX) if sizes or not keys else [list(keys)]
 
     async def _lock_all(self, in_order: bool, unlocked_keys: Set[bytes]) -> OperationFailed | Obstacle | None:
         """Lock or read every key of the transaction. Return None on success, or else why the attempt must stop."""

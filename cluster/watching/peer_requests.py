@@ -12,7 +12,8 @@ from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.requests import ReadOk, ReadRequest
 from kvstore.cluster.protocol.messages.replication import PeerRequest, PeerResult
 from kvstore.cluster.protocol.versions import TRANSACTION_PROTOCOL
-from kvstore.cluster.runtime.byte_pool import BytePool, in_chunks
+from kvstore.cluster.runtime.byte_pool import BytePool
+from kvstore.cluster.runtime.workers import in_batches
 from kvstore.cluster.watching.events import WatchUnavailable
 from kvstore.storage.record import Record
 
@@ -50,7 +51,8 @@ class WatchRequester:
 
     async def first_that_fit(self, keys: Sequence[bytes]) -> Sequence[bytes]:
         """Return as many of the first keys as fit in the memory limit with their values, and at least one key."""
-        return next(in_chunks(keys, await self._sizes_of(keys), READ_BYTES_MAX // 4))
+        sizes = await self._sizes_of(keys)
+        return next(in_batches(keys, sizes.__getitem__, READ_BYTES_MAX // 4))
 
     async def _sizes_of(self, keys: Sequence[bytes]) -> dict[bytes, int]:
         known = {key: self._sizes.cached_size(key) for key in keys}

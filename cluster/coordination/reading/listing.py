@@ -40,7 +40,7 @@ from kvstore.cluster.model.requests import (
     TimedOut,
 )
 from kvstore.cluster.protocol.versions import RANGE_PROTOCOL
-from kvstore.cluster.runtime.byte_pool import in_chunks
+from kvstore.cluster.runtime.workers import in_batches
 from kvstore.storage.engine import ScanEntry
 from kvstore.storage.ranges import UNLIMITED, KeyRange, RangeQuery, key_of, row_of
 from kvstore.storage.record import Record
@@ -180,7 +180,7 @@ class KeyLister:
 
     async def settle(self, sizes: Mapping[bytes, int], request: ListRequest, deadline_s: float) -> Failure | None:
         """Read keys so that a majority agrees on them, and none is locked, expired or deferred. Return any failure."""
-        for chunk in in_chunks(sorted(sizes), sizes, STRONG_READ_BYTES_MAX, STRONG_READS_AT_ONCE):
+        for chunk in in_batches(sorted(sizes), sizes.__getitem__, STRONG_READ_BYTES_MAX, STRONG_READS_AT_ONCE):
             if self._context.clock.monotonic_s() >= deadline_s:
                 return TimedOut(request.needed, 0, ())
             for outcome in await self._read_each(chunk, request, deadline_s):
@@ -220,7 +220,7 @@ class KeyLister:
             covered = keys.through(block.last)
             block.rows = [row for row in block.rows if row.key in covered]
             block.count = len(block.rows)
-        for chunk in in_chunks(undecided, block.undecided, STRONG_READ_BYTES_MAX, STRONG_READS_AT_ONCE):
+        for chunk in in_batches(undecided, block.undecided.__getitem__, STRONG_READ_BYTES_MAX, STRONG_READS_AT_ONCE):
             outcomes = await self._read_each(chunk, read.request, read.deadline_s)
             for key, outcome in zip(chunk, outcomes, strict=True):
                 if not isinstance(outcome, ReadOk):

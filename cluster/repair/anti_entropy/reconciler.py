@@ -26,9 +26,8 @@ from kvstore.cluster.protocol.messages.replication import (
 )
 from kvstore.cluster.repair.anti_entropy.differences import Difference, ballot_of
 from kvstore.cluster.repair.anti_entropy.peer_session import PeerSession
-from kvstore.cluster.runtime.byte_pool import in_chunks
 from kvstore.cluster.runtime.tasks import await_callback
-from kvstore.cluster.runtime.workers import batched
+from kvstore.cluster.runtime.workers import batched, in_batches
 from kvstore.storage.ballot import NONE
 from kvstore.storage.engine import RowSummary
 from kvstore.storage.fences import fences_digest
@@ -74,7 +73,7 @@ async def _repair_one_way(
             return
         by_key = {difference.key: difference for difference in differences}
         sizes = await _value_sizes(session, list(by_key), is_local_newer)
-        for batch in in_chunks(by_key, sizes, BATCH_BYTES_MAX):
+        for batch in in_batches(by_key, sizes.__getitem__, BATCH_BYTES_MAX):
             async with asyncio.TaskGroup() as group:
                 for step in batched(batch, KEYS_PER_STEP):
                     is_busy = len(session.services.context.deadlines) >= BUSY_PROTOCOL_RUNS

@@ -14,7 +14,7 @@ from contextlib import aclosing
 from kvstore.api.limits import LIST_LIMIT_MAX
 from kvstore.api.validation import invalid_parameter
 from kvstore.cluster.model.consistency import Level
-from kvstore.cluster.runtime.byte_pool import in_chunks
+from kvstore.cluster.runtime.workers import in_batches
 from kvstore.errors import Outcome
 from kvstore.server.http.admission.bulk_pacing import BUSY_STEP_KEYS
 from kvstore.server.http.handlers.batch_run import prepare_deletes
@@ -146,7 +146,7 @@ class _PrefixScan:
         page = await readable_page(context, after, context.params.limit or page_keys, "deleted")
         sizes = {row.key: row.size for row in page.entries}
         if not context.params.limit and sum(sizes.values()) > DELETED_BYTES_MAX:
-            keys = next(in_chunks(sizes, sizes, DELETED_BYTES_MAX))
+            keys = next(in_batches(sizes, sizes.__getitem__, DELETED_BYTES_MAX))
             if len(keys) < len(sizes):
                 return {key: sizes[key] for key in keys}, keys[-1]
         return sizes, page.next_after
