@@ -55,10 +55,6 @@ from kvstore.cluster.write_path.batch import ChangeBatch, OnOutcomes, RunningWri
 BATCHED_VALUE_BYTES_MAX = 16 * 1024
 """A put with a larger value is forwarded in its own message, so that it does not delay the rest of its batch."""
 
-_Route = tuple[tuple[int, ...], bool]
-"""The two inputs for choosing a write's primary: the ids of the key's replicas, and whether the write needs disk space.
-"""
-
 
 class Coordinator:
     """Routes the reads and writes of single keys, and checks their fencing tokens."""
@@ -194,21 +190,13 @@ class Coordinator:
             for index in indexes:
                 if type(changes[index][1]) is not Merge:
                     self._displaced.merge_if_waiting(changes[index][0])
-        topology = self._topology()
-        may_lack_space = self._context.peer_health.has_unwritable_node
         if len(indexes) == 1:
-            key, change = changes[indexes[0]]
-            route = topology.replicas_of(key), may_lack_space and change_needs_disk_space(key, change)
-            self._send_to(self._choose_primary(route, batch.needed, rejected_by), batch, indexes, rejected_by)
+            self._send_to(self._choose_primary(batch, indexes[0], rejected_by), batch, indexes, rejected_by)
             return
-        primaries: dict[_Route, int | ReplicasUnavailable] = {}
         indexes_by_primary: defaultdict[int | ReplicasUnavailable, list[int]] = defaultdict(list)
-        keys = [changes[index][0] for index in indexes]
-        for index, node_ids in zip(indexes, topology.replicas_of_each(keys), strict=True):
-            key, change = changes[index]
-            route = node_ids, may_lack_space and change_needs_disk_space(key, change)
-            if (primary := primaries.get(route)) is None:
-                primary = primaries[route] = self._choose_primary(route, batch.needed, rejected_by)
+        for index in indexes:
+            _, change = changes[index]
+            primary = self._choose_primary(batch, index, rejected_by)
             if type(change) is PutChange and change.value is not None and len(change.value) > BATCHED_VALUE_BYTES_MAX:
                 self._send_to(primary, batch, (index,), rejected_by)
             else:
@@ -216,16 +204,21 @@ class Coordinator:
         for primary, group in indexes_by_primary.items():
             self._send_to(primary, batch, group, rejected_by)
 
-    def _choose_primary(self, route: _Route, needed: int, rejected_by: tuple[int, ...]) -> int | ReplicasUnavailable:
+    def _choose_primary(
+        self, batch: ChangeBatch, index: int, rejected_by: tuple[int, ...]
+    ) -> int | ReplicasUnavailable:
         """Return the id of the node that should act as primary for a write, or an error if too few replicas are
         writable.
         """
-        alive = self._context.peer_health.writable(*route)
+        key, change = batch.changes[index]
+        node_ids = self._topology().replicas_of(key)
+        peer_health = self._context.peer_health
+        alive = peer_health.writable(node_ids, peer_health.has_unwritable_node and change_needs_disk_space(key, change))
         candidates = [node_id for node_id in alive if node_id not in rejected_by] if rejected_by else alive
         # All replicas are always enough, because the replication factor may have dropped since the request arrived.
-        if candidates and (len(alive) >= needed or len(alive) == len(route[0])):
+        if candidates and (len(alive) >= batch.needed or len(alive) == len(node_ids)):
             return candidates[0]
-        return ReplicasUnavailable(needed, len(candidates), self._topology().names(candidates))
+        return ReplicasUnavailable(batch.needed, len(candidates), self._topology().names(candidates))
 
     def _send_to(
         self,

@@ -87,7 +87,6 @@ class DisplacedWrites:
         """The number of running proposals for each key that has any."""
         self._retrying: dict[bytes, int] = {}
         """The size of each key's write that is being re-proposed in the background."""
-        self._retrying_bytes = 0
         self._queue: deque[bytes] = deque()
         self._failures_left = FAILURES_MAX
         self._versions = PendingVersions()
@@ -195,7 +194,7 @@ class DisplacedWrites:
         later.
         """
         while self._queue and self._failures_left > 0:
-            if len(self._retrying) >= CONCURRENT_MERGES_MAX or self._retrying_bytes >= CONCURRENT_BYTES_MAX:
+            if len(self._retrying) >= CONCURRENT_MERGES_MAX or sum(self._retrying.values()) >= CONCURRENT_BYTES_MAX:
                 return
             key = self._queue.popleft()
             if key in self._records and key not in self._in_flight:
@@ -207,7 +206,6 @@ class DisplacedWrites:
         records = self._records[key] = self._records.pop(key)
         record = records[max(records)]
         self._retrying[key] = stored_size(key, record)
-        self._retrying_bytes += self._retrying[key]
         self._merge(key, record)
 
     def _merge(self, key: bytes, record: Record, on_merged: OnMerged | None = None) -> None:
@@ -287,7 +285,7 @@ class DisplacedWrites:
         self._in_flight[key] -= 1
         if not self._in_flight[key]:
             del self._in_flight[key]
-            self._retrying_bytes -= self._retrying.pop(key, 0)
+            self._retrying.pop(key, None)
             if self._queue:  # Defer the next merges, because this callback may run before submit() returns.
                 asyncio.get_running_loop().call_soon(self._start_merges)
 

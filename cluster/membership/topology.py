@@ -294,11 +294,6 @@ class Topology(msgspec.Struct, frozen=True, dict=True, omit_defaults=True):
         """
         return self.change is not None and self.change.phase in (ChangePhase.SWITCHED, ChangePhase.RETURNING)
 
-    def replicas_of_each(self, keys: Iterable[bytes]) -> list[tuple[int, ...]]:
-        """Return the replica ids of each key. This is faster than calling replicas_of() for each key."""
-        replica_ids = self.replica_ids
-        return [replica_ids[partition] for partition in slices_of(keys, self.partitions)]
-
     def quorum_of_each(self, keys: Iterable[bytes]) -> list[ReplicaQuorum]:
         """Return, for each key, its replica ids and the function that counts their votes."""
         quorums = self._quorums

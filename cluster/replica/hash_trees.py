@@ -92,21 +92,6 @@ class HashTrees:
             self._roots.pop(leaf // LEAVES, None)
         return leaf, total
 
-    def replace_digests(self, changes: Iterable[tuple[int, int, int]]) -> dict[int, int]:
-        """Update the hash tree for many (key hash, old digest, new digest) changes. Return each affected leaf's new
-        checksum.
-        """
-        sums = self._sums
-        leaf_count = self._leaf_count
-        totals = {}
-        for position, before, after in changes:
-            leaf = position * leaf_count >> HASH_BITS
-            totals[leaf] = sums[leaf] = (sums[leaf] + after - before) & MASK
-        if self._roots:
-            for leaf in totals:
-                self._roots.pop(leaf // LEAVES, None)
-        return totals
-
     async def rebuild(self, engine: StorageEngine) -> dict[int, int]:
         """Recompute all hash tree leaves from the rows on disk, and return the non-zero checksums for the caller to
         store.

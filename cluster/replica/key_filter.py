@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import mmap
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from hashlib import blake2b
 
 import structlog
@@ -56,16 +56,6 @@ class KeyFilter:
         position = hash_of(key)
         pattern = _PATTERNS[position >> WORD_BITS]
         return self.is_complete and self._words[position & _WORD_MASK] & pattern != pattern
-
-    def are_new(self, keys: Sequence[bytes]) -> list[bool]:
-        """Return what is_new() returns for each of the keys."""
-        if not self.is_complete:
-            return [False] * len(keys)
-        words = self._words
-        return [
-            words[position & _WORD_MASK] & (pattern := _PATTERNS[position >> WORD_BITS]) != pattern
-            for position in hashes_of(keys)
-        ]
 
     def add_new(self, keys: list[bytes]) -> dict[bytes, int]:
         """Add those keys that this replica has certainly never held, and return them with their hashes."""

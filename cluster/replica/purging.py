@@ -136,7 +136,6 @@ class Purger:
         if states.hooks.on_change and states.before_purge is not None:
             await states.before_purge({key: ballot for key, ballot, _ in rows})
         cache = states.cache
-        absent_states: dict[_Purge, ReplicaState] = {}
         placeholders = {}
         ballots = {}
         for key, ballot, purge in rows:
@@ -146,9 +145,7 @@ class Purger:
                 if entry.ticket > self._commits.committed or entry.state.promised > purge.watermark:
                     continue
                 cache.remove(key)
-            if purge not in absent_states:
-                absent_states[purge] = states.watermarks.apply(key, ReplicaState())
-            placeholders[key] = absent_states[purge]
+            placeholders[key] = states.watermarks.apply(key, ReplicaState())
             ballots[key] = ballot
             purge.deleted += 1
         if not ballots:

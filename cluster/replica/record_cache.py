@@ -154,10 +154,6 @@ class RecordCache:
             if len(self._clock_queue) > 2 * len(self._entries) + STALE_KEYS_MAX:
                 self._clock_queue = deque(self._entries)
 
-    def entries(self) -> list[tuple[bytes, CacheEntry]]:
-        """Return a list of all (key, entry) pairs. This copies the whole cache, so it is only for rare operations."""
-        return list(self._entries.items())
-
     def _note_absent(self, keys: Iterable[bytes]) -> None:
         self._maybe_absent += keys
         if len(self._maybe_absent) > self._maybe_absent_max:

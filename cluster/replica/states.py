@@ -8,7 +8,6 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import contextmanager
 from functools import partial
-from itertools import repeat
 
 from kvstore.cluster.protocol.acceptor import AcceptorDecision
 from kvstore.cluster.replica import hash_trees
@@ -17,7 +16,7 @@ from kvstore.cluster.replica.record_cache import CacheEntry, RecordCache
 from kvstore.cluster.replica.watermarks import PartitionWatermarks
 from kvstore.cluster.write_path.hooks import WriteHooks
 from kvstore.storage.group_commit import GroupCommit
-from kvstore.storage.keyspace import hash_of, hashes_of
+from kvstore.storage.keyspace import hash_of
 from kvstore.storage.record import Record, ReplicaState
 
 StateChange = tuple[bytes, CacheEntry, Record | None, AcceptorDecision]
@@ -127,8 +126,11 @@ class KeyStates:
 
         `ballots` has the ballot of each key's record, or NONE if there is no record. The caller must update the cache.
         """
-        digests = [hash_trees.digest(key, ballot) if ballot else 0 for key, ballot in ballots.items()]
-        return self.commits.drop_all(ballots, self.trees.replace_digests(zip(hashes_of(ballots), digests, repeat(0))))
+        leaf_sums = dict(
+            self.trees.replace_digest(hash_of(key), hash_trees.digest(key, ballot) if ballot else 0, 0)
+            for key, ballot in ballots.items()
+        )
+        return self.commits.drop_all(ballots, leaf_sums)
 
     def exclude_from_purge(self, key: bytes) -> None:
         """Keep a purge that is in progress from deleting the key's row, because the row is about to change."""

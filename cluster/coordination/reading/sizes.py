@@ -33,16 +33,6 @@ class ValueSizes:
         self._queued: dict[int, list[_Lookup]] = {}
         """The pending lookups of value sizes, grouped by the id of the node to ask. Each group is sent as one batch."""
 
-    def cached_sizes(self, keys: Sequence[bytes]) -> list[int | None]:
-        """Return what cached_size() returns for each of the keys."""
-        services = self._services
-        topology = services.topology()
-        has_every_partition = topology.change is None and len(topology.replica_ids[0]) == len(topology.members)
-        if services.health.flags or not has_every_partition:
-            return list(map(self.cached_size, keys))
-        are_new = self._cache.key_filter.are_new(keys)
-        return [0 if is_new else self.cached_size(key) for key, is_new in zip(keys, are_new, strict=True)]
-
     async def look_up(self, keys: Collection[bytes], timeout_s: float, *, quorum: bool = False) -> SizeEntries:
         """Return the value sizes of keys from one replica each, preferably this node. If that is slow, ask others too.
 
@@ -56,8 +46,8 @@ class ValueSizes:
         count = topology.majority if quorum else 1
         peer_health = services.context.peer_health
         keys_by_replicas: defaultdict[tuple[int, ...], list[bytes]] = defaultdict(list)
-        for key, replicas in zip(keys, topology.replicas_of_each(keys), strict=True):
-            keys_by_replicas[replicas].append(key)
+        for key in keys:
+            keys_by_replicas[topology.replicas_of(key)].append(key)
         for replicas, group in keys_by_replicas.items():
             node_ids = peer_health.readable(replicas)
             node_ids.sort(key=lambda node_id: (node_id != services.node_id, peer_health.distances.rank(node_id)))

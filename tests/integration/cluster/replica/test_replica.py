@@ -28,7 +28,7 @@ from kvstore.cluster.replica.record_cache import ENTRY_OVERHEAD_BYTES, STALE_KEY
 from kvstore.cluster.runtime.ballot_clock import AHEAD_MS_MAX, BALLOT_MS_SHIFT
 from kvstore.storage.ballot import BALLOT_MAX, NONE
 from kvstore.storage.engine import CorruptState
-from kvstore.storage.keyspace import hashes_of
+from kvstore.storage.keyspace import HASH_BITS, hashes_of
 from kvstore.storage.record import Record, ReplicaState
 from tests.support.in_process_cluster import Cluster, form_cluster
 from tests.support.tiers import quick_first
@@ -220,10 +220,9 @@ def test_key_filter_knows_every_added_key_and_few_others() -> None:
     held = [b"held/%d" % number for number in range(200_000)]
     key_filter.add_all(hashes_of(held[:1_000]))
     key_filter.add_new(held[1_000:])
-    assert not any(key_filter.are_new(held))
+    assert not any(map(key_filter.is_new, held))
     others = [b"other/%d" % number for number in range(20_000)]
-    assert key_filter.are_new(others) == list(map(key_filter.is_new, others))
-    assert key_filter.are_new(others).count(False) <= 5
+    assert list(map(key_filter.is_new, others)).count(False) <= 5
 
 
 async def test_size_of_an_uncached_value_must_be_looked_up_only_if_it_is_large() -> None:
@@ -289,11 +288,11 @@ def test_cache_evicts_unused_entries_first() -> None:
     cache.get(b"a")
     _put(cache, b"d", 0)
     cache.shrink(committed=0)
-    assert {key for key, _ in cache.entries()} == {b"a", b"c", b"d"}
+    assert {key for key, _ in cache.entries_in(0, 1 << HASH_BITS)} == {b"a", b"c", b"d"}
     for key in (b"e", b"f", b"g"):
         _put(cache, key, 0)
         cache.shrink(committed=0)
-    assert {key for key, _ in cache.entries()} == {b"e", b"f", b"g"}
+    assert {key for key, _ in cache.entries_in(0, 1 << HASH_BITS)} == {b"e", b"f", b"g"}
 
 
 def test_cache_counts_a_removed_and_reinserted_key_once() -> None:
@@ -329,7 +328,7 @@ def test_removed_keys_do_not_accumulate_in_the_clock_queue() -> None:
         _put(cache, b"%d" % number, 0)
         cache.remove(b"%d" % number)
     assert len(cache._clock_queue) < 2 * STALE_KEYS_MAX
-    assert [key for key, _ in cache.entries()] == [b"stays"]
+    assert [key for key, _ in cache.entries_in(0, 1 << HASH_BITS)] == [b"stays"]
     assert cache.size_bytes == ENTRY_OVERHEAD_BYTES + 5
 
 
@@ -340,7 +339,7 @@ def test_cache_size_stays_exact_across_replacement_and_eviction() -> None:
         assert cache.size_bytes == ENTRY_OVERHEAD_BYTES + 3 + size
     _put(cache, b"other", 0, 9_000)
     cache.shrink(committed=0)
-    (left,) = cache.entries()
+    (left,) = cache.entries_in(0, 1 << HASH_BITS)
     assert cache.size_bytes == ENTRY_OVERHEAD_BYTES + len(left[0]) + {b"key": 8_000, b"other": 9_000}[left[0]]
     _put(cache, b"huge", 0, 50_000)
     cache.shrink(committed=0)
