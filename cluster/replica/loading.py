@@ -61,14 +61,8 @@ class RecordLoader:
     def __contains__(self, key: bytes) -> bool:
         return key in self._waiting
 
-    def entries_of(self, keys: Sequence[bytes]) -> list[CacheEntry | None]:
-        """Return the cache entry of each key, or None if the key is corrupt or must be read in the background.
-
-        Keys may be added to the cache, so the caller must shrink the cache when it has used the entries.
-        """
-        entries = self._states.cache.get_all(keys)
-        if all(entries):
-            return entries
+    def fill_in(self, keys: Sequence[bytes], entries: list[CacheEntry | None]) -> list[CacheEntry | None]:
+        """Return the keys' cache entries, with each None replaced if its key can be cached without waiting."""
         missing = [key for key, entry in zip(keys, entries, strict=True) if entry is None]
         if self._waiting or self._states.corrupt:
             missing = [key for key in missing if key not in self._waiting and key not in self._states.corrupt]

@@ -15,7 +15,7 @@ import structlog
 
 from kvstore.cluster.membership.health import NodeHealth
 from kvstore.cluster.membership.topology import Topology
-from kvstore.cluster.protocol.acceptor import PROMISED_NEXT, Acceptor, AcceptorDecision
+from kvstore.cluster.protocol.acceptor import Acceptor, AcceptorDecision
 from kvstore.cluster.protocol.disk_full import needs_disk_space
 from kvstore.cluster.protocol.limits import SCAN_VALUE_BYTES_MAX
 from kvstore.cluster.protocol.messages.ranges import RangeReply
@@ -146,7 +146,7 @@ class Replica:
         ticket = self._commits.open_batch
         keys = [accept.key for accept in accepts]
         try:
-            for index, key, accept, entry in zip(indexes, keys, accepts, self._loader.entries_of(keys), strict=True):
+            for index, key, accept, entry in zip(indexes, keys, accepts, self._entries_of(keys), strict=True):
                 if entry is None:
                     missing[index] = accept
                     continue
@@ -166,12 +166,11 @@ class Replica:
                     entry.ticket = ticket
                     changed.append((key, entry, before.record, decision))
                 reply = decision.reply
-                if reply is not PROMISED_NEXT:
-                    if type(reply) is not Accepted:
-                        omitted.append(index)
-                        continue
-                    if not reply.promised_next:
-                        result.unpromised.append(index)
+                if type(reply) is not Accepted:
+                    omitted.append(index)
+                    continue
+                if not reply.promised_next:
+                    result.unpromised.append(index)
                 if entry.ticket > last_ticket:  # noqa: PLR1730
                     last_ticket = entry.ticket
         finally:
@@ -182,16 +181,18 @@ class Replica:
             accept_loaded = partial(self._accept_all, rest, list(missing), result, last_ticket, respond, token, True)
             self._loader.load_keys([accept.key for accept in rest], accept_loaded)
             return
-        self._finish_accepts(missing, result, last_ticket, respond, token)
-
-    def _finish_accepts(
-        self, uncached: dict[int, Accept], result: AcceptedMany, ticket: int, respond: Respond, token: int
-    ) -> None:
-        """Reply to a batch of accepts. Those in `uncached` are reported as skipped, and are processed one by one."""
-        for index, accept in uncached.items():
+        for index, accept in missing.items():
             result.skipped.append(index)
             self.handle(accept, _discard_reply, 0)
-        self._reply(ticket, respond, token, result)
+        self._reply(last_ticket, respond, token, result)
+
+    def _entries_of(self, keys: Sequence[bytes]) -> list[CacheEntry | None]:
+        """Return the cache entry of each key, or None if the key is corrupt or must be read in the background.
+
+        Keys may be added to the cache, so the caller must shrink the cache when it has used the entries.
+        """
+        entries = self._cache.get_all(keys)
+        return entries if all(entries) else self._loader.fill_in(keys, entries)
 
     def handle_prepares(self, batch: PrepareMany, respond: Respond, token: int) -> None:
         """Process a batch of Paxos prepare requests, and send one reply when all promises are on disk.
@@ -200,7 +201,7 @@ class Replica:
         record that the proposer must examine before it writes.
         """
         keys = [prepare.key for prepare in batch.prepares]
-        entries = self._loader.entries_of(keys)
+        entries = self._entries_of(keys)
         if all(entries):
             self._promise_all(batch, entries, respond, token)
             return
@@ -275,7 +276,7 @@ class Replica:
         if self._health.flags:
             return [None] * len(keys)
         committed = self._commits.committed
-        entries = self._loader.entries_of(keys)
+        entries = self._entries_of(keys)
         self.states.shrink()
         return [entry.state if entry is not None and entry.ticket <= committed else None for entry in entries]
 

@@ -1,11 +1,20 @@
-"""The rules that decide when a primary may take a shortcut for a write instead of running both phases of Paxos."""
+"""The rules that decide when a primary may take a shortcut for a write instead of running both phases of Paxos.
+
+Without contention, a primary skips the prepare and sends the first write of a key directly under a fresh ballot. A
+concurrent writer could then make the outcome of that write unknown, although it could never cause a lost write (see
+protocol/acceptor.py). There are two kinds of concurrent writer:
+
+* Another node that acted as primary while this node was down, or that believes this node is down. After any sign of
+  such a node, the primary prepares before each write for a while.
+* A node that coordinates weak or eventual writes. The primary sees those arrive at its own replica (announcements.py).
+"""
 
 from __future__ import annotations
 
 from math import inf
 
 from kvstore.cluster.coordination.services import NodeServices
-from kvstore.cluster.coordination.writing.contention import ContentionTracker
+from kvstore.cluster.coordination.writing.announcements import ANNOUNCEMENT_VALID_S
 from kvstore.cluster.coordination.writing.unprepared import UnpreparedPuts, has_recent_requests
 from kvstore.cluster.membership.failure_detector import HEARTBEAT_INTERVAL_S
 from kvstore.cluster.membership.topology import Topology
@@ -13,12 +22,17 @@ from kvstore.cluster.model.changes import READ_BACK, Compute, Merge, ReadBack, i
 from kvstore.cluster.protocol.messages.replication import Change
 from kvstore.cluster.protocol.prepared import BallotExpiry, PreparedBallots
 from kvstore.cluster.protocol.writes import retries
-from kvstore.storage.ballot import NONE, unix_ms_of
+from kvstore.storage.ballot import NONE, node_id_of, unix_ms_of
 from kvstore.storage.keyspace import partition_of
+from kvstore.storage.record import ReplicaState
 
 ISOLATED_S = 2.5 * HEARTBEAT_INTERVAL_S
 """A node that was paused or cut off for this long assumes that another node has taken over as primary. Peers suspect a
 node after three heartbeat intervals."""
+QUIET_PERIOD_S = 2 * ANNOUNCEMENT_VALID_S
+"""How long a primary must have seen no other writer before it skips the Paxos prepare phase. The period is longer than
+ANNOUNCEMENT_VALID_S, so any node that sends weak writes after it warns the primary first.
+"""
 
 
 class FastPathRules:
@@ -32,7 +46,9 @@ class FastPathRules:
         self.ballot_expiry = BallotExpiry(now_s, ballots.ballot_at_age)
         self.ballot_expiry.set_members(services.topology().by_node_id)
         self.prepared = PreparedBallots(replica.peek, self._expired_up_to)
-        self.contention = ContentionTracker(services.node_id, now_s, replica.weak_accepts)
+        self._seen_weak_accepts = [0] * len(replica.weak_accepts)
+        self._weak_writers_until_s = [0.0] * len(replica.weak_accepts)
+        self.note_other_proposer()
         self.unprepared = UnpreparedPuts(ballots, services.node_id, services.clock_offset_max_s)
         self._purgeable_at_start_s = now_s() - max(purge_after_s - services.clock_offset_max_s, 0.0)
         self.majority_seen_s = inf
@@ -49,7 +65,11 @@ class FastPathRules:
         Replicas would reject writes under the old ballots, and those writes would end with an unknown outcome.
         """
         self.prepared.clear()
-        self.contention.note_other_proposer()
+        self.note_other_proposer()
+
+    def note_other_proposer(self) -> None:
+        """Record that another node has acted, or may have acted, as the primary for this node's keys."""
+        self._other_proposers_until_s = self._now_s() + QUIET_PERIOD_S
 
     def _expired_up_to(self) -> int:
         self.check_isolation()
@@ -79,12 +99,23 @@ class FastPathRules:
         if not is_unconditional_put(change):
             return False
         own = self.prepared.own_state(key)
-        if not self.contention.is_uncontended(partition_of(key, topology.partitions), own):
+        if not self._is_uncontended(partition_of(key, topology.partitions), own):
             return False
         if (request := change.request_id) is None:  # type: ignore[attr-defined]
             return not has_recent_requests(own, unix_ms_of(ballot))
         is_owner = self.may_use_ballot(key, NONE + 1, topology, change)
         return is_owner and self.unprepared.may_skip_prepare(request, ballot, own)
+
+    def _is_uncontended(self, partition: int, state: ReplicaState | None) -> bool:
+        """Return True if no other node seems to write a key. `state` is the key's cached state in the local replica."""
+        now_s = self._now_s()
+        if (count := self._replica.weak_accepts[partition]) != self._seen_weak_accepts[partition]:
+            self._seen_weak_accepts[partition] = count
+            self._weak_writers_until_s[partition] = now_s + QUIET_PERIOD_S
+        if now_s < self._other_proposers_until_s or now_s < self._weak_writers_until_s[partition]:
+            return False
+        # A replica's promise is never below the ballot of its record, so it names the key's last proposer.
+        return state is None or state.promised == NONE or node_id_of(state.promised) == self._services.node_id
 
     def may_share_prepare(self, key: bytes, change: Change | Compute) -> bool:
         """Return True if a write that depends on the stored value can share its Paxos prepare message with other keys.

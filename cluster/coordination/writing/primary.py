@@ -8,7 +8,7 @@ Writes that start in the same event loop iteration share their messages (see rou
 
     a ballot is prepared and the change applies ........ an accept round
     no ballot is prepared, and the change is a plain put:
-        no other writer is seen (contention.py) ........ an accept round under a fresh ballot
+        no other writer is seen (fast_path_rules.py) ... an accept round under a fresh ballot
         other writers may exist ........................ a prepare round, then an accept round
         the key has recent request ids ................. a prepare round that compares replicas, then an accept round
     no ballot is prepared, and the key is in memory .... a prepare round that compares replicas, then an accept round
@@ -88,9 +88,8 @@ class Primary:
         self.own_id = services.node_id
         self.prepared = rules.prepared
         self._topology = topology = services.topology
-        self.contention = rules.contention
         self._hooks = services.hooks
-        self._rules = rules
+        self.rules = rules
         self._clock_offset_max_ms = int(services.clock_offset_max_s * 1000)
         self._now_s = context.clock.monotonic_s
         self.queues: dict[bytes, KeyQueue | None] = {}
@@ -139,7 +138,7 @@ class Primary:
         A write with a request id always arrives alone, never in a batch.
         """
         request = retries.request_id_of(write.change)
-        if request is None or self._rules.unprepared.admit(write.key, write.change, request, self._topology()):
+        if request is None or self.rules.unprepared.admit(write.key, write.change, request, self._topology()):
             return True
         write.report(ReplicasUnavailable(write.batch.needed, 0, (), KEY_FROM_THE_FUTURE))
         return False
@@ -186,7 +185,7 @@ class Primary:
         """Start writes that have the same replicas, each with as few Paxos round trips as is safe."""
         available = topology.votes_of(writes[0].key)(alive)
         if available < topology.n:
-            self.contention.note_other_proposer()
+            self.rules.note_other_proposer()
         if startable := self._startable(writes):
             self._propose_each(startable, alive, available, topology)
 
@@ -200,7 +199,7 @@ class Primary:
         ballots = iter(self.context.ballots.next_ballots(2 * len(writes)))
         expired_up_to = self.prepared.expired_up_to()
         take_prepared = self.prepared.take
-        may_skip_prepare = self._rules.may_skip_prepare
+        may_skip_prepare = self.rules.may_skip_prepare
         for write, ballot, next_ballot in zip(writes, ballots, ballots, strict=True):
             key = write.key
             if available < write.batch.needed:
@@ -212,7 +211,7 @@ class Primary:
             queue = self.queues[key]
             proposed = write
             accept = None
-            if prepared is None or not self._rules.may_use_ballot(key, prepared.ballot, topology, write.change):
+            if prepared is None or not self.rules.may_use_ballot(key, prepared.ballot, topology, write.change):
                 prepared = None
             elif queue is not None and queue.waiting:
                 proposed, accept = self._coalesced_accept(write, prepared, queue, topology)
@@ -227,7 +226,7 @@ class Primary:
                 unprepared_accepts[write] = accept_after_promises(key, write.change, ballot, to_prepare)  # type: ignore[arg-type]
             elif is_plain_put(write.change):
                 prepares[write] = Prepare(key, ballot)
-            elif prepared is None and self._rules.may_share_prepare(key, write.change):
+            elif prepared is None and self.rules.may_share_prepare(key, write.change):
                 comparing_prepares[write] = Prepare(key, ballot)
             else:
                 call_safely(self.run_full_paxos, write, topology)
@@ -264,7 +263,7 @@ class Primary:
             self.prepared.put(key, *prepared)
             self.on_decided(write, topology, ChangeRejected(None, node_ids))
             return None
-        if not self._rules.may_use_ballot(key, prepared.ballot, topology, change):
+        if not self.rules.may_use_ballot(key, prepared.ballot, topology, change):
             self.run_full_paxos(write, topology)
             return None
         accept = self._prepared_accept(key, change, prepared, self.context.ballots.next_ballot())
@@ -319,7 +318,7 @@ class Primary:
             now_s = self._now_s()
             requeue = partial(self._requeue, key)
             if is_retry_safe:
-                may_use_ballot = partial(self._rules.may_use_ballot, key, prepared.ballot, topology)
+                may_use_ballot = partial(self.rules.may_use_ballot, key, prepared.ballot, topology)
                 run = coalesce_retry_safe(candidates, prepared, topology.majority, now_s, may_use_ballot, requeue)
             else:
                 run = coalesce_operations(candidates, prepared, topology.majority, now_s, requeue)
@@ -369,8 +368,8 @@ class Primary:
             now_ms=self.context.ballots.now_ms,
             clock_offset_max_ms=self._clock_offset_max_ms,
             votes=votes,
-            above=self._rules.unprepared.lower_bound(key, change, topology),
-            watermark=partial(self._rules.watermark_of, key),
+            above=self.rules.unprepared.lower_bound(key, change, topology),
+            watermark=partial(self.rules.watermark_of, key),
         )
         steps = proposer.run(just_promised) if sent is None else proposer.resume(sent)
         on_decided = partial(self.on_decided, write, topology)

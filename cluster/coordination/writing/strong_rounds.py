@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from typing import Protocol
 
 from kvstore.cluster.coordination.driver import ProtocolContext
-from kvstore.cluster.coordination.writing.contention import ContentionTracker
+from kvstore.cluster.coordination.writing.fast_path_rules import FastPathRules
 from kvstore.cluster.coordination.writing.key_queue import KeyQueue
 from kvstore.cluster.coordination.writing.outcomes import reply_early
 from kvstore.cluster.coordination.writing.rounds import Accepts, Round
@@ -41,7 +41,7 @@ class StrongRoundOwner(Protocol):
     context: ProtocolContext
     own_id: int
     prepared: PreparedBallots
-    contention: ContentionTracker
+    rules: FastPathRules
     queues: dict[bytes, KeyQueue | None]
 
     def release(self, key: bytes) -> None:
@@ -106,7 +106,7 @@ class AcceptRound(Round[StrongRoundOwner]):
 
     def fall_back(self, position: int) -> None:
         """Retry a write in a Paxos run of its own, because a majority did not accept it as part of the batch."""
-        self.owner.contention.note_other_proposer()
+        self.owner.rules.note_other_proposer()
         self.owner.run_full_paxos(self.writes[position], self.topology, self.request.accepts[position])
 
     def on_timeout(self, position: int) -> None:

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from functools import partial
 
-from kvstore.cluster.coordination.writing.contention import WeakWriteAnnouncer
+from kvstore.cluster.coordination.writing.announcements import WeakWriteAnnouncer
 from kvstore.cluster.coordination.writing.rounds import Accepts, Round, TickBatch, split_accepts
 from kvstore.cluster.coordination.writing.weak_write_run import WeakWriteContext, WeakWriteRun
 from kvstore.cluster.membership.topology import Topology

@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from kvstore.cluster.coordination.writing import primary
-from kvstore.cluster.coordination.writing.contention import QUIET_PERIOD_S
+from kvstore.cluster.coordination.writing.fast_path_rules import QUIET_PERIOD_S
 from kvstore.cluster.model.changes import READ_BACK, PutChange
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.requests import (

@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from kvstore.cluster.coordination.writing.contention import QUIET_PERIOD_S
+from kvstore.cluster.coordination.writing.fast_path_rules import QUIET_PERIOD_S
 from kvstore.cluster.coordination.writing.unprepared import RECENT_RECORD_MS
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.requests import ReadOk, WriteOk, WriteRequest
@@ -56,7 +56,7 @@ async def test_plain_puts_do_not_read_uncached_records_whose_request_ids_are_old
     for key in keys:
         assert isinstance(await cluster.nodes[1].router.write(retry_safe_put(cluster, key)), WriteOk)
     await asyncio.sleep(RECENT_RECORD_MS / 1000 + 1)
-    cluster.nodes[0].primary.contention.note_other_proposer()
+    cluster.nodes[0].fast_path.note_other_proposer()
     for key in keys:
         cluster.nodes[0].replica.states.cache.remove(key)
     recorded = record_requests(cluster)
