@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Container
+from dataclasses import dataclass
 from functools import partial
 from math import inf
 
@@ -41,30 +42,23 @@ on other connections, so they may arrive after the confirmation.
 """
 
 
+@dataclass(eq=False, repr=False)
 class Heartbeats:
     """Exchanges heartbeats with the other members, and passes what they report to the components that need it."""
 
-    def __init__(
-        self,
-        services: NodeServices,
-        state_loss: StateLossDetector,
-        clock_monitor: ClockSkewMonitor,
-        restore: RestoreStatus,
-        links: LinkReports,
-        minority_writes: MinorityWrites,
-        ballot_expiry: BallotExpiry,
-    ) -> None:
-        self._links = links
-        self._minority_writes = minority_writes
-        self._ballot_expiry = ballot_expiry
-        self._restore = restore
-        self._services = services
-        self._state_loss = state_loss
-        self._clock_monitor = clock_monitor
-        self._clock = services.context.clock
-        self._ballots = services.context.ballots
-        self._peer_health = services.context.peer_health
-        self._transport = services.context.transport
+    services: NodeServices
+    state_loss: StateLossDetector
+    clock_monitor: ClockSkewMonitor
+    restore: RestoreStatus
+    links: LinkReports
+    minority_writes: MinorityWrites
+    ballot_expiry: BallotExpiry
+
+    def __post_init__(self) -> None:
+        self._clock = self.services.context.clock
+        self._ballots = self.services.context.ballots
+        self._peer_health = self.services.context.peer_health
+        self._transport = self.services.context.transport
         self._reported_flags: dict[int, int] = {}
         self._is_shutting_down = False
         self.on_round_trip: Callable[[int, float], None] = lambda node_id, seconds: None
@@ -76,20 +70,20 @@ class Heartbeats:
         while True:
             before_each()
             self._check_own_writes()
-            is_starting = self._services.health.flags & HealthFlag.UNVERIFIED and rounds < STARTUP_HEARTBEATS
-            self.send_to_all(half_rate_peers(self._services.topology(), self._services.node_id) if rounds % 2 else ())
-            self._clock_monitor.check()
+            is_starting = self.services.health.flags & HealthFlag.UNVERIFIED and rounds < STARTUP_HEARTBEATS
+            self.send_to_all(half_rate_peers(self.services.topology(), self.services.node_id) if rounds % 2 else ())
+            self.clock_monitor.check()
             rounds += 1
             await sleep_to_tick(self._clock, STARTUP_INTERVAL_S if is_starting else HEARTBEAT_INTERVAL_S)
 
     def _check_own_writes(self) -> None:
-        wait_ms = self._minority_writes.longest_wait_ms()
-        self._ballot_expiry.note_report(self._services.node_id, self._clock.monotonic_s(), wait_ms)
-        self._minority_writes.store_overdue()
+        wait_ms = self.minority_writes.longest_wait_ms()
+        self.ballot_expiry.note_report(self.services.node_id, self._clock.monotonic_s(), wait_ms)
+        self.minority_writes.store_overdue()
 
     def send_to_all(self, skipped: Container[int] = ()) -> None:
         heartbeat = self._new_heartbeat()
-        on_reply = partial(self._on_reply, self._clock.monotonic_s(), self._state_loss.boot_id)
+        on_reply = partial(self._on_reply, self._clock.monotonic_s(), self.state_loss.boot_id)
         for node_id in self._peers:
             if node_id not in skipped:
                 self._transport.send(node_id, heartbeat, on_reply)
@@ -118,11 +112,11 @@ class Heartbeats:
 
     def handle(self, heartbeat: Heartbeat, respond: Respond, token: int) -> None:
         """Record a peer's heartbeat, and reply at once with this node's own status."""
-        state_loss = self._state_loss
+        state_loss = self.state_loss
         self._peer_health.last_heartbeat_s[heartbeat.node_id] = self._clock.monotonic_s()
         self._reported_flags[heartbeat.node_id] = heartbeat.health_flags
         self._update_peer(heartbeat.node_id, heartbeat.protocol)
-        self._restore.merge(heartbeat.restore_state)
+        self.restore.merge(heartbeat.restore_state)
         self._ballots.catch_up(heartbeat.expired_until_ms)
         remembered = state_loss.on_heartbeat(heartbeat)
         is_recorded = state_loss.is_remembered_on_disk(heartbeat.node_id)
@@ -135,10 +129,10 @@ class Heartbeats:
             is_recorded,
             state_loss.count_quality(heartbeat),
             LATEST_PROTOCOL,
-            self._restore.state,
+            self.restore.state,
             self._ballots.floor_ms,
-            self._minority_writes.longest_wait_ms(),
-            self._links.missing_at(self._services.node_id),
+            self.minority_writes.longest_wait_ms(),
+            self.links.missing_at(self.services.node_id),
         )
         respond(token, reply)
 
@@ -147,41 +141,41 @@ class Heartbeats:
             round_trip_s = self._clock.monotonic_s() - sent_s
             self.on_round_trip(node_id, round_trip_s)
             self._peer_health.distances.record(node_id, round_trip_s)
-            self._clock_monitor.record_sample(node_id, reply.wall_ms, sent_s)
+            self.clock_monitor.record_sample(node_id, reply.wall_ms, sent_s)
             # A heartbeat that the peer has since sent on the other connection may have newer health flags.
             if self._peer_health.last_heartbeat_s.get(node_id, -inf) <= sent_s:
                 self._reported_flags[node_id] = reply.health_flags
             self._update_peer(node_id, reply.protocol)
-            self._restore.merge(reply.restore_state)
+            self.restore.merge(reply.restore_state)
             self._ballots.catch_up(reply.expired_until_ms)
-            self._links.record(node_id, reply.missing_links)
+            self.links.record(node_id, reply.missing_links)
             if reply.minority_wait_ms is not None:
-                self._ballot_expiry.note_report(node_id, sent_s, reply.minority_wait_ms)
-            self._state_loss.on_heartbeat_reply(node_id, reply, sent_s, boot)
+                self.ballot_expiry.note_report(node_id, sent_s, reply.minority_wait_ms)
+            self.state_loss.on_heartbeat_reply(node_id, reply, sent_s, boot)
 
     def _update_peer(self, node_id: int, protocol: int) -> None:
         self._peer_health.note_protocol(node_id, protocol)
-        self._peer_health.note_flags(node_id, self._reported_flags[node_id] | self._clock_monitor.peer_flags(node_id))
+        self._peer_health.note_flags(node_id, self._reported_flags[node_id] | self.clock_monitor.peer_flags(node_id))
 
     def _new_heartbeat(self) -> Heartbeat:
-        boot, sequence = self._state_loss.commit_position()
+        boot, sequence = self.state_loss.commit_position()
         return Heartbeat(
             self._clock.wall_ms(),
             sequence,
             self._health_flags,
-            self._services.node_id,
-            self._services.engine.incarnation,
+            self.services.node_id,
+            self.services.engine.incarnation,
             boot,
             LATEST_PROTOCOL,
-            self._restore.state,
+            self.restore.state,
             self._ballots.floor_ms,
         )
 
     @property
     def _health_flags(self) -> HealthFlag:
-        flags = self._services.health.flags
+        flags = self.services.health.flags
         return flags | HealthFlag.LEAVING if self._is_shutting_down else flags
 
     @property
     def _peers(self) -> list[int]:
-        return [node_id for node_id in self._services.topology().by_node_id if node_id != self._services.node_id]
+        return [node_id for node_id in self.services.topology().by_node_id if node_id != self.services.node_id]

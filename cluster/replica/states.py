@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import contextmanager
+from dataclasses import dataclass
 from functools import partial
 
 from kvstore.cluster.protocol.acceptor import AcceptorDecision
@@ -23,29 +24,20 @@ StateChange = tuple[bytes, CacheEntry, Record | None, AcceptorDecision]
 """A change to one key, as (key, cache entry, previous record, the Paxos acceptor's decision)."""
 
 
+@dataclass(eq=False, repr=False)
 class KeyStates:
     """Applies changes to the keys of one replica, in its cache, its next group commit and its hash trees."""
 
-    def __init__(
-        self,
-        hooks: WriteHooks,
-        commits: GroupCommit,
-        trees: HashTrees,
-        watermarks: PartitionWatermarks,
-        cache_bytes_max: int,
-        on_displaced: Callable[[bytes, Record], None],
-    ) -> None:
-        """Set up the cache.
+    hooks: WriteHooks
+    commits: GroupCommit
+    trees: HashTrees
+    watermarks: PartitionWatermarks
+    cache_bytes_max: int
+    on_displaced: Callable[[bytes, Record], None]
+    """Is called after an overwritten weak write has been saved on disk to be proposed again."""
 
-        `on_displaced(key, record)` is called after an overwritten weak write has been saved on disk to be proposed
-        again.
-        """
-        self.hooks = hooks
-        self.commits = commits
-        self.trees = trees
-        self.watermarks = watermarks
-        self._on_displaced = on_displaced
-        self.cache = RecordCache(cache_bytes_max)
+    def __post_init__(self) -> None:
+        self.cache = RecordCache(self.cache_bytes_max)
         self.corrupt: dict[bytes, str] = {}
         """The keys whose checksum did not match, each with an error message. The replica rejects requests for them."""
         self.purging: dict[int, set[bytes]] = {}
@@ -108,7 +100,7 @@ class KeyStates:
 
     def _write_displaced(self, key: bytes, record: Record) -> int:
         ticket = self.commits.put_displaced(key, record)
-        self.commits.on_durable(ticket, partial(self._on_displaced, key, record))
+        self.commits.on_durable(ticket, partial(self.on_displaced, key, record))
         return ticket
 
     def drop(self, key: bytes, record: Record | None) -> int:

@@ -15,6 +15,7 @@ from __future__ import annotations
 import asyncio
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, field
 from typing import Generic, Protocol, TypeVar
 
 from kvstore.cluster.coordination.driver import HasDeadline, ProtocolContext
@@ -51,30 +52,17 @@ Accepts = dict[PendingWrite, Accept]
 """Writes that have the same replicas, each with its Paxos accept."""
 
 
+@dataclass(eq=False, repr=False)
 class TickBatch:
     """Collects the writes of one event loop iteration, and then starts them in arrival order, grouped by replicas."""
 
-    def __init__(
-        self,
-        context: ProtocolContext,
-        topology: Callable[[], Topology],
-        start: Callable[[list[PendingWrite], list[int], Topology], None],
-        *,
-        in_any_order: bool = False,
-    ) -> None:
-        """Create an empty batch.
-
-        Args:
-            context: The node's protocol context.
-            topology: Returns the current topology.
-            start: Called for each group with its writes, the replicas that seem able to take them, and the topology.
-            in_any_order: Also group writes whose preference lists have the same nodes in a different order.
-        """
-        self._in_any_order = in_any_order
-        self._context = context
-        self._topology = topology
-        self._start = start
-        self._writes: list[PendingWrite] = []
+    context: ProtocolContext
+    topology: Callable[[], Topology]
+    start: Callable[[list[PendingWrite], list[int], Topology], None]
+    """Is called for each group with its writes, the replicas that seem able to take them, and the topology."""
+    in_any_order: bool = False
+    """True to also group writes whose preference lists have the same nodes in a different order."""
+    _writes: list[PendingWrite] = field(init=False, default_factory=list)
 
     def add(self, write: PendingWrite) -> None:
         """Add a write that will start at the end of the current event loop iteration."""
@@ -85,8 +73,8 @@ class TickBatch:
     def _flush(self) -> None:
         writes = self._writes
         self._writes = []
-        topology = self._topology()
-        writable = self._context.peer_health.writable
+        topology = self.topology()
+        writable = self.context.peer_health.writable
         groups: dict[ReplicaQuorum, list[PendingWrite]] = defaultdict(list)
         if topology.is_changed:  # The replication factor may have been lowered since the writes were submitted.
             for write in writes:
@@ -94,13 +82,13 @@ class TickBatch:
         keys = [write.key for write in writes]
         for voters, write in zip(topology.quorum_of_each(keys), writes, strict=True):
             groups[voters].append(write)
-        if self._in_any_order and len(groups) > 1:
+        if self.in_any_order and len(groups) > 1:
             groups = _merge_groups(groups)
         for (node_ids, _), group in groups.items():
             alive = writable(node_ids)
             including_full = alive if len(alive) == len(node_ids) else writable(node_ids, needs_space=False)
             if len(including_full) == len(alive):
-                call_safely(self._start, group, alive, topology)
+                call_safely(self.start, group, alive, topology)
                 continue
             # A replica whose disk is full still accepts deletions.
             for needs_disk_space, targets in ((False, including_full), (True, alive)):
@@ -108,7 +96,7 @@ class TickBatch:
                     write for write in group if change_needs_disk_space(write.key, write.change) is needs_disk_space
                 ]
                 if matching:
-                    call_safely(self._start, matching, targets, topology)
+                    call_safely(self.start, matching, targets, topology)
 
 
 def _merge_groups(groups: dict[ReplicaQuorum, list[PendingWrite]]) -> dict[ReplicaQuorum, list[PendingWrite]]:
