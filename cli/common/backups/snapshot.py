@@ -11,7 +11,7 @@ from kvstore.cli.common.backups.files import check_progress
 from kvstore.cli.common.errors import CommandFailed, ExitCode
 from kvstore.cli.common.terminal.progress import ProgressDisplay
 from kvstore.errors import KvstoreError
-from kvstore.tools.backup.chain import LENGTH_MAX, chain_blocks, differences
+from kvstore.tools.backup.chain import LENGTH_MAX, chain_entries, differences
 from kvstore.tools.backup.encryption import EncryptionKey
 from kvstore.tools.backup.file import Backup, BackupError, BackupHeader, BackupWriter
 from kvstore.tools.backup.snapshot_client import SnapshotDownload
@@ -65,7 +65,7 @@ async def save_snapshot(
             base = _base_reference(base_chain, path, snapshot.cluster_id)
             header = BackupHeader(snapshot.name, snapshot.moment_ms, snapshot.cluster_id, *base)
             with BackupWriter(path, header, key, prefix) as writer:
-                async for block in differences(chain_blocks(base_chain), download.blocks(show_progress)):
+                async for block in differences(chain_entries(base_chain), download.blocks(show_progress)):
                     writer.add_block(block)
                 writer.trailer.omitted = tuple(sorted(download.omitted))
                 backup = writer.finish(check_progress(progress, path))

@@ -6,9 +6,9 @@ because tombstones are purged after minutes and a write can take effect long aft
 
 from __future__ import annotations
 
+import heapq
 import itertools
 import os
-from bisect import bisect_right
 from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -101,8 +101,16 @@ def find_backups(paths: Iterable[Path], key: EncryptionKey | None = None) -> lis
 
 
 def chain_entries(chain: Sequence[Backup]) -> Iterator[SnapshotEntry]:
-    """Iterate over the entries of chain_blocks() one by one."""
-    return itertools.chain.from_iterable(chain_blocks(chain))
+    """Merge a full backup with its incremental backups, and yield the resulting key-value entries in key order.
+
+    Raises BackupError or OSError if a file is corrupt or cannot be read.
+    """
+    previous_key = None
+    # The merge is stable, so the first entry of each key comes from the newest backup that has the key.
+    for entry in heapq.merge(*(backup.entries() for backup in reversed(chain)), key=entry_key):
+        if entry.key != previous_key and not entry.is_empty:
+            yield entry
+        previous_key = entry.key
 
 
 def in_blocks(entries: Iterable[SnapshotEntry]) -> Iterator[Block]:
@@ -110,63 +118,26 @@ def in_blocks(entries: Iterable[SnapshotEntry]) -> Iterator[Block]:
     return in_batches(entries, entry_size, FRAME_BYTES, ENTRIES_MAX)
 
 
-def chain_blocks(chain: Sequence[Backup]) -> Iterator[Block]:
-    """Merge a full backup with its incremental backups, and yield the resulting key-value entries in key order.
-
-    No block is empty. Raises BackupError or OSError if a file is corrupt or cannot be read.
-    """
-    readers = [_BlockReader(backup.blocks()) for backup in chain]
-    while readers := [reader for reader in readers if reader.has_more()]:
-        last = min(reader.block[-1].key for reader in readers)
-        merged, *newer = filter(None, [_take_through(reader.block, last) for reader in readers])
-        if newer:
-            newest = {entry.key: entry for block in (merged, *newer) for entry in block}
-            merged = sorted(newest.values(), key=entry_key)
-        if present := [entry for entry in merged if entry.value is not None or not entry.is_empty]:
-            yield present
-
-
-async def differences(before: Iterator[Block], now: AsyncIterator[Block]) -> AsyncIterator[Block]:
+async def differences(before: Iterator[SnapshotEntry], now: AsyncIterator[Block]) -> AsyncIterator[Block]:
     """Yield the key-value entries that an incremental backup needs in order to turn `before` into `now`.
 
-    Both inputs and the output are in key order, and the blocks of the inputs are consumed. A deleted key is yielded as
-    an entry without a value.
+    Both inputs and the output are in key order. A deleted key is yielded as an entry without a value.
     """
-    old = _BlockReader(before)
+    old = next(before, None)
     async for block in now:
-        while block and old.has_more():
-            last = min(old.block[-1].key, block[-1].key)
-            yield _changes(_take_through(old.block, last), _take_through(block, last))
-        yield block
-    while old.has_more():
-        yield _changes(_take_through(old.block, old.block[-1].key), [])
-
-
-def _changes(before: Block, now: Block) -> Block:
-    """Return the entries that turn `before` into `now`. Both blocks cover the same range of keys."""
-    if before == now:
-        return []
-    unmatched = {entry.key: entry for entry in before}
-    changed = [entry for entry in now if unmatched.pop(entry.key, None) != entry]
-    return sorted([*changed, *map(SnapshotEntry, unmatched)], key=entry_key)
-
-
-def _take_through(block: Block, last: bytes) -> Block:
-    """Remove the entries up to and including the key `last` from the block, and return them."""
-    end = bisect_right(block, last, key=entry_key)
-    taken = block[:end]
-    del block[:end]
-    return taken
-
-
-class _BlockReader:
-    """Holds the unused entries of the current block of an iterator."""
-
-    def __init__(self, blocks: Iterator[Block]) -> None:
-        self._blocks = filter(None, blocks)
-        self.block: Block = []
-
-    def has_more(self) -> bool:
-        """Read the next block if the current one is used up. Return False if there are no more entries."""
-        self.block = self.block or next(self._blocks, [])
-        return bool(self.block)
+        changes = []
+        for entry in block:
+            while old and old.key < entry.key:
+                changes.append(SnapshotEntry(old.key))
+                old = next(before, None)
+                if len(changes) >= ENTRIES_MAX:  # A long run of deleted keys must not fill the memory.
+                    yield changes
+                    changes = []
+            if entry != old:
+                changes.append(entry)
+            if old and old.key == entry.key:
+                old = next(before, None)
+        yield changes
+    remaining = itertools.chain([old], before) if old else ()
+    for deletions in in_blocks(SnapshotEntry(entry.key) for entry in remaining):
+        yield deletions

@@ -16,11 +16,11 @@ from __future__ import annotations
 import glob
 import os
 import zlib
-from bisect import bisect_left, bisect_right
+from bisect import bisect_left
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from hashlib import sha256
-from itertools import accumulate, chain
+from itertools import chain
 from operator import attrgetter, lt
 from pathlib import Path
 from tempfile import mkstemp
@@ -228,17 +228,12 @@ class BackupWriter:
         """Append entries to the backup. Each key must sort after all earlier keys, in byte order."""
         entries = self._filter.apply(entries)
         self.trailer.count(entries)
-        # offsets[i] is the number of bytes before entries[i], counted from the start of the unfinished frame.
-        offsets = list(accumulate(map(entry_size, entries), initial=self._bytes))
-        first = 0
-        written_bytes = 0
-        while (end := bisect_right(offsets, written_bytes + FRAME_BYTES)) < len(offsets):
-            self._write([*self._entries, *entries[first:end]])
-            self._entries = []
-            first = end
-            written_bytes = offsets[end]
-        self._entries += entries[first:]
-        self._bytes = offsets[-1] - written_bytes
+        for entry in entries:
+            self._entries.append(entry)
+            self._bytes += entry_size(entry)
+            if self._bytes > FRAME_BYTES:
+                self._write(self._entries)
+                self._entries, self._bytes = [], 0
 
     def finish(self, on_checked: OnProgress = lambda share: None) -> Backup:
         """Sync the file to disk, verify it by reading it back, rename it to its final path, and return the backup.

@@ -22,7 +22,7 @@ from kvstore.cluster.runtime.clock import SystemClock
 from kvstore.cluster.runtime.workers import in_batches
 from kvstore.errors import BadRequest
 from kvstore.storage.ballot import ballot_of
-from kvstore.tools.backup.chain import chain_blocks, chain_entries, in_blocks
+from kvstore.tools.backup.chain import chain_entries, in_blocks
 from kvstore.tools.backup.encryption import EncryptionKey
 from kvstore.tools.backup.file import FRAME_BYTES, Backup, BackupHeader, BackupWriter
 from kvstore.tools.copy.endpoint import StoreEndpoint
@@ -83,7 +83,7 @@ def merge(source: BackupSource, path: Path, key: EncryptionKey | None = None) ->
     last = source.chain[-1]
     header = BackupHeader(secrets.token_hex(16), last.header.moment_ms, last.header.cluster_id)
     with BackupWriter(path, header, key, source.prefix) as writer:
-        for block in chain_blocks(source.chain):
+        for block in in_blocks(chain_entries(source.chain)):
             writer.add_block(block)
         writer.trailer.omitted = last.trailer.omitted
         return writer.finish()

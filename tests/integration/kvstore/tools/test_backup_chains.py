@@ -12,7 +12,7 @@ import pytest
 
 from kvstore.cluster.model.snapshot_entries import SnapshotEntry
 from kvstore.tools.backup import file
-from kvstore.tools.backup.chain import chain_blocks, chain_entries, differences
+from kvstore.tools.backup.chain import chain_entries, differences
 from kvstore.tools.backup.file import Backup, BackupHeader, BackupTrailer, BackupWriter, CorruptBackup, entry_size
 
 FRAME_BYTES = 500
@@ -21,6 +21,7 @@ FRAME_BYTES = 500
 @pytest.fixture(autouse=True)
 def small_frames(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(file, "FRAME_BYTES", FRAME_BYTES)
+    monkeypatch.setattr("kvstore.tools.backup.chain.ENTRIES_MAX", 3)
 
 
 def random_entry(key: bytes, rng: Random) -> SnapshotEntry:
@@ -50,7 +51,7 @@ async def test_each_backup_of_a_chain_holds_exactly_the_changes_and_their_totals
             if rng.random() >= changed_share / 3
         }
         with BackupWriter(tmp_path / str(number), BackupHeader(str(number), number)) as writer:
-            async for block in differences(chain_blocks(chain), random_pages(list(now.values()), rng)):
+            async for block in differences(chain_entries(chain), random_pages(list(now.values()), rng)):
                 writer.add_block(block)
             chain.append(backup := writer.finish())
 
