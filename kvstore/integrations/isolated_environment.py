@@ -37,22 +37,22 @@ class IsolatedEnvironment:
         """True while the user's settings are hidden."""
         return self._user_variables is not None
 
-    def isolate(self) -> None:
-        """Hide the user's settings. If they are already hidden, leave the variables as fixtures have set them."""
-        if self._user_variables is None:
+    def set_isolated(self, is_isolated: bool) -> None:
+        """Hide the user's settings, or restore them except for the variables that fixtures have set since.
+
+        If the settings are already hidden, hiding them again leaves the variables as fixtures have set them.
+        """
+        if is_isolated and self._user_variables is None:
             self._user_variables = _variables()
             _point_at(self._address)
-
-    def release(self) -> None:
-        """Restore the user's settings, except for the variables that fixtures have set since."""
-        if self._user_variables is not None:
+        elif not is_isolated and self._user_variables is not None:
             _replace_variables(self._user_variables | self._changes())
             self._user_variables, state.address = None, self._outer_address
 
     @contextmanager
     def importing(self) -> Iterator[None]:
         """Isolate imports. The variables that they set count as the user's settings, and are hidden too."""
-        self.isolate()
+        self.set_isolated(True)
         was_importing, state.is_importing = state.is_importing, True
         try:
             yield
@@ -64,7 +64,7 @@ class IsolatedEnvironment:
     @contextmanager
     def using(self, address: str) -> Iterator[None]:
         """Replace all KVSTORE_* variables with the address of one test's store."""
-        self.isolate()
+        self.set_isolated(True)
         variables, previous_address = _variables(), state.address
         self._temporary_addresses.add(address)
         _point_at(address)

@@ -28,7 +28,7 @@ class Isolation:
         self._isolated_collectors: set[object] = set()
         self._isolated_fixtures: dict[object, set[str]] = {}
         """The names of the fixtures that isolated tests use, for each class, module, directory and the session."""
-        self._switch(covers_whole_run)
+        self.environment.set_isolated(covers_whole_run)
 
     def add_collector(self, collector: pytest.Collector) -> None:
         """Isolate the imports that pytest runs to collect a file or a directory."""
@@ -54,7 +54,7 @@ class Isolation:
     def pytest_runtest_protocol(self, item: pytest.Item) -> Iterator[None]:
         uses_fixture = not self._fixture_names.isdisjoint(getattr(item, "fixturenames", ()))
         self._is_test_isolated = self._covers_whole_run or uses_fixture
-        self._switch(self._is_test_isolated)
+        self.environment.set_isolated(self._is_test_isolated)
         yield
         self.environment.forget_test_store()
 
@@ -67,16 +67,16 @@ class Isolation:
         was_isolated = self.environment.is_isolated
         is_isolated = was_isolated or request.fixturename in self._isolated_fixtures.get(request.node, ())
         # Finalizers run in reverse order, so the two that are added here surround those of the fixture.
-        request.addfinalizer(lambda: self._switch(self._is_test_isolated))
-        self._switch(is_isolated)
+        request.addfinalizer(lambda: self.environment.set_isolated(self._is_test_isolated))
+        self.environment.set_isolated(is_isolated)
         yield
-        request.addfinalizer(lambda: self._switch(is_isolated))
-        self._switch(was_isolated)
+        request.addfinalizer(lambda: self.environment.set_isolated(is_isolated))
+        self.environment.set_isolated(was_isolated)
 
     @pytest.hookimpl(hookwrapper=True, tryfirst=True)
     def pytest_sessionfinish(self) -> Iterator[None]:
         self._is_test_isolated = self._covers_whole_run or bool(self._isolated_fixtures)
-        self._switch(self._is_test_isolated)
+        self.environment.set_isolated(self._is_test_isolated)
         yield
 
     def finish(self, config: pytest.Config) -> None:
@@ -84,15 +84,9 @@ class Isolation:
         program = Path(sys.argv[0] if sys.argv else "")
         is_pytest = program.stem in ("pytest", "py") or program.parts[-2:] == ("pytest", "__main__.py")
         if self.environment.is_isolated and not is_pytest and not hasattr(config, "workerinput"):
-            self._switch(False)
-            atexit.register(self._switch, True)
+            self.environment.set_isolated(False)
+            atexit.register(self.environment.set_isolated, True)
 
     def _importing(self, is_isolated: bool) -> AbstractContextManager[None]:
-        self._switch(is_isolated)
+        self.environment.set_isolated(is_isolated)
         return self.environment.importing() if is_isolated else nullcontext()
-
-    def _switch(self, is_isolated: bool) -> None:
-        if is_isolated:
-            self.environment.isolate()
-        else:
-            self.environment.release()

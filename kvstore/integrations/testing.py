@@ -89,7 +89,7 @@ class TemporaryCluster(TemporaryStore):
         self._size = nodes
         self._cluster = LocalCluster([])
         # Linux kills a node when the thread that started it ends, so a thread that outlives the cluster starts them.
-        self._loop = BackgroundLoop(self._kill_all)
+        self._loop = BackgroundLoop(lambda: self._cluster.kill(*self.nodes))
 
     @property
     def nodes(self) -> dict[str, str]:
@@ -104,7 +104,7 @@ class TemporaryCluster(TemporaryStore):
     def kill(self, name: str, *others: str) -> None:
         """Kill the named nodes with SIGKILL, as in a crash, and wait until they have exited."""
         names = self._known([name, *others])
-        self._loop.run(lambda: self._kill(names))
+        self._loop.run(lambda: self._cluster.kill(*names))
 
     def start(self, *names: str) -> None:
         """Start the named nodes, or all stopped nodes, with their previous data and addresses.
@@ -138,10 +138,3 @@ class TemporaryCluster(TemporaryStore):
         processes = self._cluster.processes
         running = [name for name in processes if not names or name in names or processes[name].pid is not None]
         await self._cluster.wait_ready(running, only_live=2 * len(running) <= self._size)
-
-    async def _kill(self, names: Sequence[str]) -> None:
-        for name in names:
-            await self._cluster.kill(name)
-
-    async def _kill_all(self) -> None:
-        await self._kill(self._cluster.names)

@@ -131,9 +131,7 @@ class Authority:
         key = ec.generate_private_key(ec.SECP256R1())
         now = datetime.now(UTC)
         name = f"kvstore authority {secrets.token_hex(4)}"  # TLS libraries confuse two CAs with the same name.
-        builder = _certificate_builder(name, key, now, now + timedelta(AUTHORITY_DAYS), is_ca=True).issuer_name(
-            _subject(name)
-        )
+        builder = _certificate_builder(name, key, now, now + timedelta(AUTHORITY_DAYS), issuer=None)
         self.folder.mkdir(parents=True, exist_ok=True)
         self._save("ca", builder.sign(key, hashes.SHA256()), key)
 
@@ -141,14 +139,10 @@ class Authority:
         key = ec.generate_private_key(ec.SECP256R1())
         since = since or datetime.now(UTC)
         until = min(since + timedelta(days), self._certificate.not_valid_after_utc)
-        builder = (
-            _certificate_builder(name, key, since, until, is_ca=False)
-            .issuer_name(self._certificate.subject)
-            .add_extension(self._key_identifier(), False)
-            .add_extension(
-                x509.ExtendedKeyUsage([pem.SERVER_AUTH, pem.CLIENT_AUTH] if hosts else [pem.CLIENT_AUTH]), False
-            )
-        )
+        usages = [pem.SERVER_AUTH, pem.CLIENT_AUTH] if hosts else [pem.CLIENT_AUTH]
+        builder = _certificate_builder(name, key, since, until, issuer=self._certificate.subject)
+        builder = builder.add_extension(self._key_identifier(), False)
+        builder = builder.add_extension(x509.ExtendedKeyUsage(usages), False)
         if hosts:
             builder = builder.add_extension(x509.SubjectAlternativeName(map(_alternative_name, hosts)), False)
         self._save(name, builder.sign(self._signer, hashes.SHA256()), key)
@@ -176,8 +170,11 @@ class Authority:
 
 
 def _certificate_builder(
-    name: str, key: ec.EllipticCurvePrivateKey, since: datetime, until: datetime, *, is_ca: bool
+    name: str, key: ec.EllipticCurvePrivateKey, since: datetime, until: datetime, *, issuer: x509.Name | None
 ) -> x509.CertificateBuilder:
+    """Start a certificate. Without an `issuer`, it is the self-signed certificate of a CA."""
+    is_ca = issuer is None
+    subject = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, name)])
     usage = x509.KeyUsage(
         digital_signature=True,
         key_cert_sign=is_ca,
@@ -191,7 +188,8 @@ def _certificate_builder(
     )
     return (
         x509.CertificateBuilder()
-        .subject_name(_subject(name))
+        .subject_name(subject)
+        .issuer_name(subject if issuer is None else issuer)
         .public_key(key.public_key())
         .serial_number(x509.random_serial_number())
         .not_valid_before(since - _BACKDATED)
@@ -200,10 +198,6 @@ def _certificate_builder(
         .add_extension(usage, True)
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), False)
     )
-
-
-def _subject(name: str) -> x509.Name:
-    return x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, name)])
 
 
 def _alternative_name(host: str) -> x509.GeneralName:

@@ -217,12 +217,12 @@ class LocalCluster:
                 self._on_waiting(f"waiting for {name}: {reason}")
             await asyncio.sleep(POLL_EVERY_S)
 
-    async def kill(self, name: str) -> None:
-        """Kill a node with SIGKILL if it is running, and wait for it to exit."""
-        node = self.processes[name]
-        if node.pid is not None:
-            node.send_signal(signal.SIGKILL)
-            await node.wait_for_exit()
+    async def kill(self, *names: str) -> None:
+        """Kill those of the named nodes that are running with SIGKILL, and wait for each to exit."""
+        for name in names:
+            if (node := self.processes[name]).pid is not None:
+                node.send_signal(signal.SIGKILL)
+                await node.wait_for_exit()
 
     async def stop(self, *names: str) -> None:
         """Send SIGTERM to the named nodes, or to all nodes, and SIGKILL after GRACE_S seconds.

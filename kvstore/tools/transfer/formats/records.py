@@ -5,6 +5,7 @@ from __future__ import annotations
 import binascii
 import re
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from typing import Any, NamedTuple
@@ -116,11 +117,9 @@ def record_from_fields(position: Position, fields: Mapping[str, Any]) -> Record:
 
 def decode_base64(name: str, text: object) -> bytes:
     """Decode the base64 text of the field `name`. Raise ValueError if it is not valid."""
-    try:
+    with suppress(ValueError):
         if isinstance(text, str):
             return binascii.a2b_base64("".join(text.split()), strict_mode=True)
-    except ValueError:
-        pass
     raise ValueError(f'the field "{name}" is not valid base64')
 
 
@@ -162,12 +161,10 @@ def _expiry(fields: Mapping[str, Any]) -> datetime | float | None:
 
 
 def _parse_time(text: str) -> datetime:
-    try:
+    with suppress(ValueError):
         time = datetime.fromisoformat(text.upper())
         if time.tzinfo is not None:
             return time
-    except ValueError:
-        pass
     raise ValueError(
         f'"expires_at" is {text!r:.40}, but it must be an ISO 8601 time with a time zone, such as 2030-01-31T12:00:00Z'
     )

@@ -74,9 +74,9 @@ class TextSource:
         self.size = status.st_size if stat.S_ISREG(status.st_mode) else None
         """The size of the file in bytes, or None for a pipe."""
         self.warnings = Warnings()
-        self._raw = _CountingReader(file)
-        is_compressed = self._raw.start == b"\x1f\x8b"
-        self._stream = gzip.GzipFile(fileobj=self._raw, mode="rb") if is_compressed else self._raw  # type: ignore[call-overload]
+        self.raw = _CountingReader(file)
+        is_compressed = self.raw.start == b"\x1f\x8b"
+        self._stream = gzip.GzipFile(fileobj=self.raw, mode="rb") if is_compressed else self.raw  # type: ignore[call-overload]
         self._newlines = 0
         start = self._read_bytes()
         self._encoding = _choose_encoding(start, encoding)
@@ -85,11 +85,6 @@ class TextSource:
         """The first chunk of the text."""
         if not codecs.lookup(self._encoding).name.startswith("utf") and _is_utf_8(start):
             self.warnings.add(Position(1), f"the file looks like UTF-8, but it is read as {encoding}; omit --encoding")
-
-    @property
-    def bytes_read(self) -> int:
-        """The number of bytes of the file that have been read so far."""
-        return self._raw.bytes_read
 
     def chunks(self) -> Iterator[str]:
         """Yield the whole text in pieces."""
