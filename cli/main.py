@@ -216,13 +216,13 @@ def run() -> int:
     except OutputFailed as error:
         if error.reader_is_gone:  # For example, `kvstore list | head`.
             return ExitCode.READER_GONE
-        _print_error(str(error), signals.change_status())
+        _print_error(str(error), signals.state.change_status)
         return ExitCode.UNEXPECTED
     except Exception as error:
         if os.environ.get("KVSTORE_DEBUG"):
             traceback.print_exc()
         message = f"Unexpected {type(error).__name__}: {error} (set KVSTORE_DEBUG=1 to see a traceback)"
-        _print_error(message, signals.change_status())
+        _print_error(message, signals.state.change_status)
         return ExitCode.UNEXPECTED
     return result if isinstance(result, int) else ExitCode.DONE
 

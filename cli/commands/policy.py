@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import click
+from msgspec.structs import asdict
 
 from kvstore.api.durations import parse_duration, shortest_duration_text
 from kvstore.api.limits import VALUE_BYTES_CEILING
@@ -79,9 +80,4 @@ def remove_command(options: CliOptions, prefix: str) -> None:
 
 
 def _policy_fields(policy: Policy) -> dict[str, Any]:
-    return {
-        "prefix": policy.prefix,
-        "keep_versions": policy.keep_versions,
-        "keep_for": policy.keep_for and shortest_duration_text(policy.keep_for),
-        "value_bytes_max": policy.value_bytes_max,
-    }
+    return asdict(policy) | {"keep_for": policy.keep_for and shortest_duration_text(policy.keep_for)}

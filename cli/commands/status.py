@@ -16,7 +16,7 @@ from kvstore.cli.common.admin.overview import ClusterOverview, ConvergenceOvervi
 from kvstore.cli.common.connect import with_nodes
 from kvstore.cli.common.global_options import CliOptions
 from kvstore.cli.common.options import common_options
-from kvstore.cli.common.terminal.output import note, show_rows
+from kvstore.cli.common.terminal.output import Row, note, show_rows
 from kvstore.cluster.membership.machines import shared_machine_warnings
 from kvstore.cluster.model.placement import replica_set
 from kvstore.cluster.rebalancing.outcomes import ChangeProgress
@@ -46,7 +46,8 @@ def status_command(options: CliOptions) -> None:
     statuses = discovered.statuses
     newest = max(statuses, key=_recency).overview
     members = {status.overview.node: status for status in statuses if status.overview.is_member_according_to(newest)}
-    for warning in _warnings(discovered, newest, members):
+    candidates = {node["name"]: node for status in members.values() for node in status.overview.candidates}
+    for warning in _warnings(discovered, newest, candidates):
         note(warning)
     # A node knows only the links of the members that it reaches, so the longest list is the most complete one.
     reports: list[list[dict[str, Any]]] = [status.overview.raw.get("broken_links", []) for status in members.values()]
@@ -57,11 +58,6 @@ def status_command(options: CliOptions) -> None:
         note(describe_change(change))
     rows = [_row(member, members.get(member["name"])) for member in newest.raw["members"] if newest.epoch]
     rare_columns = [name for name, usual in _RARE_COLUMNS.items() if any(row.get(name, usual) != usual for row in rows)]
-    candidates = {
-        candidate["name"]: candidate
-        for status in members.values()
-        for candidate in status.overview.raw.get("candidates", ())
-    }
     show_rows(
         "members",
         rows,
@@ -98,15 +94,14 @@ def _recency(status: NodeStatus) -> tuple[int, bool, bool]:
     return overview.epoch, overview.is_member, overview.supports_membership_changes
 
 
-def _warnings(discovered: DiscoveredNodes, newest: ClusterOverview, members: Mapping[str, NodeStatus]) -> Iterator[str]:
-    """Yield the warnings that `status` prints on stderr. `members` has the members that responded, by name."""
+def _warnings(discovered: DiscoveredNodes, newest: ClusterOverview, candidates: Mapping[str, Row]) -> Iterator[str]:
+    """Yield the warnings that `status` prints on stderr. `candidates` has the nodes that wait to join, by name."""
     for failure in discovered.failures:
         problem = "denied access" if failure.is_permission_denied else "is unreachable"
         yield f"{failure.address} {problem}: {failure.reason}"
     yield from purge_warnings(discovered.statuses)
-    candidates = {node.name: node for status in members.values() for node in status.overview.candidates}
-    for name, candidate in candidates.items():
-        yield f"{name} ({candidate.peer}) is waiting to join the cluster. To admit it, run: kvstore cluster join {name}"
+    for name, node in candidates.items():
+        yield f"{name} ({node['peer']}) is waiting to join the cluster. To admit it, run: kvstore cluster join {name}"
     for status in discovered.statuses:
         if status.overview.node not in candidates and not status.overview.is_member_according_to(newest):
             yield f"{status.overview.node} ({status.address}) is not a member; ready: {status.readiness}"
@@ -127,27 +122,23 @@ def _machine_warnings(overview: ClusterOverview) -> list[str]:
     return shared_machine_warnings(peers, placement)
 
 
-def purge_warnings(statuses: Sequence[NodeStatus]) -> list[str]:
-    """Return a warning for each node that reports why it cannot purge its old tombstones."""
+def purge_warnings(statuses: Sequence[NodeStatus]) -> Iterator[str]:
+    """Yield a warning for each node that reports why it cannot purge its old tombstones."""
     convergence_by_node = {status.overview.node: status.overview.convergence for status in statuses}
-    return [
-        f"{node} cannot purge old tombstones: {'; '.join(convergence.purge_held_back_by)}"
-        for node, convergence in convergence_by_node.items()
-        if convergence is not None and convergence.purge_held_back_by
-    ]
+    for node, convergence in convergence_by_node.items():
+        if convergence is not None and convergence.purge_held_back_by:
+            yield f"{node} cannot purge old tombstones: {'; '.join(convergence.purge_held_back_by)}"
 
 
-def mixed_version_warnings(members: Sequence[MemberOverview]) -> list[str]:
-    """Return a warning that names the members that still need an upgrade, or nothing if all versions are equal."""
+def mixed_version_warnings(members: Sequence[MemberOverview]) -> Iterator[str]:
+    """Yield a warning that names the members that still need an upgrade, if there are any."""
     protocols = {member.name: member.protocol for member in members if member.protocol}
     newest = max(protocols.values(), default=0)
-    older = ", ".join(f"{name} ({protocol})" for name, protocol in protocols.items() if protocol < newest)
-    if not older:
-        return []
-    return [
-        f"Mixed versions: some members support peer protocol {newest}, but not {older}; "
-        "upgrade those members before you change the membership"
-    ]
+    if older := ", ".join(f"{name} ({protocol})" for name, protocol in protocols.items() if protocol < newest):
+        yield (
+            f"Mixed versions: some members support peer protocol {newest}, but not {older}; "
+            "upgrade those members before you change the membership"
+        )
 
 
 def _mixed_auth_warnings(discovered: DiscoveredNodes) -> Iterator[str]:

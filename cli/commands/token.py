@@ -9,7 +9,7 @@ import json
 import os
 import re
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TextIO
@@ -51,6 +51,7 @@ NAME_CHARACTERS_MAX = 63
 
 The secret token itself is longer, which helps to recognise a secret that was given as a name by mistake.
 """
+_LIMIT_FORMATS: dict[str, Callable[..., Any]] = {"expires": duration_text, "offline": duration_text, "rate": rate_text}
 
 Token = Mapping[str, Any]
 
@@ -121,27 +122,15 @@ def token_command() -> None:
 @output_option("With json, print all fields of the token. Otherwise only the token is printed, even to a pipe.")
 @click.pass_obj
 def create_command(
-    options: CliOptions,
-    *,
-    name: str,
-    allow: tuple[PermissionGrant, ...],
-    expires: float | None,
-    offline: float | None,
-    rate: int | None,
-    out: Path | None,
+    options: CliOptions, /, name: str, allow: tuple[PermissionGrant, ...], out: Path | None, **limits: float | None
 ) -> None:
     """Create a token called NAME and print it.
 
     The token is shown only once, and cannot be retrieved later.
     """
     request_body: dict[str, object] = {"name": name, "allow": list(map(str, allow))}
+    request_body |= {field: _LIMIT_FORMATS[field](limit) for field, limit in limits.items() if limit is not None}
     out = None if str(out) == "-" else out
-    if expires is not None:
-        request_body["expires"] = duration_text(expires)
-    if offline is not None:
-        request_body["offline"] = duration_text(offline)
-    if rate is not None:
-        request_body["rate"] = rate_text(rate)
     if out is None:
         created = _create_token(options, request_body)
     else:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 from msgspec.structs import asdict
@@ -12,12 +12,7 @@ from kvstore.cli.common.connect import with_store
 from kvstore.cli.common.errors import CommandFailed, ExitCode
 from kvstore.cli.common.global_options import CliOptions
 from kvstore.cli.common.options import KEY, DashArgumentCommand, option, timed_store_options
-from kvstore.cli.common.signals import track_change
 from kvstore.cli.common.terminal.output import escape_unprintable, show_fields
-
-if TYPE_CHECKING:
-    from kvstore.backends.store import Store
-    from kvstore.values import Decision
 
 
 @click.command("vote", cls=DashArgumentCommand)
@@ -41,15 +36,13 @@ def vote_command(options: CliOptions, *, name: str, candidate: str | None, value
     if candidate is None and value is not None:
         raise click.UsageError("--value requires a CANDIDATE to propose it")
     proposal = parse_proposal(value)
-
-    async def send(store: Store) -> Decision | None:
-        if candidate is None:
-            return await store.decision(name, timeout_s=options.timeout)
-        request = store.propose(name, candidate, proposal, timeout_s=options.timeout)
+    if candidate is None:
+        decision = with_store(options, lambda store: store.decision(name, timeout_s=options.timeout))
+    else:
         change = f"proposing {escape_unprintable(candidate)!r} in the vote {escape_unprintable(name)!r}"
-        return await track_change(change, request)
-
-    decision = with_store(options, send, read_only=candidate is None)
+        decision = with_store(
+            options, lambda store: store.propose(name, candidate, proposal, timeout_s=options.timeout), change
+        )
     if decision is None:
         message = f"Not found: the vote {escape_unprintable(name)!r} is not decided yet; to take part, give a CANDIDATE"
         raise CommandFailed(message, ExitCode.NOT_FOUND)

@@ -23,6 +23,7 @@ from kvstore.cli.common.options import DURATION, DashArgumentCommand, option, st
 from kvstore.cli.common.processes.child_process import CannotStart, CommandProcess, reap_orphans
 from kvstore.cli.common.signals import run
 from kvstore.cli.common.terminal.output import escape_unprintable, note, wants_json
+from kvstore.cli.common.terminal.progress import showing_client_log
 
 GRACE_S = 5.0
 """The time between SIGTERM and SIGKILL for a command that is still running when the watch ends."""
@@ -75,20 +76,8 @@ def watch_command(
                 else:
                     print(_format_json(event) if wants_json(options.output) else _format_line(event), flush=True)
 
-    log = logging.getLogger("kvstore.client")
-    handler = _StderrLogHandler(logging.WARNING)
-    log.addHandler(handler)
-    try:
+    with showing_client_log(lambda text: note(f"kvstore: {escape_unprintable(text)}"), logging.WARNING):
         run(follow())
-    finally:
-        log.removeHandler(handler)
-
-
-class _StderrLogHandler(logging.Handler):
-    """A log handler that prints a watch's warnings on stderr, such as a lost connection or possibly missed events."""
-
-    def emit(self, record: logging.LogRecord) -> None:
-        note(f"kvstore: {escape_unprintable(record.getMessage())}")
 
 
 def _event_fields(event: Event) -> dict[str, str]:

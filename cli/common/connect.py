@@ -56,26 +56,27 @@ def no_response_as_unreachable() -> Iterator[None]:
 
 
 def with_store(
-    options: CliOptions, work: Callable[[Store], Awaitable[Result]], *, read_only: bool = False, **store_options: bool
+    options: CliOptions, work: Callable[[Store], Awaitable[Result]], change: str = "", **store_options: bool
 ) -> Result:
     """Open the selected cluster, engine or file as a Store, run `work` on a new event loop, and return its result.
 
-    With `read_only`, a missing store file is not created. `store_options` are those of `create_store()`.
+    `change` describes a write, as for `track_change()`. Without it, a missing store file is not created.
+    `store_options` are those of `create_store()`.
     """
 
     async def session(store: Store) -> Result:
         await store.open()
         try:
-            return await work(store)
+            return await track_change(change, work(store))
         finally:
             await store.close()
 
-    with without_creating_file(options) if read_only else nullcontext(options) as selected:
+    with nullcontext(options) if change else without_creating_file(options) as selected:
         return run(session(create_store(selected, **store_options)))
 
 
 def with_client(options: CliOptions, work: Callable[[AsyncClient], Awaitable[Result]], change: str = "") -> Result:
-    """Run `work` with a client, for the methods that a Store lacks. `change` is as for `track_change()`."""
+    """Run `work` with a client, for the methods that a Store lacks. `change` is as for `with_store()`."""
 
     async def session(selected: CliOptions) -> Result:
         async with create_client(selected, retry=False) as client:

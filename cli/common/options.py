@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from typing import Any, TypeVar
 
 import click
@@ -223,7 +223,7 @@ KEY = ParsedType("key", _parse_key)
 COUNT = ParsedType("count", _parse_replica_count)
 
 
-def combine_options(options: Sequence[Callable[[Decorated], Decorated]]) -> Callable[[Decorated], Decorated]:
+def combine_options(*options: Callable[[Decorated], Decorated]) -> Callable[[Decorated], Decorated]:
     """Combine several option decorators into one. `--help` lists the options in the given order."""
 
     def apply(command: Decorated) -> Decorated:
@@ -256,24 +256,22 @@ def _credential_option(flag: str, help_text: str) -> Callable[[Decorated], Decor
 
 
 credentials_options = combine_options(
-    [
-        _credential_option("--token-file", "File that contains the access token. Alternatively, set KVSTORE_TOKEN."),
-        _credential_option("--ca", "CA certificate for verifying the nodes. [default: the system's CAs]"),
-        _credential_option("--cert", "Client certificate, for nodes that require one."),
-        _credential_option("--key", "Private key of the client certificate."),
-        click.option("--token", "own_token", hidden=True, is_eager=True, expose_value=False, callback=_refuse_token),
-    ]
+    _credential_option("--token-file", "File that contains the access token. Alternatively, set KVSTORE_TOKEN."),
+    _credential_option("--ca", "CA certificate for verifying the nodes. [default: the system's CAs]"),
+    _credential_option("--cert", "Client certificate, for nodes that require one."),
+    _credential_option("--key", "Private key of the client certificate."),
+    click.option("--token", "own_token", hidden=True, is_eager=True, expose_value=False, callback=_refuse_token),
 )
 encryption_key_option = option(
     "--encryption-key-file",
     metavar="FILE",
     help="File that contains the key for encrypted backups. Create one with `kvstore backup create-key FILE`.",
 )
-connection_options = combine_options([_endpoints_option, credentials_options])
+connection_options = combine_options(_endpoints_option, credentials_options)
 """The options that select the endpoints and the credentials."""
-common_options = combine_options([connection_options, output_option(OUTPUT_HELP)])
+common_options = combine_options(connection_options, output_option(OUTPUT_HELP))
 """The options that most commands take: endpoints, credentials and output format."""
-store_options = combine_options([file_option, common_options])
+store_options = combine_options(file_option, common_options)
 """The options of commands that work on a cluster, an engine or an embedded store."""
 
 
@@ -304,15 +302,15 @@ _idempotency_option = stored_option(
     help="Make the write safe to retry. Repeating the command with the same idempotency key within ten minutes returns "
     "the first result and changes nothing.",
 )
-request_options = combine_options([_consistency_option, _r_option, timeout_option, common_options])
-reading_options = combine_options([_receipt_option, request_options])
+request_options = combine_options(_consistency_option, _r_option, timeout_option, common_options)
+reading_options = combine_options(_receipt_option, request_options)
 writing_options = combine_options(
-    [_idempotency_option, _receipt_option, _consistency_option, _w_option, timeout_option, common_options]
+    _idempotency_option, _receipt_option, _consistency_option, _w_option, timeout_option, common_options
 )
-timed_store_options = combine_options([timeout_option, store_options])
+timed_store_options = combine_options(timeout_option, store_options)
 """The options that select the store and the request timeout."""
-tracing_options = combine_options([_consistency_option, _r_option, _w_option, timeout_option, common_options])
-atomic_options = combine_options([_idempotency_option, _w_option, timed_store_options])
+tracing_options = combine_options(_consistency_option, _r_option, _w_option, timeout_option, common_options)
+atomic_options = combine_options(_idempotency_option, _w_option, timed_store_options)
 """The options of atomic operations. KVSTORE_CONSISTENCY must never weaken them."""
 explicit_consistency_option = click.option(
     "--consistency",

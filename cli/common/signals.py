@@ -54,7 +54,7 @@ class _SignalState:
         """
 
 
-_state = _SignalState()
+state = _SignalState()
 
 
 @contextmanager
@@ -86,11 +86,11 @@ def run(work: Coroutine[Any, Any, Result]) -> Result:
     import asyncio  # noqa: PLC0415
 
     async def cancellable() -> Result:
-        _state.task = asyncio.current_task()
+        state.task = asyncio.current_task()
         try:
             return await work
         finally:
-            _state.task = None
+            state.task = None
 
     try:
         result = asyncio.run(cancellable())
@@ -100,29 +100,19 @@ def run(work: Coroutine[Any, Any, Result]) -> Result:
     return result
 
 
-def is_stopping() -> bool:
-    """Return whether a signal has asked the command to stop."""
-    return _state.is_stopping
-
-
-def mark_output_incomplete() -> None:
-    """Record that output was discarded after a signal, because its reader had stalled."""
-    _state.is_output_incomplete = True
-
-
 def require_complete_output() -> None:
     """Raise KeyboardInterrupt if output was discarded, because the work may finish before a signal cancels it."""
-    if _state.is_output_incomplete:
+    if state.is_output_incomplete:
         raise KeyboardInterrupt
 
 
 def _on_signal(number: int, _: FrameType | None) -> None:
-    _state.is_stopping = True
-    _state.signal_count += 1
-    if _state.signal_count == 1:
-        _state.exit_code = 128 + number
-    if _state.task is not None and _state.signal_count <= _GRACEFUL_SIGNALS_MAX:
-        _state.task.get_loop().call_soon_threadsafe(_state.task.cancel)
+    state.is_stopping = True
+    state.signal_count += 1
+    if state.signal_count == 1:
+        state.exit_code = 128 + number
+    if state.task is not None and state.signal_count <= _GRACEFUL_SIGNALS_MAX:
+        state.task.get_loop().call_soon_threadsafe(state.task.cancel)
     else:
         if os.isatty(2):
             os.write(2, _SHOW_CURSOR)  # A progress bar hides the cursor.
@@ -131,11 +121,11 @@ def _on_signal(number: int, _: FrameType | None) -> None:
 
 def report_interruption() -> int:
     """Tell the user what happened to the write, if any, that a signal interrupted, and return the exit code."""
-    if _state.change_status:
-        signal_name = signal.Signals(_state.exit_code - 128).name
+    if state.change_status:
+        signal_name = signal.Signals(state.exit_code - 128).name
         with suppress(OSError):
-            os.write(2, f"kvstore: interrupted by {signal_name}; {_state.change_status}\n".encode())
-    return _state.exit_code
+            os.write(2, f"kvstore: interrupted by {signal_name}; {state.change_status}\n".encode())
+    return state.exit_code
 
 
 async def track_change(description: str, work: Awaitable[Result]) -> Result:
@@ -146,29 +136,19 @@ async def track_change(description: str, work: Awaitable[Result]) -> Result:
     """
     if not description:
         return await work
-    _state.change_status = f"the outcome of {description} is unknown: it may take effect later; check before you retry"
+    state.change_status = f"the outcome of {description} is unknown: it may take effect later; check before you retry"
     try:
         result = await work
     except Exception:  # The error's own message says what happened to the change.
-        _state.change_status = ""
+        state.change_status = ""
         raise
-    _state.change_status = f"{description} is done"
+    state.change_status = f"{description} is done"
     return result
-
-
-def set_change_status(status: str) -> None:
-    """Set the text that tells the user the state of their data if a signal interrupts the command later."""
-    _state.change_status = status
-
-
-def change_status() -> str:
-    """Return the text that tells the user how far the command's writes have got, or "" if no write has started."""
-    return _state.change_status
 
 
 def mark_finished(exit_code: int) -> None:
     """Record that the command has finished, so that a late signal cannot change the exit code."""
     install_signal_handlers()  # An event loop may have replaced the handlers.
-    _state.signal_count = 1
-    _state.exit_code = exit_code
-    _state.change_status = ""
+    state.signal_count = 1
+    state.exit_code = exit_code
+    state.change_status = ""

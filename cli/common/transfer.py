@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Awaitable, Callable
 from dataclasses import asdict
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -25,7 +24,7 @@ from kvstore.cli.common.options import (
 )
 from kvstore.cli.common.signals import run
 from kvstore.cli.common.terminal.output import escape_unprintable, note, show_fields, wants_json
-from kvstore.cli.common.terminal.progress import ProgressDisplay
+from kvstore.cli.common.terminal.progress import ProgressDisplay, showing_client_log
 from kvstore.errors import KvstoreError, NoNodeReachable, OutcomeUnknown, ReadFailed, Unavailable
 from kvstore.tools.errors import describe_error, without_outcome
 from kvstore.tools.transfer.report import TransferReport
@@ -50,34 +49,32 @@ _WARNING_BY_FIELD = {
 
 
 transfer_options = combine_options(
-    [
-        option(
-            "--prefix",
-            type=KEY,
-            default="",
-            help="Key prefix, such as docs/. An import adds it to each key or path, and an export removes it.",
-        ),
-        stored_option("--consistency", type=CONSISTENCY, default="strong", help="Consistency level of the requests."),
-        option(
-            "--concurrency",
-            type=click.IntRange(1, CONCURRENCY_MAX),
-            default=DEFAULT_CONCURRENCY,
-            help="Number of parallel requests.",
-        ),
-        stored_option(
-            "--give-up-after",
-            "timeout",
-            type=DURATION,
-            default="60s",
-            help="How long to keep retrying a failing request.",
-        ),
-        stored_option(
-            "--routing/--no-routing",
-            default=True,
-            help="Send each request to a node that stores the key, instead of the first node that responds.",
-        ),
-        common_options,
-    ]
+    option(
+        "--prefix",
+        type=KEY,
+        default="",
+        help="Key prefix, such as docs/. An import adds it to each key or path, and an export removes it.",
+    ),
+    stored_option("--consistency", type=CONSISTENCY, default="strong", help="Consistency level of the requests."),
+    option(
+        "--concurrency",
+        type=click.IntRange(1, CONCURRENCY_MAX),
+        default=DEFAULT_CONCURRENCY,
+        help="Number of parallel requests.",
+    ),
+    stored_option(
+        "--give-up-after",
+        "timeout",
+        type=DURATION,
+        default="60s",
+        help="How long to keep retrying a failing request.",
+    ),
+    stored_option(
+        "--routing/--no-routing",
+        default=True,
+        help="Send each request to a node that stores the key, instead of the first node that responds.",
+    ),
+    common_options,
 )
 
 
@@ -105,7 +102,7 @@ def run_transfer(
             return await transfer(client, progress)
 
     try:
-        with progress, _showing_client_log(progress.print_line):
+        with progress, showing_client_log(progress.print_line, logging.INFO, LOG_INTERVAL_S):
             return run(session())
     except KeyboardInterrupt:
         if describe_state is not None:
@@ -123,27 +120,6 @@ def run_transfer(
         after = f" after {options.timeout:g} s" if time.monotonic() - started_s > options.timeout / 4 else ""
         message = f"gave up{after}: {describe_error(error).rstrip('.')}. Run the same command again to resume."
         raise CommandFailed(message, exit_code_of(error)) from error
-
-
-@contextmanager
-def _showing_client_log(show: Callable[[str], None]) -> Iterator[None]:
-    """Show the client's log messages at a limited rate, so that the user can see why a transfer is stalled."""
-    log = logging.getLogger("kvstore.client")
-    next_output_s = 0.0
-
-    def intercept(record: logging.LogRecord) -> bool:
-        nonlocal next_output_s
-        if time.monotonic() >= next_output_s:
-            next_output_s = time.monotonic() + LOG_INTERVAL_S
-            show(record.getMessage())
-        return False  # Keep the record away from the log handlers.
-
-    log.setLevel(logging.INFO)
-    log.addFilter(intercept)
-    try:
-        yield
-    finally:
-        log.removeFilter(intercept)
 
 
 def show_transfer_report(command_name: str, report: TransferReport, options: CliOptions) -> ExitCode:

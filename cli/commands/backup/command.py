@@ -60,13 +60,13 @@ def backup_command(
 
     `backup check` needs no cluster, and exits with code 9 if the file is corrupt.
     """
-    from kvstore.cli.commands.backup import check, create_key, save  # noqa: PLC0415 - `--help` starts faster
-    from kvstore.cli.common.backups.encryption_keys import load_encryption_key  # noqa: PLC0415
+    from kvstore.cli.commands.backup import check, save  # noqa: PLC0415 - `--help` starts faster
+    from kvstore.cli.common.backups.encryption_keys import create_key, load_encryption_key  # noqa: PLC0415
 
     if words == ("create-key",):
         note("kvstore: using 'create-key' as the name of a backup; to create a key, use: backup create-key FILE")
     elif words[:1] == ("create-key",):
-        create_key.create_key(_new_key_path(words[1:]), options.output)
+        create_key(_new_key_path(words[1:]), options.output)
         return
     key = load_encryption_key(encryption_key_file, options.credential_files)
     if since is not None and since != to:

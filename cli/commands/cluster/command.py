@@ -76,7 +76,6 @@ def cluster_command() -> None:
 
 @cluster_command.command("join")
 @click.argument("name", type=NAME)
-@common_options
 def join(name: str) -> None:
     """Stage adding the node NAME to the cluster.
 
@@ -87,7 +86,6 @@ def join(name: str) -> None:
 
 @cluster_command.command("leave")
 @click.argument("name", type=NAME)
-@common_options
 def leave(name: str) -> None:
     """Stage removing the member NAME, whether it is up or down."""
     _stage("leave", name=name)
@@ -96,7 +94,6 @@ def leave(name: str) -> None:
 @cluster_command.command("replace")
 @click.argument("old", type=NAME)
 @click.argument("new", type=NAME)
-@common_options
 def replace(old: str, new: str) -> None:
     """Stage replacing the member OLD with the node NEW.
 
@@ -109,7 +106,6 @@ def replace(old: str, new: str) -> None:
 @cluster_command.command("address")
 @click.argument("name", type=NAME)
 @click.argument("peer", type=ADDRESS, metavar="HOST:PORT")
-@common_options
 def address(name: str, peer: str) -> None:
     """Stage changing the peer address of the member NAME.
 
@@ -121,7 +117,6 @@ def address(name: str, peer: str) -> None:
 @cluster_command.command("zone")
 @click.argument("name", type=NAME)
 @click.argument("zone_name", type=ZONE, metavar="ZONE")
-@common_options
 def zone(name: str, zone_name: str) -> None:
     """Stage assigning the member NAME to ZONE.
 
@@ -132,21 +127,18 @@ def zone(name: str, zone_name: str) -> None:
 
 @cluster_command.command("replicas")
 @click.argument("count", type=click.IntRange(1, 9), metavar="N")
-@common_options
 def replicas(count: int) -> None:
     """Stage changing the number of replicas per key to N."""
     _stage("replicas", replicas=count)
 
 
 @cluster_command.command("balance")
-@common_options
 def balance() -> None:
     """Stage spreading the partitions evenly across the members."""
     _stage("balance")
 
 
 @cluster_command.command("plan")
-@common_options
 def plan() -> None:
     """Show what the staged membership change would do.
 
@@ -158,7 +150,6 @@ def plan() -> None:
 
 @cluster_command.command("commit")
 @option("--plan", "plan_id", type=ID, help="Commit only if the plan still has this id, as printed by `plan`.")
-@common_options
 def commit(plan_id: str | None) -> None:
     """Apply the staged membership change and wait for it to end.
 
@@ -170,7 +161,6 @@ def commit(plan_id: str | None) -> None:
 
 @cluster_command.command("progress")
 @option("--no-wait", is_flag=True, help="Print the current progress and exit.")
-@common_options
 def progress(*, no_wait: bool) -> None:
     """Follow the running membership change until it ends.
 
@@ -180,7 +170,6 @@ def progress(*, no_wait: bool) -> None:
 
 
 @cluster_command.command("abort")
-@common_options
 def abort() -> None:
     """Discard a staged membership change, or undo a running one.
 
@@ -195,7 +184,6 @@ def abort() -> None:
     "--accept-data-loss", is_flag=True, help="Accept the data loss and recover. This flag has no environment variable."
 )
 @option("--loss", "loss_id", type=ID, help="Recover only if the loss still has this id, as printed by an earlier run.")
-@common_options
 def recover(*, accept_data_loss: bool, loss_id: str | None) -> None:
     """Recover a cluster that has permanently lost its majority.
 
@@ -203,3 +191,7 @@ def recover(*, accept_data_loss: bool, loss_id: str | None) -> None:
     with code 2.
     """
     _run(lambda actions: actions.recover(accept_data_loss=accept_data_loss, loss_id=loss_id))
+
+
+for _subcommand in cluster_command.commands.values():
+    _subcommand.params += cluster_command.params  # The common options may also follow the subcommand.

@@ -43,13 +43,13 @@ async def wait_for_change(client: MembershipClient, change_number: int) -> Chang
 
     Raises CommandFailed if no node reports how the change ended.
     """
-    signals.set_change_status(
+    signals.state.change_status = (
         f"the membership change continues in the background; {RESUME_ADVICE}, or `kvstore cluster abort` to roll it "
         "back while that is still possible"
     )
     with ProgressDisplay() as display:
         result = await _poll_until_ended(client, change_number, display)
-    signals.set_change_status(f"the membership change is {result.state}")
+    signals.state.change_status = f"the membership change is {result.state}"
     with suppress(TimeoutError):
         async with asyncio.timeout(PROPAGATION_TIMEOUT_S):
             while not await client.all_have_reached(result.epoch):  # noqa: ASYNC110 - this polls other processes

@@ -24,11 +24,11 @@ DEFAULT_TIMEOUT_S = 60.0
 """This is long enough for a node to restart. With --metrics there is no limit, because the lag reports an outage."""
 
 _per_side_credentials = combine_options(
-    [
+    *(
         option(f"--{side}-{name}", metavar="FILE", help=f"Like --{name}, but only for {side.upper()}.")
         for side in ("from", "to")
         for name in ("token-file", "ca", "cert", "key", "encryption-key-file")
-    ]
+    )
 )
 
 

@@ -83,11 +83,11 @@ class CopyJob:
             except SourceChanged as error:
                 raise CommandFailed(str(error), ExitCode.CONDITION_FAILED) from None
             except KvstoreError as error:
-                raise _command_error(error, signals.change_status(), "A request failed during the copy: ") from None
+                raise _command_error(error, signals.state.change_status, "A request failed during the copy: ") from None
             except OSError as error:
-                if not signals.change_status():
+                if not signals.state.change_status:
                     raise
-                raise CommandFailed(f"{error}; {signals.change_status()}") from None
+                raise CommandFailed(f"{error}; {signals.state.change_status}") from None
         return self._report
 
     async def _run(self) -> None:
@@ -151,15 +151,17 @@ class CopyJob:
                 backup = await save_snapshot(nodes, lambda _: path, [], self._progress, self.prefix, key)
         elif isinstance(source.store, FileStore):
             report.print_line(POLICIES_SCOPE_NOTICE if self.prefix else FULL_SCOPE_NOTICE)
-            signals.set_change_status(UNFINISHED_BACKUP_STATUS)
+            signals.state.change_status = UNFINISHED_BACKUP_STATUS
             backup = await save_file(source.store, self.prefix, self.timeout_s, path, report, key)
         else:
             report.print_line(SCOPE_NOTICE)
-            signals.set_change_status(UNFINISHED_BACKUP_STATUS)
+            signals.state.change_status = UNFINISHED_BACKUP_STATUS
             backup = await save(source, path, report, key)
-            signals.set_change_status("the backup is written, but was not compared with FROM; use --check to compare")
+            signals.state.change_status = (
+                "the backup is written, but was not compared with FROM; use --check to compare"
+            )
             await check(source, BackupSource([backup], self.prefix), report)
-        signals.set_change_status(COMPLETE_STATUS)
+        signals.state.change_status = COMPLETE_STATUS
         summarize_backup(backup)  # This warns about data that the backup omits.
         report.keys = report.written = report.checked = backup.trailer.keys
 
@@ -173,7 +175,7 @@ class CopyJob:
             with suppress(*PROBE_REJECTIONS):
                 if await source.is_same_as(target):
                     raise click.UsageError(SAME_STORE_MESSAGE)
-        signals.set_change_status(UNFINISHED_COPY_STATUS)
+        signals.state.change_status = UNFINISHED_COPY_STATUS
         restored = await self._restore_or_announce_scope(source, target)
         policies = PolicyCopier(source, target, self._report, deletes=self.deletes) if self.with_policies else None
         with closing(self._open_checkpoint()) as checkpoint:
@@ -185,7 +187,7 @@ class CopyJob:
                 self._report.written += restored
             if self._report.is_complete:
                 checkpoint.delete()
-                signals.set_change_status(COMPLETE_STATUS)
+                signals.state.change_status = COMPLETE_STATUS
 
     async def _restore_or_announce_scope(self, source: CopySource, target: StoreEndpoint) -> int:
         """Say what the copy includes, and restore a backup with policies or history if the target is an empty file.

@@ -65,7 +65,7 @@ def break_command(options: CliOptions, *, name: str, fences: tuple[int, ...]) ->
         # After a lost response, the retry finds the holders already removed, and so it reports none.
         return list(after.broken or targets), after.fence
 
-    broken, fence = with_store(options, send, read_only=True)  # A missing file has no locks, so it is not created.
+    broken, fence = with_store(options, send)  # A missing file has no locks, so it is not created.
     holders = to_builtins(broken) if wants_json(options.output) else _describe(broken)
     show_fields({"name": name, "broken": holders, "fence": fence}, options.output)
 

@@ -102,7 +102,7 @@ def show_command(options: CliOptions, *, name: str) -> None:
 @click.pass_obj
 def list_command(options: CliOptions, *, prefix: str) -> None:
     """List the held locks whose names start with PREFIX."""
-    locks = with_store(options, lambda store: store.locks(prefix, timeout_s=options.timeout), read_only=True)
+    locks = with_store(options, lambda store: store.locks(prefix, timeout_s=options.timeout))
     columns = ("name", "holder", "fence", "lease", "expires_in", "waiters", "permits")
     show_rows("locks", list(map(_lock_fields, locks)), columns, options.output)
 

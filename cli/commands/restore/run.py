@@ -38,7 +38,7 @@ def restore_from(options: CliOptions, files: Sequence[Path], key_file: str | Non
 
     def on_written(entries: Sequence[SnapshotEntry]) -> None:
         nonlocal restored_keys
-        signals.set_change_status(UNFINISHED_STATUS)
+        signals.state.change_status = UNFINISHED_STATUS
         restored_keys += sum(entry.is_user_value for entry in entries)
         progress.show(f"restore: {restored_keys:,} of {total:,} keys", restored_keys, total)
 
@@ -55,10 +55,10 @@ def restore_from(options: CliOptions, files: Sequence[Path], key_file: str | Non
         with backup_errors_as_failures(), ProgressDisplay() as progress:
             signals.run(send())
     except (KvstoreError, CommandFailed) as error:
-        if signals.change_status():
+        if signals.state.change_status:
             raise _interrupted_error(error) from None
         raise
-    signals.set_change_status("the backup is restored")
+    signals.state.change_status = "the backup is restored"
     if not restored_keys:
         note(f"kvstore: {chain[-1].path} has no keys; if it was taken after the data was lost, restore an older backup")
     moment = summarize_backup(chain[-1])["moment"]

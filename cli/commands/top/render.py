@@ -11,7 +11,7 @@ from rich.text import Text
 from kvstore.api.stats_report import MemberStats, StatsReport, StatsStatus
 from kvstore.cli.common.terminal.output import escape_unprintable
 from kvstore.cli.common.terminal.table import Row, table_lines, table_width
-from kvstore.cluster.model.stats import LatencyStats, TrafficStats
+from kvstore.cluster.model.stats import TrafficStats
 
 BAR_CELLS = 12
 """The width, in terminal cells, of the longest bar in the request table of `kvstore top`."""
@@ -67,13 +67,13 @@ def _findings(report: StatsReport) -> Iterator[tuple[str, str]]:
 def _member_row(member: MemberStats, is_slow: bool) -> Row:
     if (figures := member.figures) is None:
         return (member.name, member.state, *("-" for _ in _MEMBER_COLUMNS[2:]))
-    nearest = min(figures.round_trips.values(), key=lambda times: times.now_ms, default=None)
+    nearest_ms = min((times.now_ms for times in figures.round_trips.values()), default=None)
     return (
         member.name,
         "SLOW" if is_slow else "unhealthy" if figures.unfit else "ok",
         *_traffic_cells(figures.total),
-        _recent_latency(figures.commit),
-        _recent_latency(nearest),
+        _format_number(figures.commit.now_ms if figures.commit else None),
+        _format_number(nearest_ms),
         _format_number(figures.loop_lag.p99_ms if figures.loop_lag else None),
         f"{figures.cpu:.0%}",
         decimal(figures.disk_free_bytes, precision=0),
@@ -115,10 +115,6 @@ def _traffic_cells(traffic: TrafficStats) -> Row:
         _format_number(traffic.p50_ms),
         _format_number(traffic.p99_ms),
     )
-
-
-def _recent_latency(times: LatencyStats | None) -> str:
-    return _format_number(times.now_ms if times else None)
 
 
 def _format_number(value: float | None) -> str:

@@ -24,14 +24,6 @@ class MemberOverview(msgspec.Struct, frozen=True):
     """The highest peer protocol version that the member supports, or None if that is unknown."""
 
 
-class CandidateOverview(msgspec.Struct, frozen=True):
-    """A node that was started with `--join` and is waiting to be admitted to the cluster."""
-
-    name: str
-    peer: str
-    """The HOST:PORT at which other nodes reach the node that is waiting to join."""
-
-
 class ConvergenceOverview(msgspec.Struct, frozen=True):
     """How far the data on the responding node is in sync with the other replicas."""
 
@@ -65,7 +57,8 @@ class ClusterOverview(msgspec.Struct, frozen=True):
     members: tuple[MemberOverview, ...]
     raw: dict[str, Any]
     """The complete JSON response. `--output json` prints from it, so that fields of newer releases are not lost."""
-    candidates: tuple[CandidateOverview, ...] = ()
+    candidates: tuple[dict[str, Any], ...] = ()
+    """The JSON objects of the nodes that wait to join the cluster. Each has a `name` and a `peer` address."""
     authentication: bool = False
     """Whether the node requires an access token."""
     restore_unfinished: bool = False

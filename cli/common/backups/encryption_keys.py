@@ -1,4 +1,4 @@
-"""Loads the key that `--encryption-key-file` names."""
+"""Creates and loads the key file that `--encryption-key-file` names."""
 
 from __future__ import annotations
 
@@ -11,7 +11,23 @@ import click
 from kvstore.api.text_files import redact_path
 from kvstore.api.text_values import strip_quotes
 from kvstore.cli.common.errors import CommandFailed, ExitCode
-from kvstore.tools.backup.encryption import EncryptionKey, read_key_file
+from kvstore.cli.common.terminal.output import note, show_fields
+from kvstore.tools.backup.encryption import EncryptionKey, create_key_file, read_key_file
+
+
+def create_key(path: Path, output: str | None) -> None:
+    """Create a key file and print its path. Raises CommandFailed if the file exists or cannot be written."""
+    try:
+        create_key_file(path)
+    except FileExistsError:
+        raise CommandFailed(
+            f"File exists: {path} was not replaced, because backups may depend on it. Choose another name",
+            ExitCode.USAGE,
+        ) from None
+    except OSError as error:
+        raise CommandFailed(f"Cannot write the encryption key file {path}: {error.strerror}") from None
+    note("kvstore: keep a copy of this key apart from the backups, because they cannot be restored without it")
+    show_fields({"file": str(path)}, output)
 
 
 def load_encryption_key(file: str | None, credential_files: Mapping[str, str]) -> EncryptionKey | None:

@@ -25,17 +25,15 @@ fence_option = option(
     "`kvstore lock run` sets this option for its command.",
 )
 value_options = combine_options(
-    [
-        option("--ttl", type=DURATION, help="Time until the key expires, such as 30s, 5m or 7d. [default: no expiry]"),
-        option("--keep-ttl", is_flag=True, help="Keep the expiry time of the key's current value."),
-        option("--content-type", help="Media type of the value. [default: application/octet-stream]"),
-    ]
+    option("--ttl", type=DURATION, help="Time until the key expires, such as 30s, 5m or 7d. [default: no expiry]"),
+    option("--keep-ttl", is_flag=True, help="Keep the expiry time of the key's current value."),
+    option("--content-type", help="Media type of the value. [default: application/octet-stream]"),
 )
 """The options that set the expiry and the content type of a value."""
 ttl_if_new_option = option(
     "--ttl", type=DURATION, help="Time to live if this command creates the key. An existing key keeps its expiry time."
 )
-atomic_update_options = combine_options([if_match_option, fence_option, atomic_options])
+atomic_update_options = combine_options(if_match_option, fence_option, atomic_options)
 """The options that `incr`, `append`, `touch` and `getset` share."""
 
 

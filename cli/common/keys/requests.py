@@ -12,7 +12,6 @@ from kvstore.cli.common.errors import CommandFailed, ExitCode
 from kvstore.cli.common.global_options import CliOptions
 from kvstore.cli.common.keys.options import parse_if_match, resolve_fence
 from kvstore.cli.common.keys.results import show_receipt, write_result_fields
-from kvstore.cli.common.signals import track_change
 from kvstore.cli.common.terminal.output import escape_unprintable, show_fields
 from kvstore.errors import KvstoreError
 from kvstore.values import AtomicUpdate, Delete, Put
@@ -41,13 +40,9 @@ def run_request(
         is_bulk: Whether to wait for a rate limit beyond the timeout, for as long as the work makes progress.
     """
     call_options = to_call_options(options)
-
-    def send(store: Store) -> Awaitable[T]:
-        return track_change(change, request(store, call_options))
-
     try:
         with no_response_as_unreachable():
-            return with_store(options, send, retry=False, read_only=not change, is_bulk=is_bulk)
+            return with_store(options, lambda store: request(store, call_options), change, retry=False, is_bulk=is_bulk)
     except KvstoreError as error:
         show_receipt(options, error.receipt)
         raise

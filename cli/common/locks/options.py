@@ -63,16 +63,14 @@ def _parse_wait(text: str) -> float:
 name_argument = click.argument("name", type=KEY)
 _token_argument = click.argument("token", envvar="KVSTORE_LOCK_TOKEN", required=False, callback=_token_or_fallback)
 lease_options = combine_options(
-    [
-        option("--ttl", type=DURATION, default="10s", help="How long the lease lasts unless it is renewed."),
-        option(
-            "--wait",
-            type=ParsedType("duration", _parse_wait),
-            default="0s",
-            help="How long to wait for the current holder, such as 30s, 12h or `forever`. Waiting continues through "
-            "an outage.",
-        ),
-    ]
+    option("--ttl", type=DURATION, default="10s", help="How long the lease lasts unless it is renewed."),
+    option(
+        "--wait",
+        type=ParsedType("duration", _parse_wait),
+        default="0s",
+        help="How long to wait for the current holder, such as 30s, 12h or `forever`. Waiting continues through "
+        "an outage.",
+    ),
 )
 permits_option = option(
     "--permits",
@@ -80,7 +78,7 @@ permits_option = option(
     default=1,
     help="Number of clients that may hold the lock at the same time. All clients must give the same number.",
 )
-holder_parameters = combine_options([name_argument, _token_argument, timed_store_options])
+holder_parameters = combine_options(name_argument, _token_argument, timed_store_options)
 """The arguments and options of the commands that renew or release a lease."""
 
 

@@ -7,13 +7,13 @@ functions take a `subject`, which is LOCK or LEADERSHIP and precedes the lock's 
 from __future__ import annotations
 
 import os
+from collections.abc import Awaitable
 from typing import TYPE_CHECKING, Literal
 
 from kvstore.cli.common.connect import with_store
 from kvstore.cli.common.errors import CommandFailed, ExitCode
 from kvstore.cli.common.global_options import CliOptions
 from kvstore.cli.common.locks.options import default_owner, read_token
-from kvstore.cli.common.signals import track_change
 from kvstore.cli.common.terminal.output import escape_unprintable, show_fields
 from kvstore.errors import LockHeld
 
@@ -32,12 +32,11 @@ def acquire_lease(
     # The default owner is the parent process, because this process exits as soon as it has printed the lease.
     owner = default_owner(os.getppid()) if owner is None else owner
 
-    async def acquire(store: Store) -> LockLease:
-        grant = store.acquire(name, owner=owner, ttl_s=ttl, wait_s=wait, permits=permits, timeout_s=options.timeout)
-        return await track_change(f"acquiring {subject} {escape_unprintable(name)!r} for {ttl:g} s", grant)
+    def acquire(store: Store) -> Awaitable[LockLease]:
+        return store.acquire(name, owner=owner, ttl_s=ttl, wait_s=wait, permits=permits, timeout_s=options.timeout)
 
     try:
-        return with_store(options, acquire)
+        return with_store(options, acquire, f"acquiring {subject} {escape_unprintable(name)!r} for {ttl:g} s")
     except LockHeld as error:
         raise lock_held_error(name, subject, error, wait) from error
 
@@ -52,19 +51,17 @@ def renew_or_release(
     action = "renewing" if result_field == "renewed" else "releasing"
     lock_token = read_token(token)
 
-    change = f"{action} {subject} {escape_unprintable(name)!r}"
-
     async def send(store: Store) -> None:
         request = store.renew if result_field == "renewed" else store.release
-        await track_change(change, request(name, lock_token, timeout_s=options.timeout))
+        await request(name, lock_token, timeout_s=options.timeout)
 
-    with_store(options, send)
+    with_store(options, send, f"{action} {subject} {escape_unprintable(name)!r}")
     show_fields({"name": name, result_field: True}, options.output)
 
 
 def fetch_held_lock(options: CliOptions, subject: str, name: str) -> LockInfo:
     """Return a lock's holder, lease and waiters. Raises CommandFailed if nobody holds the lock."""
-    info = with_store(options, lambda store: store.lock_info(name, timeout_s=options.timeout), read_only=True)
+    info = with_store(options, lambda store: store.lock_info(name, timeout_s=options.timeout))
     if info is None:
         raise CommandFailed(f"Not found: nobody holds {subject} {escape_unprintable(name)!r}", ExitCode.NOT_FOUND)
     return info

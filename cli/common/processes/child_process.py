@@ -100,9 +100,12 @@ class CommandProcess:
         return code if code >= 0 else 128 - code
 
     def send_signal(self, number: signal.Signals) -> None:
-        """Send a signal to the command and to every process that the command has started."""
+        """Send a signal to the command and to every process that it has started. On Windows, any signal kills them."""
         if not IS_POSIX:
-            self._terminate_on_windows()
+            if self._process.returncode is None:
+                kill_windows_tree(self._process.pid)
+                with suppress(OSError):
+                    self._process.terminate()
         elif self.own_group:
             with suppress(ProcessLookupError, PermissionError):  # macOS raises PermissionError for a group of zombies.
                 os.killpg(self._process.pid, number)
@@ -114,7 +117,7 @@ class CommandProcess:
     async def terminate(self, grace_s: float) -> None:
         """Send SIGTERM to the command's processes, and SIGKILL to any that still run after `grace_s` seconds."""
         if not IS_POSIX:
-            self._terminate_on_windows()
+            self.send_signal(signal.SIGTERM)
             await self._process.wait()
             return
         if sys.platform != "linux" and not self.own_group:
@@ -145,12 +148,6 @@ class CommandProcess:
             return descendants(os.getpid())
         command = [self._process.pid] if self._process.returncode is None else []
         return running_trees([*command, *self._terminating_pids])
-
-    def _terminate_on_windows(self) -> None:
-        if self._process.returncode is None:
-            kill_windows_tree(self._process.pid)
-            with suppress(OSError):
-                self._process.terminate()
 
 
 class CannotStart(Exception):

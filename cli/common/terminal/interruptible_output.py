@@ -44,7 +44,7 @@ class InterruptibleOutput(io.FileIO):
     def _wait_for_reader(self) -> bool:
         """Wait until the stream is writable. Return False if the grace period after a signal ends first."""
         while self._grace_left_s > 0:
-            is_stopping, started_s = signals.is_stopping(), time.monotonic()
+            is_stopping, started_s = signals.state.is_stopping, time.monotonic()
             _, writable, _ = select.select([], [self], [], _SIGNAL_CHECK_INTERVAL_S)
             if is_stopping:
                 self._grace_left_s -= time.monotonic() - started_s
@@ -55,7 +55,7 @@ class InterruptibleOutput(io.FileIO):
     def abandon(self) -> None:
         """Give up on the reader, and make sure that the command does not report success."""
         self.discard_output()
-        signals.mark_output_incomplete()
+        signals.state.is_output_incomplete = True
 
     def discard_output(self) -> None:
         """Send all further output to the null device."""

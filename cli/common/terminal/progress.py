@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import logging
 import sys
 import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
 from kvstore.cli.common.terminal.output import escape_unprintable, note
@@ -68,3 +71,24 @@ class ProgressDisplay(Progress):
             note(text)
         else:
             self._bar.console.print(text)
+
+
+@contextmanager
+def showing_client_log(show: Callable[[str], None], level: int, interval_s: float = 0.0) -> Iterator[None]:
+    """Show the client's log messages from `level` up, at most one per interval. They say why a command is stalled."""
+    log = logging.getLogger("kvstore.client")
+    next_output_s = 0.0
+
+    def intercept(record: logging.LogRecord) -> bool:
+        nonlocal next_output_s
+        if time.monotonic() >= next_output_s:
+            next_output_s = time.monotonic() + interval_s
+            show(record.getMessage())
+        return False  # Keep the record away from the log handlers.
+
+    log.setLevel(level)
+    log.addFilter(intercept)
+    try:
+        yield
+    finally:
+        log.removeFilter(intercept)

@@ -16,19 +16,19 @@ def status(name: str, **fields: Any) -> NodeStatus:
 
 def test_purge_warning_names_the_members_that_block_the_purge() -> None:
     held_back = status("n1", convergence={"purge_held_back_by": ["n3 is away", "n4 differs"]})
-    assert purge_warnings([held_back, status("n2", convergence={"purge_held_back_by": []})]) == [
+    assert list(purge_warnings([held_back, status("n2", convergence={"purge_held_back_by": []})])) == [
         "n1 cannot purge old tombstones: n3 is away; n4 differs"
     ]
 
 
 def test_node_without_convergence_data_causes_no_warning() -> None:
-    assert purge_warnings([status("n2")]) == []
+    assert list(purge_warnings([status("n2")])) == []
 
 
 def test_mixed_version_warning_names_the_members_to_upgrade() -> None:
     members = [MemberOverview(f"n{i}", i, "alive", protocol=protocol) for i, protocol in enumerate((5, None, 4), 1)]
-    assert "but not n3 (4);" in mixed_version_warnings(members)[0]
-    assert mixed_version_warnings(members[:2]) == []
+    assert "but not n3 (4);" in next(mixed_version_warnings(members))
+    assert list(mixed_version_warnings(members[:2])) == []
 
 
 def test_partitions_that_were_never_compared_are_not_shown_as_out_of_sync() -> None:
