@@ -7,14 +7,14 @@ snapshot and has no vote in the listing. Nothing pauses, and nothing is written 
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from io import BytesIO
 
 from msgspec.structs import replace
 
 from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.model.key_set import KeySet
-from kvstore.cluster.protocol.messages.ranges import RangeReply
 from kvstore.cluster.protocol.messages.replication import PeerReply, Respond, Unhealthy
 from kvstore.cluster.protocol.messages.snapshots import (
     MarkRange,
@@ -29,7 +29,7 @@ from kvstore.cluster.runtime.workers import batched
 from kvstore.cluster.snapshots.open_snapshots import Changes, OpenSnapshots, ReplicaSnapshot
 from kvstore.storage.ballot import NONE
 from kvstore.storage.engine import CorruptState, StorageError
-from kvstore.storage.ranges import KeyRange, RangeBlock, RangeQuery, overlay, with_ballots
+from kvstore.storage.ranges import KeyRange, RangeQuery
 from kvstore.storage.record import Record, ReplicaState
 
 MARKS_MAX = 512
@@ -39,7 +39,7 @@ IDLE_S_MAX = 20.0
 SAVED_BYTES_MAX = 64 << 20
 """The memory limit for the preimages of one listing. All listings together may use twice as much."""
 KEY_OVERHEAD_BYTES = 250
-"""The memory that a preimage takes besides its key and value."""
+"""How much a preimage counts towards the limit besides its key and value."""
 PURGED_KEYS_AT_ONCE = 32
 """How many rows are loaded at once before a purge deletes them. An expired value may be large."""
 DROPPED_NAMES_MAX = 4_096
@@ -49,7 +49,7 @@ _GONE = MarkRefused(MarkRefusal.GONE)
 
 class _Mark(ReplicaSnapshot):
     def __init__(self, services: NodeServices, ranges: Sequence[KeyRange]) -> None:
-        super().__init__(services)
+        super().__init__(services, BytesIO())
         self.ranges = ranges
         self.keys = KeySet(ranges)
         self.watermarks = dict(services.watermarks.gc_watermarks)
@@ -61,12 +61,14 @@ class _Mark(ReplicaSnapshot):
         """The time by which the listing judges TTLs, or None until the seal."""
         self.refusal = _GONE
         """The reply to all requests once the mark is no longer valid."""
-        self.preimages: dict[bytes, Record | None] = {}
         self.size_bytes = 0
+
+    def may_have_changed(self, keys: KeyRange) -> bool:
+        """Ignore changes to keys that were already listed. The size limit keeps this search short."""
+        return any(key in keys for key in self.extents)
 
     def close(self) -> None:
         super().close()
-        self.preimages = {}
         self.size_bytes = 0
 
 
@@ -129,14 +131,12 @@ class RangeMarks(OpenSnapshots[_Mark]):
 
     def _on_changes(self, changes: Changes) -> None:
         marked = self._marked_keys()
-        if not (preimages := [(key, before) for key, before, _ in changes if key in marked]):
-            return
-        for mark in self._snapshots.values():
-            if mark.expiry_ms is not None:
-                self._save(mark, preimages)
-            elif any(key in mark.keys for key, _ in preimages):
-                mark.close()
-        self._limit_total_size()
+        # If a key changes twice, its first old record counts.
+        if preimages := {key: before for key, before, _ in reversed(changes) if key in marked}:
+            for mark in self._snapshots.values():
+                if mark.expiry_ms is None and any(key in mark.keys for key in preimages):
+                    mark.close()
+            self._save(dict.fromkeys(self._snapshots.values(), preimages))
 
     async def _save_before_purge(self, ballots: Mapping[bytes, int]) -> None:
         """Save the rows that a purge is about to delete, except those that were already purgeable at the mark."""
@@ -148,31 +148,34 @@ class RangeMarks(OpenSnapshots[_Mark]):
             with suppress(StorageError):
                 states = await self._services.engine.load(list(chunk))
             records = {key: state.record for key, state in states.items() if isinstance(state, ReplicaState)}
+            preimages = {}
             for mark in self._snapshots.values():
                 needed = [key for key, at in chunk.items() if ballots[key] > mark.watermarks.get(at, NONE)]
                 if any(key in mark.keys and key not in records for key in needed):
                     mark.close()
-                self._save(mark, ((key, records.get(key)) for key in needed))
-            self._limit_total_size()
+                preimages[mark] = {key: records.get(key) for key in needed}
+            self._save(preimages)
 
     def _marked_keys(self) -> KeySet:
         if self._marked is None:
             self._marked = KeySet(keys for mark in self._snapshots.values() for keys in mark.ranges)
         return self._marked
 
-    def _save(self, mark: _Mark, preimages: Iterable[tuple[bytes, Record | None]]) -> None:
-        for key, before in preimages:
-            if key not in mark.preimages and key in mark.keys and not mark.is_closed:
-                mark.preimages[key] = before
-                mark.size_bytes += KEY_OVERHEAD_BYTES + len(key) + (len(before.value or b"") if before else 0)
-        if mark.size_bytes > SAVED_BYTES_MAX:
-            mark.refusal = MarkRefused(MarkRefusal.TOO_LARGE)
-            mark.close()
-
-    def _limit_total_size(self) -> None:
-        marks = self._snapshots.values()
-        while sum(mark.size_bytes for mark in marks) > 2 * SAVED_BYTES_MAX:
-            max(marks, key=lambda mark: mark.size_bytes).close()
+    def _save(self, preimages: Mapping[_Mark, Mapping[bytes, Record | None]]) -> None:
+        """Save the preimages that each mark lacks. The limits are checked first, because each mark makes a copy."""
+        unsaved = []
+        for mark, records in preimages.items():
+            for key, before in records.items():
+                if key not in mark.extents and key in mark.keys and not mark.is_closed:
+                    unsaved.append((mark, key, before))
+                    mark.size_bytes += KEY_OVERHEAD_BYTES + len(key) + (len(before.value or b"") if before else 0)
+            if mark.size_bytes > SAVED_BYTES_MAX:
+                mark.refusal = MarkRefused(MarkRefusal.TOO_LARGE)
+                mark.close()
+        while sum(mark.size_bytes for mark in self._snapshots.values()) > 2 * SAVED_BYTES_MAX:
+            max(self._snapshots.values(), key=lambda mark: mark.size_bytes).close()
+        for mark, key, before in unsaved:
+            mark.save(key, before and before.without_fences())  # A listing shows no fencing tokens or request logs.
 
     # -- reading -----------------------------------------------------------------------------------------------------
 
@@ -184,22 +187,16 @@ class RangeMarks(OpenSnapshots[_Mark]):
         respond(token, reply)
 
     async def _read(self, mark: _Mark, query: RangeQuery) -> PeerReply:
-        """Read a block as it was at the mark. The ballots, which overlay() needs, are read only after changes."""
-        replica = self._services.replica
+        """Read a block as it was at the mark, including the keys whose rows have been purged since."""
         commit_sequence = await mark.wait_until_stored(mark.ticket)
         watermarks = (min(ballot, mark.watermarks.get(at, NONE)) for at, ballot in enumerate(query.watermarks))
         query = replace(query, watermarks=tuple(watermarks))
-        has_ballots = query.wants_ballots or any(key in query.keys for key in mark.preimages)
-        while True:
-            reply = await replica.read_range(with_ballots(query) if has_ballots else query, commit_sequence)
-            if (refusal := self._refusal(mark)) or not isinstance(reply, RangeReply):
-                return refusal or reply
-            covered = query.keys if reply.block.last is None else query.keys.through(reply.block.last)
-            preimages = {key: record for key, record in mark.preimages.items() if key in covered}
-            if has_ballots or not preimages:
-                _restore(reply.block, preimages, query)
-                return reply
-            has_ballots = True
+        reply = await mark.read_current(query, commit_sequence)
+        if (refusal := self._refusal(mark)) or isinstance(reply, Unhealthy):
+            return refusal or reply
+        covered = query.keys if reply.block.last is None else query.keys.through(reply.block.last)
+        mark.apply_preimages(reply.block, [key for key in mark.extents if key in covered], query)
+        return reply
 
     def _drop(self, name: str) -> None:
         self._dropped[name] = None
@@ -208,20 +205,3 @@ class RangeMarks(OpenSnapshots[_Mark]):
         if name in self._snapshots:
             self._marked = None
         super()._drop(name)
-
-
-def _restore(block: RangeBlock, preimages: dict[bytes, Record | None], query: RangeQuery) -> None:
-    """Put the preimages into a block of current records, and end it early if they alone exceed the query's limits."""
-    found = 0
-    value_bytes = 0
-    for key in sorted(preimages, reverse=query.keys.reverse) if query.limit else ():
-        if (record := preimages[key]) is not None and record.value is not None:
-            found += 1
-            value_bytes += len(record.value)
-            if found >= query.limit or 0 < query.bytes_max <= value_bytes:
-                rest = query.keys.after(key)
-                preimages |= dict.fromkeys(filter(rest.__contains__, (*block.ballots, *preimages)))
-                overlay(block, preimages, query)
-                block.last = key
-                return
-    overlay(block, preimages, query)

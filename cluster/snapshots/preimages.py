@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import suppress
-from io import SEEK_END
 from tempfile import SpooledTemporaryFile
 
-from msgspec import msgpack
+from msgspec.structs import replace
 
 from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.protocol.limits import SCAN_VALUE_BYTES_MAX
@@ -26,7 +24,7 @@ from kvstore.cluster.protocol.messages.snapshots import (
 from kvstore.cluster.snapshots.open_snapshots import Changes, OpenSnapshots, ReplicaSnapshot
 from kvstore.storage.ballot import NONE
 from kvstore.storage.engine import CorruptState, StorageError
-from kvstore.storage.ranges import RangeBlock, RangeQuery, overlay, with_ballots
+from kvstore.storage.ranges import RangeBlock, RangeQuery
 from kvstore.storage.record import Record
 
 PAUSE_S_MAX = 2.0
@@ -48,41 +46,20 @@ SNAPSHOT_GONE = Unhealthy("it does not have the snapshot")
 Peers, including older releases, compare the text, so it must not change.
 """
 
-_decode = msgpack.Decoder(Record).decode
-
 
 class _Backup(ReplicaSnapshot):
-    """Keeps its preimages encoded, so that the memory limit also covers their request logs and fencing tokens."""
-
     def __init__(self, services: NodeServices, data_directory: str | None) -> None:
-        super().__init__(services)
+        super().__init__(services, SpooledTemporaryFile(MEMORY_BYTES_MAX, dir=data_directory))  # noqa: SIM115
         self.has_begun = False
         """True from the moment at which commits are paused. Earlier changes belong to the snapshot."""
         self.resumed = asyncio.Event()
-        self.extents: dict[bytes, tuple[int, int]] = {}
-        """The offset and size of each changed key's preimage in the file. The size is 0 if the key had no record."""
-        self._file = SpooledTemporaryFile(MEMORY_BYTES_MAX, dir=data_directory)  # noqa: SIM115 - see close()
-
-    def save(self, key: bytes, before: Record | None) -> None:
-        """Save the record that a key had before a change, unless the key has already changed since the snapshot."""
-        if self.has_begun and key not in self.extents and not self.is_closed:
-            encoded = b"" if before is None else msgpack.encode(before)
-            try:
-                self.extents[key] = self._file.seek(0, SEEK_END), self._file.write(encoded)
-            except OSError:
-                self.close()
-
-    def _preimage(self, key: bytes) -> Record | None:
-        offset, size = self.extents[key]
-        self._file.seek(offset)
-        return _decode(self._file.read(size)) if size else None
 
     def page_of(self, current: ScanReply) -> ReadSnapshotReply:
         """Convert a page of current records to the records that those keys had in the snapshot. Raises OSError."""
         records = {}
         bytes_left = SCAN_VALUE_BYTES_MAX
         for entry in current.entries:
-            if (record := self._preimage(entry.key) if entry.key in self.extents else entry.record) is not None:
+            if (record := self.preimage(entry.key) if entry.key in self.extents else entry.record) is not None:
                 records[entry.key] = record
                 if (bytes_left := bytes_left - len(record.value or b"")) < 0:
                     return ReadSnapshotReply(records, entry.key)
@@ -91,23 +68,18 @@ class _Backup(ReplicaSnapshot):
     def block_of(self, current: RangeBlock, records: dict[bytes, Record], query: RangeQuery) -> SnapshotRangeReply:
         """Convert a block of current records, and the `records` of its undecided keys, to their state in the snapshot.
 
-        The block must have ballots if any key has changed. Raises OSError.
+        Raises OSError.
         """
-        changed = sorted(current.ballots.keys() & self.extents.keys())
+        changed = current.ballots.keys() & self.extents.keys()
         if sum(self.extents[key][1] for key in changed) > SCAN_VALUE_BYTES_MAX:
             return SnapshotRangeReply(None, {})
-        preimages = {key: self._preimage(key) for key in changed}
-        if current.ballots:
-            overlay(current, preimages, query)
-        return SnapshotRangeReply(current, {key: preimages.get(key) or records[key] for key in current.undecided})
+        self.apply_preimages(current, changed, replace(query, limit=0))  # The check above already limits the size.
+        return SnapshotRangeReply(current, {key: self.preimage(key) or records[key] for key in current.undecided})
 
     def close(self) -> None:
         """Close the snapshot, and resume commits if they are paused."""
         super().close()
-        self.extents.clear()
         self.resumed.set()
-        with suppress(OSError):
-            self._file.close()
 
 
 class SnapshotPreimages(OpenSnapshots[_Backup]):
@@ -185,8 +157,9 @@ class SnapshotPreimages(OpenSnapshots[_Backup]):
 
     def _on_changes(self, changes: Changes) -> None:
         for backup in self._snapshots.values():
-            for key, before, _ in changes:
-                backup.save(key, before)
+            if backup.has_begun:
+                for key, before, _ in changes:
+                    backup.save(key, before)
 
     async def _serve(self, backup: _Backup, request: BackupRequest, respond: Respond, token: int) -> None:
         backup.used_s = self._now_s()
@@ -222,19 +195,12 @@ class SnapshotPreimages(OpenSnapshots[_Backup]):
         return backup.page_of(current) if isinstance(current, ScanReply) else current
 
     async def _block(self, backup: _Backup, query: RangeQuery, commit_sequence: int) -> PeerReply:
-        """Read a block of the snapshot. The ballots, which show the changed keys, are read only if there are any."""
-        replica = self._services.replica
-        while True:
-            has_ballots = bool(backup.extents)
-            current = await replica.read_range(with_ballots(query) if has_ballots else query, commit_sequence)
-            if isinstance(current, Unhealthy):
-                return current
-            records = {}
-            for key, state in (await self._services.engine.load(list(current.block.undecided))).items():
-                if isinstance(state, CorruptState) or state.record is None:
-                    return SnapshotRangeReply(None, {})
-                records[key] = state.record
-            if not backup.is_valid:
-                return SNAPSHOT_GONE
-            if has_ballots or not backup.extents:
-                return backup.block_of(current.block, records, query)
+        current = await backup.read_current(query, commit_sequence)
+        if isinstance(current, Unhealthy):
+            return current
+        records = {}
+        for key, state in (await self._services.engine.load(list(current.block.undecided))).items():
+            if isinstance(state, CorruptState) or state.record is None:
+                return SnapshotRangeReply(None, {})
+            records[key] = state.record
+        return backup.block_of(current.block, records, query) if backup.is_valid else SNAPSHOT_GONE

@@ -56,6 +56,7 @@ from kvstore.cluster.replica.states import KeyStates
 from kvstore.cluster.routing import RequestRouter
 from kvstore.cluster.runtime.ballot_clock import BallotClock
 from kvstore.cluster.snapshots.marks import RangeMarks
+from kvstore.cluster.snapshots.open_snapshots import ReplicaSnapshot
 from kvstore.cluster.transactions.service import TransactionService
 from kvstore.storage.ballot import NONE
 from tests.simulation import (
@@ -649,7 +650,7 @@ MUTANTS = (
         "listing-loses-purged-keys",
         "A snapshot listing shows the old record of a key whose row has been purged since the mark.",
         "A listing omits a key that was deleted after its moment.",
-        lambda: [patch("kvstore.cluster.snapshots.marks._restore", mutant_patches.restore_stored_keys_only)],
+        lambda: [patch.object(ReplicaSnapshot, "apply_preimages", mutant_patches.restore_stored_keys_only)],
         scenarios.QUICK_PURGES,
         scenarios.purge_between_two_pages,
     ),

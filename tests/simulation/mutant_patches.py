@@ -42,8 +42,8 @@ from kvstore.cluster.replica.partition_operations import PartitionOperations
 from kvstore.cluster.replica.replica import Replica
 from kvstore.cluster.routing import RequestRouter
 from kvstore.cluster.runtime.ballot_clock import BallotClock
-from kvstore.cluster.snapshots import marks
 from kvstore.cluster.snapshots.marks import RangeMarks
+from kvstore.cluster.snapshots.open_snapshots import ReplicaSnapshot
 from kvstore.cluster.transactions.outcomes import TransactionRequest
 from kvstore.cluster.transactions.service import TransactionService
 from kvstore.cluster.transactions.transaction import Propose, Transaction
@@ -275,12 +275,12 @@ def digest_without_tombstones(key: bytes, ballot: int) -> tuple[int, int]:
 # -- snapshot listings -------------------------------------------------------------------------------------------
 
 _snapshot_block = KeyLister.snapshot_block
-_restore = marks._restore
+_apply_preimages = ReplicaSnapshot.apply_preimages
 
 
 def save_without_seal(self: RangeMarks, changes: Sequence[tuple[bytes, Record | None, object]]) -> None:
-    for mark in self._snapshots.values():
-        self._save(mark, [(key, before) for key, before, _ in changes])
+    preimages = {key: before for key, before, _ in reversed(changes)}
+    self._save(dict.fromkeys(self._snapshots.values(), preimages))
 
 
 async def block_without_undecided_keys(self: KeyLister, *arguments: Any) -> Any:
@@ -294,8 +294,8 @@ async def block_without_expired_values(self: KeyLister, snapshot: ListingSnapsho
     return await _snapshot_block(self, snapshot, *arguments)
 
 
-def restore_stored_keys_only(block: RangeBlock, preimages: dict[bytes, Record | None], query: RangeQuery) -> None:
-    _restore(block, {key: record for key, record in preimages.items() if key in block.ballots}, query)
+def restore_stored_keys_only(self: ReplicaSnapshot, block: RangeBlock, changed: list[bytes], query: RangeQuery) -> None:
+    _apply_preimages(self, block, [key for key in changed if key in block.ballots], query)
 
 
 # -- history -----------------------------------------------------------------------------------------------------

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import tracemalloc
 from itertools import count
 
 import pytest
@@ -16,12 +17,13 @@ from kvstore.cluster.protocol.messages.snapshots import HoldWrites, MarkRange, R
 from kvstore.cluster.protocol.versions import RANGE_PROTOCOL
 from kvstore.cluster.repair.tombstone_gc.collector import PASS_INTERVAL_S, PURGE_AFTER_S
 from kvstore.cluster.snapshots import marks
-from kvstore.cluster.snapshots.errors import OlderMembers, SnapshotGone
+from kvstore.cluster.snapshots.errors import ListingTooLarge, OlderMembers, SnapshotGone
 from kvstore.cluster.snapshots.listings import HOLD_S, STRAGGLERS_S
 from kvstore.cluster.transactions.outcomes import TransactionRequest, TxnCompleted
 from kvstore.storage.ballot import NONE
 from kvstore.storage.ranges import KeyRange
 from kvstore.storage.record import Record, is_intent
+from kvstore.storage.request_log import LoggedRequest, RequestId, RequestLog
 from tests.integration.cluster.request_helpers import assert_written, put_all, timed
 from tests.support.in_process_cluster import ROUND_TRIP_S, BatchOutcomes, Cluster, Delivery, form_cluster, until
 from tests.support.snapshot_listings import snapshot_page
@@ -236,6 +238,48 @@ async def test_open_listings_are_limited_expire_and_do_not_evict_a_backup(monkey
     await asyncio.sleep(1.2 * marks.IDLE_S_MAX)
     assert isinstance(await snapshot_page(node, REQUEST, pages[0]), SnapshotGone)
     assert list(await read_all(cluster)) == KEYS
+
+
+async def test_listing_keeps_no_request_logs_of_old_records() -> None:
+    node = (await cluster_with_keys()).nodes[0]
+    await snapshot_page(node, REQUEST)
+    (on_change,) = node.hooks.on_change
+    tracemalloc.start()
+    try:
+        for key in (b"in/logged-%d" % number for number in range(100)):
+            log = RequestLog(tuple(LoggedRequest(RequestId(client, 1, 1, 0), 1) for client in range(1_000)))
+            on_change([(key, Record(1, 1, False, b"1", requests=log), Record(2, 2, False, b"2"))])
+        held_bytes, _ = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert held_bytes < 500_000
+
+
+async def test_one_large_change_is_copied_only_for_the_listings_that_stay(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(marks, "SAVED_BYTES_MAX", 150_000)
+    node = (await cluster_with_keys()).nodes[0]
+    for _ in range(20):
+        await snapshot_page(node, REQUEST)
+    (on_change,) = node.hooks.on_change
+    changes = [(b"in/large", Record(1, 1, False, bytes(100_000)), Record(2, 2, False, None))]
+    tracemalloc.start()
+    try:
+        on_change(changes)
+        _, peak_bytes = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert 200_000 < peak_bytes < 600_000
+
+
+async def test_listing_fails_once_its_old_records_exceed_the_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(marks, "SAVED_BYTES_MAX", 3 * (marks.KEY_OVERHEAD_BYTES + len(KEYS[0]) + 1))
+    cluster = await cluster_with_keys()
+    first = await snapshot_page(cluster.nodes[0], REQUEST)
+    assert_written(await put_all(cluster, KEYS[:3], None, needed=3))
+    second = await snapshot_page(cluster.nodes[0], REQUEST, first)
+    assert [(row.key, row.value) for row in second.entries] == [(key, b"0") for key in KEYS[2:4]]
+    assert_written(await put_all(cluster, KEYS[3:4], None, needed=3))
+    assert isinstance(await snapshot_page(cluster.nodes[0], REQUEST, second), ListingTooLarge)
 
 
 async def test_duplicate_of_a_mark_does_not_reopen_a_finished_listing() -> None:
