@@ -30,7 +30,7 @@ CLEANUP_KEYS_MAX = 10_000
 
 
 class TooManyPolicies(Exception):
-    pass
+    """The policy was not stored, because the table already has POLICIES_MAX prefixes."""
 
 
 class CleanupRequests:
@@ -136,14 +136,11 @@ class Policies:
         now_s = self._services.context.clock.monotonic_s
         deadline_s = now_s() + timeout_s
         while True:
-            missing = await self._announce_once(deadline_s - now_s())
+            topology = self._services.topology()
+            replies = await self._services.broadcast(topology.by_node_id, AdoptPolicies(), deadline_s - now_s())
+            adopted = {node_id: reply.epoch for node_id, reply in replies.items() if isinstance(reply, PoliciesAdopted)}
+            confirmed = {node_id for node_id, epoch in adopted.items() if epoch <= topology.epoch}
+            missing = topology.names(replies.keys() - confirmed)
             if not missing or now_s() + 2 * RETRY_S > deadline_s:
                 return missing
             await asyncio.sleep(RETRY_S)
-
-    async def _announce_once(self, timeout_s: float) -> tuple[str, ...]:
-        topology = self._services.topology()
-        replies = await self._services.broadcast(topology.by_node_id, AdoptPolicies(), timeout_s)
-        adopted = {node_id: reply.epoch for node_id, reply in replies.items() if isinstance(reply, PoliciesAdopted)}
-        confirmed = {node_id for node_id, epoch in adopted.items() if epoch <= topology.epoch}
-        return topology.names(replies.keys() - confirmed)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from typing import NamedTuple
 
 from msgspec.structs import replace
 
@@ -26,10 +25,7 @@ PAGE_CHANGES = 1_000
 """A page of changes ends with the key that takes it to this length."""
 READS_AT_ONCE = 16
 
-
-class ChangesPage(NamedTuple):
-    changes: list[tuple[bytes, Entry]]
-    after: bytes | None
+ChangesPage = tuple[list[tuple[bytes, Entry]], bytes | None]
 
 
 class HistoryService:
@@ -44,10 +40,7 @@ class HistoryService:
         self._keys = keys
         self._now_s = services.context.clock.monotonic_s
         self.now_ms = services.context.ballots.now_ms
-        self._cleaner = HistoryCleaner(services, policies, self._keys)
-        self.run = self._cleaner.run
-        self.sweep = self._cleaner.sweep
-        self.resume = self._cleaner.resume
+        self.cleaner = HistoryCleaner(services, policies, self._keys)
 
     async def entries(
         self, key: bytes, below: int, version: int | None, limit: int, timeout_s: float
@@ -94,8 +87,8 @@ class HistoryService:
                 entries = await self._recorded_entries(history, timeout_s, since_ms - 1)
                 changes += [(history.key, entry) for entry in entries if entry.time_ms >= since_ms]
                 if len(changes) >= PAGE_CHANGES:
-                    return ChangesPage(changes, _cursor_of(history))
-        return ChangesPage(changes, last)
+                    return changes, _cursor_of(history)
+        return changes, last
 
     async def plan_rollback(
         self, prefix: bytes, at_ms: int, after: bytes, timeout_s: float
@@ -125,7 +118,7 @@ class HistoryService:
                 break
         with _after_erasing():
             count = len(await self._recorded_entries(history, timeout_s))
-            await self._cleaner.clean(key, timeout_s, READS_AT_ONCE)
+            await self.cleaner.clean(key, timeout_s, READS_AT_ONCE)
         return count
 
     async def erase_prefix(self, prefix: bytes, after: bytes, timeout_s: float) -> tuple[int, bytes | None]:

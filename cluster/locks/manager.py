@@ -126,21 +126,18 @@ class LockManager:
                 self.pending_requests -= 1
             respond(token, LockStepReply(outcome))
 
-        self.pending_requests += isinstance(request, LockAcquire | LockStep)
         match request:
-            case LockAcquire(waiting=waiting, waits=waits):
-                left_s = max(0.001, (request.budget_ms - age_ms) / 1000)
-                lock = self._managed_lock(waiting.key)
-                via = self._replying_early(waiting.key, request, respond, token)
-                lock.submit(lambda: run_and_reply(lock.acquire(waiting, waits, left_s, via)))
-            case LockStep(key=key, token=lock_token):
+            case LockAcquire(waiting=WaiterEntry(key=key)) | LockStep(key=key):
+                self.pending_requests += 1
                 left_s = max(0.001, (request.budget_ms - age_ms) / 1000)
                 lock = self._managed_lock(key)
                 via = self._replying_early(key, request, respond, token)
-                if request.is_release:
-                    lock.submit(lambda: run_and_reply(lock.release(lock_token, left_s, via=via)))
+                if isinstance(request, LockAcquire):
+                    lock.submit(lambda: run_and_reply(lock.acquire(request.waiting, request.waits, left_s, via)))
+                elif request.is_release:
+                    lock.submit(lambda: run_and_reply(lock.release(request.token, left_s, via=via)))
                 else:
-                    self._services.tasks.spawn(run_and_reply(lock.renew(lock_token, left_s, via)), "renew a lock")
+                    self._services.tasks.spawn(run_and_reply(lock.renew(request.token, left_s, via)), "renew a lock")
             case RegisterWaiters(waiting=announced):
                 tickets = [(entry.number, self._managed_lock(entry.key).add(entry)) for entry in announced]
                 respond(token, LockQueueReply(tickets))

@@ -40,7 +40,6 @@ from kvstore.cluster.write_path.batch import Witness, batch_of_one
 CONTENT_TYPE = "application/x-kvstore-register"
 RETRY_AFTER_S = 1.0
 """The retry delay suggested to a client whose update of a key kept conflicting with others until it timed out."""
-_ABSENT = Condition(ConditionKind.IF_ABSENT)
 
 ProposalOutcome = ChangeOutcome | ComputeResult
 
@@ -116,7 +115,7 @@ class ReplicatedRegister:
             after = function(before, self._context.ballots.now_ms())
             if after is None:
                 return RegisterResult(before, is_new=False)
-            condition = _ABSENT
+            condition = Condition(ConditionKind.IF_ABSENT)
             if record is not None and before is not None:
                 condition = Condition(ConditionKind.IF_VERSION, record.version)
             put = PutChange(after, CONTENT_TYPE, condition)

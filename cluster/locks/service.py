@@ -144,10 +144,6 @@ class ClusterLocks:
             self.manager.announce_free_permit(key, lock.state)
         return result
 
-    def stop_waiting(self) -> None:
-        """Fail all current and future lock waits with ReplicasUnavailable because this node is stopping. Idempotent."""
-        self.proxy.stop_waiting("it is stopping")
-
     async def show(self, name: str, timeout_s: float) -> outcomes.LockStatus | outcomes.LockReadFailure:
         """Return the current status of a lock. A free lock has a status with no holders."""
         key = lock_key(name)

@@ -63,9 +63,8 @@ class LockWaitQueue:
 
     def first(self, now_s: float, unresponsive: Collection[int]) -> WaiterEntry | None:
         """Return the first waiter that is not on an unresponsive node, dropping timed-out waiters on the way."""
-        while self._entries:
-            found = next((entry for entry in self._entries if entry.node_id not in unresponsive), None)
-            if found is None or now_s - self._announced_s[found.node_id, found.number] <= WAITER_TIMEOUT_S:
+        while found := next((entry for entry in self._entries if entry.node_id not in unresponsive), None):
+            if now_s - self._announced_s[found.node_id, found.number] <= WAITER_TIMEOUT_S:
                 return found
             self.remove(found.node_id, found.number)
         return None

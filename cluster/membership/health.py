@@ -42,15 +42,8 @@ FLAG_DESCRIPTIONS = {
     HealthFlag.LEAVING: "it is stopping",
 }
 """A fixed description of each health flag. It is shown for peers, because heartbeats carry flags but no reasons."""
-WRITE_BLOCKING_FLAGS = (
-    HealthFlag.READ_ONLY
-    | HealthFlag.STUCK
-    | HealthFlag.RECOVERING
-    | HealthFlag.BAD_CLOCK
-    | HealthFlag.UNVERIFIED
-    | HealthFlag.LEAVING
-)
 READ_BLOCKING_FLAGS = HealthFlag.RECOVERING | HealthFlag.BAD_CLOCK | HealthFlag.UNVERIFIED
+WRITE_BLOCKING_FLAGS = READ_BLOCKING_FLAGS | HealthFlag.READ_ONLY | HealthFlag.STUCK | HealthFlag.LEAVING
 
 
 def _write_blocking_flags(needs_space: bool) -> HealthFlag:

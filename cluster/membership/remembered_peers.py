@@ -74,7 +74,6 @@ class PeerRecord(msgspec.Struct, frozen=True, array_like=True):
     """What was observed of the peer's process before its last restart, or None if no earlier process was seen."""
 
 
-_encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(dict[int, PeerRecord]).decode
 
 
@@ -204,7 +203,7 @@ class RememberedPeers:
     def pack(self) -> bytes:
         """Encode what this node remembers about its peers for storage, and treat it as saved from now on."""
         self._written = dict(self._records)
-        return _encode(self._records)
+        return msgspec.msgpack.encode(self._records)
 
     def _advance(self, node_id: int, record: PeerRecord, commit_sequence: int) -> None:
         last = record.last
@@ -220,7 +219,8 @@ def keep_only_incarnations(written: bytes | None) -> bytes:
     """
     records = _decode(written) if written else {}
     known = {node_id: record.last.incarnation for node_id, record in records.items() if record.last.incarnation}
-    return _encode({node_id: PeerRecord(PeerRun(incarnation, 0, 0)) for node_id, incarnation in known.items()})
+    kept = {node_id: PeerRecord(PeerRun(incarnation, 0, 0)) for node_id, incarnation in known.items()}
+    return msgspec.msgpack.encode(kept)
 
 
 def _remembered(run: PeerRun, is_superseded: bool = False) -> RememberedState:

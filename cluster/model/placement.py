@@ -38,9 +38,7 @@ def replica_set(partition: int, zones: Mapping[str, str], replicas: int) -> tupl
     chosen: list[str] = []
     used: Counter[str] = Counter()
     while len(chosen) < min(replicas, len(by_score)):
-        rest = [name for name in by_score if name not in chosen]
-        fewest = min(used[zones[name]] for name in rest)
-        name = next(name for name in rest if used[zones[name]] == fewest)
+        name = min((name for name in by_score if name not in chosen), key=lambda name: used[zones[name]])
         chosen.append(name)
         used[zones[name]] += 1
     return tuple(chosen)

@@ -20,9 +20,6 @@ BASE_PREFIX = "outbox/base/"
 BYTES_MAX = 64 << 20
 """The size limit of the waiting changes, unless the limit of hints is lower. They are all in memory."""
 OVERHEAD_BYTES = 512
-_encode = msgpack.Encoder().encode
-_decode_change = msgpack.Decoder(WaitingChange).decode
-_decode_base = msgpack.Decoder(Base).decode
 
 
 @dataclass(slots=True)
@@ -66,9 +63,9 @@ class OutboxStore:
         metadata = services.engine.metadata
         for name in sorted(name for name in metadata if name.startswith((CHANGE_PREFIX, BASE_PREFIX))):
             if name.startswith(CHANGE_PREFIX):
-                self._hold(_decode_change(metadata[name]))
+                self._hold(msgpack.decode(metadata[name], type=WaitingChange))
             else:
-                base = _decode_base(metadata[name])
+                base = msgpack.decode(metadata[name], type=Base)
                 self.by_key[base.key] = KeyOutbox(base=base)
         self.sent_up_to = [self.last_number] * services.topology().partitions
         """For each partition, the last change that may have been sent. Nothing may be added to it any more."""
@@ -78,7 +75,7 @@ class OutboxStore:
         if self.size_bytes + _size_of(change) > self.bytes_max:
             return None
         outbox = self._hold(change)
-        outbox.ticket = self._commits.set_metadata(_name_of(change), _encode(change))
+        outbox.ticket = self._commits.set_metadata(_name_of(change), msgpack.encode(change))
         return outbox
 
     def add_to_last(self, outbox: KeyOutbox, by: str, expiry: tuple[int, bool]) -> bool:
@@ -91,7 +88,7 @@ class OutboxStore:
             return False
         change = replace(last, action=AddAction(str(int(last.action.by) + int(by))), requests=last.requests + 1)
         outbox.changes[change.number] = self.by_partition[partition][change.number] = change
-        outbox.ticket = self._commits.set_metadata(_name_of(change), _encode(change))
+        outbox.ticket = self._commits.set_metadata(_name_of(change), msgpack.encode(change))
         self.requests += 1
         return True
 
@@ -129,7 +126,7 @@ class OutboxStore:
     def set_base(self, base: Base) -> None:
         outbox = self.by_key.setdefault(base.key, KeyOutbox())
         outbox.base, outbox.cached = base, None
-        self._commits.set_metadata(BASE_PREFIX + base.key.hex(), _encode(base))
+        self._commits.set_metadata(BASE_PREFIX + base.key.hex(), msgpack.encode(base))
 
     def forget(self, key: bytes) -> None:
         """Forget a key that has no changes. A read that is still running keeps its KeyOutbox."""

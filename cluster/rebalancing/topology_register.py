@@ -38,7 +38,7 @@ from kvstore.cluster.protocol.messages.replication import (
 )
 from kvstore.cluster.protocol.writes.proposer import ChangeRejected, Chosen, Proposer, Uncertain
 from kvstore.cluster.rebalancing.outcomes import ChangeUnavailable, ChangeUnknown
-from kvstore.cluster.runtime.tasks import set_result_once
+from kvstore.cluster.runtime.tasks import await_callback
 from kvstore.storage.ballot import NONE
 from kvstore.storage.record import Record, ReplicaState
 
@@ -68,7 +68,6 @@ class EpochEnded(Exception):
     """Raised when the topology changes during an operation, through this node's proposal or another node's."""
 
 
-_encode = msgspec.msgpack.Encoder().encode
 _decode_value = msgspec.msgpack.Decoder(RegisterValue).decode
 _decode_votes = msgspec.msgpack.Decoder(tuple[int, ReplicaState]).decode
 
@@ -134,7 +133,7 @@ class TopologyRegister:
         self._epoch = self._services.topology().epoch
         self._state = state
         self._context.ballots.absorb(state.promised)
-        self._services.commits.set_metadata(VOTES, _encode((self._epoch, state)))
+        self._services.commits.set_metadata(VOTES, msgspec.msgpack.encode((self._epoch, state)))
 
     # -- proposing ---------------------------------------------------------------------------------------------
 
@@ -160,7 +159,7 @@ class TopologyRegister:
         def applied(value: bytes | None, _: int) -> bytes | None:
             before = _decode_value(value) if value else RegisterValue()
             after = self.apply_update(before, function)
-            return None if after == before else _encode(after)
+            return None if after == before else msgspec.msgpack.encode(after)
 
         node_ids = topology.voters
         was_sent = False
@@ -204,17 +203,13 @@ class TopologyRegister:
         self, topology: Topology, proposer: Proposer, node_ids: tuple[int, ...], deadline_s: float
     ) -> Chosen | ChangeRejected | Uncertain | None:
         """Run a proposal, and return its result or None after a timeout. Raises EpochEnded if the topology changes."""
-        outcome: asyncio.Future[Chosen | ChangeRejected | Uncertain | None] = asyncio.get_running_loop().create_future()
+        result: Chosen | ChangeRejected | Uncertain | None = None
         if self._services.topology() is topology:
-            on_end = partial(set_result_once, outcome)
-            on_expire = partial(on_end, None)
-            ProtocolDriver(
-                self._context, proposer.key, proposer.run(), deadline_s, on_end, on_expire, node_ids=node_ids
-            ).start()
-            await outcome
+            driver = partial(ProtocolDriver, self._context, proposer.key, proposer.run(), deadline_s, node_ids=node_ids)
+            result = await await_callback(lambda done: driver(done, partial(done, None)).start())
         if self._services.topology() is not topology:
             raise EpochEnded
-        return outcome.result()
+        return result
 
     def on_new_topology(self) -> None:
         """Make the running proposals for the next topology time out, because the topology has since changed."""

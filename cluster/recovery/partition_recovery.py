@@ -174,25 +174,21 @@ class PartitionRecovery:
 
     async def _recover_with_retries(self, partition: int) -> None:
         """Retry the recovery of a partition until it succeeds, or until the whole recovery has to start over."""
-        while not self._must_restart and not await self._try_recover(partition):
+        while not self._must_restart:
+            try:
+                await self._recover(partition)
+                break
+            except _RecoveryBlocked as reason:
+                self._wait_reasons[partition] = str(reason)
+            except Exception as error:
+                log.exception("Recovery of a partition failed; retrying", partition=partition)
+                self._wait_reasons[partition] = f"Waiting to retry partition {partition}, which failed: {error}"
             self._health.set_flag(HealthFlag.RECOVERING, self._describe())
             await asyncio.sleep(RETRY_S)
         self._wait_reasons.pop(partition, None)
         if not self._must_restart:
             self._health.recovering.discard(partition)
             self.progress.partitions_done += 1
-
-    async def _try_recover(self, partition: int) -> bool:
-        try:
-            await self._recover(partition)
-        except _RecoveryBlocked as reason:
-            self._wait_reasons[partition] = str(reason)
-            return False
-        except Exception as error:
-            log.exception("Recovery of a partition failed; retrying", partition=partition)
-            self._wait_reasons[partition] = f"Waiting to retry partition {partition}, which failed: {error}"
-            return False
-        return True
 
     # -- one partition -----------------------------------------------------------------------------------------
 
@@ -328,12 +324,9 @@ class PartitionRecovery:
         return None
 
     async def _resolve(self, partition: int, key: bytes, ballot: int) -> bool:
-        resolved = await self._rounds.resolve(key, self._services.other_replicas(partition), ballot)
-        if resolved is None:
-            return False
-        await self._commits.wait(await self._restorer.restore({key: resolved.record}, resolved.promised))
-        self.progress.keys_settled += 1
-        return True
+        is_restored = await self._rounds.restore(key, self._services.other_replicas(partition), ballot) is not None
+        self.progress.keys_settled += is_restored
+        return is_restored
 
     def _require_quorum(self, partition: int, others: tuple[int, ...], replied: Collection[int], what: str) -> None:
         """Raise _RecoveryBlocked unless enough of the other replicas have sent `what`."""

@@ -34,8 +34,6 @@ RETRY_S = 5.0
 _UNREADABLE = -1
 """The value of CorruptRow.row that stands for unreadable database pages."""
 log = structlog.get_logger()
-_encode = msgspec.msgpack.Encoder().encode
-_decode = msgspec.msgpack.Decoder(dict[bytes, str]).decode
 
 
 class Quarantine:
@@ -60,7 +58,7 @@ class Quarantine:
         self._commits = services.commits
         self._states = services.replica.states
         stored = services.engine.metadata.get(QUARANTINE)
-        self._stored_keys: dict[bytes, str] = _decode(stored) if stored else {}
+        self._stored_keys = msgspec.msgpack.decode(stored, type=dict[bytes, str]) if stored else {}
         self._in_progress: set[bytes] = set()
         self._ignored_rows: set[int] = {0}
         for key, reason in self._stored_keys.items():
@@ -151,18 +149,17 @@ class Quarantine:
             partition = services.trees.partition_of(key)
             resolved = None
             if services.holds_partition(partition) and (others := services.other_replicas(partition)):
-                resolved = await self._rounds.resolve(key, others, self._rounds.ballot_upper_bound(margin=False))
+                resolved = await self._rounds.restore(key, others, self._rounds.ballot_upper_bound(margin=False))
             if resolved is None:
                 await asyncio.sleep(RETRY_S)
                 return
-            await self._commits.wait(await services.replica.restorer.restore({key: resolved.record}, resolved.promised))
             log.warning("Corrupt record restored from the other replicas", key=repr(key),
                         found="nothing" if resolved.record is None else "a record")  # fmt: skip
         finally:
             self._in_progress.discard(key)
 
     def _store_keys(self) -> int:
-        return self._commits.set_metadata(QUARANTINE, _encode(self._stored_keys))
+        return self._commits.set_metadata(QUARANTINE, msgspec.msgpack.encode(self._stored_keys))
 
 
 def mark_database_corrupt(engine: StorageEngine, reason: str) -> bool:

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection
 from functools import partial
-from typing import NamedTuple
 
 from kvstore.cluster.coordination.driver import ProtocolDriver
 from kvstore.cluster.coordination.services import NodeServices
@@ -20,7 +19,6 @@ from kvstore.cluster.protocol.writes.proposer import ChangeRejected, Proposer
 from kvstore.cluster.runtime.ballot_clock import RESERVE_MS
 from kvstore.cluster.runtime.tasks import await_callback
 from kvstore.storage.ballot import COUNTERS_MAX, ballot_of, unix_ms_of
-from kvstore.storage.record import Record
 
 BALLOT_JITTER_MS_MAX = 250
 """The most milliseconds by which a node that starts on a copied data directory randomly advances its ballots.
@@ -32,17 +30,6 @@ ROUND_TIMEOUT_S = 5.0
 """The timeout of one consensus round that recovers a key. The caller retries a round that times out."""
 REPLY_TIMEOUT_S = 10.0
 """The timeout of one recovery request to a replica. The caller retries a request that times out."""
-
-
-class ResolvedKey(NamedTuple):
-    """The record that the other replicas agreed on for a key, in a consensus round without the recovering replica."""
-
-    record: Record | None
-    promised: int
-    """The highest ballot of the consensus round that recovered a key.
-
-    The recovering replica stores it as its promise.
-    """
 
 
 class RecoveryRounds:
@@ -114,10 +101,11 @@ class RecoveryRounds:
         """Send one request to a replica. Return its reply, or NoReply after a timeout."""
         return await self._services.send(node_id, request, REPLY_TIMEOUT_S)
 
-    async def resolve(self, key: bytes, node_ids: tuple[int, ...], above: int) -> ResolvedKey | None:
+    async def restore(self, key: bytes, node_ids: tuple[int, ...], above: int) -> ChangeRejected | None:
         """Run a consensus round for a key among the other replicas, using ballots higher than `above`.
 
-        Return the chosen record, or None if the round failed or the topology changed in the meantime.
+        This replica then stores the chosen record, with the round's highest ballot as its promise. Return the round's
+        result once that is on disk, or None if the round failed or the topology changed in the meantime.
         """
         highest = above
 
@@ -132,6 +120,7 @@ class RecoveryRounds:
         deadline_s = self._context.clock.monotonic_s() + ROUND_TIMEOUT_S
         driver = partial(ProtocolDriver, self._context, key, proposer.run(), deadline_s, node_ids=node_ids, votes=votes)
         result: object = await await_callback(lambda done: driver(done, partial(done, None), topology).start())
-        if isinstance(result, ChangeRejected) and self._topology() is topology:
-            return ResolvedKey(result.record, highest)
-        return None
+        if not isinstance(result, ChangeRejected) or self._topology() is not topology:
+            return None
+        await self._services.commits.wait(await self._services.replica.restorer.restore({key: result.record}, highest))
+        return result

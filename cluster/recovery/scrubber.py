@@ -9,13 +9,14 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
 from functools import partial
 
 import structlog
 
-from kvstore.cluster.coordination.services import NodeServices
+from kvstore.cluster.runtime.clock import Clock
 from kvstore.cluster.runtime.traffic import TrafficMeter
-from kvstore.storage.engine import CorruptRow, StorageError
+from kvstore.storage.engine import CorruptRow, StorageEngine, StorageError
 
 STEP_ROWS = 250
 """The number of rows that the scrub reads in one batch."""
@@ -31,6 +32,7 @@ A pass over a million rows then takes about 40 minutes.
 log = structlog.get_logger()
 
 
+@dataclass(eq=False)
 class Scrubber:
     """Checks all of this node's rows for corruption once per period, slowly enough not to affect requests.
 
@@ -38,21 +40,14 @@ class Scrubber:
     ends.
     """
 
-    def __init__(
-        self,
-        services: NodeServices,
-        traffic: TrafficMeter,
-        period_s: float,
-        on_corrupt: Callable[[list[CorruptRow]], Awaitable[None]],
-    ) -> None:
-        """Set up the scrubber. `on_corrupt` receives the corrupt rows, and is awaited before the sweep continues."""
-        self._engine = services.engine
-        self._clock = services.context.clock
-        self._traffic = traffic
-        self._period_s = period_s
-        self._on_corrupt = on_corrupt
-        self.rows = 0
-        """The number of rows that have been checked since this node started."""
+    _engine: StorageEngine
+    _clock: Clock
+    _traffic: TrafficMeter
+    _period_s: float
+    _on_corrupt: Callable[[list[CorruptRow]], Awaitable[None]]
+    """Receives the corrupt rows, and is awaited before the sweep continues."""
+    rows: int = 0
+    """The number of rows that have been checked since this node started."""
 
     async def run(self) -> None:
         """Check all rows for corruption once per period, until cancelled."""

@@ -124,7 +124,8 @@ class StateLossDetector:
             self.rounds.randomize_ballots()
         self.recovery = PartitionRecovery(services, self.rounds, self._on_recovered)
         self.quarantine = Quarantine(services, self.rounds, self.recovery, self.report_loss)
-        self.scrubber = Scrubber(services, traffic, scrub_period_s, self.quarantine.handle_corrupt_rows)
+        clock = services.context.clock
+        self.scrubber = Scrubber(engine, clock, traffic, scrub_period_s, self.quarantine.handle_corrupt_rows)
         self._health.set_flag(HealthFlag.UNVERIFIED, self.startup_check.waiting_message)
 
     def _is_copied(self) -> bool:

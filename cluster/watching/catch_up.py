@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from kvstore.cluster.protocol.messages.watches import ChangeLogEntry, ChangeLogPage, ReadChangeLog
 from kvstore.cluster.watching.events import WatchCursor, intersects_all_quorums
-from kvstore.cluster.watching.peer_requests import WatchRequester
+from kvstore.cluster.watching.peer_requests import READ_TIMEOUT_S, WatchRequester
 from kvstore.storage.record import is_intent
 
 LOOKBACK_ENTRIES = 256
@@ -64,7 +64,8 @@ async def missed_since(
 async def _read_log(requester: WatchRequester, node_id: int, request: ReadChangeLog) -> list[ChangeLogEntry] | None:
     """Read a member's change log to its end, without values. Return None on a failure or if entries are missing."""
     entries: list[ChangeLogEntry] = []
-    while isinstance(page := await requester.send(node_id, request), ChangeLogPage) and page.is_contiguous:
+    send = requester.services.send
+    while isinstance(page := await send(node_id, request, READ_TIMEOUT_S), ChangeLogPage) and page.is_contiguous:
         entries += [replace(entry, record=entry.record.without_value(), has_value=False) for entry in page.entries]
         if page.complete:
             return entries

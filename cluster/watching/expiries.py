@@ -138,7 +138,7 @@ class ExpiryScheduler:
             after: bytes | None = b""
             while after is not None:
                 request = ListExpiringKeys(prefix, after, from_ms, until_ms)
-                page = await self._requester.send(node_id, request, PAGE_TIMEOUT_S)
+                page = await self._requester.services.send(node_id, request, PAGE_TIMEOUT_S)
                 if not isinstance(page, ExpiringKeys):
                     return None
                 for key, due_ms in page.expiries:

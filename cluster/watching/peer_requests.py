@@ -10,7 +10,6 @@ from kvstore.cluster.coordination.reading.sizes import ValueSizes
 from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.requests import ReadOk, ReadRequest
-from kvstore.cluster.protocol.messages.replication import PeerRequest, PeerResult
 from kvstore.cluster.protocol.versions import TRANSACTION_PROTOCOL
 from kvstore.cluster.runtime.byte_pool import BytePool
 from kvstore.cluster.runtime.workers import in_batches
@@ -22,7 +21,7 @@ READS_AT_ONCE = 64
 READ_BYTES_MAX = 8 << 20
 """The total size of the values that a node reads for its watches at the same time. A larger value is read alone."""
 READ_TIMEOUT_S = 2.0
-"""The timeout for one read of a watched key, and the default timeout for a watch request to a member."""
+"""The timeout for one read of a watched key, and for one page of a change log when a watch resumes."""
 RETRY_DELAY_S = 0.1
 """The delay before a failed read or request on behalf of a watch is retried."""
 UNAVAILABLE_AFTER_S = 5.0
@@ -32,7 +31,7 @@ node. The failure of a single peer is detected and bypassed sooner than this.
 
 
 class WatchRequester:
-    """Sends requests to members and reads keys on behalf of this node's watches, within a memory limit."""
+    """Chooses the members to ask and reads keys on behalf of this node's watches, within a memory limit."""
 
     def __init__(self, services: NodeServices, read: ReadFunction, sizes: ValueSizes) -> None:
         self.services = services
@@ -45,9 +44,6 @@ class WatchRequester:
     def reachable(self, node_ids: Iterable[int]) -> list[int]:
         """Return the nodes in `node_ids` that seem alive and run a release that keeps a change log."""
         return [node_id for node_id in node_ids if self.services.can_serve(node_id, TRANSACTION_PROTOCOL)]
-
-    async def send(self, node_id: int, request: PeerRequest, timeout_s: float = READ_TIMEOUT_S) -> PeerResult:
-        return await self.services.send(node_id, request, timeout_s)
 
     async def first_that_fit(self, keys: Sequence[bytes]) -> Sequence[bytes]:
         """Return as many of the first keys as fit in the memory limit with their values, and at least one key."""
@@ -65,16 +61,13 @@ class WatchRequester:
         Raises WatchUnavailable if the read keeps failing for UNAVAILABLE_AFTER_S.
         """
         reservation = await self._read_budget.reserve((await self._sizes_of([key]))[key])
+        deadline_s = self.now_s() + UNAVAILABLE_AFTER_S
         try:
-            return await self._read_with_retries(key)
+            while self.now_s() < deadline_s:
+                request = ReadRequest(key, Level.STRONG, self.services.topology().majority, READ_TIMEOUT_S)
+                if isinstance(outcome := await self._read(request), ReadOk):
+                    return outcome.record
+                await asyncio.sleep(RETRY_DELAY_S)
         finally:
             reservation.release()
-
-    async def _read_with_retries(self, key: bytes) -> Record | None:
-        deadline_s = self.now_s() + UNAVAILABLE_AFTER_S
-        while self.now_s() < deadline_s:
-            request = ReadRequest(key, Level.STRONG, self.services.topology().majority, READ_TIMEOUT_S)
-            if isinstance(outcome := await self._read(request), ReadOk):
-                return outcome.record
-            await asyncio.sleep(RETRY_DELAY_S)
         raise WatchUnavailable("a watched key cannot be read from a majority of its replicas")

@@ -18,6 +18,7 @@ from hashlib import blake2b
 from typing import Annotated
 
 import msgspec
+from msgspec.structs import replace
 
 from kvstore.storage.record import NonNegativeInt64
 
@@ -94,12 +95,9 @@ class LockState(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     def may_have_granted(self, fence: int) -> bool:
         """Return True if the lock granted this fencing token, or if the token is too old to be checked."""
-        if len(self.recent) == RECENT_MAX and fence < self.recent[0]:
-            return True
-        return fence in self.recent
+        return fence in self.recent or (len(self.recent) == RECENT_MAX and fence < self.recent[0])
 
 
-_encoder = msgspec.msgpack.Encoder()
 _decoder = msgspec.msgpack.Decoder(LockState)
 
 
@@ -124,7 +122,7 @@ def decode(value: bytes | None) -> LockState:
 
 
 def encode(state: LockState) -> bytes:
-    return _encoder.encode(state)
+    return msgspec.msgpack.encode(state)
 
 
 def after_acquire(
@@ -156,8 +154,8 @@ def after_renew(state: LockState, token: bytes) -> LockState | None:
     grant = state.grant_for_token(token)
     if grant is None:
         return None
-    renewed = msgspec.structs.replace(grant, renewals=grant.renewals + 1)
-    return _with_grants(state, tuple(renewed if other is grant else other for other in state.grants))
+    renewed = replace(grant, renewals=grant.renewals + 1)
+    return replace(state, grants=tuple(renewed if other is grant else other for other in state.grants))
 
 
 def after_release(state: LockState, token: bytes, only: GrantId | None = None) -> LockState | None:
@@ -169,13 +167,13 @@ def after_release(state: LockState, token: bytes, only: GrantId | None = None) -
     grant = state.grant_for_token(token)
     if grant is None or only not in (None, grant.identity):
         return None
-    return _with_grants(state, tuple(other for other in state.grants if other is not grant))
+    return replace(state, grants=tuple(other for other in state.grants if other is not grant))
 
 
 def after_expiry(state: LockState, expired: Collection[GrantId]) -> LockState | None:
     """Return the lock's state without the grants in `expired`, or None if the state has none of those grants."""
     grants = tuple(grant for grant in state.grants if grant.identity not in expired)
-    return _with_grants(state, grants) if len(grants) < len(state.grants) else None
+    return replace(state, grants=grants) if len(grants) < len(state.grants) else None
 
 
 def after_break(state: LockState, fences: Collection[int], now_ms: int) -> LockState | None:
@@ -190,7 +188,3 @@ def after_break(state: LockState, fences: Collection[int], now_ms: int) -> LockS
         return None
     fence = max(state.fence + 1, now_ms)
     return LockState(fence, state.permits, grants, (*state.recent, fence)[-RECENT_MAX:])
-
-
-def _with_grants(state: LockState, grants: tuple[LockGrant, ...]) -> LockState:
-    return LockState(state.fence, state.permits, grants, state.recent)

@@ -37,7 +37,6 @@ class VoteOutcome(msgspec.Struct, frozen=True, gc=False):
     """True if this proposal decided the vote, and False if the vote had already been decided."""
 
 
-_encoder = msgspec.msgpack.Encoder()
 _decoder = msgspec.msgpack.Decoder(VoteDecision)
 
 
@@ -59,7 +58,7 @@ class Vote:
         """
 
         def decide(value: bytes | None, now_ms: int) -> bytes | None:
-            return _encoder.encode(VoteDecision(proposal, now_ms)) if value is None else None
+            return msgspec.msgpack.encode(VoteDecision(proposal, now_ms)) if value is None else None
 
         changed = await self._register.change(decide, timeout_s)
         assert changed.value is not None, "the register is left unchanged only if it already holds a decision"

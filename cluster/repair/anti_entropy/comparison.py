@@ -297,21 +297,19 @@ class ReplicaComparer:
             respond(token, STILL_PURGING)
 
     def _rejection_reason(self, request: CompareRequest) -> str | None:
-        """Return why this node cannot serve a comparison request, or None. Raises ValueError if it is malformed."""
+        """Return why this node cannot serve a comparison request, or None. Raises ValueError if unpack() fails."""
         services = self._services
         if isinstance(request, CompareRoots):
             partitions = [partition for partition, _ in request.roots]
         elif isinstance(request, CompareLeaves):
             partitions = [request.partition]
             if len(unpack(request.sums, short=request.short)) != LEAVES:
-                raise ValueError(f"invalid anti-entropy request: a partition's hash tree has exactly {LEAVES} leaves")
+                return f"invalid anti-entropy request: a partition's hash tree has exactly {LEAVES} leaves"
         else:
             unpack(request.digests)
             partitions = [request.first // LEAVES]
             if not 1 <= request.count <= LEAVES - request.first % LEAVES:
-                raise ValueError(
-                    f"invalid anti-entropy request: it must cover 1 to {LEAVES} hash tree leaves of one partition"
-                )
+                return f"invalid anti-entropy request: it must cover 1 to {LEAVES} hash tree leaves of one partition"
         return next(filter(None, map(services.no_replica_reason, partitions)), None) or services.health.read_rejection()
 
     def _roots_reply(self, request: CompareRoots) -> PeerReply:

@@ -27,7 +27,6 @@ MISSED_REPLIES_MAX = 16
 RECORD_OVERHEAD_BYTES = 80
 """The estimated size of a request and its reply without the key and the value: ballots, tags and the request number."""
 CompareRequest = CompareRoots | CompareLeaves | CompareEntries
-_encode = msgspec.msgpack.Encoder().encode
 
 
 class PeerSession:
@@ -59,8 +58,8 @@ class PeerSession:
     async def compare(self, request: CompareRequest) -> PeerResult:
         """Send a hash tree comparison request to the peer, and return the reply."""
         reply = await self._send(request)
-        reply_bytes = 0 if isinstance(reply, NoReply) else len(_encode(reply))
-        self.counters.comparing_bytes += len(_encode(request)) + reply_bytes
+        reply_bytes = 0 if isinstance(reply, NoReply) else len(msgspec.msgpack.encode(reply))
+        self.counters.comparing_bytes += len(msgspec.msgpack.encode(request)) + reply_bytes
         return reply
 
     async def send_remote(self, request: ReadRecord | Accept) -> PeerResult:

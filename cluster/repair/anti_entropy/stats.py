@@ -88,18 +88,12 @@ class AntiEntropyStats:
 
     def sync_status(self) -> SyncStatus:
         """Return how many of this node's partitions are in sync, differing, and not yet checked."""
-        counts = [0, 0, 0]
-        for partition in self.shared_partitions(self._own_id):
-            counts[self._status_index(partition)] += 1
-        return SyncStatus(*counts)
-
-    def _status_index(self, partition: int) -> int:
-        """Return the index of the SyncStatus field that counts this partition."""
-        others = self._topology().owners[partition]
-        seen = [self.differing.get(node_id) for node_id in others if node_id != self._own_id]
-        if any(differing is not None and partition in differing for differing in seen):
-            return 1
-        return 2 if None in seen else 0
+        owners = self._topology().owners
+        held = set(self.shared_partitions(self._own_id))
+        differing = {one for one in held if any(one in self.differing.get(node_id, ()) for node_id in owners[one])}
+        compared = {self._own_id, *self.differing}
+        unchecked = {one for one in held - differing if not compared.issuperset(owners[one])}
+        return SyncStatus(len(held - differing - unchecked), len(differing), len(unchecked))
 
     @property
     def last_round_s(self) -> float | None:

@@ -87,7 +87,7 @@ class TombstoneCollector:
         topology = services.topology()
         own_partitions = []
         for partition, node_ids in enumerate(topology.replica_ids):
-            if next(iter(services.context.peer_health.writable(node_ids, needs_space=False)), None) == services.node_id:
+            if services.context.peer_health.primary_of(node_ids) == services.node_id:
                 own_partitions.append(partition)
             else:
                 self.blocked_by.pop(partition, None)

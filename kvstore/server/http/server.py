@@ -188,7 +188,7 @@ class HttpServer:
         self.service.overload.lag.stop()
         self._dispatcher.announce_shutdown()
         self.service.overload.waiters.is_stopping = True
-        self.service.locks.stop_waiting()
+        self.service.locks.proxy.stop_waiting("it is stopping")
         self._streams.stop()
         self._listener.close_idle(keep_expected=True)
         await sockets.accept_backlog_and_close(self._protocol_factory)

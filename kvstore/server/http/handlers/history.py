@@ -107,7 +107,7 @@ async def _change_policy(context: RequestContext, policy: Policy | None) -> bool
         detail = f"Outcome unknown: the change is stored, but may not be in force yet on {', '.join(missing)}. {REPEAT}"
         raise Problem("outcome-unknown", detail, outcome="unknown")
     if policy and policy.keep_versions:
-        await cluster.history.resume(context.params.prefix.encode(), timeout_s / 4)
+        await cluster.history.cleaner.resume(context.params.prefix.encode(), timeout_s / 4)
     return had_policy
 
 
@@ -144,11 +144,12 @@ async def list_changes(context: RequestContext) -> Response:
         page = await history.changes(params.prefix.encode(), params.at_ms, params.after.encode(), params.timeout_s)
     if page is None:
         raise _no_history()
+    entries, after = page
     changes = [
         {"key": key.decode(), **_describe_change(entry), "deleted": entry.size is None, "size": entry.size}
-        for key, entry in page.changes
+        for key, entry in entries
     ]
-    return json_response({"changes": changes} | _next(page.after))
+    return json_response({"changes": changes} | _next(after))
 
 
 async def plan_rollback(context: RequestContext) -> Response:

@@ -54,7 +54,7 @@ async def test_entry_is_kept_for_its_time_after_it_was_replaced() -> None:
 
     async def stored_after(seconds: float) -> list[bytes]:
         await asyncio.sleep(seconds)  # The clock is virtual.
-        await cluster.nodes[0].history.sweep()
+        await cluster.nodes[0].history.cleaner.sweep()
         return await stored(cluster)
 
     await write(cluster, b"a")

@@ -452,7 +452,7 @@ async def test_stopping_node_fails_its_waiting_acquires() -> None:
     await LockClient(cluster, "holder").acquire(0, "lock")
     waiting = asyncio.ensure_future(LockClient(cluster, "waiter").acquire(1, "lock", wait_s=100))
     await asyncio.sleep(ROUND_TRIP_S)
-    cluster.nodes[1].locks.stop_waiting()
+    cluster.nodes[1].locks.proxy.stop_waiting("it is stopping")
     outcome = await waiting
     assert isinstance(outcome, ReplicasUnavailable)
     assert "stopping" in outcome.reason
