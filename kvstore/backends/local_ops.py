@@ -27,6 +27,7 @@ from kvstore.cluster.model.keys import KEY_BYTES_MAX
 from kvstore.cluster.model.locks import vote
 from kvstore.cluster.model.locks.state import LockGrant, LockState
 from kvstore.cluster.model.requests import ALWAYS, Condition, ConditionKind, Conflict, FencingToken, InvalidFence
+from kvstore.cluster.runtime.clock import SystemClock
 from kvstore.errors import ERROR_CLASS_BY_CODE, KvstoreError, NotApplied
 from kvstore.storage.ballot import NONE, parse_version, version_text
 from kvstore.storage.record import Record
@@ -306,6 +307,8 @@ def fingerprint(operations: Sequence[ValidatedOp]) -> bytes:
 
 def pack_result(result: object) -> object:
     """Convert the result or the error of an operation to a form that an idempotency record can store as JSON."""
+    if isinstance(result, values.Value) and result.expires_in is not None:  # Older releases ignore `read_ms`.
+        return msgspec.to_builtins(result) | {"read_ms": SystemClock().wall_ms()}
     return [result.code, result.detail, result.fields] if isinstance(result, KvstoreError) else result
 
 
@@ -314,6 +317,9 @@ def unpack_result(stored: Any) -> object:
     match stored:
         case [code, detail, fields]:
             return ERROR_CLASS_BY_CODE.get(code, NotApplied)(detail, code=code, **fields)
+        case {"read_ms": int(read_ms), "expires_in": float(left_s)}:
+            left_s -= max(SystemClock().wall_ms() - read_ms, 0) / 1000
+            return msgspec.convert(stored | {"expires_in": max(round(left_s, 1), 0.0)}, values.Value)
         case dict():
             return msgspec.convert(stored, values.Value if "value" in stored else values.Written)
         case _:

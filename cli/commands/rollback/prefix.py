@@ -118,7 +118,7 @@ def _report(plan: Plan, writer: Writer, fields: dict[str, Any], output: str | No
         ("rejected", writer.rejected, f"the store rejected them: {writer.rejection}"),
         ("owned", owned, "a live registration or Consul session owns them"),
     ):
-        skipped.setdefault(name, []).extend(keys)
+        skipped[name] = sorted([*skipped.get(name, ()), *keys])
         if keys:
             note(f"kvstore: these keys were not rolled back, because {escape_unprintable(reason)}")
             _list_keys(name, keys, len(keys))

@@ -29,8 +29,6 @@ class KeyHistory:
     """The entries that are still kept, newest first."""
     lost_before: int = 0
     """The entries for the states before this index have exceeded a limit, or were erased."""
-    aged_before: float = 0.0
-    """Earlier times have been older than `keep_for`."""
     erased: set[Commit] = field(default_factory=set)
     """The commits of the values that outlived an erasure, after which the store no longer knows their owners."""
     restored: tuple[float, Change | None] | None = None
@@ -41,6 +39,8 @@ class History(Keys):
     def __init__(self, now: float) -> None:
         super().__init__(now)
         self.histories: dict[str, KeyHistory] = defaultdict(KeyHistory)
+        self._lasted_until: dict[int, float] = {}
+        """For the index of each state, the last time at which the store had it."""
 
     # -- policies --------------------------------------------------------------------------------------------------
 
@@ -91,11 +91,10 @@ class History(Keys):
 
     def trim(self) -> None:
         """Remove the entries that exceed a limit of the policy in force. They never return."""
+        self._lasted_until[len(self.states) - 1] = self.now
         for key, history in self.histories.items():
             if (policy := self.state.history_policy(key)) is None:
                 continue
-            if policy.keep_for:
-                history.aged_before = max(history.aged_before, self.now - policy.keep_for)
             entries = self.entries(key)
             kept = [entry for entry, ends_at in self._lifetimes(key)[: policy.keep_versions] if self.now < ends_at]
             if len(kept) < len(entries):
@@ -182,7 +181,7 @@ class History(Keys):
             return allowed  # Repeating a rollback finds nothing to do.
 
         covered = [bool(state.history_policy(key)) for state in self.states]
-        is_outside = not all(covered[to.index :]) or to.time < history.aged_before
+        is_outside = not all(covered[to.index :]) or self._has_aged(key, to)
         if is_outside or to.index < history.lost_before:
             allowed |= {"unknown", "owned"} if self.is_owned(key) else {"unknown"}
         if not any(covered[to.index :]) or (is_outside and current is None and not self.entries(key)):
@@ -190,6 +189,11 @@ class History(Keys):
         if current and not any(covered[: to.index + 1]) and any(covered):
             allowed.add("before-policy")
         return allowed
+
+    def _has_aged(self, key: str, to: Moment) -> bool:
+        """Return True if the moment has ever been older than the key's `keep_for`, even before the key existed."""
+        policies = ((self.states[index].history_policy(key), time) for index, time in self._lasted_until.items())
+        return any(policy and policy.keep_for and to.time < time - policy.keep_for for policy, time in policies)
 
     def may_be_misdated(self, key: str, to: Moment) -> bool:
         """Return True if a cluster can take a change after `to` for one before it, so that a plan promises nothing.
