@@ -1,17 +1,10 @@
-"""Pure functions that compare the replicas' rows in one block of a partition, and decide how each key is copied.
-
-One old replica lists the rows of a block, and the other old replicas send only a digest of their own list. A replica
-whose digest matches would have sent exactly the same list, so the digest leads to the same decisions as its rows.
-"""
+"""Pure functions that compare the replicas' rows in one block of a partition, and decide how each key is copied."""
 
 from __future__ import annotations
 
 from bisect import bisect_right
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
-from hashlib import sha256
-
-import msgspec
+from collections.abc import Mapping
 
 from kvstore.cluster.protocol.messages.rebalancing import ListPartitionReply
 from kvstore.cluster.replica.hash_trees import RowPosition, position_of
@@ -22,35 +15,10 @@ Copies = dict[tuple[int, tuple[int, ...]], list[RowSummary]]
 """The rows to copy, grouped by the id of the source replica and the ids of the replicas that lack the rows."""
 
 
-def block_digest(rows: Sequence[RowSummary], complete: bool) -> bytes:
-    """Return a digest of a block of rows, and of whether the partition ends with that block.
-
-    The digest covers every field of every row: the ballots, the promise, the fencing tokens and the request log. It
-    includes tombstones and keys that have only a promise.
-    """
-    return sha256(msgspec.msgpack.encode((rows, complete))).digest()
-
-
-def expand_digests(
-    pages: Mapping[int, ListPartitionReply], listed: ListPartitionReply
-) -> dict[int, ListPartitionReply]:
-    """Return the pages whose rows are known, by node id. A page whose digest matches `listed` gets its rows."""
-    digest = block_digest(listed.rows, listed.complete)
-    return {
-        node_id: page if page.digest is None else msgspec.structs.replace(page, rows=listed.rows)
-        for node_id, page in pages.items()
-        if page.digest in (None, digest)
-    }
-
-
-def rows_up_to(pages: Mapping[int, ListPartitionReply], end: RowPosition | None) -> dict[int, Rows]:
-    """Return each replica's rows up to the position `end`, by key. Pages that share a list also share the result."""
-    by_list: dict[int, Rows] = {}
-    for page in pages.values():
-        if id(page.rows) not in by_list:
-            count = len(page.rows) if end is None else bisect_right(page.rows, end, key=position_of)
-            by_list[id(page.rows)] = {row.key: row for row in page.rows[:count]}
-    return {node_id: by_list[id(page.rows)] for node_id, page in pages.items()}
+def rows_up_to(page: ListPartitionReply, end: RowPosition | None) -> Rows:
+    """Return a replica's rows up to the position `end`, by key."""
+    count = len(page.rows) if end is None else bisect_right(page.rows, end, key=position_of)
+    return {row.key: row for row in page.rows[:count]}
 
 
 def plan_copies(sources: Mapping[int, Rows], targets: Mapping[int, Rows], preferred: int) -> tuple[Copies, list[bytes]]:
@@ -65,11 +33,7 @@ def plan_copies(sources: Mapping[int, Rows], targets: Mapping[int, Rows], prefer
         The rows to copy, and the keys on which the sources differ.
     """
     listed = sources[preferred]
-    others = {node_id: rows for node_id, rows in sources.items() if rows is not listed}
-    if not others:
-        targets = {node_id: rows for node_id, rows in targets.items() if rows is not listed}
-        if not any(targets.values()):  # This is the usual case: the sources agree, and the new replicas have nothing.
-            return ({(preferred, tuple(targets)): list(listed.values())} if targets else {}), []
+    others = {node_id: rows for node_id, rows in sources.items() if node_id != preferred}
     to_copy: Copies = defaultdict(list)
     to_resolve: list[bytes] = []
     for key in {key: None for rows in (listed, *others.values()) for key in rows}:

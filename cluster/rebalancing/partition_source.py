@@ -22,7 +22,6 @@ from kvstore.cluster.protocol.messages.rebalancing import (
     StreamRequest,
 )
 from kvstore.cluster.protocol.messages.replication import PeerReply, Respond, Unhealthy
-from kvstore.cluster.rebalancing.blocks import block_digest
 from kvstore.cluster.rebalancing.throttle import Step, Throttle
 from kvstore.cluster.recovery.source import PAGE_ROWS_MAX
 from kvstore.storage.ballot import NONE
@@ -93,9 +92,6 @@ class PartitionSource:
                 page = await services.engine.rows(*bounds, after, min(max(limit, 1), PAGE_ROWS_MAX))
                 watermark = watermarks.gc_watermarks.get(partition, NONE)
                 promise = watermarks.promises.get(partition, NONE)
-                if request.wants_digest:
-                    digest = block_digest(page.rows, page.complete)
-                    return ListPartitionReply([], page.complete, watermark, promise, digest)
                 return ListPartitionReply(page.rows, page.complete, watermark, promise)
             case FetchStates():
                 return FetchStatesReply.from_states(await self._load(request))

@@ -2,7 +2,7 @@
 
 In the streaming phase every request needs both the old and the new majority, and a replica that lists its rows serves
 no request that needs less. So everything that the new replicas can lack is already on a majority of the old ones. One
-new replica goes through each partition block by block (blocks.py compares the old replicas by digest):
+new replica goes through each partition block by block (blocks.py compares the rows):
 
 - If the old replicas agree on a key, an ordinary accept sends its record and promise to each new replica that lacks
   them.
@@ -17,7 +17,7 @@ down, because a weak write may exist on one replica only.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable
 from contextlib import nullcontext
 from functools import partial
 from typing import TypeVar
@@ -25,7 +25,6 @@ from typing import TypeVar
 import msgspec
 
 from kvstore.cluster.coordination.services import NodeServices
-from kvstore.cluster.link.transport import broadcast
 from kvstore.cluster.model.changes import FORCED_READ_BACK, Merge
 from kvstore.cluster.model.consistency import majority
 from kvstore.cluster.model.requests import WriteOk
@@ -49,7 +48,7 @@ from kvstore.cluster.protocol.messages.replication import (
     UnderEpoch,
     Unhealthy,
 )
-from kvstore.cluster.rebalancing.blocks import expand_digests, plan_copies, rows_up_to
+from kvstore.cluster.rebalancing.blocks import plan_copies, rows_up_to
 from kvstore.cluster.rebalancing.partition_source import size_of
 from kvstore.cluster.rebalancing.throttle import Throttle
 from kvstore.cluster.recovery.plan import common_end
@@ -160,7 +159,7 @@ class PartitionStream:
         old, new = self._topology.replica_sets[partition]
         preferred, pages = await self._list_block(partition)
         end = common_end(pages.values())
-        rows = rows_up_to(pages, end)
+        rows = {node_id: rows_up_to(page, end) for node_id, page in pages.items()}
         sources = {node_id: rows[node_id] for node_id in old if node_id in rows}
         targets = {node_id: rows[node_id] for node_id in new if node_id in rows}
         to_copy, to_resolve = plan_copies(sources, targets, preferred)
@@ -181,8 +180,7 @@ class PartitionStream:
     async def _list_block(self, partition: int) -> tuple[int, dict[int, ListPartitionReply]]:
         """Return the id of the old replica to copy from, and the next block of rows of each available replica.
 
-        The other old replicas send their rows only if their digest differs. Raises _StreamBlocked if too few replicas
-        are available.
+        Raises _StreamBlocked if too few replicas are available.
         """
         node_ids = self._topology.replica_ids[partition]
         available = self._peer_health.readable(node_ids)
@@ -192,13 +190,8 @@ class PartitionStream:
         sources = [node_id for node_id in self._topology.replica_sets[partition][0] if node_id in available]
         preferred = sources[partition % len(sources)]
         step = self._throttle.begin_step()
-        for_rows = ListPartition(partition, self.checkpoint.reached.get(partition), step.rows * LISTED_PER_STEP)
-        for_digest = msgspec.structs.replace(for_rows, wants_digest=True)
-        requests = dict.fromkeys(available, for_rows) | dict.fromkeys(sources, for_digest) | {preferred: for_rows}
-        replies = await self._require_each(requests, ListPartitionReply)
-        pages = expand_digests(replies, replies[preferred])
-        differing = [node_id for node_id in available if node_id not in pages]
-        pages |= await self._require_replies(differing, for_rows, ListPartitionReply)
+        request = ListPartition(partition, self.checkpoint.reached.get(partition), step.rows * LISTED_PER_STEP)
+        pages = await self._require_replies(available, request, ListPartitionReply)
         await self._throttle.end_step(step, max(len(page.rows) for page in pages.values()) // LISTED_PER_STEP)
         return preferred, pages
 
@@ -267,11 +260,7 @@ class PartitionStream:
         self, node_ids: Iterable[int], request: PeerRequest, reply_type: type[Reply]
     ) -> dict[int, Reply]:
         """Send a request to all given nodes, and return their replies. Raises _StreamBlocked unless all succeed."""
-        return await self._require_each(dict.fromkeys(node_ids, request), reply_type)
-
-    async def _require_each(self, requests: Mapping[int, PeerRequest], reply_type: type[Reply]) -> dict[int, Reply]:
-        """Send each node its own request, and return the replies. Raises _StreamBlocked unless all succeed."""
-        replies = await broadcast(self._services.context.transport, requests, REPLY_TIMEOUT_S)
+        replies = await self._services.broadcast(node_ids, request, REPLY_TIMEOUT_S)
         granted: dict[int, Reply] = {}
         for node_id, reply in replies.items():
             if not isinstance(reply, reply_type):

@@ -446,17 +446,6 @@ MUTANTS = (
         _REBALANCING,
     ),
     Mutant(
-        "stream-digest-ignores-ballots",
-        "The digest of a streamed block covers the ballots of its rows, and not only their keys.",
-        "A weak write that exists only on the leaving replica is lost.",
-        lambda: [
-            patch(f"kvstore.cluster.rebalancing.{module}.block_digest", mutant_patches.digest_only_keys)
-            for module in ("blocks", "partition_source")
-        ],
-        scenarios.ONE_SPARE,
-        scenarios.replace_the_only_copy,
-    ),
-    Mutant(
         "late-accept-of-a-removed-node",
         "A node rejects requests from outdated epochs.",
         "A node that was given up as dead comes back, and its vote completes an outdated majority.",

@@ -49,7 +49,6 @@ from kvstore.cluster.transactions.service import TransactionService
 from kvstore.cluster.transactions.transaction import Propose, Transaction
 from kvstore.cluster.write_path.batch import ChangeBatch
 from kvstore.storage.ballot import NONE, unix_ms_of
-from kvstore.storage.engine import RowSummary
 from kvstore.storage.ranges import RangeBlock, RangeQuery, digest_of
 from kvstore.storage.record import Record, ReplicaState
 from tests.simulation.loop import WALL_START_MS
@@ -231,10 +230,6 @@ def abort_even_after_switch(topology: Topology) -> Topology:
         before = structs.replace(change, placement=topology.owners, voters=voters)
         topology = structs.replace(topology, placement=change.placement, last_change=before)
     return abort_change(topology)
-
-
-def digest_only_keys(rows: Sequence[RowSummary], complete: bool) -> bytes:
-    return repr(([row.key for row in rows], complete)).encode()
 
 
 async def skip_drop(self: PartitionOperations, partition: int, limit: int) -> int:

@@ -29,7 +29,6 @@ QUICK = (
     "lease-broken-early",
     "finish-without-both-majorities",
     "vote-before-the-stream-is-whole",
-    "stream-digest-ignores-ballots",
     "late-accept-of-a-removed-node",
     "two-commits-at-once",
     "abort-after-the-last-step",
