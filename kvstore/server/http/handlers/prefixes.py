@@ -92,33 +92,23 @@ class _PrefixScan:
         self._page_keys = LIST_LIMIT_MAX
 
     async def pages(self) -> AsyncGenerator[dict[bytes, int], None]:
-        """Yield the keys page by page, each with the size of its value.
-
-        The next page is read while the caller works on the current one.
-        """
+        """Yield the keys page by page, each with the size of its value."""
         context = self._context
         params = context.params
-        context.reauthenticate()
-        sizes, self.after = await self._read(params.after.encode())
-        context.count_operations(len(sizes))
-        while self.after is not None and not (params.limit or context.caller.rate_per_s) and self._has_time():
-            reading = context.service.tasks.spawn(self._read_ahead(self.after), "list the keys of a prefix")
-            try:
-                began_s = asyncio.get_running_loop().time()
-                yield sizes
-                self._resize_pages(len(sizes), asyncio.get_running_loop().time() - began_s)
-                if not self._has_time():
-                    return
-                context.exclude_from_latency()  # a scan of several pages is slow without the node being overloaded
-                page = await reading
-            finally:
-                reading.cancel()
-            if isinstance(page, Exception):
-                raise page
+        now_s = asyncio.get_running_loop().time
+        counted = 0  # The first page uses the request's own count.
+        while self.after is not None:
             context.reauthenticate()
-            sizes, self.after = page
-            context.count_operations(len(sizes) + 1)  # The first page has used the request's own count.
-        yield sizes
+            sizes, self.after = await self._read(self.after)
+            context.count_operations(len(sizes) + counted)
+            counted = 1
+            began_s = now_s()
+            yield sizes
+            if params.limit or context.caller.rate_per_s or not self._has_time():
+                return
+            self._resize_pages(len(sizes), now_s() - began_s)
+            if self.after is not None:
+                context.exclude_from_latency()  # a scan of several pages is slow without the node being overloaded
 
     def _resize_pages(self, keys: int, took_s: float) -> None:
         """Choose the size of later pages, given that the caller needed `took_s` for a page of this many keys."""
@@ -130,12 +120,6 @@ class _PrefixScan:
         context = self._context
         return asyncio.get_running_loop().time() <= context.started_s + TIMEOUT_FRACTION * context.params.timeout_s
 
-    async def _read_ahead(self, after: bytes) -> _Page | Exception:
-        """Read a page that may turn out not to be needed. An error is returned, so that it matters only if it is."""
-        try:
-            return await self._read(after)
-        except Exception as error:
-            return error
 
     async def _read(self, after: bytes) -> _Page:
         context = self._context
