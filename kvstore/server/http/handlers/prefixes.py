@@ -120,7 +120,6 @@ class _PrefixScan:
         context = self._context
         return asyncio.get_running_loop().time() <= context.started_s + TIMEOUT_FRACTION * context.params.timeout_s
 
-
     async def _read(self, after: bytes) -> _Page:
         context = self._context
         page_keys = BUSY_STEP_KEYS if context.service.overload.bulk.is_busy else self._page_keys
