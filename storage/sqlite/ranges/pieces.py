@@ -14,7 +14,6 @@ from itertools import accumulate
 from typing import Any, NamedTuple
 
 import msgspec
-from msgspec.structs import replace
 
 from kvstore.storage.ballot import BALLOT_MAX, NONE
 from kvstore.storage.engine import StorageError
@@ -36,8 +35,6 @@ IS_TOMBSTONE = "value_checksum = 0 AND typeof(value) = 'null'"
 _DEAD = 0
 _LIVE = 1
 _UNDECIDED = 2
-_END_OF_TIME_MS = (1 << 63) - 1
-"""No expiry time is later than this, so only a value without a TTL is live after it."""
 _IN_RANGE = "FROM records WHERE key >= ?1 AND key < ?2"
 _IS_COMPARED = (
     f"(ballot > ?6 OR ballot AND NOT ({{is_dead}} AND "
@@ -69,12 +66,6 @@ class Piece(NamedTuple):
     def is_dead(self) -> bool:
         """True if the piece has neither live nor undecided records."""
         return not any(live or undecided for _, _, live, undecided in self.block.summaries.values())
-
-    @property
-    def is_permanent(self) -> bool:
-        """True if every row of the piece is a value without a TTL."""
-        live_rows = sum(live for _, _, live, _ in self.block.summaries.values())
-        return live_rows == self.block.scanned and self.first_expiry_ms == UNLIMITED
 
     def plus(self, other: Piece) -> Piece:
         """Return the piece that has the rows of both pieces."""
@@ -137,16 +128,9 @@ async def fit_to_limits(fetch: Fetch, keys: KeyRange, query: RangeQuery) -> Fit:
     return Fit(_checked_key(found[0], keys), _checked_key(found[count - 1], keys) if is_full else None, count, total)
 
 
-async def read_piece(fetch: Fetch, keys: KeyRange, query: RangeQuery, expects_permanent: bool = False) -> Piece:
-    """Read all rows in `keys` as the query describes, ignoring its limits. Raises StorageError for a corrupt row.
-
-    `expects_permanent` says that the rows are probably all values without a TTL, for which there is a faster query.
-    """
-    piece = None
-    if expects_permanent:
-        piece = await read_live_piece(fetch, keys, replace(query, live_after_ms=_END_OF_TIME_MS))
-    if piece is None and not query.wants_rows:
-        piece = await read_plain_piece(fetch, keys, query)
+async def read_piece(fetch: Fetch, keys: KeyRange, query: RangeQuery) -> Piece:
+    """Read all rows in `keys` as the query describes, ignoring its limits. Raises StorageError for a corrupt row."""
+    piece = None if query.wants_rows else await read_plain_piece(fetch, keys, query)
     if piece is None:
         piece = _piece_of(await fetch(_piece_sql(*_shape_of(query)), _parameters(keys, query)), keys, query)
     return piece

@@ -47,8 +47,6 @@ class RangeScanner:
 
     def __init__(self) -> None:
         self.cache = SummaryCache()
-        self._expects_permanent = False
-        """True if the last piece that was counted had only values without a TTL. The next one is probably alike."""
         self._reads_in_progress = 0
 
     async def yield_to_reads(self) -> None:
@@ -209,12 +207,9 @@ class RangeScanner:
     async def _summarize(self, fetch: Fetch, span: KeyRange, query: RangeQuery) -> Piece:
         """Read a piece without its rows, and cache it if possible."""
         interval = self.cache.reserve(span, query) if _is_cacheable(query) else None
-        expects_permanent = self._expects_permanent and not query.limit
         piece = None
         try:
-            piece = await read_piece(fetch, span, replace(query, wants_rows=False), expects_permanent)
-            if not query.limit:
-                self._expects_permanent = piece.is_permanent
+            piece = await read_piece(fetch, span, replace(query, wants_rows=False))
         finally:
             if interval is not None:
                 # A listing can use only a dead piece. Another one would keep it from caching the dead rows in the span.
