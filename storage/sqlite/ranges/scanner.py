@@ -10,7 +10,7 @@ from collections.abc import Iterable, Iterator, Mapping
 
 from msgspec.structs import replace
 
-from kvstore.storage.ranges import KeyRange, RangeBlock, RangeQuery, overlay, size_of, with_ballots
+from kvstore.storage.ranges import KeyRange, RangeBlock, RangeQuery, overlay, with_ballots
 from kvstore.storage.record import Record
 from kvstore.storage.sqlite.ranges.pieces import (
     Fetch,
@@ -38,9 +38,6 @@ UNDECIDED_MAX = 64
 YIELD_S = 0.5
 """How long a background scan waits before its next step if a range is being read. Both use the same connection."""
 
-Part = tuple[KeyRange, RangeBlock | None]
-"""A part of a key range, with its block if all its rows are live."""
-
 
 class RangeScanner:
     """Reads blocks of key ranges. Its owner must tell `cache` about every change to the records table."""
@@ -65,33 +62,8 @@ class RangeScanner:
     async def _read(self, fetch: Fetch, query: RangeQuery) -> RangeBlock:
         if not 0 < query.limit <= min(PIECE_ROWS, query.scan_max):
             return await self._walk(fetch, query)
-        parts, last = await _read_live_parts(fetch, query)
-        live_blocks = [block for _, block in parts if block is not None]
-        if len(live_blocks) == len(parts):
-            block = RangeBlock(last)
-            for live in live_blocks:
-                block.extend(live)
-            return block
-        return await (self._fill_gaps(fetch, query, parts) if live_blocks else self._walk(fetch, query))
-
-    async def _fill_gaps(self, fetch: Fetch, query: RangeQuery, parts: list[Part]) -> RangeBlock:
-        """Return the block for a query that wants rows, and walk only through the parts that have not been read."""
-        block = RangeBlock()
-        remaining = query
-        rest = _behind(query.keys, parts[-1][0])
-        for keys, live in [*parts, (rest, None)]:
-            part = live
-            if part is None or _reaches_limit(_fit_of(part), remaining):
-                part = await self._walk(fetch, replace(remaining, keys=keys))
-            block.extend(part)
-            if part.last is not None:
-                block.last = part.last
-                break
-            fit = _fit_of(part)
-            if _reaches_limit(fit, remaining):  # Keys were written during the walk, so the block's end is not known.
-                return await self._walk(fetch, query)
-            remaining = _reduced(remaining, fit)
-        return block
+        block = await _read_live_rows(fetch, query)
+        return await self._walk(fetch, query) if block is None else block
 
     async def _walk(self, fetch: Fetch, query: RangeQuery) -> RangeBlock:
         """Return the block for any query, by reading one piece after the other or taking it from the cache."""
@@ -218,16 +190,19 @@ class RangeScanner:
         return piece
 
 
-async def _read_live_parts(fetch: Fetch, query: RangeQuery) -> tuple[list[Part], bytes | None]:
+async def _read_live_rows(fetch: Fetch, query: RangeQuery) -> RangeBlock | None:
     """Read the next `limit` stored rows as if all were live, which saves searching for the end of the block.
 
-    Return their parts, and the key of the last of those rows, or None if the range has fewer rows.
+    Return None if one of them is not live.
     """
     step = DECODED_ROWS if query.wants_rows else query.limit
     ends = await keys_at(fetch, query.keys, [*range(step - 1, query.limit - 1, step), query.limit - 1])
-    spans = list(_split(query.keys, ends))
-    pieces = await asyncio.gather(*(read_live_piece(fetch, span, query) for span in spans))
-    return [(span, piece.block if piece else None) for span, piece in zip(spans, pieces, strict=True)], ends[-1]
+    block = RangeBlock(ends[-1])
+    for piece in await asyncio.gather(*(read_live_piece(fetch, span, query) for span in _split(query.keys, ends))):
+        if piece is None:
+            return None
+        block.extend(piece.block)
+    return block
 
 
 def _split(keys: KeyRange, ends: Iterable[bytes | None]) -> Iterator[KeyRange]:
@@ -247,16 +222,6 @@ def _behind(keys: KeyRange, part: KeyRange) -> KeyRange:
 
 def _is_cacheable(query: RangeQuery) -> bool:
     return not query.wants_ballots and not query.wants_fenced_keys
-
-
-def _fit_of(block: RangeBlock) -> Fit:
-    """Return how many records and bytes a block with rows counts toward the limits of a query."""
-    value_bytes = sum(map(size_of, block.rows)) + sum(block.undecided.values())
-    return Fit(None, None, len(block.rows) + len(block.undecided), value_bytes)
-
-
-def _reaches_limit(fit: Fit, query: RangeQuery) -> bool:
-    return fit.records >= query.limit or 0 < query.bytes_max <= fit.value_bytes
 
 
 def _reduced(query: RangeQuery, fit: Fit) -> RangeQuery:
