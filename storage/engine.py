@@ -322,9 +322,6 @@ class StorageEngine(Protocol):
         that have only a promise. This method and large_keys() are for background scans, and may yield to listings.
         """
 
-    async def key_after(self, after: bytes, rows: int) -> bytes | None:
-        """Return the key that is `rows` stored rows after `after`, or None. Recent writes need not be counted."""
-
     async def large_keys(self, cursor: int, rows_max: int, bytes_max: int) -> tuple[list[bytes], int | None]:
         """Examine the next `rows_max` rows, in any order, and return the keys whose values exceed `bytes_max` bytes.
 

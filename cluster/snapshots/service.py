@@ -12,7 +12,6 @@ release, every replica sends its records for that page.
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping
-from contextlib import suppress
 from typing import Any
 
 from msgspec import Struct
@@ -42,7 +41,6 @@ from kvstore.cluster.protocol.versions import RANGE_PROTOCOL, SNAPSHOT_PROTOCOL
 from kvstore.cluster.snapshots.errors import SnapshotGone, TooFewReplicas
 from kvstore.cluster.snapshots.preimages import PAUSE_S_MAX, SNAPSHOT_GONE
 from kvstore.storage.ballot import NONE
-from kvstore.storage.engine import StorageError
 from kvstore.storage.ranges import END_OF_KEYS, KeyRange, RangeQuery, key_of
 from kvstore.storage.record import Record
 
@@ -110,17 +108,6 @@ class SnapshotService:
         keys = sorted({key for page in pages.values() for key in page.records if last is None or key <= last})
         entries = _choose_entries(keys, {node_id: page.records for node_id, page in pages.items()}, topology)
         return SnapshotEntries(entries, last, topology.names(sorted(topology.by_node_id.keys() - pages)))
-
-    async def guess_end(self, after: bytes, limit: int = PAGE_KEYS) -> bytes | None:
-        """Return the key at which the page after the key `after` ends if it has only small, live values.
-
-        Return None if this node cannot tell, because it lacks some partitions or too few keys are left.
-        """
-        topology = self._topology()
-        if all(self._services.node_id in replica_ids for replica_ids in topology.replica_ids):
-            with suppress(StorageError):
-                return await self._services.engine.key_after(after, limit)
-        return None
 
     async def _page_by_digest(self, topology: Topology, name: str, after: bytes, limit: int) -> SnapshotEntries | None:
         """Return the page if all replicas that have the snapshot agree on it, and otherwise None."""

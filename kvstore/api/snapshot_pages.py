@@ -26,7 +26,7 @@ class SnapshotPage(Struct, frozen=True, omit_defaults=True):
     lacks: list[str]
     """Human-readable descriptions of the kinds of data that were left out of this page of the snapshot."""
     ahead: bytes | None = None
-    """A guess at the `next` field of the following page, with which a client can request two pages at a time."""
+    """A guess at the `next` field of the following page. Only nodes of release 0.2 send it."""
 
 
 class SnapshotIntentResolver:

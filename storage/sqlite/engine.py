@@ -34,7 +34,7 @@ from kvstore.storage.engine import (
     StorageError,
     no_pause,
 )
-from kvstore.storage.ranges import END_OF_KEYS, KeyRange, RangeBlock, RangeQuery
+from kvstore.storage.ranges import KeyRange, RangeBlock, RangeQuery
 from kvstore.storage.record import Record, ReplicaState
 from kvstore.storage.sqlite.data_directory import DataDirectory
 from kvstore.storage.sqlite.errors import is_malformed
@@ -42,7 +42,6 @@ from kvstore.storage.sqlite.journals.flusher import JournalFlusher
 from kvstore.storage.sqlite.journals.journal_slots import JournalSlots
 from kvstore.storage.sqlite.journals.state_journal import CommitPlan, StateJournal
 from kvstore.storage.sqlite.log_inspection import log_bytes
-from kvstore.storage.sqlite.ranges.pieces import key_at
 from kvstore.storage.sqlite.ranges.preparation import SummaryPreparer
 from kvstore.storage.sqlite.ranges.scanner import RangeScanner
 from kvstore.storage.sqlite.ranges.summary_updates import SummaryChange, apply_commit, plan_changes, read_old_rows
@@ -281,10 +280,6 @@ class SqliteEngine:
             await self.flush_journal()
         await self._ranges.yield_to_reads()
         return await self._usable_reader().keys(after, limit)
-
-    async def key_after(self, after: bytes, rows: int) -> bytes | None:
-        """Count rows in the key index of the table, without the journalled writes."""
-        return await key_at(self._usable_reader().fetch_step, KeyRange(b"", END_OF_KEYS).after(after), rows - 1)
 
     async def large_keys(self, cursor: int, rows_max: int, bytes_max: int) -> tuple[list[bytes], int | None]:
         """Return the keys with large values among the next rows. Journalled writes are flushed before the first."""

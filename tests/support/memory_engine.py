@@ -262,10 +262,6 @@ class MemoryEngine:
         self._check_usable()
         return sorted(key for key in {*self.directory.states, *self.directory.corrupt_rows} if key > after)[:limit]
 
-    async def key_after(self, after: bytes, rows: int) -> bytes | None:
-        keys = await self.keys(after, rows)
-        return keys[-1] if len(keys) == rows else None
-
     async def large_keys(self, cursor: int, rows_max: int, bytes_max: int) -> tuple[list[bytes], int | None]:
         self._check_usable()
         states = self.directory.states

@@ -60,8 +60,6 @@ async def test_key_listing_includes_keys_that_have_only_a_promise(directories: E
         assert len(page) == min(7, count + 1 - len(found))
         found += page
     assert found[1:] == sorted(written)
-    assert await engine.key_after(b"", count + 1) is None
-    assert await engine.key_after(b"000", 2) == (b"002" if count > 2 else None)
 
 
 @pytest.mark.parametrize("kind", ["sqlite", extended("memory")])

@@ -50,23 +50,9 @@ async def values_of(download: SnapshotDownload) -> dict[str, bytes]:
     return {entry.key.decode(): entry.value for entry in await user_entries(download)}
 
 
-async def test_snapshot_has_each_key_once_whether_the_guess_of_a_page_is_right_or_wrong(
-    single_node: ClusterHarness, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """The deleted keys in the fourth page make it end later than the node guesses."""
+async def test_snapshot_of_several_pages_has_each_live_key_once(single_node: ClusterHarness) -> None:
     keys = [f"k/{number:05}" for number in range(5 * PAGE_KEYS + 50)]
     deleted = keys[3 * PAGE_KEYS + 500 :][:10]
-    guesses = []
-    ends = []
-    fetch_page = SnapshotDownload._fetch_page
-
-    async def note_page(download, after):
-        page = await fetch_page(download, after)
-        guesses.append(page.ahead)
-        ends.append(page.next)
-        return page
-
-    monkeypatch.setattr(SnapshotDownload, "_fetch_page", note_page)
     async with kvstore.connect(single_node.endpoints, timeout=60) as client, Nodes(single_node.endpoints) as nodes:
         for start in range(0, len(keys), 1000):
             await client.batch([Put(key, key) for key in keys[start : start + 1000]])
@@ -74,7 +60,6 @@ async def test_snapshot_has_each_key_once_whether_the_guess_of_a_page_is_right_o
         async with SnapshotDownload(nodes) as download:
             found = [entry.key.decode() for entry in await user_entries(download)]
     assert found == [key for key in keys if key not in deleted]
-    assert {guess in ends for guess in guesses if guess} == {True, False}
 
 
 @pytest.mark.extended

@@ -71,8 +71,6 @@ async def read(context: RequestContext) -> Response:
         snapshots = context.service.cluster.for_snapshots().snapshots
         async with bulk.step(keys, context.params.timeout_s):
             page = await snapshots.page(context.name, cursor.after, keys)
-    is_full = len(page.entries) == PAGE_KEYS and not bulk.is_busy
-    ahead = await snapshots.guess_end(page.last) if is_full and page.last and page.last >= AFTER_INTERNAL_KEYS else None
     omitted = [f"weak writes stored only on {name}, which did not take part in the snapshot" for name in page.absent]
     internal = page.entries[: bisect_left(page.entries, AFTER_INTERNAL_KEYS, key=key_of)]
     if any(entry.key == RESTORE_KEY and not RestoreMarker.decode(entry.value).is_done for entry in internal):
@@ -84,7 +82,7 @@ async def read(context: RequestContext) -> Response:
         elif any(entry.key.startswith(prefixes) for entry in internal):
             omitted.append(f"{description}, for which the access token needs `--allow {right}`")
     entries = [entry for entry in internal if _is_included(entry, permitted)] + page.entries[len(internal) :]
-    result = SnapshotPage(entries, page.last, len(page.entries), omitted, ahead)
+    result = SnapshotPage(entries, page.last, len(page.entries), omitted)
     if asks_for(context.request.headers, PACKED_SNAPSHOT_TYPE):
         return Response(200, _PACKED_HEADERS, msgpack.encode(result))
     return json_response(result)
