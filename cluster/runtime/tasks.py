@@ -43,26 +43,15 @@ async def await_callback(begin: Callable[[Callable[[Result], None]], object]) ->
 async def await_with_timer(future: asyncio.Future[Result], first_s: float, on_timer: Callable[[], float]) -> Result:
     """Await the future, and call `on_timer` after `first_s` seconds if the future is still pending.
 
-    `on_timer` may resolve the future, and returns the seconds until its next call. This costs less than asyncio.wait().
+    `on_timer` may resolve the future, and returns the seconds until its next call.
     """
-    repeating = _RepeatingTimer(future, first_s, on_timer)
+    wait_s = first_s
     try:
-        return await future
+        while not (await asyncio.wait([future], timeout=wait_s))[0]:
+            wait_s = on_timer()
+        return future.result()
     finally:
-        repeating.timer.cancel()
-
-
-class _RepeatingTimer:
-    """The repeating timer that await_with_timer() runs while its future is pending."""
-
-    def __init__(self, future: asyncio.Future[Any], first_s: float, on_timer: Callable[[], float]) -> None:
-        self._future = future
-        self._on_timer = on_timer
-        self.timer = future.get_loop().call_later(first_s, self._tick)
-
-    def _tick(self) -> None:
-        if not self._future.done():
-            self.timer = self._future.get_loop().call_later(self._on_timer(), self._tick)
+        future.cancel()
 
 
 async def poll_until(condition: Callable[[], bool], timeout_s: float, interval_s: float = 0.02) -> None:

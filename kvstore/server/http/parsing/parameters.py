@@ -162,17 +162,11 @@ class QueryParser:
             self._n = n
         params = self._cache.get(query)
         if params is None:
-            head, _, change_id = query.partition("&change_id=")
-            change_id, separator, tail = change_id.partition("&")
-            if _CHANGE_ID.fullmatch(change_id) and "change_id" in self._names and query.count("change_id") == 1:
-                # Every id is new, so the query is cached with a placeholder.
-                query = f"{head}&change_id=0{separator}{tail}"
-                if change_id != "0":
-                    return replace(self.parse(query, n), change_id=change_id)
             params = self._parse(query, n)
             if len(self._cache) >= CACHED_QUERIES_MAX:
                 self._cache.clear()
-            self._cache[query] = params
+            if not params.change_id:  # Every id is new.
+                self._cache[query] = params
         return params
 
     def requested_level(self, query: str) -> str:
