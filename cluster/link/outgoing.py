@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from dataclasses import dataclass
 from typing import cast
 
 import structlog
@@ -79,32 +80,20 @@ _STOPPING = "This node is shutting down"
 log = structlog.get_logger()
 
 
+@dataclass(eq=False, repr=False)
 class PeerDialler:
     """Keeps one outgoing connection to a peer open, and sends requests over it."""
 
-    def __init__(
-        self,
-        peer: Member,
-        local: LocalNode,
-        *,
-        on_heard: Callable[[int], None],
-        on_up: Callable[[int, NodeIdentity], str | None],
-        on_down: Callable[[int], None],
-    ) -> None:
-        """Create a dialler, which connects once run() is called. Each callback receives the peer's node id.
+    peer: Member
+    _local: LocalNode
+    _on_heard: Callable[[int], None]
+    """Gets the peer's node id whenever data arrives from it."""
+    _on_up: Callable[[int, NodeIdentity], str | None]
+    """Is called at the end of the handshake, and returns the reason to reject the peer, or None."""
+    _on_down: Callable[[int], None]
+    """Is called when an established connection has ended."""
 
-        Args:
-            peer: The member to connect to.
-            local: The node that this dialler belongs to.
-            on_heard: Called whenever data arrives from the peer.
-            on_up: Called at the end of the handshake. Returns the reason to reject the peer, or None.
-            on_down: Called when an established connection has ended.
-        """
-        self.peer = peer
-        self._local = local
-        self._on_heard = on_heard
-        self._on_up = on_up
-        self._on_down = on_down
+    def __post_init__(self) -> None:
         self._connection: _OutgoingConnection | None = None
         self._wake = asyncio.Event()
         self._logged_reason = ""

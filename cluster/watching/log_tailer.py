@@ -45,25 +45,18 @@ class TailedLog:
     """
 
 
+@dataclass(eq=False, repr=False)
 class LogTailer:
     """Reads new entries from the change logs of all members. It runs until the tasks in `tasks` are cancelled."""
 
-    def __init__(
-        self,
-        requester: WatchRequester,
-        tasks: Tasks,
-        on_entry: Callable[[int, ChangeLogEntry], None],
-        on_gap: Callable[[], None],
-    ) -> None:
-        """Start tailing the change logs.
+    _requester: WatchRequester
+    _tasks: Tasks
+    _on_entry: Callable[[int, ChangeLogEntry], None]
+    """Gets each entry with the node id of its log, in the order of that log."""
+    _on_gap: Callable[[], None]
+    """Is called when so many logs have a gap at the same time that changes may have been missed."""
 
-        `on_entry(node_id, entry)` is called for each entry, in the order of its log. `on_gap()` is called when so many
-        logs have a gap at the same time that changes may have been missed.
-        """
-        self._requester = requester
-        self._tasks = tasks
-        self._on_entry = on_entry
-        self._on_gap = on_gap
+    def __post_init__(self) -> None:
         self.prefixes: tuple[bytes, ...] = ()
         self.complete_until_s = -inf
         """Every write that was committed before this time has been received from at least one replica's change log."""
@@ -72,7 +65,7 @@ class LogTailer:
 
         A log is long-polled only after it was read this far.
         """
-        self.topology = requester.services.topology()
+        self.topology = self._requester.services.topology()
         """The cluster topology at the time up to which all committed writes have been received (`complete_until_s`)."""
         self._latest = self.topology
         self._topology_changed_s = -inf

@@ -15,6 +15,7 @@ import asyncio
 import random
 from collections import deque
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from dataclasses import dataclass
 from functools import partial
 from itertools import chain
 from typing import Any
@@ -96,31 +97,23 @@ _PENDING: Result = {}
 log = structlog.get_logger()
 
 
+@dataclass(eq=False, repr=False)
 class BatchRun:
     """Schedules the operations of one batch and collects their results."""
 
-    def __init__(
-        self,
-        service: HttpService,
-        params: QueryParams,
-        request_id: str,
-        caller: Caller,
-        sizes: Mapping[bytes, int],
-        retry_until_s: float = 0.0,
-    ) -> None:
-        """Prepare to run a batch.
+    _service: HttpService
+    _params: QueryParams
+    _request_id: str
+    _caller: Caller
+    _sizes: Mapping[bytes, int]
+    """The size of each key's stored value."""
+    _retry_until_s: float = 0.0
+    """The loop time until which rejections for overload are retried."""
 
-        `sizes` maps each key to the size of its stored value. Rejections for overload are retried until the loop time
-        `retry_until_s`.
-        """
-        self._sizes = sizes
+    def __post_init__(self) -> None:
         self._bytes_in_flight = 0
         self._written_keys: set[bytes] = set()
-        self._service = service
-        self._params = params
-        self._request_id = request_id
-        self._caller = caller
-        self._cluster = service.cluster
+        self._cluster = self._service.cluster
         loop = asyncio.get_running_loop()
         self._clock = loop.time
         self._started_s = self._clock()
@@ -132,7 +125,6 @@ class BatchRun:
         """For each key, the operations that wait for an earlier operation on that key."""
         self._rejected: list[IndexedRequest] = []
         """Operations that wait for a retry. They still count as in flight, which slows the batch down."""
-        self._retry_until_s = retry_until_s
         self._retry_delay_s = BACKOFF.first_s
         self._in_flight = 0
         self._in_flight_max = IN_FLIGHT_MAX

@@ -65,7 +65,6 @@ CACHED_QUERIES_MAX = 1_024
 """How many parsed queries each route caches. A few distinct queries make up nearly all traffic."""
 
 _TIMEOUT = re.compile(r"(?:^|&)timeout=([0-9a-z.]+)(?:&|$)")
-_CHANGE_ID = re.compile(r"[A-Za-z0-9._~-]{1,64}")
 _RETRY_PARAMETERS = ("change_id", "retry_after_ms", "retry_at")
 
 
@@ -320,7 +319,7 @@ _non_negative_integer = partial(_matching, _NUMBER, "is not a non-negative integ
 _integer = partial(_matching, "[-+ ]?(0|[1-9][0-9]*)", "is not an integer", int)
 _boolean = partial(_matching, "true|false", "is neither true nor false", lambda text: text == "true")
 _idempotency = partial(_matching, "required|auto|logged", "is not one of required, auto, logged", str)
-_change_id = partial(_matching, _CHANGE_ID.pattern, "is not 1 to 64 letters, digits or characters of -._~", str)
+_change_id = partial(_matching, "[A-Za-z0-9._~-]{1,64}", "is not 1 to 64 letters, digits or characters of -._~", str)
 
 
 def _version(name: str, text: str) -> int:
