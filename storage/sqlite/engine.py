@@ -278,14 +278,12 @@ class SqliteEngine:
         """Return the next keys in byte order. Journalled writes are flushed to the table before the first page."""
         if not after:
             await self.flush_journal()
-        await self._ranges.yield_to_reads()
         return await self._usable_reader().keys(after, limit)
 
     async def large_keys(self, cursor: int, rows_max: int, bytes_max: int) -> tuple[list[bytes], int | None]:
         """Return the keys with large values among the next rows. Journalled writes are flushed before the first."""
         if not cursor:
             await self.flush_journal()
-        await self._ranges.yield_to_reads()
         return await self._usable_reader().large_keys(cursor, rows_max, bytes_max)
 
     async def rows(self, start: int, end: int, after: tuple[int, bytes] | None, limit: int) -> RowPage:

@@ -35,8 +35,6 @@ READ_ROWS_MAX = 32_768
 """A block ends after this many rows have been read from the database. Rows with a cached summary do not count."""
 UNDECIDED_MAX = 64
 """A block ends with the piece that takes it over this many undecided records, since each needs a read of its own."""
-YIELD_S = 0.5
-"""How long a background scan waits before its next step if a range is being read. Both use the same connection."""
 
 
 class RangeScanner:
@@ -44,22 +42,9 @@ class RangeScanner:
 
     def __init__(self) -> None:
         self.cache = SummaryCache()
-        self._reads_in_progress = 0
-
-    async def yield_to_reads(self) -> None:
-        """Pause a background scan if a range is being read. The pause is bounded, so the scan always makes progress."""
-        if self._reads_in_progress:
-            await asyncio.sleep(YIELD_S)
 
     async def read(self, fetch: Fetch, query: RangeQuery) -> RangeBlock:
         """Return the block for a query. Raises StorageError."""
-        self._reads_in_progress += 1
-        try:
-            return await self._read(fetch, query)
-        finally:
-            self._reads_in_progress -= 1
-
-    async def _read(self, fetch: Fetch, query: RangeQuery) -> RangeBlock:
         if not 0 < query.limit <= min(PIECE_ROWS, query.scan_max):
             return await self._walk(fetch, query)
         block = await _read_live_rows(fetch, query)
