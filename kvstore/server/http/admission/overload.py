@@ -72,14 +72,10 @@ _SINGLE_KINDS = frozenset({"read", "write", "lock"})
 class OverloadRejection(Exception):
     """Raised when admission control rejects a request. The dispatcher turns it into a 503 response."""
 
-    def __init__(self, wait_s: float = 0.0, admission: AdmissionController | None = None) -> None:
+    def __init__(self, wait_s: float = 0.0) -> None:
         super().__init__()
         self.wait_s = wait_s
         """The current latency of this kind of request, which is sent in Retry-After."""
-        self.admission = admission
-        """The admission controller whose concurrency limit was reached, or None if the request was rejected for another
-        reason.
-        """
 
 
 class OverloadController:
@@ -147,7 +143,7 @@ class OverloadController:
             return None
         if admission.is_full(now_s):
             self.rejected["slow"] += 1
-            raise OverloadRejection(admission.expected_s(), admission)
+            raise OverloadRejection(admission.expected_s())
         if kind in _SINGLE_KINDS:
             self.bulk.single_requests += 1
             if now_s - self.bulk.window_start_s >= bulk_pacing.WINDOW_S:
@@ -189,16 +185,6 @@ class OverloadController:
         self.rejected["deadline"] += count
         return False
 
-    def rejects_again(self, admission: AdmissionController, now_s: float) -> bool:
-        """Return whether an overloaded node can reject another request at once, and count the rejection if so.
-
-        That is the case if the concurrency limit is still reached and 503 responses are not being delayed.
-        """
-        if self.rejection_delay.delay_s or not admission.is_full(now_s):
-            return False
-        self.rejected["slow"] += 1
-        self.rejection_delay.on_rejection(now_s)
-        return True
 
 
 class LockWaiters:

@@ -33,9 +33,8 @@ deadline.
 
 
 class CachedRejection(NamedTuple):
-    """A serialized 429 or 503 response that the node can send again to requests with the same method and headers."""
+    """A serialized 429 response that the node can send again to requests with the same method and headers."""
 
-    status: int
     rejects_again: Callable[[float], bool]
     """Returns whether the limit that caused the rejection is still reached at a given time, and counts it if so."""
     parts: list[bytes]
@@ -78,14 +77,13 @@ class RejectionSender:
         is_usable = now_s <= cached.until_s and request.raw_path.startswith(KEYS) and not dispatcher.draining
         if not (is_usable and cached.rejects_again(now_s)):
             return False
-        self._metrics.count_request(request.method, "", cached.status, None)
+        self._metrics.count_request(request.method, "", RATE_LIMITED_STATUS, None)
         response = PrebuiltResponse(dispatcher.next_request_id().encode().join(cached.parts))
         query = request.raw_path.partition("?")[2]
-        is_urgent = query and DELAY_SHARE_MAX * timeout_in_query(query) < WAIT_S_MAX
-        if cached.status == RATE_LIMITED_STATUS and not is_urgent:
-            self._paced.add(partial(on_response, response))
-        else:
+        if query and DELAY_SHARE_MAX * timeout_in_query(query) < WAIT_S_MAX:
             on_response(response)
+        else:
+            self._paced.add(partial(on_response, response))
         return True
 
     def _reject_invalid_token(self, context: RequestContext, error: InvalidToken) -> None:
@@ -107,9 +105,7 @@ class RejectionSender:
             problem = overloaded(OVERLOADED_DETAIL, float(max(1, math.ceil(rejection.wait_s))))
             response = render_problem(problem, self._view, request.method, request.raw_path, context.request_id)
         delay_s = self._overload.rejection_delay.on_rejection(context.started_s)
-        admission = rejection.admission
-        rejects_again = None if admission is None else partial(self._overload.rejects_again, admission)
-        self._send_retry_later(context, response, delay_s, rejects_again)
+        self._send_retry_later(context, response, delay_s, None)
 
     def _send_retry_later(
         self, context: RequestContext, response: Response, delay_s: float, rejects_again: Callable[[float], bool] | None
@@ -147,4 +143,4 @@ class RejectionSender:
             return  # Other routes and other idempotency keys share the parse cache, and must not get this response.
         parts = response.serialize(request).split(context.request_id.encode())
         until_s = context.started_s + CACHED_REJECTION_S
-        request.parse_cache[request.method] = CachedRejection(response.status, rejects_again, parts, until_s)
+        request.parse_cache[request.method] = CachedRejection(rejects_again, parts, until_s)
