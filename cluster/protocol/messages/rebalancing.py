@@ -37,7 +37,7 @@ class ListPartitionReply(msgspec.Struct, frozen=True, array_like=True, gc=False,
     watermark: Ballot
     promise: Ballot
     digest: bytes | None = None
-    """The digest that replaces the rows, if the request asked for one. `rows` is then empty."""
+    """Release 0.2 sends this instead of the rows if the request has `wants_digest`."""
 
 
 class ListPartition(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=53):
@@ -50,7 +50,7 @@ class ListPartition(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=
     after: tuple[int, bytes] | None
     limit: int
     wants_digest: bool = False
-    """True to get a digest instead of the rows. A node before protocol version 11 ignores this and sends the rows."""
+    """Release 0.2 sets this to ask for a digest, but also accepts the rows, which every other release sends."""
 
 
 class FetchStatesReply(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=52):

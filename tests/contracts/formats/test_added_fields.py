@@ -5,11 +5,13 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 
+import pytest
 from msgspec import json, msgpack
 
 from kvstore.api.idempotency.fingerprints import Fingerprints
 from kvstore.backends.engines.idempotency import _StoredRecord
 from kvstore.backends.file import idempotency
+from kvstore.backends.local_ops import unpack_result
 from kvstore.cluster.model.keys import REGISTER_PREFIX
 from kvstore.server.http.idempotency.recorded_responses import _ResponseRecord
 from kvstore.storage.engine import StorageBatch
@@ -31,6 +33,13 @@ def test_pinned_idempotency_record_of_etcd_is_decoded() -> None:
     assert json.decode(written, type=_StoredRecord) == _StoredRecord(
         1, legacy_fingerprint="6c", results=[7], fingerprint="76"
     )
+
+
+@pytest.mark.parametrize(("read_ms", "expires_in"), [(b"", 9.5), (b',"read_ms":1790000000000', 0.0)])
+def test_pinned_value_in_an_idempotency_record_counts_down_if_it_has_a_time(read_ms: bytes, expires_in: float) -> None:
+    written = b'{"key":"k","value":"dg==","version":"01","content_type":"text/plain","expires_in":9.5%b}' % read_ms
+    value = unpack_result(json.decode(written))
+    assert (value.value, value.expires_in) == (b"v", expires_in)
 
 
 def test_file_backend_stores_the_versioned_fingerprint_in_a_second_register(tmp_path: Path) -> None:

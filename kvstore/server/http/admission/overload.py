@@ -186,7 +186,6 @@ class OverloadController:
         return False
 
 
-
 class LockWaiters:
     """Counts and limits the requests that are waiting for a lock at this node."""
 

@@ -30,7 +30,7 @@ async def test_all_pages_are_deleted(node: HttpNode, level: str) -> None:
     assert await remaining_keys(node) == ["q"]
 
 
-async def test_page_that_was_read_ahead_is_left_to_the_next_request(
+async def test_request_that_runs_out_of_time_says_where_to_continue(
     node: HttpNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     delete_all = batch_run.BatchRun.delete_all
@@ -73,5 +73,4 @@ async def test_pages_grow_up_to_their_limit_while_they_are_quick(
     for name, value in {"LIST_LIMIT_MAX": 2, "PAGE_KEYS_MAX": 8, "PAGE_S": 1e6, "PAGE_TIMEOUT_FRACTION": 1e6}.items():
         monkeypatch.setattr(prefixes, name, value)
     assert (await node.request("DELETE", "/v1/kv?prefix=p/&timeout=30s")).json == {"deleted": 25}
-    # The second page is requested before the first has been deleted.
-    assert [call[1].limit for call in node.operations.calls if call[0] == "list"] == [2, 2, 8, 8, 8]
+    assert [call[1].limit for call in node.operations.calls if call[0] == "list"] == [2, 8, 8, 8]
