@@ -64,11 +64,12 @@ class NodeServices:
     def older_members(self, protocol: int) -> list[int]:
         return self.context.peer_health.older_members(self.topology().by_node_id.keys(), protocol)
 
-    async def settled_older_members(self, protocol: int) -> list[int]:
-        """Return older_members() after a short wait for the members that have not reported their version yet."""
+    async def settled_older_members(self, protocol: int) -> tuple[tuple[str, ...], tuple[str, ...]]:
+        """Name the older members, and the live ones that have not reported their version after a short wait."""
         protocols = self.context.peer_health.protocols
         await poll_until(lambda: protocols.keys() >= set(self.older_members(protocol)), PROTOCOL_WAIT_S)
-        return self.older_members(protocol)
+        members, names = set(self.older_members(protocol)), self.topology().names
+        return names(members & protocols.keys()), names(members - protocols.keys())
 
     async def ballots_durable(self) -> None:
         """Wait until the Paxos ballots issued so far may be sent, because an upper bound on them is stored on disk."""

@@ -117,8 +117,12 @@ class TransactionService:
     async def _check_request(self, request: TransactionRequest, deadline_s: float) -> TransactionOutcome | None:
         """Return the reason to reject a transaction before any key is locked, or None if the transaction may run."""
         protocol = max(request.protocol, TRANSACTION_PROTOCOL)  # An older node would return an intent as a value.
-        if self._older_members(protocol) and (older := await self._services.settled_older_members(protocol)):
-            return NotYetSupported(self._services.topology().names(older))
+        if self._older_members(protocol):
+            older, unreported = await self._services.settled_older_members(protocol)
+            if older:
+                return NotYetSupported(older)
+            if unreported:  # After NotYetSupported, a client would retry without its idempotency key.
+                return ReplicasUnavailable(request.needed, 0, (), f"{unreported[0]} has not reported its release yet")
         if request.idempotency_key is not None and (created_ms := request.idempotency_key.created_ms):
             if self._unprepared.is_in_the_future(created_ms):
                 return ReplicasUnavailable(request.needed, 0, (), KEY_FROM_THE_FUTURE)

@@ -138,12 +138,12 @@ class ClusterOperations:
         return self._cluster.policies.table.has_history_under(prefix)
 
     async def members_without(self, protocol: int) -> tuple[Sequence[str], Sequence[str]]:
-        """Return the names of the members that are down, and of those whose peer protocol is below `protocol`."""
-        older = await self._cluster.services.settled_older_members(protocol)
+        """Return the names of the members that are down or silent, and of those whose protocol is below `protocol`."""
+        older, unreported = await self._cluster.services.settled_older_members(protocol)
         topology = self._state.topology()
         is_alive = self._cluster.context.transport.is_alive
         down = [node_id for node_id in topology.by_node_id if not is_alive(node_id)]
-        return topology.names(down), topology.names(older)
+        return topology.names(down) + unreported, older
 
     async def watch(self, prefix: bytes, after: str, watcher: WatchSubscriber, timeout_s: float) -> WatchSubscription:
         """Start sending changes to the keys under a prefix to `watcher`. If `after` is an event id, resume after it.

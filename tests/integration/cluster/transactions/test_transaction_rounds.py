@@ -10,7 +10,8 @@ from kvstore.cluster.coordination.driver import DEADLINE_CHECK_S
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.intents import CommitOrAbort, ResolveIntent
 from kvstore.cluster.model.operations import AppendAction, AtomicOperation, SetAction
-from kvstore.cluster.model.requests import ReadOk
+from kvstore.cluster.model.requests import ReadOk, ReplicasUnavailable
+from kvstore.cluster.protocol.messages.heartbeats import Heartbeat
 from kvstore.cluster.protocol.messages.replication import (
     Accept,
     AcceptMany,
@@ -107,6 +108,19 @@ async def test_operation_is_rejected_until_all_members_have_its_protocol() -> No
     assert cluster.values_on_disk(key) == [b"old"] * 3
     node.peer_health.protocols[2] = LATEST_PROTOCOL
     assert isinstance(await node.transactions.execute(request), TxnCompleted)
+
+
+async def test_member_whose_first_heartbeat_is_late_does_not_count_as_an_older_release() -> None:
+    """A client would give up its idempotency key for an older release, and a lost response would then be unknown."""
+    cluster, keys = await with_two_keys()
+    cluster.network.add_rule(Delivery.SILENT, Heartbeat)
+    await asyncio.sleep(2 * ROUND_TRIP_S)
+    del cluster.nodes[0].peer_health.protocols[2]
+    outcome = await write_new(cluster, keys)
+    assert isinstance(outcome, ReplicasUnavailable)
+    assert "has not reported its release" in outcome.reason
+    cluster.network.heal()
+    assert isinstance(await write_new(cluster, keys), TxnCompleted)
 
 
 @pytest.mark.parametrize(("level", "needed"), [(Level.WEAK, 1), (Level.WEAK, 2), (Level.EVENTUAL, 1)])
