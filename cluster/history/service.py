@@ -51,9 +51,9 @@ class HistoryService:
         """
         current = await self._keys.read(key, timeout_s)  # A history that is read later is at least as new.
         history, _ = await self._keys.read_history(key, timeout_s)
-        if not history.entries and not self._policies.table.policy_of(key).keep_versions:
-            return None
         timeline = await self._timeline(history, current, timeout_s)
+        if not timeline.recorded and not self._policies.table.policy_of(key).keep_versions:
+            return None
         page: list[Entry] = []
         size = 0
         for entry in timeline.entries:

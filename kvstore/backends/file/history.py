@@ -78,10 +78,10 @@ class FileHistory:
         return await self._call.read(read_entry)
 
     def _timeline_of(self, file: ReadTransaction, key: bytes) -> Timeline:
-        history = read_history(file, key)
-        if not history.entries and not read_policies(file).of(key).keep_versions:
+        timeline = self._timeline(file, read_history(file, key), live_record(file, key, self._now_ms()))
+        if not timeline.recorded and not read_policies(file).of(key).keep_versions:
             raise _no_history_error()
-        return self._timeline(file, history, live_record(file, key, self._now_ms()))
+        return timeline
 
     def _recorded_entries(self, file: ReadTransaction, history: History, at_ms: int = -1) -> list[Entry]:
         """Return the entries within the limits. The key is read only if it can have changed without a record."""

@@ -100,6 +100,16 @@ def test_old_entries_are_removed_by_number_and_by_age(db, prefix):
     wait_until(lambda: texts(db, prefix) == [f"3{LARGE}"], "the replaced entry to expire", 30)
 
 
+def test_history_that_has_aged_out_is_not_found_once_its_policy_is_removed(db, prefix):
+    db.set_policy(prefix, keep_for=0.2)
+    db.put(prefix, "value")
+    db.delete(prefix)
+    wait_until(lambda: not texts(db, prefix), "the history to age out", 30)
+    db.remove_policy(prefix)
+    with pytest.raises(kvstore.NotFound):
+        texts(db, prefix)
+
+
 def test_erase_keeps_the_current_value_and_a_removed_policy_keeps_the_history(db, prefix):
     with pytest.raises(kvstore.NotFound, match="policy set"):
         texts(db, prefix)
