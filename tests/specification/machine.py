@@ -161,6 +161,8 @@ class Machine(RuleBasedStateMachine):
         for entry, shown in zip(entries, found, strict=True):
             if entry.is_recorded:
                 self._check_time(entry, shown.time.timestamp())
+            elif self.store.is_cluster:
+                self.model.dates[entry.version] = shown.time.timestamp()
 
     def _check_time(self, entry: Change, time: float) -> None:
         self.compare("history.time", entry.commit.time, time)

@@ -39,6 +39,8 @@ class History(Keys):
     def __init__(self, now: float) -> None:
         super().__init__(now)
         self.histories: dict[str, KeyHistory] = defaultdict(KeyHistory)
+        self.dates: dict[Version, float] = {}
+        """The times that a cluster has shown for unrecorded values. They come from the versions, and can be early."""
         self._lasted_until: dict[int, float] = {}
         """For the index of each state, the last time at which the store had it."""
 
@@ -111,7 +113,7 @@ class History(Keys):
             return [(entry, float("inf")) for entry in entries]
         newest = entries[0]
         ended = [newest.commit.time if newest.value is None else newest.expires_at or float("inf")]
-        ended += [newer.commit.time for newer, _ in pairwise(entries)]
+        ended += [self.dates.get(newer.version, newer.commit.time) for newer, _ in pairwise(entries)]
         return [(entry, time + policy.keep_for) for entry, time in zip(entries, ended, strict=True)]
 
     def history(self, key: str) -> list[Change]:
@@ -124,6 +126,8 @@ class History(Keys):
         """Return the recorded entries in key order. A value that is older than the policy has none until it changes."""
         keys = sorted(key for key in self.state.values if key.startswith(prefix))
         entries = [entry for key in keys for entry in self.histories[key].recorded]
+        if since:
+            entries = [entry for entry in entries if self.dates.get(entry.version, since.time) >= since.time]
         return [entry for entry in entries if not since or entry.commit.index > since.index]
 
     def erase_history(self, key: str) -> int:
