@@ -29,6 +29,8 @@ class KeyHistory:
     """The entries that are still kept, newest first."""
     lost_before: int = 0
     """The entries for the states before this index have exceeded a limit, or were erased."""
+    has_aged_out: bool = False
+    """True if the entry for the key's absence has exceeded `keep_for`. It is the entry for all times until a change."""
     erased: set[Commit] = field(default_factory=set)
     """The commits of the values that outlived an erasure, after which the store no longer knows their owners."""
     restored: tuple[float, Change | None] | None = None
@@ -74,7 +76,10 @@ class History(Keys):
     def commit(self, changes: dict[str, Change]) -> None:
         for key in filter(self.state.history_policy, changes):
             changes[key] = replace(changes[key], is_recorded=True)
-            self.histories[key].recorded = [changes[key], *self.entries(key)]
+            history = self.histories[key]
+            history.recorded = [changes[key], *self.entries(key)]
+            if history.has_aged_out:
+                history.lost_before, history.has_aged_out = len(self.states), False
         super().commit(changes)
         self.trim()
 
@@ -102,6 +107,7 @@ class History(Keys):
             if len(kept) < len(entries):
                 history.lost_before = max(history.lost_before, (kept or entries)[-1 if kept else 0].commit.index)
                 history.recorded = [entry for entry in history.recorded if entry in kept]
+                history.has_aged_out = not kept
 
     def _lifetimes(self, key: str) -> list[tuple[Change, float]]:
         """Return each entry with the time at which it ages out: `keep_for` after it was replaced.
