@@ -197,8 +197,8 @@ loadtest: $(VENV)/.develops
 convergence: $(VENV)/.develops
 	$(BIN)/python -m tests.e2e.cluster.convergence
 
-# Compares each kind of store with the reference model, in about half an hour. EXAMPLES scales that part. Then it runs
-# the long fault-injection tests. They take about 100 minutes on two cores, and start with random schedules of the
+# Compares each kind of store with the reference model, in about 20 minutes. EXAMPLES scales that part. Then it runs
+# the long fault-injection tests. They take over two hours on two cores, and start with random schedules of the
 # protocol's pure parts and crashes at each step of a membership change. Then, within MINUTES, they run simulator seeds,
 # check that the simulator detects deliberate bugs, and run every workload under every fault on real processes. A table
 # of results is printed at the end. For a short run:
