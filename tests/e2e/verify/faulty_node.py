@@ -169,13 +169,15 @@ class FaultyNode:
         async with self._session.get(self._target + request.raw_path) as response:
             forwarded = web.StreamResponse(status=response.status, headers={"Content-Type": response.content_type})
             await forwarded.prepare(request)
-            previous_event = b""
+            previous_events: dict[str | None, bytes] = {}
             while block := await response.content.readuntil(b"\n\n"):
                 if b"data:" not in block:
                     await forwarded.write(block)
                 elif not self._injects("lost-event"):
-                    await forwarded.write(block + previous_event * self._injects("late-event"))
-                    previous_event = block
+                    key = json.loads(block.partition(b"data:")[2].partition(b"\n")[0]).get("key")
+                    previous = previous_events.get(key, b"")  # Repeating an event of another key would be harmless.
+                    await forwarded.write(block + previous * bool(key and previous and self._injects("late-event")))
+                    previous_events[key] = block
         return forwarded
 
     def _injects(self, bug: str) -> bool:
