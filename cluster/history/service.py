@@ -50,7 +50,7 @@ class HistoryService:
         A `below` of 0 starts at the newest entry. Return None if the key has no policy and no history.
         """
         current = await self._keys.read(key, timeout_s)  # A history that is read later is at least as new.
-        history, _ = await self._keys.read_history(key, timeout_s)
+        history, head_version = await self._keys.read_history(key, timeout_s)
         timeline = await self._timeline(history, current, timeout_s)
         if not timeline.recorded and not self._policies.table.policy_of(key).keep_versions:
             return None
@@ -64,6 +64,8 @@ class HistoryService:
             if (value := await self._value_of(timeline, entry, timeout_s)) is not None or entry.size is None:
                 page.append(replace(entry, value=value))
                 size += entry.size or 0
+            elif (await self._keys.read_history(key, timeout_s))[1] != head_version:
+                break  # The entry was removed during this read, and so were all older ones.
         return page, 0
 
     async def is_owned(self, key: bytes, timeout_s: float) -> bool:

@@ -49,6 +49,23 @@ async def test_values_are_deleted_with_their_entries() -> None:
     assert await stored(cluster) == []
 
 
+async def test_read_that_an_erasure_overtakes_has_no_gaps(monkeypatch: pytest.MonkeyPatch) -> None:
+    """An erasure takes large values away from a read, but not the deletions, which are in the head."""
+    cluster = await with_policy(Policy(keep_versions=10))
+    for letter in (b"a", None, b"b", None):
+        await write(cluster, letter)
+    history = cluster.nodes[0].history
+    value_of = history._value_of
+
+    async def erase_first(*arguments):
+        await cluster.nodes[1].history.erase(KEY, 5.0)
+        return await value_of(*arguments)
+
+    monkeypatch.setattr(history, "_value_of", erase_first)
+    entries, _ = await history.entries(KEY, 0, None, 10, 5.0)
+    assert [entry.size for entry in entries] == [None]
+
+
 async def test_entry_is_kept_for_its_time_after_it_was_replaced() -> None:
     cluster = await with_policy(Policy(keep_versions=10, keep_for_ms=2_000))
 
