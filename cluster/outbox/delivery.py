@@ -256,11 +256,18 @@ class Delivery:
                 if outbox.changes or self._now_ms() - BASE_MS_MIN < unix_ms_of(version) <= self._now_ms():
                     continue
                 with suppress(_Failed):
-                    (record,) = await self._read([key], Level.WEAK) if version else (None,)
-                    if version and record is None:  # The key's tombstone may have been purged.
-                        version = NONE if await self._read([key], Level.STRONG) == [None] else version
-                    if (record.version if record else NONE) >= version and outbox.base is base and not outbox.changes:
+                    if (not version or await self._has(key, version)) and outbox.base is base and not outbox.changes:
                         self._store.forget(key)
+
+    async def _has(self, key: bytes, version: int) -> bool:
+        """Return True if a replica has at least this version. That must be this node's replica, if it has one."""
+        found = await self._read_key(ReadRequest(key, Level.WEAK, 1, TIMEOUT_S, ignores_intent=True))
+        topology, node_id = self._services.topology(), self._services.node_id
+        is_replica = node_id in topology.replicas_of(key)
+        if not isinstance(found, ReadOk) or (is_replica and topology.name_of(node_id) not in found.replicas):
+            return False
+        # Without a record, the key's tombstone may have been purged.
+        return found.record.version >= version if found.record else await self._read([key], Level.STRONG) == [None]
 
     async def _read(self, keys: Sequence[bytes], level: Level) -> list[Record | None]:
         needed = self._services.topology().majority if level is Level.STRONG else 1

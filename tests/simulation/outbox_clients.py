@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 from kvstore.cluster.membership.steps import Replace
 from kvstore.cluster.model.consistency import Level, majority
-from kvstore.cluster.model.intents import intent_of
+from kvstore.cluster.model.intents import intent_of, visible_record
 from kvstore.cluster.model.operations import AddAction, AppendAction, OperationResult
 from kvstore.cluster.model.outbox import ChangeRequest
 from kvstore.cluster.model.requests import ReadOk, ReadRequest, Unknown
@@ -70,7 +70,7 @@ class OutboxClient(SimulatedClient):
         if isinstance(outcome, OperationResult):
             change.acknowledged_s = self.loop.time()
             if outcome.returned_value is not None:
-                self._check_estimate(host, key, change.start_s, outcome.returned_value.value)
+                self._check_estimate(host, key, change.start_s, outcome.returned_value.value, ())
         else:
             change.may_be_applied = isinstance(outcome, Unknown | ConnectionBroken)
 
@@ -80,16 +80,23 @@ class OutboxClient(SimulatedClient):
         if isinstance(
             found := await self.call(host, lambda node: node.router.read(request), request.timeout_s), ReadOk
         ):
-            self._check_estimate(host, key, start_s, found.record and found.record.value)
+            self._check_estimate(host, key, start_s, found.record and found.record.value, found.replicas)
 
-    def _check_estimate(self, host: int, key: str, start_s: float, value: bytes | None) -> None:
-        """A node's estimate has each change at most once. If the node is a replica, it has all of the node's own."""
+    def _check_estimate(self, host: int, key: str, start_s: float, value: bytes | None, asked: tuple[str, ...]) -> None:
+        """A node's estimate has each change at most once. If the node is a replica, it has all of the node's own.
+
+        A change that has reached the node's replica may be missing if the node asked another one, which is behind.
+        `asked` has the replicas that answered, if the response names them.
+        """
         if any(lost_key is None for _, _, lost_key in self.world.state_losses):
             return  # An old copy of an outbox shows delivered changes again until it has read its markers.
         numbers = numbers_in(key, value)
         if len(set(numbers)) < len(numbers):
             raise Violation(f"n{host} counts a change of {key} twice: {numbers}")
         if self.options.hosts == self.n and not self.world.state_losses and not self.options.operators:
+            if f"n{host}" not in asked:
+                stored = visible_record(self.world.stored_record(host, key.encode()))
+                numbers += numbers_in(key, stored and stored.value)
             for number, change in enumerate(self.world.changes):
                 if (
                     (change.key, change.host) == (key, host)

@@ -377,7 +377,7 @@ class SimulatedWorld:
         keys = sorted({key for machine in self.machines for key in machine.directory.states})
         for key in keys:
             node_ids = self.topology.replicas_of(key)
-            stored = {node_id: self._stored_record(node_id, key) for node_id in node_ids}
+            stored = {node_id: self.stored_record(node_id, key) for node_id in node_ids}
             watermark = max(self._gc_watermark(node_id, key) for node_id in node_ids)
             counted = {
                 node_id: structs.replace(record, requests=None)  # Replicas may have inherited different requests.
@@ -395,7 +395,7 @@ class SimulatedWorld:
                 return f"the transaction record {key!r} still has open intents"
         return ""
 
-    def _stored_record(self, node_id: int, key: bytes) -> Record | None:
+    def stored_record(self, node_id: int, key: bytes) -> Record | None:
         state = self.machine_of(node_id).directory.states.get(key)
         return state.record if state is not None else None
 
@@ -408,7 +408,7 @@ class SimulatedWorld:
     def final_record(self, key: str) -> tuple[Record | None, int]:
         """Return the key's record after the replicas have converged, and their highest GC watermark."""
         node_ids = self.topology.replicas_of(key.encode())
-        return self._stored_record(node_ids[0], key.encode()), max(
+        return self.stored_record(node_ids[0], key.encode()), max(
             self._gc_watermark(node_id, key.encode()) for node_id in node_ids
         )
 
