@@ -104,6 +104,7 @@ def check_run(world: SimulatedWorld) -> None:
     """Run all checks on a finished run, and raise Violation for the first one that fails."""
     world.locks.check()
     world.epochs.check()
+    world.history.resolve_versions()
     for key, operations in sorted(world.history.by_key().items()):
         _check_values_were_written(key, operations)
         _check_versions_identify_values(world, key, operations)

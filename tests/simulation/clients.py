@@ -412,10 +412,7 @@ class SimulatedClient:
         elif isinstance(outcome, Conflict):
             if outcome.version is not None and outcome.version == condition.version:
                 raise Violation(f"{self.name} got a conflict on {operation.key} with the very version that it expected")
-            if outcome.version is None:
-                seen = None
-            else:
-                seen = self.history.values.get((operation.key, outcome.version), f"?{outcome.version}")
+            seen = None if outcome.version is None else self.history.value_of(operation.key, outcome.version)
             self.queue_tickets[operation.key] = outcome.queue_ticket
             self._end(operation, host, "conflict", seen, f"fence {outcome.fence}" if outcome.fence else "")
             if outcome.fence:

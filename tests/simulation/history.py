@@ -80,6 +80,17 @@ class OperationHistory:
                 f"{other.process}, and {operation.kind} {operation.value} of {operation.process}"
             )
 
+    def value_of(self, key: str, version: int) -> str:
+        """Return the value of a key's version, or "?" and the version if no accept or response has shown it yet."""
+        write = self.writes.get((key, version))
+        return self.values.get((key, version)) or (write and write.value) or f"?{version}"
+
+    def resolve_versions(self) -> None:
+        """Look up the values that were unknown. A transaction can write a key twice, and sends only the last value."""
+        for operation in self.operations:
+            if operation.seen and operation.seen.startswith("?"):
+                operation.seen = self.value_of(operation.key, int(operation.seen[1:]))
+
     def by_key(self) -> dict[str, list[ClientOperation]]:
         """Return the operations of each key, ordered by their start."""
         keys: defaultdict[str, list[ClientOperation]] = defaultdict(list)
