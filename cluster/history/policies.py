@@ -103,7 +103,7 @@ class Policies:
             await asyncio.sleep(REFRESH_INTERVAL_S if is_read else RETRY_S if self.is_loaded else FIRST_RETRY_S)
 
     async def handle(self, request: AdoptPolicies, respond: Respond, token: int) -> None:
-        if await self.refresh():
+        if await self.refresh(REFRESH_INTERVAL_S):  # On a slow network, several short reads would all time out.
             await self._services.commits.wait(self._services.commits.ticket)
             respond(token, PoliciesAdopted(self._services.topology().epoch))
         else:
@@ -135,11 +135,13 @@ class Policies:
         """Make all members adopt the stored table. Return the names of those that have not confirmed it in time."""
         now_s = self._services.context.clock.monotonic_s
         deadline_s = now_s() + timeout_s
+        confirmed: set[int] = set()
         while True:
             topology = self._services.topology()
-            replies = await self._services.broadcast(topology.by_node_id, AdoptPolicies(), deadline_s - now_s())
+            asked = sorted(topology.by_node_id.keys() - confirmed)
+            replies = await self._services.broadcast(asked, AdoptPolicies(), deadline_s - now_s())
             adopted = {node_id: reply.epoch for node_id, reply in replies.items() if isinstance(reply, PoliciesAdopted)}
-            confirmed = {node_id for node_id, epoch in adopted.items() if epoch <= topology.epoch}
+            confirmed |= {node_id for node_id, epoch in adopted.items() if epoch <= topology.epoch}
             missing = topology.names(replies.keys() - confirmed)
             if not missing or now_s() + 2 * RETRY_S > deadline_s:
                 return missing
