@@ -7,7 +7,7 @@ from collections.abc import Iterable
 
 from kvstore.backends.arguments import to_seconds
 from kvstore.backends.credentials import Credentials, File
-from kvstore.backends.store import TIMEOUT_S
+from kvstore.backends.store import TIMEOUT_S, Store
 from kvstore.client.async_client import AsyncClient
 from kvstore.client.stores import resolve_address, resolve_follow_members, store_for_address
 from kvstore.client.sync.client import Client
@@ -66,14 +66,7 @@ def connect(
         ValueError: An address or an environment variable is invalid, or a token or TLS file cannot be used.
     """
     credentials = Credentials.resolve(os.environ, token=token, token_file=token_file, ca=ca, cert=cert, key=key)
-    store = store_for_address(
-        resolve_address(endpoints, os.environ, credentials),
-        credentials,
-        timeout_s=to_seconds("timeout", timeout),
-        routing=routing,
-        idempotent=idempotent,
-        follow_members=resolve_follow_members(follow_members, os.environ),
-    )
+    store = _create_store(endpoints, credentials, timeout, follow_members, routing=routing, idempotent=idempotent)
     return Client(store, consistency=consistency)
 
 
@@ -128,12 +121,17 @@ def connect_async(
         ValueError: An address or an environment variable is invalid, or a token or TLS file cannot be used.
     """
     credentials = Credentials.resolve(os.environ, token=token, token_file=token_file, ca=ca, cert=cert, key=key)
-    store = store_for_address(
-        resolve_address(endpoints, os.environ, credentials),
-        credentials,
-        timeout_s=to_seconds("timeout", timeout),
-        routing=routing,
-        idempotent=idempotent,
-        follow_members=resolve_follow_members(follow_members, os.environ),
-    )
+    store = _create_store(endpoints, credentials, timeout, follow_members, routing=routing, idempotent=idempotent)
     return AsyncClient(store, consistency=consistency)
+
+
+def _create_store(
+    endpoints: str | Iterable[str] | None,
+    credentials: Credentials,
+    timeout: Duration,
+    follows: bool | None,
+    **options: bool,
+) -> Store:
+    address, timeout_s = resolve_address(endpoints, os.environ, credentials), to_seconds("timeout", timeout)
+    follow_members = resolve_follow_members(follows, os.environ)
+    return store_for_address(address, credentials, timeout_s=timeout_s, follow_members=follow_members, **options)

@@ -83,13 +83,11 @@ class BulkWriter(Generic[Write, Operation]):
         settled: list[Outcome[Write, Operation]] = []
         failed: list[tuple[Write, KvstoreError]] = []
         for write, operation, result in zip(batch, operations, await self.send(operations), strict=True):
-            if isinstance(result, KvstoreError) and not self._can_settle(result):
+            can_settle = isinstance(result, self.expected) and not isinstance(result, self.retries.transient)
+            if isinstance(result, KvstoreError) and not can_settle:
                 failed.append((write, result))
             else:
                 settled.append((write, operation, result))
         if not settled:
             raise failed[0][1]
         return settled, [write for write, _ in failed]
-
-    def _can_settle(self, error: KvstoreError) -> bool:
-        return isinstance(error, self.expected) and not isinstance(error, self.retries.transient)
