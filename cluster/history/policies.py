@@ -3,7 +3,7 @@
 A write only consults the copy, so a node without a majority still serves weak writes. That is safe because a change is
 reported as done only after every member has the new table on its disk. A node with a new data directory reads the table
 before its first write. After any other start, strong writes try to read it first, because the node may have missed a
-change while it was not a member.
+change while it was not a member. For the same reason, nothing reads or trims a history until then.
 """
 
 from __future__ import annotations
@@ -81,9 +81,18 @@ class Policies:
     async def refresh(self, timeout_s: float = READ_TIMEOUT_S) -> bool:
         """Read the table and adopt it. Return False if no majority of its replicas replied."""
         try:
-            record = await self._registers.keys.read(POLICIES_KEY, timeout_s)
+            await self._read(timeout_s)
         except NotChanged:
             return False
+        return True
+
+    async def require_current(self, timeout_s: float) -> None:
+        """Read the table unless the node has done so since it started. Raises NotChanged."""
+        if not self.is_current:
+            await self._read(timeout_s)
+
+    async def _read(self, timeout_s: float) -> None:
+        record = await self._registers.keys.read(POLICIES_KEY, timeout_s)
         version, value = (record.version, record.value or b"") if record else (0, b"")
         if version >= self._version:
             self._version = version
@@ -95,7 +104,6 @@ class Policies:
                     self._on_change()
         self.is_current = True
         self._update_prefixes()
-        return True
 
     async def run(self) -> None:
         while True:

@@ -49,6 +49,7 @@ class HistoryService:
 
         A `below` of 0 starts at the newest entry. Return None if the key has no policy and no history.
         """
+        await self._policies.require_current(timeout_s)
         current = await self._keys.read(key, timeout_s)  # A history that is read later is at least as new.
         history, head_version = await self._keys.read_history(key, timeout_s)
         timeline = await self._timeline(history, current, timeout_s)
@@ -113,6 +114,7 @@ class HistoryService:
 
         Only the head competes with the key's writers. Repeating an interrupted call deletes what has remained.
         """
+        await self._policies.require_current(timeout_s)
         while True:
             history, version = await self._keys.read_history(key, timeout_s)
             erased = history.erased().encode()
@@ -139,6 +141,7 @@ class HistoryService:
     async def _histories(
         self, prefix: bytes, after: bytes, timeout_s: float
     ) -> tuple[list[History], bytes | None] | None:
+        await self._policies.require_current(timeout_s)
         found = await self._keys.page(history_prefix(prefix), HISTORY_PREFIX + after if after else None, timeout_s)
         if not (after or found.entries or found.next_after or self._policies.table.has_history_under(prefix)):
             return None
