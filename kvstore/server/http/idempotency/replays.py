@@ -50,9 +50,8 @@ def replaying(look_up: Lookup) -> Callable[[RequestContext, KvstoreError], Await
     """Return a function that gives a rejected retry the stored response of its first attempt, or else the rejection."""
 
     async def replay(context: RequestContext, rejection: KvstoreError) -> Response:
-        if context.idempotency.has_record or not (
-            rejection.code in _TEMPORARY or rejection.code in _PERSISTENT or _rejects_idempotency_key(rejection)
-        ):
+        rejects_key = rejection.code == "bad-parameter" and rejection.fields.get("parameter") == "idempotency"
+        if context.idempotency.has_record or not (rejection.code in _TEMPORARY | _PERSISTENT or rejects_key):
             raise rejection
         assert context.route is not None
         topology = context.service.view.topology
@@ -99,7 +98,3 @@ async def read_record(context: RequestContext, register: bytes) -> ReadOk:
     if found.record is None or found.record.value is None:
         raise NoRecord
     return found
-
-
-def _rejects_idempotency_key(rejection: KvstoreError) -> bool:
-    return rejection.code == "bad-parameter" and rejection.fields.get("parameter") == "idempotency"
