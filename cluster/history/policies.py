@@ -3,7 +3,7 @@
 A write only consults the copy, so a node without a majority still serves weak writes. That is safe because a change is
 reported as done only after every member has the new table on its disk. A node with a new data directory reads the table
 before its first write. After any other start, strong writes try to read it first, because the node may have missed a
-change while it was not a member. For the same reason, nothing reads or trims a history until then.
+change while it was not a member. Reads, erasures and sweeps of history fail unless they can read it.
 """
 
 from __future__ import annotations

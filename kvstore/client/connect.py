@@ -129,9 +129,9 @@ def _create_store(
     endpoints: str | Iterable[str] | None,
     credentials: Credentials,
     timeout: Duration,
-    follows: bool | None,
+    follow_members: bool | None,
     **options: bool,
 ) -> Store:
     address, timeout_s = resolve_address(endpoints, os.environ, credentials), to_seconds("timeout", timeout)
-    follow_members = resolve_follow_members(follows, os.environ)
+    follow_members = resolve_follow_members(follow_members, os.environ)
     return store_for_address(address, credentials, timeout_s=timeout_s, follow_members=follow_members, **options)
