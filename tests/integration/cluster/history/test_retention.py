@@ -7,6 +7,7 @@ import asyncio
 import pytest
 
 from kvstore.cluster.history.enforcement import PolicyEnforcer
+from kvstore.cluster.history.policies import Policies
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.history import HISTORY_PREFIX, VALUE_PREFIX, History
 from kvstore.cluster.model.intents import CommitOrAbort
@@ -15,7 +16,7 @@ from kvstore.cluster.model.policies import Policy
 from kvstore.cluster.model.requests import ListRequest, WriteOk, WriteRequest
 from kvstore.cluster.protocol.versions import HISTORY_PAGES_PROTOCOL, POLICY_PROTOCOL
 from tests.integration.cluster.transactions.test_transaction_rounds import hold_back
-from tests.support.in_process_cluster import Cluster, form_cluster, until
+from tests.support.in_process_cluster import Cluster, Node, form_cluster, until
 
 KEY = b"config/key"
 
@@ -136,3 +137,41 @@ async def test_erasure_that_loses_its_quorum_halfway_has_an_unknown_outcome(meth
     node.coordinator.write = write_and_lose_quorum
     with pytest.raises(MayBeChanged):
         await (node.history.erase(KEY, 5.0) if method == "erase" else node.history.erase_prefix(b"config/", b"", 5.0))
+
+
+@pytest.fixture
+async def missed_change(monkeypatch: pytest.MonkeyPatch) -> tuple[Cluster, Node]:
+    """Return a cluster with three entries, and a node that has just started with an outdated limit of one entry."""
+    cluster = await with_policy(Policy(keep_versions=1))
+    directory = await cluster.kill(2)
+    await cluster.nodes[0].policies.change(b"config/", Policy(keep_versions=10), 5.0)
+    assert await cluster.nodes[0].policies.announce(1.0) == ("n2",)
+    for letter in (b"a", b"b", b"c"):
+        await write(cluster, letter)
+    monkeypatch.setattr(Policies, "run", lambda _: asyncio.Event().wait())  # The background read comes too late.
+    node = await cluster.start_node(2, directory)
+    await until(lambda: not node.health.flags)
+    assert node.policies.table.policy_of(KEY).keep_versions == 1
+    return cluster, node
+
+
+async def test_node_that_missed_a_policy_change_reads_all_entries(missed_change: tuple[Cluster, Node]) -> None:
+    entries, _ = await missed_change[1].history.entries(KEY, 0, None, 10, 5.0)
+    assert [entry.value[:1] for entry in entries] == [b"c", b"b", b"a"]
+
+
+async def test_node_that_missed_a_policy_change_lists_all_changes(missed_change: tuple[Cluster, Node]) -> None:
+    changes, _ = await missed_change[1].history.changes(b"config/", 0, b"", 5.0)
+    assert len(changes) == 3
+
+
+async def test_node_that_missed_a_policy_change_counts_all_erased_entries(missed_change: tuple[Cluster, Node]) -> None:
+    assert await missed_change[1].history.erase(KEY, 5.0) == 3
+
+
+async def test_sweep_of_a_node_that_missed_a_policy_change_keeps_all_entries(
+    missed_change: tuple[Cluster, Node],
+) -> None:
+    cluster, node = missed_change
+    await node.history.cleaner.sweep()
+    assert await stored(cluster) == [b"a", b"b", b"c"]
