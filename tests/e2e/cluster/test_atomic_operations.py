@@ -57,6 +57,7 @@ def test_atomic_operations_keep_the_ttl_and_touch_replaces_it(send: Send) -> Non
 
 
 @pytest.mark.extended
+@pytest.mark.alone  # On a busy machine, admission control rejects requests that wait for a hot key.
 def test_concurrent_atomic_operations_are_each_applied_once(send: Send) -> None:
     def apply_operations(number: int) -> tuple[Any, Any]:
         idempotency = [{"Idempotency-Key": f"{kind}{number}"} if number % 4 else {} for kind in "abc"]

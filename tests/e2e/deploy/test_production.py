@@ -73,7 +73,8 @@ def test_guide_yields_an_authenticated_monitored_and_backed_up_cluster(shell: Sh
 
 
 @pytest.mark.extended
-@pytest.mark.timeout(1_500)  # Sixteen nodes share the cores. The test takes five minutes beside one busy process.
+@pytest.mark.alone  # Its sixteen nodes need both cores to meet the default timeouts of the commands.
+@pytest.mark.timeout(600)
 @pytest.mark.cluster
 @pytest.mark.skipif(sys.platform != "linux", reason="the guide is written for Linux")
 def test_machines_grow_to_four_nodes_restart_and_are_replaced_under_load(shell: Shell, tmp_path: Path) -> None:
