@@ -107,8 +107,7 @@ class Queries:
     async def _read(self, query: Query) -> Result:
         """Return the result of a read that starts after this call, because an earlier one could miss a write."""
         if (task := self._queued.get(query)) is None:
-            task = self._queued[query] = asyncio.ensure_future(self._run(query))
-            task.add_done_callback(_ignore_error)
+            task = self._queued[query] = start_task(self._run(query))
         return await asyncio.shield(task)
 
     async def _run(self, query: Query) -> Result:
@@ -151,8 +150,7 @@ class Queries:
 @contextmanager
 def _running(work: Awaitable[T]) -> Iterator[asyncio.Future[T]]:
     """Run the work as a task, and cancel it at the end of the block."""
-    task = asyncio.ensure_future(work)
-    task.add_done_callback(_ignore_error)
+    task = start_task(work)
     try:
         yield task
     finally:
@@ -163,7 +161,8 @@ async def _read_weak(query: Query) -> Result:
     return replace(await query.read("weak"), is_stale=True)
 
 
-def _ignore_error(task: asyncio.Future[T]) -> None:
-    """Keep asyncio from logging the error of a read whose callers have left."""
-    if not task.cancelled():
-        task.exception()
+def start_task(work: Awaitable[T]) -> asyncio.Future[T]:
+    """Start a task whose error asyncio does not log if the callers have left."""
+    task = asyncio.ensure_future(work)
+    task.add_done_callback(lambda done: done.cancelled() or done.exception())
+    return task

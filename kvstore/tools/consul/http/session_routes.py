@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import time
 from collections.abc import Awaitable, Callable, Hashable
@@ -14,7 +15,7 @@ from aiohttp import web
 from kvstore.errors import KvstoreError
 from kvstore.tools.consul.errors import GatewayError
 from kvstore.tools.consul.http import parsing, responses
-from kvstore.tools.consul.http.queries import Queries, Query, Result, digest_index
+from kvstore.tools.consul.http.queries import Queries, Query, Result, digest_index, start_task
 from kvstore.tools.consul.http.watches import Scope
 from kvstore.tools.consul.settings import Settings
 from kvstore.tools.consul.store.sessions import Session, Sessions
@@ -70,7 +71,8 @@ class SessionRoutes:
     async def destroy(self, request: web.Request, session_id: str) -> web.Response:
         """End a session, and release or delete its keys."""
         session_id = parsing.session_id(session_id)
-        await self._sessions.destroy(session_id)
+        # Consul's Go client sends this request in the background, and its program often exits without waiting.
+        await asyncio.shield(start_task(self._sessions.destroy(session_id)))
         with suppress(GatewayError, KvstoreError):  # The session has ended, and the sweeper will retry its keys.
             await self._sweeper.sweep(session_id)
         return responses.json_response(request, True)

@@ -160,6 +160,17 @@ def test_waiters_are_bounded_and_a_disconnect_frees_a_place(endpoints):
         wait_until(lambda: gateway.get(query).status == 404, "the place is free")
 
 
+def test_a_session_is_destroyed_although_its_caller_does_not_wait(endpoints):
+    with GatewayProcess(endpoints) as gateway:
+        for number in range(10):
+            session = gateway.new_session()
+            assert gateway.put(f"kv/left/{number}?acquire={session}") is True
+            with socket.create_connection(("127.0.0.1", gateway.port)) as caller:
+                caller.sendall(f"PUT /v1/session/destroy/{session} HTTP/1.1\r\nHost: localhost\r\n\r\n".encode())
+        wait_until(lambda: gateway.get("session/list").json() == [], "the sessions have ended")
+        assert ["Session" in entry for entry in gateway.get("kv/left/?recurse").json()] == [False] * 10
+
+
 @pytest.mark.parametrize(
     ("flags", "reason"),
     [

@@ -60,7 +60,8 @@ class ConsulCli:
         assert sorted(self.lines("holders")) == sorted(
             f"{event} {number}" for event in ("enter", "leave") for number in range(contenders)
         )
-        assert self._sessions(prefix) == 0
+        # `consul lock` destroys its session in the background, and may exit before it has sent the request.
+        wait_until(lambda: self._sessions(prefix) == 0, "every session to be destroyed or to expire")
         return max(itertools.accumulate(1 if line.startswith("enter") else -1 for line in self.lines("holders")))
 
     def _entered(self) -> list[int]:
