@@ -62,7 +62,7 @@ class Queries:
     def __init__(self, quorum: Quorum, watches: Watches) -> None:
         self._quorum = quorum
         self._watches = watches
-        self._queued: dict[Query, asyncio.Task[Result]] = {}
+        self._queued: dict[Query, asyncio.Future[Result]] = {}
         """The reads that have not started yet, which further requests can therefore share."""
         self._turns: WeakValueDictionary[Query, asyncio.Lock] = WeakValueDictionary()
 
