@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import signal
 import statistics
 import subprocess
 import sys
 import time
+import tracemalloc
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack
@@ -36,6 +38,23 @@ def restart_and_wait(cluster: ClusterHarness, clients: dict[str, Client], name: 
 
 
 # -- keys and values -----------------------------------------------------------------------------------------------
+
+
+async def test_sent_values_are_freed_without_the_garbage_collector(cluster3: ClusterHarness) -> None:
+    """Large requests create few objects, so a restore can send a gigabyte between two collections."""
+    batches, value_bytes = 20, 200_000
+    async with kvstore.connect(cluster3.endpoints, timeout=30) as client:
+        await client.put_many({"freed": b""})
+        gc.disable()
+        tracemalloc.start()
+        try:
+            for _ in range(batches):
+                await client.put_many({"freed": bytes(value_bytes)})
+            held_bytes, _ = tracemalloc.get_traced_memory()
+        finally:
+            tracemalloc.stop()
+            gc.enable()
+    assert held_bytes < batches * value_bytes / 2
 
 
 @pytest.mark.parametrize("level", ["strong", "weak", "eventual"])

@@ -65,6 +65,7 @@ class NodeChoice:
 
     async def stop(self) -> None:
         await self._probes.stop()
+        del self._probes  # This reference cycle would keep the request's body until the next garbage collection.
 
     def _endpoints(self) -> list[str]:
         if self._policy.only_endpoint is not None:
@@ -80,15 +81,14 @@ class NodeChoice:
         return self._pool.liveness.responded_recently(endpoint) and (follower is None or follower.is_verified(endpoint))
 
     async def _probe(self, endpoint: str) -> str | None:
-        pool = self._pool
         error: KvstoreError | None = None
         try:
-            if not await pool.addresses.is_one_node(endpoint, self._policy.connect_s()):
+            if not await self._pool.addresses.is_one_node(endpoint, self._policy.connect_s()):
                 if self._policy.only_endpoint is not None:
                     raise NoNodeReachable("the name now has several addresses", is_lasting=True)
                 return None
             if not self._needs_no_probe(endpoint):
-                error = await pool.liveness.probe(endpoint, self._policy.connect_s())
+                error = await self._pool.liveness.probe(endpoint, self._policy.connect_s())
         except NoNodeReachable as unresolved:
             error = unresolved
         if error is None:
