@@ -6,7 +6,7 @@ import asyncio
 import io
 import math
 import os
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Mapping, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Coroutine, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, suppress
 from typing import Any, TypeVar
 
@@ -24,7 +24,7 @@ from kvstore.backends.engines.address import Address
 from kvstore.backends.engines.engine import Cell, Change, Compacted, Found, Lease, Write
 from kvstore.backends.engines.etcd_gateway import LeaseEnded, LoginEnded, MessageTooLarge, decode_cell
 from kvstore.backends.engines.server_clock import corrected_offset_ms, wall_ms
-from kvstore.backends.scheduling import timers
+from kvstore.backends.scheduling import tasks, timers
 from kvstore.backends.scheduling.race import Race
 from kvstore.backends.tls_errors import NO_TLS
 from kvstore.storage.unpatched import monotonic
@@ -378,9 +378,10 @@ class Etcd:
         is_etcd = b"etcdserver" in response.body
         return None if is_etcd else errors.NoNodeReachable("the server at this address is not etcd")
 
-    async def _while_alive(self, member: str, work: Awaitable[T]) -> T:
+    async def _while_alive(self, member: str, work: Coroutine[Any, Any, T]) -> T:
         """Wait for `work` while the member responds to probes. Raise TimeoutError if the member stops responding."""
-        task = asyncio.ensure_future(work)
+        task = tasks.start_background_task(work, "wait for etcd")
+        task.add_done_callback(tasks.ignore_error)
         try:
             while True:
                 await timers.wait([task], WATCH_IDLE_S)
@@ -388,8 +389,7 @@ class Etcd:
                     return task.result()
                 await self._require_alive(member)
         finally:
-            if not task.cancel() and not task.cancelled():
-                task.exception()  # Retrieve the exception, so that asyncio does not log it after a timeout.
+            tasks.cancel_from_anywhere(task)
 
     async def _require_alive(self, member: str) -> None:
         async with timers.timeout(WATCH_IDLE_S + min(4 * self._probe_s, PROBE_TIMEOUT_S)):  # It may be far away.

@@ -60,6 +60,7 @@ ASYNC_RELEASING = (
 ASYNC_EXPIRING = (
     "unclosed_at_end_of_run",
     "coroutine_of_closed_loop",
+    "loop_closed_while_watch_connects",
     "coroutine_at_finalization",
     "closed_client",
     "destructor_at_finalization",
@@ -71,6 +72,7 @@ MOCKED_TIME = tuple(
     for mode_and_moment in ("frozen-import", "ticking-connect", "moving-use")
 )
 ONLY_ON = {
+    "loop_closed_while_watch_connects": ("etcd",),
     "file_thread": ("file",),
     "file_transaction": ("file",),
     "blocking_call": ("file", "nodes"),

@@ -141,6 +141,24 @@ def coroutine_of_closed_loop():
     gc.collect()
 
 
+def loop_closed_while_watch_connects():
+    """Close the loop while a watch waits for etcd's response. Python itself warns about a task that never began."""
+
+    def is_waiting():
+        coroutines = [task.get_coro() for task in asyncio.all_tasks(loop)]
+        has_request = any(each.__name__ == "enter_async_context" for each in coroutines)
+        return has_request and all(each.cr_suspended for each in coroutines)
+
+    loop = asyncio.new_event_loop()
+    watch = loop.run_until_complete(kvstore.connect_async(ADDRESS, timeout=60).watch(PREFIX))
+    while not is_waiting():
+        loop.stop()
+        loop.run_forever()  # After stop(), this runs one iteration.
+    loop.close()
+    del watch
+    gc.collect()
+
+
 def coroutine_at_finalization():
     globals()["loop"] = loop = asyncio.new_event_loop()
     globals()["task"] = loop.run_until_complete(start_coroutine())
