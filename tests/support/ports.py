@@ -23,7 +23,7 @@ BLOCK = 200
 # The kernel's ephemeral ports start at 32768.
 FIRST = 14_000
 END = 32_000
-FIXED_BLOCKS = (14_800, 17_800, 25_800)
+FIXED_BLOCKS = (14_800, 17_800, 24_800, 25_800)
 """The blocks with the peer ports that are stored in the data directories of tests/contracts/released."""
 
 

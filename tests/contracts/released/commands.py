@@ -36,7 +36,7 @@ class Recorder:
 
 def command_line_facts(endpoints: list[str]) -> Facts:
     run = Recorder(endpoints)
-    for step in (_keys, _locks_and_votes, _bulk_transfers, _history, _administration, _installed_programs):
+    for step in (_keys, _locks_and_votes, _bulk_transfers, _history, _copies, _administration, _installed_programs):
         step(run)
     return run.facts
 
@@ -63,6 +63,8 @@ def _keys(run: Recorder) -> None:
     run("count c/ -o json")
     Path("txn.json").write_text('[{"op": "incr", "key": "c/n"}, {"op": "get", "key": "c/a"}]')
     run("txn txn.json")
+    run("incr w/weak --by 5 --consistency weak --ttl 1h30m", is_text=True)
+    run("append w/weak-log started --consistency eventual")
 
 
 def _locks_and_votes(run: Recorder) -> None:
@@ -122,6 +124,20 @@ def _history(run: Recorder) -> None:
     run("rollback --prefix c/h/ --to 1h --yes")
     run("history c/h/a --erase --yes")
     run("policy remove c/h/")
+
+
+def _copies(run: Recorder) -> None:
+    run("--file source.db policy set p/ --keep-versions 5")
+    run("--file source.db put p/a first")
+    run("--file source.db history --prefix p/ --since", "2020-01-31 12:00 UTC")
+    run("copy source.db target.db --policies --delete")
+    run("--file target.db policy list")
+    run("--file source.db history --prefix p/ --erase --yes")
+    for file in Path().glob("source.db*"):
+        file.unlink()
+    run("--file source.db put p/b second")
+    run("copy source.db target.db --delete")
+    run("copy source.db target.db --delete --accept-source=always")
 
 
 def _administration(run: Recorder) -> None:

@@ -37,7 +37,7 @@ def assert_same_keys(
     """Assert that `read` lists exactly the expected keys that have not expired, and return its entries.
 
     `expected` has the version, content type, base64 value and expiry time of each key. `is_valid_version` is called
-    with the current and the expected version.
+    with the current and the expected version. The latter is empty for a key whose last change was still in an outbox.
     """
     began_s = time.time()
     entries = read()
@@ -48,7 +48,7 @@ def assert_same_keys(
         version, content_type, value, expires_s = expected[key := entry["key"]]
         found = entry.get("value_base64") or b64encode(entry.get("value", "").encode()).decode()
         assert (entry["content_type"], found) == (content_type, value), key
-        assert is_valid_version(entry["version"], version), key
+        assert not version or is_valid_version(entry["version"], version), key
         if expires_s is None:
             assert entry.get("expires_in") is None, key
         else:
@@ -80,8 +80,10 @@ def assert_same_policies_and_histories(node: Node, expected: dict[str, Any]) -> 
     """Assert that the policies and histories are unchanged, and that the policies apply to new writes."""
     for path, body in expected["shown"].items():
         assert_includes(node.json("GET", f"{path}?{TIMEOUT}"), body)
-    plan = node.json("GET", f"/v1/history?prefix=config/&at={expected['moment']}&{TIMEOUT}")["changes"]
-    assert [[step["key"], step["action"], step.get("entry", {}).get("version")] for step in plan] == expected["plan"]
+    _, steps = _rollback_plan(node, "config/", expected["moment"])
+    assert [step[:3] for step in steps] == expected["plan"]
+    for prefix, at, plan in expected.get("plans", ()):
+        assert _rollback_plan(node, prefix, at) == plan, (prefix, at)
 
     assert node.call("PUT", f"/v1/kv/small/a?{TIMEOUT}", bytes(17)).status == 413
     written = node.json("PUT", f"/v1/kv/config/app?{TIMEOUT}", b"next")
@@ -111,6 +113,16 @@ def bearer(token: dict[str, Any]) -> dict[str, str]:
 def assert_includes(found: Any, expected: Any) -> None:
     """Assert that two JSON values are equal, except for fields that only `found` has."""
     assert _without_new_fields(found, expected) == expected
+
+
+def _rollback_plan(node: Node, prefix: str, at: str) -> list[Any]:
+    """Return whether the history covers the time, and the key, action, version and reason of each step."""
+    plan = node.json("GET", f"/v1/history?prefix={prefix}&at={at}&{TIMEOUT}")
+    steps = [
+        [step["key"], step["action"], step.get("entry", {}).get("version"), step.get("reason")]
+        for step in plan["changes"]
+    ]
+    return [plan["is_covered"], steps]
 
 
 def _without_new_fields(found: Any, expected: Any) -> Any:

@@ -38,7 +38,7 @@ def http_facts(node: Node) -> Facts:
     send = Recorder(node)
     for step in (
         *(_keys, _bad_requests, _locks_and_votes, _atomic_operations, _administration, _watch),
-        *(_listings, _snapshot_listings, _history),
+        *(_listings, _snapshot_listings, _history, _prefix_history, _weak_changes, _copy_records),
     ):
         step(send)
     return send.facts
@@ -242,3 +242,28 @@ def _history(send: Recorder) -> None:
     send("GET /v1/history?prefix=h/&at=2020-01-31T12:00:00Z~")
     send("DELETE /v1/history/h/a~")
     send("DELETE /v1/policies?prefix=h/~")
+
+
+def _prefix_history(send: Recorder) -> None:
+    send.node.json("PUT", f"/v1/policies?prefix=g/&{TIMEOUT}", {"keep_versions": 5})
+    send("PUT /v1/kv/g/a?ttl=1h~", b"1", {"KV-Registration": "true"})
+    send("GET /v1/changes?prefix=g/&since=2020-01-31T12:00:00Z~")
+    send("GET /v1/changes?prefix=r/~", case="no history")
+    send("DELETE /v1/history?prefix=g/~")
+    send.node.json("DELETE", f"/v1/policies?prefix=g/&{TIMEOUT}")
+
+
+def _weak_changes(send: Recorder) -> None:
+    for case in ("first", "again"):
+        send("POST /v1/incr/w/n?by=2&consistency=weak&change_id=0123~", case=case)
+    send("POST /v1/incr/w/n?consistency=weak&max=9~")
+    send("POST /v1/append/w/log?consistency=eventual~", b"started")
+    operations = [{"op": "incr", "key": "w/m", "by": 2}, {"op": "append", "key": "w/log", "value": "!"}]
+    send("POST /v1/batch?consistency=weak~", {"operations": operations})
+
+
+def _copy_records(send: Recorder) -> None:
+    send("POST /v1/copy-marks?prefix=r/~", {"copy_id": "0" * 16})
+    send("GET /v1/copy-marks~")
+    send("PUT /v1/copy-sources?prefix=r/~", {"copy_id": "0" * 16, "record": "a text"})
+    send("GET /v1/copy-sources?prefix=r/~")

@@ -65,10 +65,10 @@ class Node:
         members = self.call("GET", "/v1/cluster").json().get("members", [{}])
         return all(member.get("state") in {"self", "alive"} for member in members)
 
-    def is_ready_for_weak_requests(self) -> bool:
+    def serves_weak_reads(self) -> bool:
         assert self.process.poll() is None, "the node has exited"
         try:
-            return self.call("GET", "/readyz/weak").status == 200
+            return self.call("GET", "/v1/kv/app/name?consistency=weak").status == 200
         except NoResponse:
             return False
 
@@ -106,10 +106,10 @@ class Sample:
         return nodes
 
     def start_without_quorum(self, name: str, flags: list[str], peer_ports: list[int]) -> Node:
-        """Start one node of a cluster, and wait until it serves weak requests."""
+        """Start one node of a cluster, and wait until it serves weak reads to the root token."""
         self._cleanup.enter_context(fixed_ports(peer_ports))
-        node = self._serve(name, *flags, token="")
-        wait_until(node.is_ready_for_weak_requests, "the node to serve weak requests")
+        node = self._serve(name, *flags, token=self.root_token)
+        wait_until(node.serves_weak_reads, "the node to serve weak reads")
         return node
 
     def start_empty_node(self, *flags: str, tls: ssl.SSLContext | None = None) -> Node:

@@ -79,9 +79,13 @@ def test_encrypted_backup_is_restored_only_with_its_key(open_sample):
     assert_pinned_facts_hold(name, facts | {"kvstore restore": command_facts(restored)})
 
 
-@pytest.mark.parametrize("name", [extended("full.kvbackup"), "later.kvbackup"])
-def test_backup_restores_policies_histories_and_rate_limits(open_sample, name):
-    sample = open_sample("32bb0d1")
+@pytest.mark.parametrize(
+    ("commit", "name"),
+    [extended("32bb0d1", "full.kvbackup"), ("32bb0d1", "later.kvbackup"), ("f5cd2a7", "full.kvbackup")],
+)
+def test_backup_restores_policies_histories_and_rate_limits(open_sample, commit, name):
+    """In f5cd2a7, one history has pages, one was erased, and one has a period without a policy."""
+    sample = open_sample(commit)
     expected = sample.expected["backups"][name]
     run_ok("backup", "check", f"data/{name}")
     node = sample.start_empty_node()
@@ -89,4 +93,5 @@ def test_backup_restores_policies_histories_and_rate_limits(open_sample, name):
     assert_same_keys(expected["keys"], lambda: list_node(node), operator.gt)
     assert_same_votes_fences_and_tokens(node, sample.expected)
     assert_same_policies_and_histories(node, expected["recorded"])
-    assert_rate_is_limited(node, sample.expected["tokens"]["importer"])
+    if "importer" in sample.expected["tokens"]:
+        assert_rate_is_limited(node, sample.expected["tokens"]["importer"])

@@ -6,6 +6,8 @@ import operator
 from base64 import b64encode
 from dataclasses import replace
 from itertools import cycle
+from pathlib import Path
+from typing import Any
 from urllib.parse import quote
 
 import pytest
@@ -60,7 +62,7 @@ def test_cluster_of_the_first_release_keeps_its_data_and_serves_every_released_i
     assert_pinned_facts_hold("api", facts)
 
 
-@pytest.mark.parametrize("commit", ["4ccdb3c", "c600f83", "32bb0d1"])
+@pytest.mark.parametrize("commit", ["4ccdb3c", "c600f83", "32bb0d1", "f5cd2a7"])
 def test_cluster_keeps_its_members_keys_locks_tokens_and_idempotency_records(open_sample, commit):
     """In 4ccdb3c, the membership has changed, one node was killed, and one missed the last writes.
 
@@ -68,6 +70,9 @@ def test_cluster_keeps_its_members_keys_locks_tokens_and_idempotency_records(ope
     node cannot hide a loss.
 
     In 32bb0d1, one of three nodes was killed while it had weak writes that were waiting for the other two.
+
+    In f5cd2a7, the killed node had weak increments and appends in its outbox. One of them was already applied, and only
+    a marker keeps it from counting twice.
     """
     sample = open_sample(commit)
     expected = sample.expected["cluster"]
@@ -105,6 +110,9 @@ def test_cluster_keeps_its_members_keys_locks_tokens_and_idempotency_records(ope
 
     if "recorded" in sample.expected:
         assert_same_policies_and_histories(last, sample.expected["recorded"])
+    if "copies" in sample.expected:
+        assert_copies_recognise_their_sources(last, sample.expected["copies"])
+    if "importer" in sample.expected["tokens"]:
         rejection = assert_rate_is_limited(last, sample.expected["tokens"]["importer"])
         paths = ("/v1/stats/tokens", f"/v1/history/config/deleted?{TIMEOUT}")
         facts = {f"GET {path}": response_facts(last.call("GET", path)) for path in paths}
@@ -117,6 +125,7 @@ def test_node_without_quorum_keeps_its_offline_tokens_policies_and_waiting_write
     sample = open_sample("32bb0d1")
     cluster, tokens = sample.expected["cluster"], sample.expected["tokens"]
     node = sample.start_without_quorum("n1", cluster["flags"]["n1"], cluster["peer_ports"])
+    wait_until(lambda: node.call("GET", "/readyz/weak").status == 200, "the node to be ready for weak requests")
 
     till = replace(node, token=tokens["till"]["secret"])
     assert missing_writes(till, cluster["waiting"], "weak") == []
@@ -134,6 +143,42 @@ def test_node_without_quorum_keeps_its_offline_tokens_policies_and_waiting_write
         assert response.status == status, case
         facts[f"{method} /v1/kv/{key}?consistency=weak ({case})"] = response_facts(response)
     assert_pinned_facts_hold("offline", facts)
+
+
+def test_node_without_quorum_includes_its_outbox_in_weak_reads(open_sample):
+    sample = open_sample("f5cd2a7")
+    cluster = sample.expected["cluster"]
+    node = sample.start_without_quorum("n1", cluster["flags"]["n1"], cluster["peer_ports"])
+
+    assert missing_writes(node, cluster["waiting"], "weak") == []
+    read = node.call("GET", f"/v1/kv/count/new?consistency=weak&{TIMEOUT}")
+    incremented = node.call("POST", f"/v1/incr/count/applied?consistency=weak&{TIMEOUT}")
+    assert incremented.json()["value"] == int(cluster["waiting"]["count/applied"]) + 1
+    facts = {
+        "GET /v1/kv/count/new?consistency=weak": response_facts(read),
+        "POST /v1/incr/count/applied?consistency=weak": response_facts(incremented),
+    }
+    assert_pinned_facts_hold("estimates", facts)
+
+
+def assert_copies_recognise_their_sources(node: Node, expected: dict[str, Any]) -> None:
+    """Assert that a copy continues from the source that has its mark, and stops at any other."""
+
+    def copy(source: str, target: str, prefix: str, *flags: str) -> int:
+        return Cli([])("copy", source, target, "--prefix", prefix, "--delete", *flags, KVSTORE_TOKEN=node.token).code
+
+    assert_includes(node.json("GET", f"/v1/copy-marks?{TIMEOUT}")["marks"], expected["marks"])
+    assert copy(node.url, "data/standby.db", "app/") == 0
+    assert copy(node.url, "data/lost.db", "app/") == 4
+    assert copy(node.url, "data/lost.db", "app/", expected["accept"]) == 0
+
+    path, stored = f"/v1/copy-sources?prefix=copied/&{TIMEOUT}", expected["record"]
+    assert node.json("GET", path)["records"] == {stored["copy_id"]: stored["record"]}
+    run_ok("--file", "data/other.db", "put", "outside-the-prefix", "")
+    for file, code in (("data/other.db", 4), ("data/embedded.db", 0)):
+        # A record identifies a file by its absolute path, for which the sample has the placeholder FILE.
+        node.json("PUT", path, stored | {"record": stored["record"].replace("FILE", str(Path(file).resolve()))})
+        assert copy(file, node.url, "copied/") == code, file
 
 
 def facts_without_quorum(survivor: Node, *others: Node) -> Facts:

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import operator
+import time
+from datetime import datetime
 
 import pytest
 
 import kvstore
 from tests.contracts.released.contents import assert_includes, assert_same_keys, list_file
-from tests.contracts.released.sample import run_ok, unpack
+from tests.contracts.released.sample import AGE_S, run_ok, unpack
 
 FILE = "data/embedded.db"
 
@@ -43,8 +45,9 @@ def test_file_keeps_its_keys_events_votes_locks_and_idempotency_records(open_sam
         assert db.txn([kvstore.Incr("paid", 1)], idempotency_key="order 7") == [seen["repeated"][1]]
 
 
-def test_file_keeps_its_policies_and_histories(open_sample):
-    expected = open_sample("32bb0d1").expected["embedded"]
+@pytest.mark.parametrize("commit", ["32bb0d1", "f5cd2a7"])
+def test_file_keeps_its_policies_and_histories(open_sample, commit):
+    expected = open_sample(commit).expected["embedded"]
     assert_same_keys(expected["keys"], lambda: list_file(FILE), operator.eq)
     for arguments, output in expected["shown"]:
         assert_includes(run_ok("--file", FILE, *arguments, "-o", "json").json(), output)
@@ -55,6 +58,25 @@ def test_file_keeps_its_policies_and_histories(open_sample):
         db.rollback("config/app", before[1].version)
         newest, *older = db.history("config/app")
         assert (newest.value, older) == (before[1].value, before)
+
+
+def test_file_keeps_the_gaps_in_its_history_and_counts_down_the_ttl_of_a_replayed_result(open_sample):
+    expected = open_sample("f5cd2a7").expected["embedded"]
+    with kvstore.open(FILE, timeout=30) as db:
+        for (prefix, at), plan in zip(expected["times"], expected["plans"], strict=True):
+            steps = db.plan_rollback(prefix, datetime.fromisoformat(at))
+            assert [[step.key, step.action, step.entry and step.entry.version, step.reason] for step in steps] == plan
+        replayed = db.getset("swapped", "new", idempotency_key="swap 1")
+    assert replayed.text == "old"
+    assert time.time() + replayed.expires_in == pytest.approx(expected["swapped expires at"], abs=AGE_S / 2)
+
+
+def test_backup_of_a_file_restores_its_keys_policies_and_histories(open_sample):
+    expected = open_sample("f5cd2a7").expected["embedded"]
+    run_ok("copy", "data/file.kvbackup", "restored.db")
+    assert_same_keys(expected["keys"], lambda: list_file("restored.db"), operator.gt)
+    for arguments, output in expected["shown"]:
+        assert_includes(run_ok("--file", "restored.db", *arguments, "-o", "json").json(), output)
 
 
 def test_rollback_says_that_deletes_from_a_released_history_are_uncertain(open_sample):

@@ -256,3 +256,22 @@ def test_snapshot_listings(db):
     assert db.count("p/s/", snapshot=True) == 2
     with db.watch("p/s/", initial=True, snapshot=True) as events:
         assert [each.key for each in events.initial_events()] == ["p/s/a", "p/s/b"]
+
+
+def test_weak_increments_and_appends(db):
+    assert db.incr("p/views", 2, ttl="1h30m", consistency="weak") == 2
+    assert db.append("p/trail", "a", consistency="eventual").key == "p/trail"
+    total, written = db.batch([kvstore.Incr("p/sold", 3), kvstore.Append("p/sales", "a")])
+    assert (total, written.key) == (3, "p/sales")
+
+
+def test_history_of_a_prefix(db):
+    db.set_policy("p/g/", keep_versions=5)
+    written = db.put("p/g/a", "20")
+    db.delete("p/g/a")
+    deleted, first = db.prefix_history("p/g/", datetime.datetime.now(datetime.UTC) - datetime.timedelta(hours=1))
+    assert (deleted.deleted, first.key, first.version, first.size) == (True, "p/g/a", written.version, 2)
+    assert first.token is None
+    assert first.time <= deleted.time
+    assert db.remove_policy("p/g/")
+    assert db.erase_prefix_history("p/g/") == 2

@@ -21,7 +21,6 @@ from tests.support.steady_load import TIMEOUT_S, SteadyLoad
 
 RELEASE = "4faefa2"
 BEFORE_REQUEST_IDS = "4ccdb3c"
-BEFORE_EARLY_REPLIES = "c600f83"
 
 
 @pytest.fixture
@@ -107,8 +106,9 @@ def test_old_and_new_clients_see_no_error_during_an_upgrade_to_request_ids(tmp_p
 
 @pytest.mark.extended
 @pytest.mark.timeout(300)
-def test_old_and_new_clients_see_no_error_during_an_upgrade_from_protocol_11_and_its_rollback(tmp_path: Path) -> None:
-    source = unpack_release(BEFORE_EARLY_REPLIES, tmp_path)
+@pytest.mark.parametrize("release", ["c600f83", "32bb0d1", "f5cd2a7"])
+def test_old_and_new_clients_see_no_error_during_an_upgrade_and_its_rollback(tmp_path: Path, release: str) -> None:
+    source = unpack_release(release, tmp_path)
     with (
         MixedCluster(tmp_path, source, "kvstore") as cluster,
         default_client_load(cluster, source) as old_errors,
