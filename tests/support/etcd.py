@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import signal
 import subprocess
@@ -157,3 +158,12 @@ class EtcdCluster:
             "pre-vote": "true",
         }
         return ["etcd", *(f"--{name}={value}" for name, value in flags.items()), *self._flags]
+
+
+def put_with_long_lease(etcd: EtcdCluster, *keys: str, expires_in: float = -1) -> str:
+    """Store the value 7 as a client does, but with a lease that outlasts its expiry time. Return its version."""
+    lease = etcd.call("lease/grant", TTL=9_000)["ID"]
+    metadata = json.dumps({"content_type": "a/b", "expires_at_ms": int((time.time() + expires_in) * 1000)})
+    pairs = [pair for key in keys for pair in ((key, "7"), (f"__kvstore/note/{key}", metadata))]
+    puts = [{"request_put": {"key": to_base64(key), "value": to_base64(value), "lease": lease}} for key, value in pairs]
+    return f"{int(etcd.call('kv/txn', success=puts)['header']['revision']):016x}"

@@ -172,7 +172,7 @@ class Engine(Protocol):
             limit: The maximum number of keys to return.
             is_strong: If True, the read must be linearizable. If False, any member may answer from its own state.
             at: The revision to read at, or 0 for the current revision.
-            with_values: If False, the engine may leave the values empty. Revisions and leases are still needed.
+            with_values: If False, the engine may leave out all values and all leases. Revisions are still needed.
 
         Returns:
             The cells, the revision at which they were read, and the key at which to continue, if any.

@@ -179,10 +179,15 @@ class PageScanner:
         return await engine.scan(first, end, limit, is_strong=self._is_strong, at=self._at, with_values=with_values)
 
     async def _scan_keys(self, span: Span, limit: int) -> tuple[Found, dict[bytes, Cell]]:
-        """Scan keys without their values, and read metadata only for keys that have a lease and so can expire."""
+        """Scan keys without their values, and read the metadata of those that can expire.
+
+        Only a key with a lease can expire. A scan that shows no lease at all proves nothing, however, because etcd 3.7
+        leaves out the leases together with the values.
+        """
         found = await self._scan(*span, limit)
+        may_expire = [cell for cell in found.cells if cell.lease] or found.cells
         try:
-            return found, await self._read_metadata([cell for cell in found.cells if cell.lease], found.revision)
+            return found, await self._read_metadata(may_expire, found.revision)
         except NotAllowed:  # A user who may not read metadata can still count keys.
             return found, {}
 

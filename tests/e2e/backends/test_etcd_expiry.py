@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import time
 from pathlib import Path
 
@@ -13,16 +12,7 @@ from kvstore import Client, Compare, Get, Put
 from tests.support.cli_runner import Cli
 from tests.support.client_helpers import get_existing, next_events
 from tests.support.cluster_harness import wait_until
-from tests.support.etcd import EtcdCluster, to_base64
-
-
-def put_with_long_lease(etcd: EtcdCluster, *keys: str, expires_in: float = -1) -> str:
-    """Store the value 7 as a client does, but with a lease that outlasts its expiry time. Return its version."""
-    lease = etcd.call("lease/grant", TTL=9_000)["ID"]
-    metadata = json.dumps({"content_type": "a/b", "expires_at_ms": int((time.time() + expires_in) * 1000)})
-    pairs = [pair for key in keys for pair in ((key, "7"), (f"__kvstore/note/{key}", metadata))]
-    puts = [{"request_put": {"key": to_base64(key), "value": to_base64(value), "lease": lease}} for key, value in pairs]
-    return f"{int(etcd.call('kv/txn', success=puts)['header']['revision']):016x}"
+from tests.support.etcd import EtcdCluster, put_with_long_lease, to_base64
 
 
 def is_stored(etcd: EtcdCluster, key: str) -> bool:

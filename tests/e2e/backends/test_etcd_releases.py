@@ -21,7 +21,7 @@ from kvstore import Client, Get, Put
 from kvstore.backends.credentials import NO_CREDENTIALS
 from kvstore.backends.engines.address import resolve_engine
 from tests.support.client_helpers import get_existing
-from tests.support.etcd import EtcdCluster, to_base64
+from tests.support.etcd import EtcdCluster, put_with_long_lease, to_base64
 
 FORMAT = "__kvstore/format"
 UNNUMBERED = Path(__file__).with_name("etcd_layout_unnumbered.json")
@@ -37,7 +37,7 @@ class OtherRelease:
     """A proxy that imitates other releases of etcd.
 
     The proxy rejects responses above 4 MiB as etcd 3.4.16 does, and rejects member/list as 3.5.28 does for all users
-    but root.
+    but root. Like 3.7, it leaves out the leases if a range request asks only for keys.
     """
 
     DENIED = "etcdserver: permission denied"
@@ -58,6 +58,11 @@ class OtherRelease:
         url = self._target + request.path
         body = await request.read()
         async with ClientSession() as http, http.request(request.method, url, data=body) as response:
+            if request.path.endswith("kv/range") and json.loads(body).get("keys_only"):
+                found = await response.json()
+                for pair in found.get("kvs", ()):
+                    pair.pop("lease", None)
+                return web.json_response(found, status=response.status)
             if not request.path.endswith("watch"):
                 if (size := len(body := await response.read()) * 3 // 4) <= 4 << 20:
                     return web.Response(status=response.status, body=body)
@@ -86,6 +91,23 @@ async def test_large_reads_work_with_the_4_mib_response_limit_of_early_releases(
     async with kvstore.connect(other_release.address, timeout=30) as client:
         assert [entry.key async for entry in client.list()] == keys
         assert [len(found.value) for found in await client.txn([Get(key) for key in keys])] == [900_000] * 6
+
+
+async def test_expired_values_are_absent_although_scans_of_keys_show_no_leases(
+    etcd: EtcdCluster, other_release: OtherRelease
+) -> None:
+    put_with_long_lease(etcd, "k/a", "k/dir/b", "k/z")
+    put_with_long_lease(etcd, "k/valid", expires_in=600)
+    async with kvstore.connect(other_release.address, timeout=30) as client:
+        await client.put("k/lasting", "")
+        assert await client.count("k/") == await client.count("k/", snapshot=True) == 2
+        for options in ({}, {"reverse": True}, {"delimiter": "/"}, {"snapshot": True}):
+            assert {entry.key async for entry in client.list("k/", **options)} == {"k/lasting", "k/valid"}
+        assert not await client.exists("k/a")
+        assert await client.delete_prefix("k/") == 2
+        async with client.lock("job", ttl=600, owner="one") as lock:
+            await lock.renew()
+            assert [(each.name, each.holder) for each in await client.locks()] == [("job", "one")]
 
 
 async def test_watch_continues_when_an_expired_login_is_reported_as_permission_denied(
