@@ -12,8 +12,9 @@ spec:
   publishNotReadyAddresses: true
   # A cut-off site may not reach the API server, and would then keep sending connections to the other sites' pods.
   trafficDistribution: PreferClose
-  # Each client stays with one pod, so that its weak reads see its own writes.
-  sessionAffinity: ClientIP
+  # A dead pod counts as ready here. Affinity would send every retry of a client back to it, and each retry would renew
+  # the affinity, so a short timeout would not help.
+  sessionAffinity: None
   selector: {app.kubernetes.io/name: kvstore}
   ports:
     - {name: https, port: 7001, targetPort: https}

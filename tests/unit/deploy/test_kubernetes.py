@@ -40,8 +40,11 @@ def test_cut_off_pod_stays_in_the_local_service_but_is_not_ready() -> None:
     assert CONTAINER["livenessProbe"]["httpGet"]["path"] == "/livez"
 
 
-def test_client_services_keep_each_client_at_one_pod() -> None:
-    assert CLIENT_SERVICE["sessionAffinity"] == LOCAL_SERVICE["spec"]["sessionAffinity"] == "ClientIP"
+def test_only_a_service_that_drops_unready_pods_keeps_each_client_at_one_pod() -> None:
+    """kube-proxy keeps an affinity while its endpoint is ready, and publishNotReadyAddresses makes a dead pod ready."""
+    assert CLIENT_SERVICE["sessionAffinity"] == "ClientIP"
+    for service in (HEADLESS_SERVICE, CLIENT_SERVICE, LOCAL_SERVICE["spec"]):
+        assert not service.get("publishNotReadyAddresses") or service.get("sessionAffinity", "None") == "None"
 
 
 def test_strict_schema_rejects_a_misspelled_field() -> None:
