@@ -34,7 +34,7 @@ COMMANDS = (
     *("serve", "dev", "demo"),
     *("put", "get", "delete", "list", "exists", "count", *ATOMIC_COMMANDS, "txn"),
     *("history", "rollback", "policy", "watch", "lock", "vote", "elect", "consul"),
-    *("import", "export", "backup", "restore", "copy"),
+    *("import", "export", "backup", "restore", "copy", "promote", "demote"),
     *("status", "top", "cluster", "token", "certs", "health", "replicas", "trace", "repair", "check", "verify"),
 )
 """The names of all commands, in the order in which `--help` lists them."""
@@ -148,7 +148,7 @@ def kvstore(context: click.Context, endpoints: str, output: str | None) -> None:
       import --key-column, import --value-column
       import --no-header, import --delimiter
       trace --write
-      restore --accept-partial
+      restore --accept-partial, copy --into-promoted
       cluster recover --accept-data-loss
 
     The variables of the options that only `consul` has start with KVSTORE_CONSUL_, such as KVSTORE_CONSUL_LISTEN.

@@ -7,16 +7,22 @@ from collections.abc import Callable
 from functools import partial
 from typing import Protocol
 
-from kvstore.api.copy_state import Lineage, Mark, decode_records, records_key, with_record
+from kvstore.api import copy_state
+from kvstore.api.copy_state import Lineage, Mark, TokenMark, decode_records, records_key, with_record
+
+BARRIER_ID = "0" * 16
+BARRIER_RECORD = '{"promoted":true}'
+"""A source record that release 0.3 cannot read. It ignores a promotion, but this record stops its start."""
 
 
 class CopyState(Protocol):
-    """The marks of a store, and its source records for one prefix. The methods raise KvstoreError."""
+    """The marks and the promotion of a store, and its source records for one prefix. The methods raise KvstoreError."""
 
-    async def lineage(self, mark_after: Mark | None = None) -> Lineage:
+    async def lineage(self, mark_after: Mark | None = None, token_mark: TokenMark | None = None) -> Lineage:
         """Return the store's current lineage, from a strong read.
 
         With `mark_after`, first add that copy's next mark, if the store contains the given one and accepts the write.
+        A cluster does the same in the table of the caller's access token, where `token_mark` is the previous mark.
         """
 
     async def records(self) -> dict[str, str]:
@@ -25,18 +31,33 @@ class CopyState(Protocol):
     async def save_record(self, copy_id: str, record: str) -> None:
         """Replace the source record of one copy, or remove it if `record` is empty. It is safe to retry."""
 
+    async def set_promoted(self, is_promoted: bool) -> None:
+        """Promote or demote the whole store. It is safe to retry."""
 
-class LocalSourceRecords(ABC):
-    """The source records of CopyState for a file or an engine, where the client itself updates an internal key."""
+
+class LocalCopyState(ABC):
+    """The part of CopyState that is the same for a file and an engine, where the client updates internal keys."""
 
     def __init__(self, internal_prefix: bytes, prefix: str) -> None:
+        self._internal_prefix = internal_prefix
         self._records_key = internal_prefix + records_key(prefix)
 
     async def records(self) -> dict[str, str]:
-        return decode_records(await self._get(self._records_key))
+        records = decode_records(await self._get(self._records_key))
+        records.pop(BARRIER_ID, None)
+        return records
 
     async def save_record(self, copy_id: str, record: str) -> None:
         await self._update(self._records_key, partial(with_record, copy_id, record))
+
+    async def set_promoted(self, is_promoted: bool) -> None:
+        internal = self._internal_prefix
+        await self._update(internal + copy_state.PROMOTION_KEY, partial(copy_state.with_promotion, is_promoted))
+        for key in {internal + records_key(""), *await self._keys(internal + copy_state.RECORDS_PREFIX)}:
+            await self._update(key, partial(with_record, BARRIER_ID, BARRIER_RECORD if is_promoted else ""))
+
+    @abstractmethod
+    async def _keys(self, prefix: bytes) -> list[bytes]: ...
 
     @abstractmethod
     async def _get(self, key: bytes) -> bytes | None: ...

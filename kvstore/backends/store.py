@@ -240,6 +240,9 @@ class Store(Protocol):
     def copy_state(self, prefix: str, timeout_s: float) -> CopyState:
         """Return the data that `kvstore copy` keeps in this store for a prefix. Each of its calls has this timeout."""
 
+    def reject_writes_if_promoted(self) -> None:
+        """Make this object's later writes fail with the error code `promoted` whenever the store is promoted."""
+
 
 class BlockingStore(Protocol):
     """A backend that a synchronous client can call on the caller's thread, without an event loop.

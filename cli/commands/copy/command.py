@@ -52,6 +52,9 @@ _per_side_credentials = combine_options(
     help="Overwrite TO although FROM was replaced or has gone back to an earlier state. ID is in the error message, "
     "and works only once. `always` accepts any FROM at every start.",
 )
+@click.option(
+    "--into-promoted", is_flag=True, help="Copy once although TO is promoted, and overwrite the same keys in it."
+)
 @option(
     "--metrics",
     type=ParsedType("HOST:PORT", lambda text: parse_address(text, port_min=0)),
@@ -79,6 +82,7 @@ def copy_command(
     delete: bool,
     policies: bool,
     accept_source: str | None,
+    into_promoted: bool,
     metrics: HostPort | None,
     timeout: float | None,
     **files: str | None,
@@ -95,7 +99,8 @@ def copy_command(
     Values, content types and TTLs are copied, and overwrite the same keys in TO. Versions, locks, fencing tokens, votes
     and access tokens are not copied. Afterwards every key is compared, and the exit code is 9 if a key differs or was
     rejected. To resume an interrupted copy, run the same command again. If FROM was replaced or has gone back to an
-    earlier state, the copy stops before it writes, with exit code 4.
+    earlier state, or if TO was promoted with `kvstore promote`, the copy stops before it writes, with exit code 4. If
+    TO loses its data, the copy fills it again.
 
     Policies and history go into a backup, and from a backup into a new file. Any other copy leaves out the history, and
     also the policies unless you pass --policies.
@@ -107,6 +112,8 @@ def copy_command(
 
     if only_checks and (follow or delete):
         raise click.UsageError("--check writes nothing, so it cannot be combined with --follow or --delete")
+    if into_promoted and follow:
+        raise click.UsageError("--into-promoted cannot be combined with --follow; demote TO to make it a standby again")
     if metrics and not follow:
         raise click.UsageError("--metrics needs --follow, because only a continuous copy has a lag")
     if timeout is None:
@@ -123,6 +130,17 @@ def copy_command(
         if follow and "backup" in (source.kind, target.kind):
             raise click.UsageError("--follow cannot be used with a backup, which is a fixed snapshot")
         report = run.CopyJob(
-            source, target, prefix, follow, only_checks, delete, timeout, metrics, accept_source, policies
+            source,
+            target,
+            prefix,
+            follow,
+            only_checks,
+            delete,
+            timeout,
+            metrics,
+            accept_source,
+            policies,
+            into_promoted,
+            credential_files,
         ).run()
     render.show_copy_report(report, options.output, only_checks=only_checks)

@@ -15,6 +15,7 @@ from click.core import ParameterSource
 from kvstore.api.addresses import as_address_list, backend_kind, parse_endpoints, parse_file_address
 from kvstore.backends.cluster.bulk_nodes import BulkNodes
 from kvstore.backends.credentials import NO_CREDENTIALS, VARIABLES, Credentials
+from kvstore.backends.file.read_only import ReadOnlyFileStore
 from kvstore.backends.file.store import FileStore
 from kvstore.backends.store import Store
 from kvstore.cli.common.backups.encryption_keys import load_encryption_key
@@ -34,7 +35,7 @@ class CopyLocation:
     """The parsed source or target of a copy, before it is opened."""
 
     role: str
-    """Either "FROM" or "TO", for messages and for choosing credentials."""
+    """The name of the argument, such as "FROM" or "TO", for messages and for choosing credentials."""
     kind: Literal["file", "backup", "cluster", "engine"]
     address: str
     """The absolute path of a file or backup, or the address of a cluster or engine."""
@@ -63,13 +64,13 @@ class CopyLocation:
             return os.path.exists(other.address) and os.path.samefile(self.address, other.address)
         return self.kind == other.kind and not set(self.identifiers).isdisjoint(other.identifiers)
 
-    def create_store(self) -> Store:
+    def create_store(self, *, only_reads: bool = False) -> Store:
         """Return an unopened Store for a copy's source or target, which must not be a backup.
 
         Raises ValueError for an invalid address.
         """
         if self.is_local:
-            return FileStore(self.address)
+            return (ReadOnlyFileStore if only_reads else FileStore)(self.address)
         return store_for_address(self.address, self.credentials, routing=False, idempotent=False, is_bulk=True)
 
     def nodes(self) -> BulkNodes:
@@ -81,7 +82,7 @@ def parse_location(role: str, text: str, credential_files: Mapping[str, str], *,
     """Parse the FROM or TO argument of a copy.
 
     Args:
-        role: Either "FROM" or "TO".
+        role: The name of the argument, such as "FROM" or "TO".
         text: The argument as the user typed it.
         credential_files: The credential files from the command line, by option name, such as "ca" or "from_ca".
         must_exist: Whether a local file is only read, and therefore has to exist.

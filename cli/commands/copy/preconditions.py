@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from functools import partial
@@ -24,16 +24,13 @@ ADDRESS_TIMEOUT_S = 3.0
 @asynccontextmanager
 async def guarding_source(guard: SourceGuard, source: CopyLocation, prefix: str) -> AsyncIterator[None]:
     """Start a guard that has identified its source. Raises CommandFailed if an address leads to another store."""
-    addresses = () if source.is_local else member_addresses(source.address, source.credentials)
-    if len(addresses) > 1:
-        nodes = [replace(source, address=address) for address in addresses]
-        results = await asyncio.gather(*(_is_other_store(guard, node, prefix) for node in nodes))
-        if others := [node.identifiers[0] for node, is_other in zip(nodes, results, strict=True) if is_other]:
-            raise CommandFailed(
-                f"Different stores in FROM: the store at {', '.join(others)} is not the one at the other addresses. "
-                "Nothing was copied. List only the nodes of one store",
-                ExitCode.CONDITION_FAILED,
-            )
+    has_several = not source.is_local and len(member_addresses(source.address, source.credentials)) > 1
+    if has_several and (others := await addresses_where(guard.is_other_store, source, prefix)):
+        raise CommandFailed(
+            f"Different stores in FROM: the store at {', '.join(others)} is not the one at the other addresses. "
+            "Nothing was copied. List only the nodes of one store",
+            ExitCode.CONDITION_FAILED,
+        )
     await guard.start()
     try:
         yield
@@ -44,16 +41,25 @@ async def guarding_source(guard: SourceGuard, source: CopyLocation, prefix: str)
         raise
 
 
-async def _is_other_store(guard: SourceGuard, location: CopyLocation, prefix: str) -> bool:
-    store = location.create_store()
-    await store.open()
-    try:
-        async with asyncio.timeout(ADDRESS_TIMEOUT_S):
-            return await guard.is_other_store(StoreEndpoint(store, prefix, ADDRESS_TIMEOUT_S, lambda _: None))
-    except (KvstoreError, TimeoutError):
-        return False
-    finally:
-        await store.close()
+async def addresses_where(
+    is_true: Callable[[StoreEndpoint], Awaitable[bool]], location: CopyLocation, prefix: str
+) -> list[str]:
+    """Test each address of a cluster or an engine by itself, and return those that respond and pass the test."""
+
+    async def test(node: CopyLocation) -> bool:
+        store = node.create_store()
+        await store.open()
+        try:
+            async with asyncio.timeout(ADDRESS_TIMEOUT_S):
+                return await is_true(StoreEndpoint(store, prefix, ADDRESS_TIMEOUT_S, lambda _: None))
+        except (KvstoreError, TimeoutError):
+            return False
+        finally:
+            await store.close()
+
+    nodes = [replace(location, address=address) for address in member_addresses(location.address, location.credentials)]
+    results = await asyncio.gather(*map(test, nodes))
+    return [node.identifiers[0] for node, result in zip(nodes, results, strict=True) if result]
 
 
 async def require_policy_access(location: CopyLocation, store: StoreEndpoint, warn: Callable[[str], None]) -> None:

@@ -4,16 +4,20 @@ from __future__ import annotations
 
 import asyncio
 import socket
+from collections.abc import Coroutine, Mapping
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, closing, nullcontext, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from time import monotonic
+from typing import Any
 
 import click
 
 from kvstore.api.addresses import HostPort
 from kvstore.api.connection_problems import CERTIFICATE, connection_problem
+from kvstore.api.copy_state import PROMOTED
 from kvstore.backends.file.store import FileStore
+from kvstore.cli.commands.copy import advice
 from kvstore.cli.commands.copy.endpoints import SAME_STORE_MESSAGE, CopyLocation
 from kvstore.cli.commands.copy.preconditions import guarding_source, require_policy_access
 from kvstore.cli.common import signals
@@ -27,12 +31,14 @@ from kvstore.tools.backup.chain import load_chain
 from kvstore.tools.copy.backup_source import BackupSource, CopySource, merge, restore_into_file, save, save_file
 from kvstore.tools.copy.checkpoint import CopyCheckpoint
 from kvstore.tools.copy.copier import Copier, check
+from kvstore.tools.copy.copy_back import allow_reverse_copy
 from kvstore.tools.copy.endpoint import PROBE_REJECTIONS, StoreEndpoint
-from kvstore.tools.copy.follower import Follower
+from kvstore.tools.copy.follower import Follower, checking_during
 from kvstore.tools.copy.policies import PolicyCopier, compare_policies
 from kvstore.tools.copy.report import CopyReport
-from kvstore.tools.copy.source_guard import SourceChanged, SourceGuard, allow_reverse_copy
+from kvstore.tools.copy.source_guard import SourceChanged, SourceGuard
 from kvstore.tools.copy.source_records import SourceRecords
+from kvstore.tools.copy.target_guard import TargetGuard
 from kvstore.tools.errors import describe_error
 
 COMPLETE_STATUS = "the copy is complete"
@@ -69,6 +75,9 @@ class CopyJob:
     accepted_source: str | None = None
     """The value of --accept-source."""
     with_policies: bool = False
+    into_promoted: bool = False
+    credential_files: Mapping[str, str] = field(default_factory=dict)
+    """The credential files on the command line, which the commands in error messages repeat."""
 
     def run(self) -> CopyReport:
         """Run the copy or the comparison, and return its report.
@@ -81,8 +90,19 @@ class CopyJob:
             try:
                 signals.run(self._run())
             except SourceChanged as error:
-                raise CommandFailed(str(error), ExitCode.CONDITION_FAILED) from None
+                message = advice.source_changed(
+                    error,
+                    self.source,
+                    self.target,
+                    self.prefix,
+                    self.credential_files,
+                    with_policies=self.with_policies,
+                )
+                raise CommandFailed(message, ExitCode.CONDITION_FAILED) from None
             except KvstoreError as error:
+                if error.code == PROMOTED:
+                    message = advice.target_promoted(self.target, self.credential_files)
+                    raise CommandFailed(message, ExitCode.CONDITION_FAILED) from None
                 raise _command_error(error, signals.state.change_status, "A request failed during the copy: ") from None
             except OSError as error:
                 if not signals.state.change_status:
@@ -103,7 +123,14 @@ class CopyJob:
             elif self.target.kind == "backup":
                 await self._copy_to_backup(source, Path(self.target.address))
             else:
-                await self._copy_to_store(source, await self._open_store(self.target, stack))
+                target = await self._open_store(self.target, stack)
+                try:
+                    await self._copy_to_store(source, target)
+                except NotAllowed as error:
+                    if not _is_token_rejected(error):
+                        raise
+                    role = "FROM" if self.source.kind == "cluster" and not await _rejects_token(target) else "TO"
+                    raise _command_error(error, advice.token_rejected(role), f"Token rejected by {role}: ") from None
 
     async def _open(self, location: CopyLocation, stack: AsyncExitStack) -> CopySource:
         """Open a store, or verify and open a backup together with the backups that it builds on."""
@@ -122,15 +149,17 @@ class CopyJob:
                 self._next_retry_notice_s = monotonic() + RETRY_NOTICE_INTERVAL_S
                 self._progress.print_line(f"retrying a request to {location.role}: {error}")
 
-        endpoint = StoreEndpoint(location.create_store(), self.prefix, self.timeout_s, on_retry)
+        only_reads = self.only_checks or (location is self.source and not self.follows)
+        endpoint = StoreEndpoint(location.create_store(only_reads=only_reads), self.prefix, self.timeout_s, on_retry)
         stack.push_async_callback(endpoint.store.close)
         try:
             with no_response_as_unreachable():
                 await endpoint.store.open()
                 await endpoint.sample_keys()
         except KvstoreError as error:
-            advice = _credentials_advice(error, location.role)
-            raise _command_error(error, advice, f"Cannot open {location.role}: ") from None
+            raise _command_error(
+                error, _credentials_advice(error, location), f"Cannot open {location.role}: "
+            ) from None
         if self.with_policies and (self.only_checks or self.target.kind != "backup" or location.kind == "engine"):
             await require_policy_access(location, endpoint, self._progress.print_line)
         return endpoint
@@ -170,6 +199,8 @@ class CopyJob:
 
         If the copy is complete, delete the checkpoint file that is kept for resuming it.
         """
+        target_guard = TargetGuard(target, self._names, ignores_promotion=self.into_promoted)
+        await target_guard.start()
         if isinstance(source, StoreEndpoint) and self.source.kind == self.target.kind != "file":
             # If the target rejects the probe, the copy shows whether it rejects keys too.
             with suppress(*PROBE_REJECTIONS):
@@ -181,13 +212,17 @@ class CopyJob:
         with closing(self._open_checkpoint()) as checkpoint:
             copier = Copier(source, target, checkpoint, self._report, deletes=self.deletes, policies=policies)
             if isinstance(source, StoreEndpoint):
-                await self._copy_between_stores(source, copier, checkpoint)
+                await self._copy_between_stores(source, copier, target_guard)
             else:
-                await copier.run()
+                await target_guard.run(copier.run, self._start_over)
                 self._report.written += restored
             if self._report.is_complete:
                 checkpoint.delete()
                 signals.state.change_status = COMPLETE_STATUS
+
+    async def _start_over(self) -> None:
+        self._report.print_line("TO was replaced, emptied or put back to an earlier state; copying all keys again")
+        self._report.start_over()
 
     async def _restore_or_announce_scope(self, source: CopySource, target: StoreEndpoint) -> int:
         """Say what the copy includes, and restore a backup with policies or history if the target is an empty file.
@@ -204,28 +239,41 @@ class CopyJob:
             self._report.print_line(notice)
         return restored or 0
 
-    async def _copy_between_stores(self, source: StoreEndpoint, copier: Copier, checkpoint: CopyCheckpoint) -> None:
+    async def _copy_between_stores(self, source: StoreEndpoint, copier: Copier, target_guard: TargetGuard) -> None:
         """Run a copy whose source can change, and stop it if that source is replaced or goes back."""
         report = self._report
+        reads_file_once = self.source.kind == "file" and not self.follows
+        records = SourceRecords(copier.target, self.target.identifiers, report.print_line)
+        guard = SourceGuard(source, self.source.identifiers, records, report, reads_file_once=reads_file_once)
 
         async def on_caught_up() -> None:
             if report.is_complete:
-                records = SourceRecords(source, self.source.identifiers, report.print_line)
-                await allow_reverse_copy(records, copier.target, self.target.identifiers)
+                await guard.record_progress(is_filling=False)
+                source_records = SourceRecords(source, self.source.identifiers, report.print_line)
+                await allow_reverse_copy(source_records, records, report, may_write_source=not reads_file_once)
 
-        records = SourceRecords(copier.target, self.target.identifiers, report.print_line)
-        guard = SourceGuard(source, self.source.identifiers, records, report)
-        await guard.identify(self.accepted_source, checkpoint, is_lasting=self.follows or self.deletes)
+        async def start_over() -> None:
+            await self._start_over()
+            await guard.record_progress(is_filling=True)
+
+        is_lasting = self.follows or self.deletes
+        await guard.identify(self.accepted_source, copier.checkpoint, is_lasting=is_lasting, policies=copier.policies)
         async with guarding_source(guard, self.source, self.prefix):
             if self.follows:
-                follower = Follower(source, copier, on_caught_up)
+                follower = Follower(source, copier, target_guard, on_caught_up)
+                checks = (guard.check_while_idle, target_guard.check_promotion)
                 async with self._serving_metrics(follower):
-                    await self._follow(follower, guard)
+                    await self._follow(follower, checking_during(follower.run(start_over), checks))
             else:
-                await copier.run()
+                await target_guard.run(copier.run, start_over)
         await on_caught_up()
         if report.is_complete:
             await guard.finish()
+
+    @property
+    def _names(self) -> tuple[str, ...]:
+        """The strings that identify this copy. Changing them would orphan existing checkpoints."""
+        return (*self.source.identifiers, "to", *self.target.identifiers, self.prefix)
 
     def _open_checkpoint(self) -> CopyCheckpoint:
         """Open the file that records the copied keys, so that an interrupted copy can be resumed.
@@ -233,8 +281,7 @@ class CopyJob:
         If that fails, print a warning and use a temporary file.
         """
         try:
-            # These arguments are hashed into the file's name. Changing them would orphan existing checkpoints.
-            return CopyCheckpoint(*self.source.identifiers, "to", *self.target.identifiers, self.prefix)
+            return CopyCheckpoint(*self._names)
         except OSError as error:
             self._report.print_line(
                 f"cannot open the checkpoint {error.filename}: {error.strerror}; if this copy is interrupted, "
@@ -250,12 +297,12 @@ class CopyJob:
         self._report.print_line(f"serving metrics on http://{HostPort(*self._listener.getsockname()[:2])}/metrics")
         return serving_metrics(self._listener, follower)
 
-    async def _follow(self, follower: Follower, guard: SourceGuard) -> None:
+    async def _follow(self, follower: Follower, following: Coroutine[Any, Any, None]) -> None:
         """Keep copying changed keys until a signal arrives.
 
         The first signal finishes the copy cleanly, and the second aborts it.
         """
-        running = asyncio.ensure_future(guard.check_during(follower.run()))
+        running = asyncio.ensure_future(following)
         with suppress(asyncio.CancelledError):
             await asyncio.wait([running])
         if not running.done():
@@ -277,17 +324,33 @@ def _listen(address: HostPort) -> socket.socket:
         ) from None
 
 
-def _command_error(error: KvstoreError, advice: str, message_prefix: str) -> CommandFailed:
-    """Return a CommandFailed with the error's exit code and the message "<prefix><error>; <advice>"."""
-    message = "; ".join(filter(None, [describe_error(error).rstrip("."), advice]))
+def _command_error(error: KvstoreError, remedy: str, message_prefix: str) -> CommandFailed:
+    """Return a CommandFailed with the error's exit code and the message "<prefix><error>; <remedy>"."""
+    message = "; ".join(filter(None, [describe_error(error).rstrip("."), remedy]))
     return CommandFailed(message_prefix + message, exit_code_of(error))
 
 
-def _credentials_advice(error: KvstoreError, role: str) -> str:
+def _is_token_rejected(error: KvstoreError) -> bool:
+    """With 403 the token is valid but lacks a permission, and an error without a status comes from an engine."""
+    return isinstance(error, NotAllowed) and error.status not in (403, None)
+
+
+async def _rejects_token(endpoint: StoreEndpoint) -> bool:
+    try:
+        await endpoint.ping()
+    except KvstoreError as error:
+        return _is_token_rejected(error)
+    return False
+
+
+def _credentials_advice(error: KvstoreError, location: CopyLocation) -> str:
     """Return advice on setting credentials for FROM or TO, or "" if the error is not related to credentials."""
+    role = location.role
     flag = f"--{role.lower()}"
     if isinstance(error, NotAllowed):
-        return f"pass a cluster's access token in KVSTORE_{role}_TOKEN or with {flag}-token-file"
+        how = f"pass a cluster's access token in KVSTORE_{role}_TOKEN or with {flag}-token-file"
+        has_token = location.credentials.token or location.credentials.token_file
+        return f"{how}; {advice.token_rejected(role)}" if has_token and _is_token_rejected(error) else how
     if connection_problem(error) == CERTIFICATE:
         return f"to set certificates only for {role}, use {flag}-ca, {flag}-cert and {flag}-key"
     return ""

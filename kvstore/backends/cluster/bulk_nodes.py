@@ -6,6 +6,9 @@ import asyncio
 import logging
 from functools import cached_property
 
+from msgspec.structs import replace
+
+from kvstore.api.paths import BATCH, COPY
 from kvstore.api.rate_limits import is_rate_limited, retry_after_s
 from kvstore.backends.cluster.nodes import Nodes, Request
 from kvstore.backends.cluster.transport.messages import NodeResponse
@@ -22,6 +25,8 @@ class BulkNodes(Nodes):
     that waits. A request therefore gives up only if no other has succeeded since it last ran out of time.
     """
 
+    is_copy = False
+    """Whether the writes of keys and policies carry the header with which a promoted cluster rejects them."""
     _successes = 0
 
     @cached_property
@@ -30,6 +35,9 @@ class BulkNodes(Nodes):
         return set()
 
     async def send(self, request: Request, timeout_s: float) -> NodeResponse:
+        only_reads = request.may_repeat if request.path == BATCH else request.is_read
+        if self.is_copy and not only_reads:
+            request = replace(request, headers={**request.headers, COPY: "true"})
         successes_seen = 0
         while True:
             try:

@@ -1,4 +1,4 @@
-"""The marks and source records of `kvstore copy` in a cluster, which has two routes for them."""
+"""The marks, source records and promotion of `kvstore copy` in a cluster, which has a route for each."""
 
 from __future__ import annotations
 
@@ -7,13 +7,14 @@ from contextlib import suppress
 from typing import Any
 
 from msgspec import convert, json
+from msgspec.structs import asdict
 
-from kvstore.api.copy_state import Lineage, Mark
-from kvstore.api.paths import CLUSTER, COPY_MARKS, COPY_SOURCES
+from kvstore.api.copy_state import Lineage, Mark, TokenMark
+from kvstore.api.paths import CLUSTER, COPY, COPY_MARKS, COPY_SOURCES, PROMOTION
 from kvstore.backends.cluster.encoding.requests import JSON
 from kvstore.backends.cluster.encoding.responses import Result, decode_response
 from kvstore.backends.cluster.nodes import Nodes, Request
-from kvstore.errors import DiskFull, KvstoreError, Unavailable, Unsupported
+from kvstore.errors import BadRequest, DiskFull, KvstoreError, Unavailable, Unsupported
 
 
 class HttpCopyState:
@@ -27,15 +28,22 @@ class HttpCopyState:
         self._query = {"prefix": prefix}
         self._timeout_s = timeout_s
 
-    async def lineage(self, mark_after: Mark | None = None) -> Lineage:
+    async def lineage(self, mark_after: Mark | None = None, token_mark: TokenMark | None = None) -> Lineage:
         with suppress(Unsupported):
             if mark_after is not None:
                 with suppress(DiskFull):
-                    return await self._send(self._write("POST", COPY_MARKS, mark_after), _lineage_of)
+                    return await self._add_mark(mark_after, token_mark)
             return await self._send(Request("GET", COPY_MARKS, self._query), _lineage_of)
         with suppress(Unsupported):
             return await self._send(Request("GET", CLUSTER, is_timed=False), _lineage_of_overview)
         return Lineage()
+
+    async def _add_mark(self, mark: Mark, token_mark: TokenMark | None) -> Lineage:
+        if token_mark is not None:
+            with suppress(BadRequest):  # A node of release 0.3 rejects the field.
+                body = asdict(mark) | {"token_mark": token_mark}
+                return await self._send(self._write("POST", COPY_MARKS, body), _lineage_of)
+        return await self._send(self._write("POST", COPY_MARKS, mark), _lineage_of)
 
     async def records(self) -> dict[str, str]:
         request = Request("GET", COPY_SOURCES, self._query)
@@ -44,8 +52,11 @@ class HttpCopyState:
     async def save_record(self, copy_id: str, record: str) -> None:
         await self._send(self._write("PUT", COPY_SOURCES, {"copy_id": copy_id, "record": record}), dict)
 
+    async def set_promoted(self, is_promoted: bool) -> None:
+        await self._send(Request("PUT" if is_promoted else "DELETE", PROMOTION, may_repeat=True), dict)
+
     def _write(self, method: str, path: str, body: object) -> Request:
-        return Request(method, path, self._query, JSON, json.encode(body), may_repeat=True)
+        return Request(method, path, self._query, {**JSON, COPY: "true"}, json.encode(body), may_repeat=True)
 
     async def _send(self, request: Request, decode: Callable[[Any], Result]) -> Result:
         """Send a request, and decode the JSON response. Raise Unsupported if a node or a proxy lacks the route."""

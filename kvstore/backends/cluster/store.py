@@ -276,6 +276,10 @@ class HttpStore:
 
         return HttpCopyState(self._nodes, prefix, timeout_s)
 
+    def reject_writes_if_promoted(self) -> None:
+        assert isinstance(self._nodes, BulkNodes)
+        self._nodes.is_copy = True
+
     async def batch(self, operations: Sequence[values.BatchStep], options: CallOptions) -> BatchResults:
         """Run a batch of independent operations, and return one result per operation, in the same order."""
         from kvstore.backends.cluster.encoding import legacy_batch_body  # noqa: PLC0415 - for a fast CLI start

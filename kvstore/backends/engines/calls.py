@@ -11,8 +11,9 @@ from typing import Any, TypeVar
 
 from kvstore import errors
 from kvstore.backends.engines.engine import Cell, Compacted, Engine, Write
-from kvstore.backends.engines.layout import DELETED
+from kvstore.backends.engines.layout import DELETED, PROMOTION
 from kvstore.backends.engines.layout_version import LayoutVersion
+from kvstore.backends.engines.promotion import PromotionCondition
 from kvstore.backends.engines.server_clock import wall_ms
 from kvstore.backends.scheduling import timers
 from kvstore.backends.store import TEMPORARY_ERRORS
@@ -55,6 +56,7 @@ class EngineCall:
     is_read: bool = False
     layout_version: LayoutVersion | None = None
     """Checks periodically that this release supports the format of the stored data. All calls of a store share it."""
+    promotion: PromotionCondition | None = None
 
     def __post_init__(self) -> None:
         self.is_outcome_unknown = False
@@ -126,6 +128,8 @@ class EngineCall:
         one of several attempts can succeed. Without `is_retry_safe`, a lost response raises OutcomeUnknown.
         """
         await self.retry(self.engine.ready)
+        if self.promotion is not None:
+            expected = {**expected, **self.promotion.expected}
         sending_s = sum(len(write.value or b"") for write in writes) / SLOW_BYTES_PER_S
         attempt_timeout_s = self._attempt_timeout_s + sending_s if is_retry_safe else self.remaining_s
         try:
@@ -137,6 +141,8 @@ class EngineCall:
             await self._back_off(error)
             return None
         if revision is None:
+            if self.promotion is not None:
+                self.promotion.update(await self.read_cell(PROMOTION))
             if self.remaining_s < self.timeout_s * GIVE_UP_FRACTION and not self.is_outcome_unknown:
                 raise contention_error()
             await self._back_off(contention_error())

@@ -1,4 +1,4 @@
-"""The marks and source records of `kvstore copy` in an engine, which are keys under the reserved prefix."""
+"""The marks, source records and promotion of `kvstore copy` in an engine, which are keys under the reserved prefix."""
 
 from __future__ import annotations
 
@@ -6,17 +6,19 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
 
-from kvstore.api.copy_state import MARKS_KEY, Lineage, Mark, MarkTable, with_next_mark
-from kvstore.backends.copy_state import LocalSourceRecords
+from kvstore.api.copy_state import MARKS_KEY, Lineage, Mark, MarkTable, Promotion, TokenMark, with_next_mark
+from kvstore.api.limits import LIST_LIMIT_MAX
+from kvstore.backends.copy_state import LocalCopyState
 from kvstore.backends.engines import layout
 from kvstore.backends.engines.calls import EngineCall
 from kvstore.backends.engines.engine import Compacted, Write
 from kvstore.errors import DiskFull, NotAllowed
+from kvstore.storage.keyspace import end_of_prefix
 
 MARKS = layout.RESERVED + MARKS_KEY
 
 
-class EngineCopyState(LocalSourceRecords):
+class EngineCopyState(LocalCopyState):
     """Implements CopyState for an engine, and also reads the engine's history."""
 
     def __init__(self, new_call: Callable[..., EngineCall], prefix: str) -> None:
@@ -24,18 +26,20 @@ class EngineCopyState(LocalSourceRecords):
         self._new_call = new_call
         self._prefix = prefix
 
-    async def lineage(self, mark_after: Mark | None = None) -> Lineage:
+    async def lineage(self, mark_after: Mark | None = None, token_mark: TokenMark | None = None) -> Lineage:
         if mark_after is not None:
             with suppress(NotAllowed, DiskFull):
                 await self._update(MARKS, partial(with_next_mark, mark_after))
         call = self._new_call(is_read=True)
+        marks = promotion = None
         try:
-            found = await call.retry(call.engine.read, [MARKS])
-            marks = layout.decode(found.cells[0], MarkTable) if found.cells else MarkTable()
+            found = await call.retry(call.engine.read, [MARKS, layout.PROMOTION])
+            cells = {cell.key: cell for cell in found.cells}
+            marks = layout.decode(cells[MARKS], MarkTable) if MARKS in cells else MarkTable()
+            promotion = layout.decode(cells[layout.PROMOTION], Promotion) if layout.PROMOTION in cells else Promotion()
         except NotAllowed:
             found = await call.retry(call.engine.scan, *layout.key_range(self._prefix.encode()), 1, with_values=False)
-            marks = None
-        return Lineage(marks, getattr(call.engine, "cluster_id", ""), revision=found.revision)
+        return Lineage(marks, getattr(call.engine, "cluster_id", ""), revision=found.revision, promotion=promotion)
 
     async def digest_at(self, revision: int, keys: Sequence[str]) -> str | None:
         """Return a hash of the state that these keys had at a revision, or None if that revision is compacted."""
@@ -46,6 +50,16 @@ class EngineCopyState(LocalSourceRecords):
             return None
         states = (b"%b\0%d\0%d\0%b" % (key, at, len(value), value) for key, value, at, _ in sorted(found.cells))
         return layout.digest(b"".join(states))
+
+    async def _keys(self, prefix: bytes) -> list[bytes]:
+        call = self._new_call(is_read=True)
+        keys: list[bytes] = []
+        while True:
+            first = keys[-1] + b"\0" if keys else prefix
+            found = await call.retry(call.engine.scan, first, end_of_prefix(prefix), LIST_LIMIT_MAX, with_values=False)
+            if not found.cells:
+                return keys
+            keys += [cell.key for cell in found.cells]
 
     async def _get(self, key: bytes) -> bytes | None:
         cell = await self._new_call(is_read=True).read_cell(key)

@@ -18,6 +18,7 @@ from urllib.parse import quote, unquote
 import msgspec
 
 from kvstore.api import validation
+from kvstore.api.copy_state import PROMOTION_KEY
 from kvstore.api.idempotency import legacy_messages
 from kvstore.api.limits import DEFAULT_CONTENT_TYPE
 from kvstore.backends.engines.engine import Cell
@@ -42,6 +43,7 @@ DELETED = RESERVED + b"deleted"
 """A marker key that every deleting commit of kvstore also writes, so that a watch can tell a delete from an expiry."""
 EXPIRED = b'"expired"'
 """The value of the DELETED marker when a client deletes values because they have expired. It is otherwise empty."""
+PROMOTION = RESERVED + PROMOTION_KEY
 FORMAT = RESERVED + b"format"
 """The key that holds the version of the key layout."""
 

@@ -33,6 +33,7 @@ from kvstore.backends.engines.engine import Engine, Write
 from kvstore.backends.engines.idempotency import IdempotencyRecord
 from kvstore.backends.engines.layout_version import LayoutVersion
 from kvstore.backends.engines.leases import LeaseCache
+from kvstore.backends.engines.promotion import PromotionCondition
 from kvstore.backends.engines.reads import Moment, PageScanner
 from kvstore.backends.engines.server_clock import wall_ms
 from kvstore.backends.engines.transactions import OptimisticTransaction, is_blind, replayed_results
@@ -78,6 +79,7 @@ class EngineStore(LocalStore):
         self._idempotent = idempotent
         self._retries_unreachable = retry
         self._engine: Engine | None = None
+        self._promotion: PromotionCondition | None = None
 
     def __reduce__(self) -> tuple[Any, ...]:
         """Pickle only the constructor arguments, so that another process opens its own connections."""
@@ -157,6 +159,9 @@ class EngineStore(LocalStore):
 
     def copy_state(self, prefix: str, timeout_s: float) -> EngineCopyState:
         return EngineCopyState(partial(self._call, timeout_s), prefix)
+
+    def reject_writes_if_promoted(self) -> None:
+        self._promotion = PromotionCondition()
 
     async def _run_batch(
         self, operations: Sequence[values.BatchStep], items: Sequence[BatchItem], level: Level, options: CallOptions
@@ -352,7 +357,9 @@ class EngineStore(LocalStore):
         assert self._engine is not None, "open() must be called first"
         timeout_s = self._timeout_or_default(timeout_s)
         name = self._address.name
-        return EngineCall(self._engine, name, timeout_s, self._retries_unreachable, is_read, self._layout_version)
+        return EngineCall(
+            self._engine, name, timeout_s, self._retries_unreachable, is_read, self._layout_version, self._promotion
+        )
 
     def _consistency_level(self, options: CallOptions) -> Level:
         for argument, count in (("r", options.r), ("w", options.w)):

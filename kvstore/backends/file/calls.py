@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from functools import partial
 from typing import TypeVar
 
 from msgspec import Struct
@@ -37,6 +38,8 @@ class FileCall(Struct, frozen=True):
     runner: TransactionRunner
     clock: Clock
     timeout_s: float
+    precondition: Callable[[ReadTransaction], None] | None = None
+    """Runs first in each write transaction, and can abort it by raising KvstoreError."""
 
     def timed(self, work: Callable[[Transaction, int], T]) -> Callable[[Transaction], T]:
         """Give `work` the time within its transaction. An earlier time could expire a value from after a clock step."""
@@ -51,7 +54,15 @@ class FileCall(Struct, frozen=True):
     async def write(self, work: Callable[[WriteTransaction], T], *, is_read: bool = False) -> T:
         """Run `work` in a write transaction. With `is_read`, a failure is reported as a failed read."""
         with client_errors(is_read=is_read):
-            return await self.runner.write(work, self.timeout_s)
+            checked = work if self.precondition is None else partial(_after, self.precondition, work)
+            return await self.runner.write(checked, self.timeout_s)
+
+
+def _after(
+    check: Callable[[ReadTransaction], None], work: Callable[[WriteTransaction], T], file: WriteTransaction
+) -> T:
+    check(file)
+    return work(file)
 
 
 @contextmanager

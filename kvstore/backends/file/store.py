@@ -30,7 +30,7 @@ from kvstore.backends.file import listing as file_listing
 from kvstore.backends.file.backups import FileBackups
 from kvstore.backends.file.boot_id import monotonic_clock_id
 from kvstore.backends.file.calls import FileCall, client_errors
-from kvstore.backends.file.copy_state import FileCopyState
+from kvstore.backends.file.copy_state import FileCopyState, read_promotion
 from kvstore.backends.file.history import FileHistory
 from kvstore.backends.file.legacy import validate_file_operation, with_legacy_fingerprints
 from kvstore.backends.file.lock_waiter import FileLockWaiter
@@ -93,6 +93,7 @@ class FileStore(LocalStore):
         self._random = random.Random()
         self._file = SharedFile(path)
         self._runner = TransactionRunner(self._file)
+        self._precondition: Callable[[ReadTransaction], None] | None = None
         self._read_count = 0
         self._clock_id = monotonic_clock_id()
         self._leases = FileLeaseTracker(self._clock)
@@ -112,6 +113,14 @@ class FileStore(LocalStore):
         """Close the file after all running transactions have finished."""
         await super().close()
         await self._runner.close()
+
+    async def reopen(self) -> None:
+        """Switch to the file that is now at the path, after the open one was removed or replaced."""
+        replaced = self._runner
+        self._file = SharedFile(self._file.path)
+        self._runner = TransactionRunner(self._file)
+        await replaced.close()
+        await self.open()
 
     def close_blocking(self) -> None:
         """Close the file after the running transaction has finished, and wait for that if it is safe."""
@@ -206,11 +215,14 @@ class FileStore(LocalStore):
     def copy_state(self, prefix: str, timeout_s: float) -> FileCopyState:
         return FileCopyState(self._call(timeout_s), self._file.path, prefix)
 
+    def reject_writes_if_promoted(self) -> None:
+        self._precondition = lambda file: read_promotion(file).check()
+
     def backups(self, timeout_s: float) -> FileBackups:
         return FileBackups(self._call(timeout_s))
 
     def _call(self, timeout_s: float | None) -> FileCall:
-        return FileCall(self._runner, self._clock, self._timeout_or_default(timeout_s))
+        return FileCall(self._runner, self._clock, self._timeout_or_default(timeout_s), self._precondition)
 
     def _consistency_level(self, options: CallOptions) -> Level:
         level = Level.STRONG if options.consistency is None else validation.level(options.consistency)

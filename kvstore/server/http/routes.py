@@ -174,13 +174,15 @@ def _add_multi_key_routes(routes: _Routes, streams: WatchStreams) -> None:
     replay = replaying(partial(look_up_recorded, BATCH_BODY_BYTES_MAX))
     add("POST", paths.BATCH, batch, PER_BATCH_OPERATION, "batch", "batch", _json_body, replay=replay)
 
-    # `kvstore copy` recognises its source with these routes. They need a quorum, so they accept no offline token.
+    # `kvstore copy` recognises its stores with these routes. They need a quorum, so they accept no offline token.
     read_some = Requirement(Scope.PREFIX, (Permission.READ,))
     write_prefix = Requirement(Scope.WHOLE_PREFIX, (Permission.WRITE,))
     add("GET", paths.COPY_MARKS, copies.show_marks, read_some, "page", "copy")
     add("POST", paths.COPY_MARKS, copies.add_mark, read_some, "batch", "copy", _json_body)
     add("GET", paths.COPY_SOURCES, copies.list_records, READ_PREFIX, "page", "copy")
     add("PUT", paths.COPY_SOURCES, copies.save_record, write_prefix, "batch", "copy", _json_body)
+    for method in ("PUT", "DELETE"):
+        add(method, paths.PROMOTION, copies.set_promotion, ADMIN, NODE, "promotion")
 
 
 def _add_history_routes(routes: _Routes) -> None:

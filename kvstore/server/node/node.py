@@ -38,12 +38,12 @@ from kvstore.server.member.cluster_view import ClusterView
 from kvstore.server.member.membership_state import MembershipState
 from kvstore.server.metrics import Metrics
 from kvstore.server.node.database import NodeDatabase
-from kvstore.server.node.file_birth_time import file_birth_time
 from kvstore.server.node.metrics import NodeParts, register_node_metrics
 from kvstore.server.node.prerequisites import ListenAddresses
 from kvstore.server.stats.disk_timing import CommitTimer
 from kvstore.server.stats.node_stats import NodeStats
 from kvstore.server.tls.files import HTTP, PEER, files_by_port
+from kvstore.storage.file_birth_time import file_birth_time
 from kvstore.storage.sqlite.data_directory import DATABASE_NAME
 
 if TYPE_CHECKING:

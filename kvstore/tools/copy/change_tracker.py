@@ -71,11 +71,6 @@ class ChangeTracker:
         self._bytes = 0
         return keys
 
-    async def drain(self) -> None:
-        """Catch up with the source, and then stop the watch."""
-        await self.catch_up()
-        await self._tasks.cancel_all()
-
     async def catch_up(self) -> None:
         """Wait until the watch on the source store has delivered all outstanding events.
 

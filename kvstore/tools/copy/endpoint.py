@@ -11,13 +11,15 @@ import re
 import secrets
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from contextlib import asynccontextmanager
-from functools import cached_property, partial
+from functools import partial
 from math import inf
 from time import monotonic
+from typing import Protocol
 
 from msgspec.structs import replace
 
 from kvstore import errors, values
+from kvstore.api.copy_state import PROMOTED
 from kvstore.api.limits import LIST_LIMIT_MAX, OPERATIONS_MAX, TTL_S_MIN
 from kvstore.api.rate_limits import is_rate_limited
 from kvstore.backends.copy_state import CopyState
@@ -51,6 +53,13 @@ large batch expire late.
 is_probe = re.compile(re.escape(PROBE_PREFIX) + "[0-9a-f]{16}$").search
 
 
+class WriteGuard(Protocol):
+    async def before_write(self, operations: Sequence[Put | Delete]) -> None:
+        """Prevent an attempt to write by raising an error. A change of a policy has no operations."""
+
+    def after_write(self, operations: Sequence[Put | Delete], results: BatchResults) -> None: ...
+
+
 class StoreEndpoint:
     """An open store that is the source or the target of a copy. Its methods raise KvstoreError."""
 
@@ -74,8 +83,9 @@ class StoreEndpoint:
         It gets each key with its version, which is empty for a missing key, and whether the keys were read by name. The
         read is repeated after a transient error.
         """
+        self.write_guard: WriteGuard | None = None
 
-    @cached_property
+    @property
     def copy_state(self) -> CopyState:
         return self.store.copy_state(self.prefix, min(ATTEMPT_TIMEOUT_S, self.timeout_s))
 
@@ -100,6 +110,14 @@ class StoreEndpoint:
         """Check that the store serves strong reads, without retries. A listing needs a quorum of every partition."""
         await self.store.page(self.prefix, None, 1, CallOptions("strong"))
 
+    async def first_lasting_keys(self, limit: int) -> list[str]:
+        """Return those of the first `limit` keys that have no TTL, without retries."""
+        page = await self.store.page(self.prefix, None, limit, self._options)
+        return [entry.key for entry in page.entries if entry.expires_in is None]
+
+    async def exists(self, key: str) -> bool:
+        return await self.store.exists(key, self._options)
+
     async def is_same_as(self, target: StoreEndpoint) -> bool:
         """Return True if this endpoint and `target` are the same store, even under different addresses.
 
@@ -112,7 +130,7 @@ class StoreEndpoint:
         if before == after != in_target and not before & in_target:
             return False
         async with target.probe() as key:
-            return await self.retry(partial(self.store.exists, key, self._options))
+            return await self.retry(partial(self.exists, key))
 
     @asynccontextmanager
     async def probe(self) -> AsyncIterator[str]:
@@ -208,6 +226,8 @@ class StoreEndpoint:
             too_short = []
             conflicts = []
             for pair, operation, result in outcomes:
+                if isinstance(result, KvstoreError) and result.code == PROMOTED:
+                    raise result
                 if shortest_s := _required_ttl_s(operation, result):
                     self._ttl_s_min = shortest_s
                     too_short.append(pair)
@@ -245,12 +265,18 @@ class StoreEndpoint:
 
     async def _send(self, operations: Sequence[Put | Delete]) -> BatchResults:
         """Send the operations as a batch. Send a single operation as a plain write, which has no JSON overhead."""
+        if self.write_guard:
+            await self.write_guard.before_write(operations)
         if len(operations) > 1:
-            return await self.store.batch(operations, self._options)
-        try:
-            return [await self.store.write(operations[0], self._options)]
-        except KvstoreError as error:
-            return [error]
+            results = await self.store.batch(operations, self._options)
+        else:
+            try:
+                results = [await self.store.write(operations[0], self._options)]
+            except KvstoreError as error:
+                results = [error]
+        if self.write_guard:
+            self.write_guard.after_write(operations, results)
+        return results
 
     async def policies(self) -> PolicyTable:
         """Return the policies that the access token may manage. Raises Unsupported if the store cannot have any."""
@@ -259,6 +285,8 @@ class StoreEndpoint:
 
     async def write_policy(self, prefix: str, policy: Policy | None, timeout_s: float) -> None:
         """Set the policy of a prefix, or remove it if `policy` is None, without retries."""
+        if self.write_guard:
+            await self.write_guard.before_write([])
         history = history_store_of(self.store, min(timeout_s, self.timeout_s))
         await (history.remove_policy(prefix) if policy is None else history.set_policy(prefix, policy))
 

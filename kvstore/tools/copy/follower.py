@@ -7,9 +7,10 @@ once. So events may be late or duplicated, and an older value never replaces a n
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
 from math import inf
 from time import monotonic
+from typing import Any
 
 from kvstore.cluster.runtime.workers import for_each_concurrently
 from kvstore.tools.copy.change_tracker import ChangeTracker
@@ -18,6 +19,7 @@ from kvstore.tools.copy.endpoint import TRANSIENT_ERRORS, StoreEndpoint
 from kvstore.tools.copy.lag import ReplicationLag
 from kvstore.tools.copy.pairs import CHUNK_BYTES, KeyPair
 from kvstore.tools.copy.report import is_too_large
+from kvstore.tools.copy.target_guard import TargetGuard
 
 KEYS_MIN = 2
 """The initial and minimum number of keys that are read in one batch."""
@@ -34,6 +36,10 @@ POLICY_INTERVAL_S = 0.5
 POLICY_TIMEOUT_S = 2.0
 POLICY_RETRY_S = 10.0
 """A cluster rejects policies while a member is down. Keys wait during an attempt, so attempts are short and rare."""
+TARGET_INTERVAL_S = 0.5
+"""How often the copy confirms that the target still has its keys. The lag falls only then."""
+IDLE_CHECK_S = 5.0
+"""How often a copy that is idle or waits for one store checks both. This suffices to learn of each replaced node."""
 CAUGHT_UP_S = 2.0
 """`copy --follow` reports that the target has caught up once copying all newly changed keys takes less than this."""
 GRACE_S = 1.0
@@ -46,7 +52,11 @@ The time is short, because applications have stopped writing and are waiting to 
 class Follower:
     """Copies a store and then applies its changes to the target continuously. It raises the same errors as Copier."""
 
-    def __init__(self, source: StoreEndpoint, copier: Copier, on_caught_up: Callable[[], Awaitable[None]]) -> None:
+    def __init__(
+        self, source: StoreEndpoint, copier: Copier, guard: TargetGuard, on_caught_up: Callable[[], Awaitable[None]]
+    ) -> None:
+        self._guard = guard
+        self._confirmed_s = -inf
         self._on_caught_up = on_caught_up
         self._source = source
         self._copier = copier
@@ -57,24 +67,42 @@ class Follower:
         self._policies_copied_s = -inf if copier.policies else inf
         """The monotonic time at which the target was last known to have the source's policies."""
         self._next_policy_check_s = -inf
-        self.has_caught_up = False
+        self._has_caught_up = False
         self.lag = ReplicationLag(source, copier.target)
+
+    @property
+    def has_caught_up(self) -> bool:
+        return self._has_caught_up and not self._guard.is_in_doubt
 
     def finish(self) -> None:
         """Make run() return as soon as the target has every write that the source has acknowledged so far."""
         self._finish_requested_s = monotonic()
 
-    async def run(self) -> None:
-        """Copy all keys, check them, and then apply changes until finish() is called."""
-        async with self._changes as changes:
-            if await self._copier.copy():
-                await self._compare()
-            while self._finish_requested_s == inf:
-                await (self._compare() if changes.has_gap else self._follow())
-            await changes.drain()
-            if changes.has_gap:
-                await self._compare()
-            await self._sync_keys(changes.take())
+    async def run(self, on_target_changed: Callable[[], Awaitable[None]]) -> None:
+        """Copy all keys, check them, and then apply changes until finish() is called.
+
+        If the target loses data, call `on_target_changed` and start over.
+        """
+
+        async def start_over() -> None:
+            self._has_caught_up = False
+            if self._copier.policies:
+                self._policies_copied_s = self._next_policy_check_s = -inf
+            await on_target_changed()
+
+        async with self._changes:
+            await self._guard.run(self._copy_and_follow, start_over)
+
+    async def _copy_and_follow(self) -> None:
+        changes = self._changes
+        if await self._copier.copy():
+            await self._compare()
+        while self._finish_requested_s == inf:
+            await (self._compare() if changes.has_gap else self._follow())
+        await changes.catch_up()
+        if changes.has_gap:
+            await self._compare()
+        await self._sync_keys(changes.take())
         if self._copier.policies:
             await self._copier.policies.copy()
 
@@ -85,12 +113,12 @@ class Follower:
         await self._sync_keys(self._changes.take())
         behind_s = monotonic() - began_s
         await self._sync_policies()
-        is_current = not self._changes.has_gap and self._policies_copied_s > -inf
+        is_current = await self._confirm_target() and not self._changes.has_gap and self._policies_copied_s > -inf
         if is_current and not report.refused:
             self.lag.copied_until_s = min(reported_until_s, self._policies_copied_s)
-        if not self.has_caught_up and behind_s < CAUGHT_UP_S and is_current:
+        if not self._has_caught_up and behind_s < CAUGHT_UP_S and is_current:
             await self._on_caught_up()
-            self.has_caught_up = True
+            self._has_caught_up = True
             if kept := report.kept.count:  # Warn now: after the switch it is too late to copy again.
                 report.print_line(f"{kept:,} keys exist only in the target and were kept; --delete removes them")
             if kept := len(report.kept_policies):
@@ -102,6 +130,21 @@ class Follower:
             )
         report.show(f"following: {report.written:,} written, {report.deleted:,} deleted", 0, None)
         await asyncio.sleep(POLL_INTERVAL_S)
+
+    async def _confirm_target(self) -> bool:
+        """Return True if a check was due, and has shown that the target still has the copied keys."""
+        is_due = (
+            monotonic() > self._confirmed_s + TARGET_INTERVAL_S or self._confirmed_s < self._policies_copied_s < inf
+        )
+        if self._has_caught_up and not is_due:
+            return False
+        try:
+            await self._guard.confirm()
+        except TRANSIENT_ERRORS:  # An idle copy waits for a store that is down.
+            return False
+        finally:
+            self._confirmed_s = monotonic()
+        return True
 
     async def _sync_policies(self) -> None:
         """Copy the policies that differ. If the target cannot take them now, the keys must not wait for it."""
@@ -135,7 +178,7 @@ class Follower:
         is_needed = self._changes.has_gap
         self._changes.has_gap = False
         if is_needed:
-            self.has_caught_up = False
+            self._has_caught_up = False
             self.report.print_line("some changes in the source may have been missed; comparing every key")
             self.report.refused.clear()
         differing: set[str] = set()
@@ -183,3 +226,21 @@ class Follower:
         # Keys with a TTL are always written, because a renewal may be too small to count as a difference.
         await self._copier.write([pair for pair in pairs if pair.difference or pair.has_ttl])
         return {pair.key for pair in pairs}
+
+
+async def checking_during(work: Coroutine[Any, Any, None], checks: Sequence[Callable[[], Awaitable[None]]]) -> None:
+    """Run `work`, and repeat each check until it ends. The error of a check cancels the work."""
+
+    async def repeat(check: Callable[[], Awaitable[None]]) -> None:
+        while True:
+            await asyncio.sleep(IDLE_CHECK_S)
+            await check()
+
+    tasks = [asyncio.ensure_future(coroutine) for coroutine in (work, *map(repeat, checks))]
+    try:
+        done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+        done.pop().result()
+    finally:
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)

@@ -1,8 +1,9 @@
 """Describes the point of its source's history that a copy has reached, and checks that a store has passed that point.
 
 A mark (kvstore/api/copy_state.py) decides this exactly. Some sources cannot store one: a cluster on an older release,
-and a file or an etcd that the copy may only read. For those, the check relies on the ids of the data directories, on
-the revision of the store, and on the *witnesses*, which are a few keys with the versions that the copy has read.
+a file that is copied once, and a file or an etcd that the copy may only read. For those, the check relies on the ids of
+the data directories, on the revision of the store, and on the *witnesses*, which are a few keys with the versions that
+the copy has read.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from operator import itemgetter
 from msgspec import Struct
 from msgspec.structs import replace
 
-from kvstore.api.copy_state import Lineage, Mark
+from kvstore.api.copy_state import Lineage, Mark, TokenMark
 from kvstore.backends.engines.copy_state import MARKS, EngineCopyState
 from kvstore.tools.copy.endpoint import StoreEndpoint
 
@@ -41,6 +42,7 @@ class Position(Struct, frozen=True):
     """The version of each witness."""
     history_digest: str | None = None
     """For etcd, the hash of `history_keys` at the revision."""
+    token_mark: TokenMark | None = None
 
     @property
     def history_keys(self) -> list[str]:
@@ -65,10 +67,15 @@ def choose_witnesses(known: Mapping[str, str], versions: Iterable[tuple[str, str
     return dict(deleted[-DELETED_WITNESSES:] + written[:OLDEST_WITNESSES] + written[-NEWEST_WITNESSES:])
 
 
-async def position_of(source: StoreEndpoint, lineage: Lineage, previous: Mark, witnesses: dict[str, str]) -> Position:
-    """Return the position that `lineage` describes. It was read after an attempt to add a mark after `previous`."""
-    mark = previous if lineage.marks is None else lineage.marks.latest(previous.copy_id)
-    return await moved_to(source, lineage, Position(mark, mark.number > previous.number, witnesses=witnesses))
+async def position_of(
+    source: StoreEndpoint, lineage: Lineage, previous: Position, witnesses: dict[str, str]
+) -> Position:
+    """Return the position that `lineage` describes. It was read after an attempt to mark the store again."""
+    copy_id = previous.mark.copy_id
+    mark = previous.mark if lineage.marks is None else lineage.marks.latest(copy_id)
+    token_mark = lineage.latest_token_mark(copy_id) or previous.token_mark
+    position = Position(mark, mark.number > previous.mark.number, witnesses=witnesses, token_mark=token_mark)
+    return await moved_to(source, lineage, position)
 
 
 async def moved_to(source: StoreEndpoint, lineage: Lineage, position: Position) -> Position:
@@ -89,7 +96,7 @@ async def judge(source: StoreEndpoint, lineage: Lineage, position: Position) -> 
         if lineage.revision >= position.revision and await _has_same_history(source, position):
             return Verdict.CONTINUES
         return Verdict.REWOUND if marks.store_id == position.mark.store_id else Verdict.REPLACED
-    if lineage.revision < position.revision:
+    if lineage.revision < position.revision or lineage.lacks(position.token_mark):
         return Verdict.REWOUND
     if marks is not None and position.is_marked:
         return Verdict.CONTINUES

@@ -66,6 +66,11 @@ class CopyReport:
         """Whether no key or policy is known to differ, and the target has refused no key."""
         return not (self.different.count or self.refused or self.different_policies)
 
+    def start_over(self) -> None:
+        """Forget the differences, because the target has changed since they were found."""
+        self.different = Differences()
+        self.refused.clear()
+
     def advance(self, phase: str, done: int) -> None:
         """Display that `done` keys of the source have been processed in the given phase."""
         total = None if self.keys is None else max(done, self.keys)

@@ -9,17 +9,18 @@ from __future__ import annotations
 
 import asyncio
 import secrets
-from collections.abc import Coroutine, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any
 
 from msgspec.structs import replace
 
 from kvstore.api.copy_state import Lineage, Mark
 from kvstore.errors import KvstoreError
-from kvstore.tools.copy.checkpoint import CopyCheckpoint, UnknownCheckpointVersion
+from kvstore.tools.copy.checkpoint import CopyCheckpoint
+from kvstore.tools.copy.copy_back import find_refill
 from kvstore.tools.copy.endpoint import StoreEndpoint
+from kvstore.tools.copy.policies import PolicyCopier
 from kvstore.tools.copy.position import Position, Verdict, choose_witnesses, judge, moved_to, position_of
 from kvstore.tools.copy.report import CopyReport
 from kvstore.tools.copy.source_records import VERSION, SourceRecord, SourceRecords
@@ -27,8 +28,6 @@ from kvstore.tools.copy.source_records import VERSION, SourceRecord, SourceRecor
 ONCE = "once"
 """The value of --accept-source if it is given without one."""
 ALWAYS = "always"
-IDLE_CHECK_S = 5.0
-"""How often an idle copy checks its source, which is often enough to learn of each node that is replaced."""
 _PROBLEMS = {
     Verdict.REPLACED: "is not the store that TO was copied from, or has lost its data",
     Verdict.REWOUND: "has gone back to an earlier state",
@@ -39,26 +38,38 @@ _PROBLEMS = {
 class SourceChanged(Exception):
     """The source does not continue from the position that the copy has reached. Nothing was copied from it."""
 
-    def __init__(self, problem: str, record: SourceRecord) -> None:
-        super().__init__(
-            f"Source changed: FROM {problem}. The copy stopped before it wrote anything from that store, and TO may "
-            "hold the only copy of the lost data. To keep that data, copy it back to FROM first. To overwrite TO with "
-            f"FROM as it is now, run the command again with --accept-source={record.accept_id}"
-        )
+    def __init__(self, problem: str, record: SourceRecord, *, is_promoted: bool) -> None:
+        """`problem` completes a sentence whose subject is the source."""
+        super().__init__(problem)
+        self.record = record
+        self.is_promoted = is_promoted
 
 
 class SourceGuard:
     """Guards the reads of one copy. Its methods raise SourceChanged and KvstoreError."""
 
     def __init__(
-        self, source: StoreEndpoint, addresses: Sequence[str], records: SourceRecords, report: CopyReport
+        self,
+        source: StoreEndpoint,
+        addresses: Sequence[str],
+        records: SourceRecords,
+        report: CopyReport,
+        *,
+        reads_file_once: bool = False,
     ) -> None:
-        """Prepare to guard `source`, which has these `addresses`. `records` are those of the copy's target."""
+        """Prepare to guard `source`, which has these `addresses`. `records` are those of the copy's target.
+
+        A file that is read once gets no mark. Scripts rebuild such files, so any file that has keys is accepted.
+        """
+        self._reads_file_once = reads_file_once
+        self._is_promoted = False
         self._source = source
         self._addresses = addresses
         self._records = records
         self._report = report
-        self._record = SourceRecord(VERSION, addresses, Position(Mark(secrets.token_hex(8))), _new_accept_id())
+        self._record = SourceRecord(
+            VERSION, addresses, Position(Mark(secrets.token_hex(8))), _new_accept_id(), is_filling=True
+        )
         self._witnesses: dict[str, str] = {}
         self._reads_with_news = 0
         """The number of reads that have shown new writes."""
@@ -68,32 +79,68 @@ class SourceGuard:
         self._checks_begun = 0
         self._last_passed_check = 0
 
-    async def identify(self, accepted: str | None, checkpoint: CopyCheckpoint, *, is_lasting: bool) -> None:
+    async def identify(
+        self,
+        accepted: str | None,
+        checkpoint: CopyCheckpoint,
+        *,
+        is_lasting: bool,
+        policies: PolicyCopier | None = None,
+    ) -> None:
         """Check the source against the record of an earlier run. `accepted` is the value of --accept-source."""
         lineage = await self._source.retry(self._source.copy_state.lineage)
         records = await self._records.load()
         known = next((record for record in records if record.is_about(self._addresses, lineage.cluster_id)), None)
         self._record = record = replace(known or self._record, addresses=self._addresses)
         is_accepted = accepted in (ALWAYS, record.accept_id) or (accepted == ONCE and not record.had_bare_flag)
+        self._is_promoted = bool(lineage.promotion and lineage.promotion.is_promoted)
+        unread = replace(record, position=Position(Mark(record.copy_id)), is_filling=True)
         try:
             if known is None and not checkpoint.is_empty and await self._is_only_source_empty():
                 await self._stop("is empty, although an unfinished copy has read keys from it", needs_proof=True)
-            await self._source.retry(partial(self._verify, lineage))
+            if self._reads_file_once and not await self._has_no_keys_left():
+                if (
+                    await self._source.retry(partial(judge, self._source, lineage, record.position))
+                    is not Verdict.CONTINUES
+                ):
+                    self._record = unread
+            else:
+                await self._recognise(lineage, policies)
         except SourceChanged:
             if not is_accepted:
                 raise
             self._report.print_line("accepting FROM as the source, although it has changed since the last run")
-            self._record = replace(self._record, position=Position(Mark(record.copy_id)))
+            self._record = unread
             checkpoint.clear()
         self._record = replace(
             self._record,
             accept_id=_new_accept_id() if accepted else record.accept_id,
             is_lasting=is_lasting or record.is_lasting,
             needs_proof=False,
+            lacks_policies=False,
             had_bare_flag=accepted == ONCE,
         )
         self._witnesses = self._record.position.witnesses
         self._record = replace(self._record, position=await self._source.retry(self._next_position))
+
+    async def _recognise(self, lineage: Lineage, policies: PolicyCopier | None) -> None:
+        """Raise SourceChanged unless the source continues from the record, or was filled from the target since."""
+        verify = partial(self._source.retry, partial(self._verify, lineage))
+        try:
+            await verify()
+        except SourceChanged:
+            own_records = SourceRecords(self._source, self._addresses, self._report.print_line)
+            if (refill := await find_refill(own_records, self._record)) is None:
+                raise
+            self._record = self._record.after(refill)
+            await verify()
+        if policies and self._record.lacks_policies and any(change.found for change in await policies.pending()):
+            await self._stop("has got the keys of TO back, but not its policies", needs_proof=False)
+
+    async def _has_no_keys_left(self) -> bool:
+        """Return True if the source is empty, although an earlier run has marked it or has read keys from it."""
+        position = self._record.position
+        return bool(position.mark.number or position.witnesses) and not await self._source.sample_keys()
 
     async def _is_only_source_empty(self) -> bool:
         """Look for the one sign of a new source that a copy by an older release, which has no record, can find."""
@@ -108,7 +155,7 @@ class SourceGuard:
     async def start(self) -> None:
         """Record the source that identify() found, and check every read from now on."""
         await self._save(self._record)
-        if not self._record.position.is_marked:
+        if not (self._record.position.is_marked or self._reads_file_once):
             self._report.print_line(
                 "FROM cannot store a mark, so this copy may not notice if FROM goes back to an earlier state"
             )
@@ -128,23 +175,17 @@ class SourceGuard:
             self._recorded_reads = reads
             self._last_passed_check = self._checks_begun
 
-    async def check_during(self, work: Coroutine[Any, Any, None]) -> None:
-        """Run `work`, and check the source regularly until it ends, so that an idle copy notices a change too."""
-        working = asyncio.ensure_future(work)
-        checking = asyncio.ensure_future(self._check_forever())
-        try:
-            done, _ = await asyncio.wait([working, checking], return_when=asyncio.FIRST_COMPLETED)
-            done.pop().result()
-        finally:
-            working.cancel()
-            checking.cancel()
-            await asyncio.gather(working, checking, return_exceptions=True)
+    async def check_while_idle(self) -> None:
+        with suppress(KvstoreError):  # An idle copy waits for a store that is down.
+            await self.check()
 
-    async def _check_forever(self) -> None:
-        while True:
-            await asyncio.sleep(IDLE_CHECK_S)
-            with suppress(KvstoreError):  # An idle copy waits for a store that is down.
-                await self.check()
+    async def record_progress(self, *, is_filling: bool) -> None:
+        """Record whether the target still lacks keys. A target that is filled anew may have lost the whole record."""
+        async with self._lock:
+            if is_filling:
+                self._records.use_store_again()
+            if is_filling or self._record.is_filling:
+                await self._save(replace(self._record, is_filling=is_filling))
 
     async def finish(self) -> None:
         """Forget the source after a complete copy, unless the copy is of a kind that runs again."""
@@ -169,14 +210,16 @@ class SourceGuard:
         """Check the source, add a mark to it if possible, and return its current position."""
         state = self._source.copy_state
         witnesses = self._witnesses
-        mark = self._record.position.mark
-        lineage = await state.lineage(mark)
+        previous = self._record.position
+        lineage = await state.lineage(None if self._reads_file_once else previous.mark, previous.token_mark)
         await self._verify(lineage)
-        if _has_lost(lineage, mark):  # Someone has deleted all keys of etcd.
-            mark = Mark(mark.copy_id)
-            lineage = await state.lineage(mark)
+        if _has_lost(lineage, previous.mark):  # Someone has deleted all keys of etcd.
+            previous = Position(Mark(previous.mark.copy_id))
+            lineage = await state.lineage(previous.mark)
             await self._verify(replace(lineage, marks=None))
-        return await position_of(self._source, lineage, mark, witnesses)
+        if self._reads_file_once:  # The marks that the file has may be older than the record.
+            lineage = replace(lineage, marks=None)
+        return await position_of(self._source, lineage, previous, witnesses)
 
     async def _verify(self, lineage: Lineage) -> None:
         verdict = await judge(self._source, lineage, self._record.position)
@@ -187,29 +230,12 @@ class SourceGuard:
         if needs_proof and not self._record.needs_proof:
             with suppress(KvstoreError):
                 await self._save(replace(self._record, needs_proof=True))
-        raise SourceChanged(problem, self._record)
+        raise SourceChanged(problem, self._record, is_promoted=self._is_promoted)
 
     async def _save(self, record: SourceRecord) -> None:
         record = replace(record, serial=record.serial + 1)
         await self._records.save(record)
         self._record = record
-
-
-async def allow_reverse_copy(records: SourceRecords, target: StoreEndpoint, addresses: Sequence[str]) -> None:
-    """Let a copy in the opposite direction continue from `target`, which now has all the keys of the source.
-
-    `records` are those of the source, and `addresses` those of the target. This lets a standby follow a main store that
-    was rebuilt from it. If this fails, that copy needs --accept-source.
-    """
-    with suppress(KvstoreError, UnknownCheckpointVersion):
-        if not (known := await records.load()):
-            return
-        cluster_id = (await target.retry(target.copy_state.lineage)).cluster_id
-        if record := next((record for record in known if record.is_about(addresses, cluster_id)), None):
-            mark = Mark(record.copy_id)
-            lineage = await target.retry(partial(target.copy_state.lineage, mark))
-            position = await position_of(target, lineage, mark, choose_witnesses({}, await target.sample_keys()))
-            await records.save(replace(record, position=position, needs_proof=False, serial=record.serial + 1))
 
 
 def _has_lost(lineage: Lineage, mark: Mark) -> bool:

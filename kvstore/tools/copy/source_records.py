@@ -9,9 +9,11 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
+from hashlib import blake2b
 from typing import TypeVar
 
 from msgspec import MsgspecError, Struct, json
+from msgspec.structs import replace
 
 from kvstore.api.copy_state import decode_records, with_record
 from kvstore.errors import DiskFull
@@ -22,6 +24,15 @@ from kvstore.tools.files import replacing
 
 VERSION = 1
 T = TypeVar("T")
+
+
+class Refill(Struct, frozen=True):
+    """Says that a store was filled from its standby, and from which position the standby's copy can continue."""
+
+    replaces: str
+    """The digest of the position that the standby's record had."""
+    position: Position
+    lacks_policies: bool
 
 
 class SourceRecord(Struct, frozen=True):
@@ -40,6 +51,19 @@ class SourceRecord(Struct, frozen=True):
     """Whether the source was seen in an earlier state. Later writes can hide that, unless the source has marks."""
     had_bare_flag: bool = False
     """Whether the latest run had --accept-source without a value, which therefore accepts nothing in the next run."""
+    is_filling: bool = False
+    """Whether the target has yet to receive all keys, so that a key which it lacks may never have been deleted."""
+    lacks_policies: bool = False
+    """Whether the source has got its keys back from the target, but not its policies."""
+    refill: Refill | None = None
+    """What a copy back has left for the opposite copy. A record that has this describes no source."""
+
+    @property
+    def position_digest(self) -> str:
+        return blake2b(json.encode(self.position), digest_size=16).hexdigest()
+
+    def after(self, refill: Refill) -> SourceRecord:
+        return replace(self, position=refill.position, needs_proof=False, lacks_policies=refill.lacks_policies)
 
     @property
     def copy_id(self) -> str:
@@ -55,6 +79,7 @@ class SourceRecords:
 
     def __init__(self, store: StoreEndpoint, addresses: Sequence[str], warn: Callable[[str], None]) -> None:
         self.store = store
+        self.addresses = addresses
         self._path = state_file("copy-sources", (*addresses, store.prefix))
         self._warn = warn
         self._has_warned = False
@@ -78,6 +103,10 @@ class SourceRecords:
         text = json.encode(record).decode()
         if not await self._save_in_store(record.copy_id, text):
             self._save_locally(record.copy_id, text)
+
+    def use_store_again(self) -> None:
+        """Forget that the store has rejected the records, because another store has taken its place."""
+        self._is_local = False
 
     async def remove(self, record: SourceRecord) -> None:
         await self._save_in_store(record.copy_id, "")

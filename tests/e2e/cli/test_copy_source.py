@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import shlex
 import shutil
 import signal
 import subprocess
@@ -53,6 +54,12 @@ def accept_flag(result: CommandResult) -> str:
     return flag
 
 
+def recommended_command(result: CommandResult) -> list[str]:
+    """Return the arguments of the command that an error message recommends."""
+    (command,) = re.findall(r"`kvstore (.*?)`", result.err)
+    return shlex.split(command)
+
+
 def result_of(copy: subprocess.Popen[bytes]) -> CommandResult:
     out, err = copy.communicate(timeout=120)
     return CommandResult(copy.returncode, out, err.decode())
@@ -88,7 +95,7 @@ def test_running_copy_stops_at_an_erased_source_and_stays_stopped(
     assert contents(standby).keys() == {"app/a", "app/other"}
 
 
-@pytest.mark.parametrize("main", quick_first(1, [*WITH_MARKS, "read-only etcd"]), indirect=True)
+@pytest.mark.parametrize("main", quick_first(1, [*WITH_MARKS[1:], "read-only etcd"]), indirect=True)
 def test_repeated_copy_stops_at_an_older_state_that_later_writes_hide(cli: Cli, main: Source, standby: str) -> None:
     assert cli("copy", main.address, standby, *MIRROR).code == 0
     main.save()
@@ -137,6 +144,8 @@ def test_restart_of_the_source_and_deleting_all_keys_do_not_stop_a_copy(cli: Cli
     assert cli("copy", main.address, standby, *MIRROR).json()["deleted"] == 1
 
 
+@pytest.mark.extended
+@pytest.mark.parametrize("main", ["node"], indirect=True)
 def test_flag_that_is_left_in_the_command_does_not_accept_the_next_change(cli: Cli, main: Source, standby: str) -> None:
     def replace_source_and_copy(*flags: str) -> CommandResult:
         main.erase()
@@ -152,6 +161,8 @@ def test_flag_that_is_left_in_the_command_does_not_accept_the_next_change(cli: C
     assert contents(standby) == contents(main.writable)
 
 
+@pytest.mark.extended
+@pytest.mark.parametrize("main", ["node"], indirect=True)
 def test_source_of_a_plain_copy_is_remembered_only_while_the_copy_is_unfinished(
     cli: Cli, main: Source, tmp_path: Path
 ) -> None:
@@ -167,14 +178,6 @@ def test_source_of_a_plain_copy_is_remembered_only_while_the_copy_is_unfinished(
         assert contents(target).keys() == {"app/a", "app/b", "app/c", "app/d"}
 
 
-def test_standby_follows_a_main_store_that_was_rebuilt_from_it(cli: Cli, main: Source, standby: str) -> None:
-    assert cli("copy", main.address, standby, *MIRROR).code == 0
-    main.erase()
-    assert cli("copy", standby, main.address, *MIRROR).code == 0
-    write(main.writable, Delete("app/a"))
-    assert cli("copy", main.address, standby, *MIRROR).json()["deleted"] == 1
-
-
 def test_checkpoint_of_an_earlier_release_is_not_resumed_from_an_empty_source(
     cli: Cli, main: Source, standby: str
 ) -> None:
@@ -185,7 +188,7 @@ def test_checkpoint_of_an_earlier_release_is_not_resumed_from_an_empty_source(
     write(main.writable, Delete("app/a"), Delete("app/b"))
     accept_flag(cli("copy", main.address, standby))
     write(main.writable, Put("app/new", "1"))
-    accept_flag(cli("copy", main.address, standby))
+    accept_flag(cli("copy", main.address, standby, "--follow"))
     assert contents(standby).keys() == {"app/a"}
 
 

@@ -71,7 +71,7 @@ def test_failover_and_switch_back_keep_the_standbys_writes_and_list_the_lost_one
 ) -> None:
     main, standby = clusters
     (start_standby,) = commands("Start the standby")
-    stop_applications, show_lag, kill_copy, save_standby, start_applications = commands("Fail over")
+    stop_applications, show_lag, promote, save_standby, start_applications = commands("Fail over")
     repair, list_lost, recover, copy_back, finish_copy, restart_applications = commands("Switch back")
     assert stop_applications == start_applications == restart_applications == ""
 
@@ -100,7 +100,8 @@ def test_failover_and_switch_back_keep_the_standbys_writes_and_list_the_lost_one
         shell("kill -CONT $copy")  # It may still receive the events, but can no longer read the keys.
 
         assert float(shell(show_lag).split()[-1]) > 0
-        shell(kill_copy)
+        shell(promote)
+        shell("! wait $copy")
         shell(save_standby)
         assert on_standby.get("fenced").version != old_version
         assert on_standby.vote("captain", "ben").winner == "ben"
@@ -117,6 +118,8 @@ def test_failover_and_switch_back_keep_the_standbys_writes_and_list_the_lost_one
         for name in main.names:
             main.spawn(name)
         shell(repair)
+        old_copy = "kvstore copy $MAIN $STANDBY --delete --from-token-file main.token --to-token-file standby.token"
+        assert "Target promoted" in shell(f"! {old_copy} 2>&1")
         listed = re.findall(
             r"^(missing in the target|another value|only in the target): '(.*)'", shell(list_lost), re.M
         )

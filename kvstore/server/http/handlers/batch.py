@@ -12,6 +12,7 @@ from kvstore.api.limits import BATCH_BODY_BYTES_MAX
 from kvstore.cluster.model.consistency import Level
 from kvstore.server.http.handlers.batch_parsing import CHANGE_NAMES, parse_batch, summarize
 from kvstore.server.http.handlers.batch_run import prepare_run
+from kvstore.server.http.handlers.copies import reject_copy_if_promoted
 from kvstore.server.http.handlers.kv import reparse_query
 from kvstore.server.http.pipeline import sessions
 from kvstore.server.http.pipeline.context import RequestContext
@@ -32,6 +33,7 @@ async def post_batch(context: RequestContext) -> Response:
     params = context.params
     async with service.overload.bulk.step(len(operations), params.timeout_s) as left_s:
         context.params = replace(params, timeout_s=left_s) if left_s < params.timeout_s else params
+        await reject_copy_if_promoted(context)
         run = await prepare_run(context, operations)
         context.audit_entries = run.audit_entries(operations)
         results = await run.results(operations)

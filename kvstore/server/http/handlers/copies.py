@@ -1,7 +1,8 @@
-"""Handles /v1/copy-marks and /v1/copy-sources, which hold the data of `kvstore copy` (kvstore/api/copy_state.py)."""
+"""Handles the routes for the marks, source records and promotion of `kvstore copy` (kvstore/api/copy_state.py)."""
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable
 from functools import partial
 from typing import Annotated
@@ -9,15 +10,26 @@ from typing import Annotated
 from msgspec import Meta, Struct
 
 from kvstore.api import copy_state
-from kvstore.api.copy_state import RECORD_LENGTH_MAX, CopyId, Mark, MarkTable
+from kvstore.api.copy_state import RECORD_LENGTH_MAX, CopyId, Mark, MarkTable, Promotion, TokenMark
+from kvstore.api.paths import COPY
 from kvstore.cluster.model.keys import REGISTER_PREFIX
+from kvstore.errors import ConditionFailed
 from kvstore.server.http.parsing.json_bodies import decode_strictly
 from kvstore.server.http.pipeline.context import RequestContext
 from kvstore.server.http.responses.failures import register_errors
+from kvstore.server.http.responses.problems import Problem
 from kvstore.server.http.responses.response import Response, json_response
 
 MARK_BYTES_MAX = 1_024
 REPEAT = "It is safe to repeat the request."
+
+
+class MarkBody(Mark, frozen=True, forbid_unknown_fields=True):
+    """The body of POST /v1/copy-marks."""
+
+    token_mark: Annotated[
+        TokenMark | None, Meta(description="The copy's last mark in the table of its access token.")
+    ] = None
 
 
 class SourceRecordBody(Struct, forbid_unknown_fields=True):
@@ -30,20 +42,54 @@ class SourceRecordBody(Struct, forbid_unknown_fields=True):
 
 
 async def show_marks(context: RequestContext) -> Response:
-    return _lineage_response(context, await _read(context, copy_state.MARKS_KEY))
+    keys = [copy_state.PROMOTION_KEY, copy_state.MARKS_KEY]
+    if token := context.caller.name:
+        keys.append(copy_state.token_marks_key(token))
+    return _lineage_response(context, *await asyncio.gather(*(_read(context, key) for key in keys)))
 
 
 async def add_mark(context: RequestContext) -> Response:
-    previous = await context.read_json(MARK_BYTES_MAX, lambda body: decode_strictly(body, Mark))
-    stored = await _change(context, copy_state.MARKS_KEY, partial(copy_state.with_next_mark, previous))
-    return _lineage_response(context, stored)
+    body = await context.read_json(MARK_BYTES_MAX, lambda body: decode_strictly(body, MarkBody))
+    previous: dict[bytes, Mark] = {copy_state.MARKS_KEY: body}
+    if token := context.caller.name:
+        own = body.token_mark
+        previous[copy_state.token_marks_key(token)] = own.mark if own and own.token == token else Mark(body.copy_id)
+    changes = [_change(context, key, partial(copy_state.with_next_mark, mark)) for key, mark in previous.items()]
+    return _lineage_response(context, *await asyncio.gather(_read(context, copy_state.PROMOTION_KEY), *changes))
 
 
-def _lineage_response(context: RequestContext, stored: bytes | None) -> Response:
+def _lineage_response(
+    context: RequestContext, promotion: bytes | None, marks: bytes | None, token_marks: bytes | None = None
+) -> Response:
     view = context.service.view
-    incarnations = [member.incarnation for member in view.members if member.incarnation]
-    marks = MarkTable.decode(stored)
-    return json_response({"marks": marks, "cluster_id": view.topology.cluster_id, "incarnations": incarnations})
+    fields: dict[str, object] = {
+        "marks": MarkTable.decode(marks),
+        "cluster_id": view.topology.cluster_id,
+        "incarnations": [member.incarnation for member in view.members if member.incarnation],
+        "promotion": Promotion.decode(promotion),
+    }
+    if token := context.caller.name:
+        fields |= {"token": token, "token_marks": MarkTable.decode(token_marks)}
+    return json_response(fields)
+
+
+async def set_promotion(context: RequestContext) -> Response:
+    await context.read_body(0)
+    change = partial(copy_state.with_promotion, context.request.method == "PUT")
+    return json_response({"promotion": Promotion.decode(await _change(context, copy_state.PROMOTION_KEY, change))})
+
+
+async def reject_copy_if_promoted(context: RequestContext) -> None:
+    """Raise `promoted` for the write of a copy to a promoted cluster.
+
+    Call this after the body has arrived, because a copy can be paused for any time while it sends a request.
+    """
+    if COPY in context.request.headers:
+        await require_not_promoted(context)
+
+
+async def require_not_promoted(context: RequestContext) -> None:
+    Promotion.decode(await _read(context, copy_state.PROMOTION_KEY)).check()
 
 
 async def list_records(context: RequestContext) -> Response:
@@ -53,9 +99,19 @@ async def list_records(context: RequestContext) -> Response:
 
 async def save_record(context: RequestContext) -> Response:
     body = await context.read_json(2 * RECORD_LENGTH_MAX, lambda body: decode_strictly(body, SourceRecordBody))
+    if COPY not in context.request.headers:
+        await _stop_older_copy_if_promoted(context)
     key = copy_state.records_key(context.params.prefix)
     await _change(context, key, partial(copy_state.with_record, body.copy_id, body.record))
     return json_response({})
+
+
+async def _stop_older_copy_if_promoted(context: RequestContext) -> None:
+    """Stop a copy of release 0.3, which saves its record before it writes, with an error code that it knows."""
+    try:
+        await require_not_promoted(context)
+    except ConditionFailed as error:
+        raise Problem("change-refused", error.detail) from None
 
 
 async def _read(context: RequestContext, key: bytes) -> bytes | None:

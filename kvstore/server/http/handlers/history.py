@@ -21,6 +21,7 @@ from kvstore.cluster.model.policies import KEEP_VERSIONS_MAX, POLICIES_KEY, POLI
 from kvstore.cluster.model.timeline import RollbackStep
 from kvstore.cluster.protocol.versions import POLICY_PROTOCOL
 from kvstore.server.auth.permissions import NameRange, Permission
+from kvstore.server.http.handlers.copies import reject_copy_if_promoted
 from kvstore.server.http.parsing.json_bodies import decode_strictly, documented
 from kvstore.server.http.parsing.parameters import duration_ms
 from kvstore.server.http.pipeline.context import RequestContext
@@ -87,6 +88,7 @@ async def _change_policy(context: RequestContext, policy: Policy | None) -> bool
     timeout_s = context.params.timeout_s
     if "\0" in context.params.prefix:
         raise invalid_parameter("prefix", "a key cannot contain NUL")
+    await reject_copy_if_promoted(context)
     context.exclude_from_latency()
     with _errors("changed"):
         policies = cluster.policies

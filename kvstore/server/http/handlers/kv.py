@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from kvstore.api.error_mapping import expires_in_s
 from kvstore.api.limits import DEFAULT_CONTENT_TYPE
-from kvstore.api.paths import VALUE_LENGTH
+from kvstore.api.paths import COPY, VALUE_LENGTH
 from kvstore.api.request_ids import LOGGED
 from kvstore.api.validation import invalid_parameter
 from kvstore.cluster.model.consistency import Level
@@ -37,6 +37,7 @@ from kvstore.cluster.model.requests import (
 )
 from kvstore.server.http.admission.value_budget import SMALL_BYTES
 from kvstore.server.http.handlers import atomic_operations
+from kvstore.server.http.handlers.copies import require_not_promoted
 from kvstore.server.http.idempotency import keys
 from kvstore.server.http.parsing.conditions import (
     IDEMPOTENCY_KEY,
@@ -91,6 +92,7 @@ class _WriteHeaders(NamedTuple):
     content_type: str
     queue_ticket: int | None
     author: Author
+    is_copy: bool
 
 
 def reparse_query(context: RequestContext) -> None:
@@ -166,7 +168,10 @@ def _write(context: RequestContext, write_headers: _WriteHeaders, value: bytes |
     A write that keeps the TTL, or that needs an idempotency record, runs as an atomic operation.
     """
     params = context.params
-    condition, preconditions, fence, content_type, queue_ticket, _ = write_headers
+    condition, preconditions, fence, content_type, queue_ticket, _, is_copy = write_headers
+    if is_copy:
+        context.run_in_task(_write_unless_promoted(context, write_headers, value))
+        return
     above = context.service.cluster.write_above(params.at_least) if params.at_least else 0
     has_key = bool(params.idempotency) or IDEMPOTENCY_KEY in context.request.headers
     request_id = None
@@ -201,6 +206,11 @@ def _write(context: RequestContext, write_headers: _WriteHeaders, value: bytes |
         _begin_write(context, write, write_headers)
     else:
         context.run_in_task(_write_after_waiting(context, write, write_headers))
+
+
+async def _write_unless_promoted(context: RequestContext, write_headers: _WriteHeaders, value: bytes | None) -> None:
+    await require_not_promoted(context)
+    _write(context, write_headers._replace(is_copy=False), value)
 
 
 async def _write_after_waiting(context: RequestContext, write: WriteRequest, headers: _WriteHeaders) -> None:
@@ -325,7 +335,7 @@ def _parse_write_headers(context: RequestContext) -> _WriteHeaders:
     fence = fence_from_headers(headers, level, is_read=False)
     content_type = content_type_to_store(headers) if context.request.method == "PUT" else ""
     ticket = queue_ticket_from_headers(headers)
-    return _WriteHeaders(condition, preconditions, fence, content_type, ticket, context.author)
+    return _WriteHeaders(condition, preconditions, fence, content_type, ticket, context.author, COPY in headers)
 
 
 def _precondition_failed(version: int | None) -> Problem:

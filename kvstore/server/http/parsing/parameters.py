@@ -250,6 +250,7 @@ def query_parsers(level: Level) -> Mapping[str, QueryParser]:
             "a request to erase histories", ("prefix", "after", "timeout"), level, required="prefix"
         ),
         "copy": QueryParser("the state of a copy", ("prefix", "timeout"), level),
+        "promotion": QueryParser("a promotion", ("timeout",), level),
         "token": QueryParser("a token", ("timeout",), level),
         "none": QueryParser("this route", (), level),
     }

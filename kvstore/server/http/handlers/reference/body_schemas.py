@@ -12,14 +12,14 @@ from typing import Annotated, Any
 import msgspec
 from msgspec import Meta
 
-from kvstore.api.copy_state import Mark
+from kvstore.api.copy_state import Mark, TokenMark
 from kvstore.api.operation_json import BatchOperation, TxnBody, TxnComparison, TxnOperation
 from kvstore.api.shared_calls import CALLS_MAX, Call
 from kvstore.cluster.model.snapshot_bodies import RestorePart
 from kvstore.cluster.model.snapshot_entries import SnapshotEntry
 from kvstore.server.http.handlers import membership
 from kvstore.server.http.handlers.batch_parsing import RawBatchBody
-from kvstore.server.http.handlers.copies import SourceRecordBody
+from kvstore.server.http.handlers.copies import MarkBody, SourceRecordBody
 from kvstore.server.http.handlers.history import PolicyBody
 from kvstore.server.http.handlers.snapshots import SnapshotPageBody
 from kvstore.server.http.handlers.tokens import NewTokenBody
@@ -51,7 +51,9 @@ BODY_TYPES: dict[str, Any] = {
     "SnapshotEntry": SnapshotEntry,
     "NewToken": NewTokenBody,
     "NewPolicy": PolicyBody,
-    "CopyMark": Mark,
+    "CopyMark": MarkBody,
+    "TokenMark": TokenMark,
+    "Mark": Mark,
     "CopySource": SourceRecordBody,
 }
 """Maps each OpenAPI schema name to the Python type of a request body, or of a struct nested in a body.
