@@ -1,4 +1,4 @@
-"""The messages with which a copy stops to protect data, and the commands that they recommend."""
+"""The advice in the error messages of a copy, and the commands that it recommends."""
 
 from __future__ import annotations
 
@@ -7,7 +7,9 @@ import shlex
 from collections.abc import Mapping
 from pathlib import Path
 
+from kvstore.api.connection_problems import CERTIFICATE, connection_problem
 from kvstore.cli.commands.copy.endpoints import BACKUP_SUFFIXES, CopyLocation
+from kvstore.errors import KvstoreError, NotAllowed
 from kvstore.tools.copy.source_guard import SourceChanged
 
 _CREDENTIALS = ("token_file", "ca", "cert", "key")
@@ -69,6 +71,24 @@ def token_rejected(role: str) -> str:
         "TO may hold the only copy of the lost data. Create a new token in FROM, and start the copy with it: "
         "if FROM has lost data, the copy stops before it writes, and says how to copy the data back"
     )
+
+
+def is_token_rejected(error: KvstoreError) -> bool:
+    # With 403 the token is valid but lacks a permission. An error without a status comes from an engine.
+    return isinstance(error, NotAllowed) and error.status not in (403, None)
+
+
+def for_credentials(error: KvstoreError, location: CopyLocation) -> str:
+    """Return advice on setting credentials for FROM or TO, or "" if the error is not related to credentials."""
+    role = location.role
+    flag = f"--{role.lower()}"
+    if isinstance(error, NotAllowed):
+        how = f"pass a cluster's access token in KVSTORE_{role}_TOKEN or with {flag}-token-file"
+        has_token = location.credentials.token or location.credentials.token_file
+        return f"{how}; {token_rejected(role)}" if has_token and is_token_rejected(error) else how
+    if connection_problem(error) == CERTIFICATE:
+        return f"to set certificates only for {role}, use {flag}-ca, {flag}-cert and {flag}-key"
+    return ""
 
 
 def _argument(location: CopyLocation) -> str:

@@ -1,4 +1,4 @@
-"""The checks at the start of a copy: FROM is one store, and both sides allow what --policies needs."""
+"""Checks what a copy needs from its stores: that FROM is one store, and that the access tokens are good enough."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from dataclasses import replace
 from functools import partial
 
 from kvstore.api.paths import WHOAMI
+from kvstore.cli.commands.copy.advice import is_token_rejected
 from kvstore.cli.commands.copy.endpoints import CopyLocation
 from kvstore.cli.common.errors import CommandFailed, ExitCode, exit_code_of
 from kvstore.client.stores import member_addresses
@@ -92,3 +93,11 @@ async def require_policy_access(location: CopyLocation, store: StoreEndpoint, wa
             )
         if not permissions.allows(Permission.ADMIN, b""):
             warn(f"policies of {role} for prefixes beyond its token's `admin` permission are ignored")
+
+
+async def rejects_token(endpoint: StoreEndpoint) -> bool:
+    try:
+        await endpoint.ping()
+    except KvstoreError as error:
+        return is_token_rejected(error)
+    return False

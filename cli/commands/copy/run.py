@@ -14,12 +14,11 @@ from typing import Any
 import click
 
 from kvstore.api.addresses import HostPort
-from kvstore.api.connection_problems import CERTIFICATE, connection_problem
 from kvstore.api.copy_state import PROMOTED
 from kvstore.backends.file.store import FileStore
 from kvstore.cli.commands.copy import advice
 from kvstore.cli.commands.copy.endpoints import SAME_STORE_MESSAGE, CopyLocation
-from kvstore.cli.commands.copy.preconditions import guarding_source, require_policy_access
+from kvstore.cli.commands.copy.preconditions import guarding_source, rejects_token, require_policy_access
 from kvstore.cli.common import signals
 from kvstore.cli.common.backups.files import check_backups, summarize_backup
 from kvstore.cli.common.backups.snapshot import save_snapshot
@@ -127,9 +126,9 @@ class CopyJob:
                 try:
                     await self._copy_to_store(source, target)
                 except NotAllowed as error:
-                    if not _is_token_rejected(error):
+                    if not advice.is_token_rejected(error):
                         raise
-                    role = "FROM" if self.source.kind == "cluster" and not await _rejects_token(target) else "TO"
+                    role = "FROM" if self.source.kind == "cluster" and not await rejects_token(target) else "TO"
                     raise _command_error(error, advice.token_rejected(role), f"Token rejected by {role}: ") from None
 
     async def _open(self, location: CopyLocation, stack: AsyncExitStack) -> CopySource:
@@ -158,7 +157,7 @@ class CopyJob:
                 await endpoint.sample_keys()
         except KvstoreError as error:
             raise _command_error(
-                error, _credentials_advice(error, location), f"Cannot open {location.role}: "
+                error, advice.for_credentials(error, location), f"Cannot open {location.role}: "
             ) from None
         if self.with_policies and (self.only_checks or self.target.kind != "backup" or location.kind == "engine"):
             await require_policy_access(location, endpoint, self._progress.print_line)
@@ -328,29 +327,3 @@ def _command_error(error: KvstoreError, remedy: str, message_prefix: str) -> Com
     """Return a CommandFailed with the error's exit code and the message "<prefix><error>; <remedy>"."""
     message = "; ".join(filter(None, [describe_error(error).rstrip("."), remedy]))
     return CommandFailed(message_prefix + message, exit_code_of(error))
-
-
-def _is_token_rejected(error: KvstoreError) -> bool:
-    """With 403 the token is valid but lacks a permission, and an error without a status comes from an engine."""
-    return isinstance(error, NotAllowed) and error.status not in (403, None)
-
-
-async def _rejects_token(endpoint: StoreEndpoint) -> bool:
-    try:
-        await endpoint.ping()
-    except KvstoreError as error:
-        return _is_token_rejected(error)
-    return False
-
-
-def _credentials_advice(error: KvstoreError, location: CopyLocation) -> str:
-    """Return advice on setting credentials for FROM or TO, or "" if the error is not related to credentials."""
-    role = location.role
-    flag = f"--{role.lower()}"
-    if isinstance(error, NotAllowed):
-        how = f"pass a cluster's access token in KVSTORE_{role}_TOKEN or with {flag}-token-file"
-        has_token = location.credentials.token or location.credentials.token_file
-        return f"{how}; {advice.token_rejected(role)}" if has_token and _is_token_rejected(error) else how
-    if connection_problem(error) == CERTIFICATE:
-        return f"to set certificates only for {role}, use {flag}-ca, {flag}-cert and {flag}-key"
-    return ""

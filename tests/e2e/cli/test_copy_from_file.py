@@ -9,7 +9,7 @@ import pytest
 
 from kvstore import Delete, Put
 from tests.e2e.cli.test_copy import cli, contents, write
-from tests.e2e.cli.test_copy_source import accept_flag
+from tests.e2e.cli.test_copy_source import accept_flag, recommended_command
 from tests.support.cli_runner import Cli
 from tests.support.cluster_harness import wait_until
 
@@ -44,9 +44,10 @@ def test_rebuilt_file_is_copied_unless_it_has_no_keys(cli: Cli, tmp_path: Path) 
         build(seed, Put(key, "1"))
         assert (cli(*command).code, contents(live).keys()) == (0, {key})
     build(seed, Put("outside", "1"))
-    flag = accept_flag(cli(*command))
-    assert contents(live).keys() == {"app/second"}
-    assert cli(*command, flag).json()["deleted"] == 1
+    assert cli(*recommended_command(cli(*command))).json()["written"] == 1
+    assert (cli(*command).code, contents(live).keys()) == (0, {"app/second"})
+    build(seed, Put("outside", "1"))
+    assert cli(*command, accept_flag(cli(*command))).json()["deleted"] == 1
 
 
 def test_deleting_all_keys_of_the_same_file_is_copied(cli: Cli, tmp_path: Path) -> None:

@@ -101,3 +101,15 @@ def test_refilled_target_guards_against_a_changed_source_again(
     assert (
         cli("copy", main.address, target.address, "--delete", "--follow", XDG_STATE_HOME=f"{tmp_path}/other").code == 4
     )
+
+
+@pytest.mark.extended
+def test_target_file_that_is_overwritten_in_place_is_filled_again(cli: Cli, main: Source, target: Source) -> None:
+    path = Path(target.address.removeprefix("file:"))
+    write(target.writable, Put("app/a", "old"), Put("app/deleted", "old"))
+    old = path.read_bytes()
+    with following(cli, main.address, target.address, "--delete") as copy:
+        with paused(copy):
+            path.write_bytes(old)
+        wait_until_equal(main, target)
+        finish(copy)

@@ -150,3 +150,14 @@ def test_copy_of_release_0_3_does_not_start_and_stops_at_a_cluster(
     assert [value for value, *_ in contents(target.address).values()] == [b"1"] * 3
     assert cli("demote", target.address).code == 0
     assert subprocess.run(command, check=False, **options).returncode == 0
+
+
+def test_recommended_copy_back_writes_to_a_main_store_that_is_promoted(cli: Cli, main: Source, target: Source) -> None:
+    assert cli("promote", main.address).code == 0
+    main.save()
+    write(main.writable, Put("app/lost", "1"))
+    with following(cli, main.address, target.address, "--delete") as copy:
+        copy.kill()
+    main.put_back()
+    stopped = cli("copy", main.address, target.address, "--delete", "--follow")
+    assert cli(*recommended_command(stopped)).json()["written"] == 1

@@ -41,7 +41,7 @@ def test_every_option_has_an_environment_variable_except_the_listed_ones() -> No
     }
     credentials = {"--token", "--token-file", "--ca", "--cert", "--key"}  # the client library reads these
     destructive = ("cluster recover --accept-data-loss", "restore --accept-partial", "delete --prefix", "delete --all")
-    for option in destructive:
+    for option in (*destructive, "copy --into-promoted"):
         without_variable.remove(option)
     without_variable.remove("lock break --fence")  # `lock run` sets KVSTORE_FENCE for its command's reads and writes
     csv_flags = ("key-column", "value-column", "no-header", "delimiter")
