@@ -20,6 +20,6 @@ def demote_command(options: CliOptions, store: str) -> None:
     overwrites what applications have written since the promotion, so copy those writes to the main store first. A
     cluster requires the admin permission for all keys.
     """
-    from kvstore.cli.commands.copy.promotion import set_promoted  # noqa: PLC0415 - `--help` starts faster without it
+    from kvstore.cli.common.promotion import set_promoted  # noqa: PLC0415 - `--help` starts faster without it
 
     set_promoted(options, store, False)

@@ -20,6 +20,6 @@ def promote_command(options: CliOptions, store: str) -> None:
     with exit code 4 before it writes, whether it is running or starts later. Applications are not affected, and the
     store can still be the source of a copy. A cluster requires the admin permission for all keys.
     """
-    from kvstore.cli.commands.copy.promotion import set_promoted  # noqa: PLC0415 - `--help` starts faster without it
+    from kvstore.cli.common.promotion import set_promoted  # noqa: PLC0415 - `--help` starts faster without it
 
     set_promoted(options, store, True)

@@ -107,7 +107,8 @@ def copy_command(
 
     To use a different access token for each side, set KVSTORE_FROM_TOKEN and KVSTORE_TO_TOKEN.
     """
-    from kvstore.cli.commands.copy import endpoints, render, run  # noqa: PLC0415 - `--help` starts faster without them
+    from kvstore.cli.commands.copy import render, run  # noqa: PLC0415 - `--help` starts faster without them
+    from kvstore.cli.common import locations  # noqa: PLC0415
     from kvstore.cli.common.backups.files import backup_errors_as_failures  # noqa: PLC0415
 
     if only_checks and (follow or delete):
@@ -120,13 +121,13 @@ def copy_command(
         timeout = inf if metrics else DEFAULT_TIMEOUT_S
     credential_files = options.credential_files | {name: file for name, file in files.items() if file}
     with backup_errors_as_failures():
-        locations = [
-            endpoints.parse_location("FROM", source_text, credential_files, must_exist=True),
-            endpoints.parse_location("TO", target_text, credential_files, must_exist=only_checks),
+        sides = [
+            locations.parse_location("FROM", source_text, credential_files, must_exist=True),
+            locations.parse_location("TO", target_text, credential_files, must_exist=only_checks),
         ]
-        source, target = endpoints.add_encryption_keys(locations, files, credential_files)
+        source, target = locations.add_encryption_keys(sides, files, credential_files)
         if source.overlaps(target):
-            raise click.UsageError(endpoints.SAME_STORE_MESSAGE)
+            raise click.UsageError(locations.SAME_STORE_MESSAGE)
         if follow and "backup" in (source.kind, target.kind):
             raise click.UsageError("--follow cannot be used with a backup, which is a fixed snapshot")
         report = run.CopyJob(

@@ -2,24 +2,19 @@
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
-from dataclasses import replace
 from functools import partial
 
 from kvstore.api.paths import WHOAMI
 from kvstore.cli.commands.copy.advice import is_token_rejected
-from kvstore.cli.commands.copy.endpoints import CopyLocation
 from kvstore.cli.common.errors import CommandFailed, ExitCode, exit_code_of
+from kvstore.cli.common.locations import CopyLocation, addresses_where
 from kvstore.client.stores import member_addresses
 from kvstore.errors import KvstoreError, NotAllowed, Unsupported
 from kvstore.server.auth.permissions import NameRange, Permission, PermissionGrant, PermissionSet
 from kvstore.tools.copy.endpoint import StoreEndpoint
 from kvstore.tools.copy.source_guard import SourceGuard
-
-ADDRESS_TIMEOUT_S = 3.0
-"""How long the start of a copy waits for one address of FROM. A node that is slower is checked when it is read."""
 
 
 @asynccontextmanager
@@ -40,27 +35,6 @@ async def guarding_source(guard: SourceGuard, source: CopyLocation, prefix: str)
             with suppress(KvstoreError):
                 await guard.check()
         raise
-
-
-async def addresses_where(
-    is_true: Callable[[StoreEndpoint], Awaitable[bool]], location: CopyLocation, prefix: str
-) -> list[str]:
-    """Test each address of a cluster or an engine by itself, and return those that respond and pass the test."""
-
-    async def test(node: CopyLocation) -> bool:
-        store = node.create_store()
-        await store.open()
-        try:
-            async with asyncio.timeout(ADDRESS_TIMEOUT_S):
-                return await is_true(StoreEndpoint(store, prefix, ADDRESS_TIMEOUT_S, lambda _: None))
-        except (KvstoreError, TimeoutError):
-            return False
-        finally:
-            await store.close()
-
-    nodes = [replace(location, address=address) for address in member_addresses(location.address, location.credentials)]
-    results = await asyncio.gather(*map(test, nodes))
-    return [node.identifiers[0] for node, result in zip(nodes, results, strict=True) if result]
 
 
 async def require_policy_access(location: CopyLocation, store: StoreEndpoint, warn: Callable[[str], None]) -> None:

@@ -17,13 +17,13 @@ from kvstore.api.addresses import HostPort
 from kvstore.api.copy_state import PROMOTED
 from kvstore.backends.file.store import FileStore
 from kvstore.cli.commands.copy import advice
-from kvstore.cli.commands.copy.endpoints import SAME_STORE_MESSAGE, CopyLocation
 from kvstore.cli.commands.copy.preconditions import guarding_source, rejects_token, require_policy_access
 from kvstore.cli.common import signals
 from kvstore.cli.common.backups.files import check_backups, summarize_backup
 from kvstore.cli.common.backups.snapshot import save_snapshot
 from kvstore.cli.common.connect import no_response_as_unreachable
 from kvstore.cli.common.errors import CommandFailed, ExitCode, exit_code_of
+from kvstore.cli.common.locations import SAME_STORE_MESSAGE, CopyLocation
 from kvstore.cli.common.terminal.progress import ProgressDisplay
 from kvstore.errors import KvstoreError, NotAllowed
 from kvstore.tools.backup.chain import load_chain

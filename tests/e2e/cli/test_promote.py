@@ -13,7 +13,7 @@ import pytest
 
 import kvstore
 from kvstore import Delete, Put
-from kvstore.cli.commands.copy.endpoints import parse_location
+from kvstore.cli.common.locations import parse_location
 from kvstore.cluster.model.policies import Policy
 from kvstore.tools.copy.endpoint import StoreEndpoint
 from kvstore.tools.copy.pairs import KeyPair, KeyState

@@ -1,10 +1,11 @@
-"""Parses the FROM and TO arguments of `kvstore copy`, and selects the credentials for each."""
+"""Parses the store arguments of `kvstore copy`, `promote` and `demote`, and selects the credentials for each."""
 
 from __future__ import annotations
 
+import asyncio
 import os
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Literal
@@ -19,13 +20,17 @@ from kvstore.backends.file.read_only import ReadOnlyFileStore
 from kvstore.backends.file.store import FileStore
 from kvstore.backends.store import Store
 from kvstore.cli.common.backups.encryption_keys import load_encryption_key
-from kvstore.client.stores import store_for_address
+from kvstore.client.stores import member_addresses, store_for_address
+from kvstore.errors import KvstoreError
 from kvstore.tools.backup.encryption import EncryptionKey
 from kvstore.tools.backup.file import is_backup
+from kvstore.tools.copy.endpoint import StoreEndpoint
 
 BACKUP_SUFFIXES = (".kvbackup", ".backup", ".kvb")
 """The file extensions that mark a path as a backup without the `backup:` prefix."""
 SAME_STORE_MESSAGE = "FROM and TO are the same store. Nothing was copied. Choose a different target."
+ADDRESS_TIMEOUT_S = 3.0
+"""How long the test of one address may take. A slower node must not delay a copy or a failover."""
 _SERVER_ADDRESS = re.compile(r"[\s\"']*([a-z][a-z0-9+.-]*://|[^/]*:\d+/?([],;\s\"']|$))", re.IGNORECASE)
 """Matches text that starts with a URL scheme or with HOST:PORT, and is therefore not a path."""
 
@@ -103,6 +108,27 @@ def parse_location(role: str, text: str, credential_files: Mapping[str, str], *,
     except ValueError as error:
         raise click.UsageError(f"Invalid {role}: {error}") from None
     return location
+
+
+async def addresses_where(
+    is_true: Callable[[StoreEndpoint], Awaitable[bool]], location: CopyLocation, prefix: str
+) -> list[str]:
+    """Test each address of a cluster or an engine by itself, and return those that respond and pass the test."""
+
+    async def test(node: CopyLocation) -> bool:
+        store = node.create_store()
+        await store.open()
+        try:
+            async with asyncio.timeout(ADDRESS_TIMEOUT_S):
+                return await is_true(StoreEndpoint(store, prefix, ADDRESS_TIMEOUT_S, lambda _: None))
+        except (KvstoreError, TimeoutError):
+            return False
+        finally:
+            await store.close()
+
+    nodes = [replace(location, address=address) for address in member_addresses(location.address, location.credentials)]
+    results = await asyncio.gather(*map(test, nodes))
+    return [node.identifiers[0] for node, result in zip(nodes, results, strict=True) if result]
 
 
 def add_encryption_keys(

@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import click
 
-from kvstore.cli.commands.copy.endpoints import CopyLocation, parse_location
-from kvstore.cli.commands.copy.preconditions import addresses_where
 from kvstore.cli.common import signals
 from kvstore.cli.common.connect import no_response_as_unreachable
 from kvstore.cli.common.errors import CommandFailed, exit_code_of
 from kvstore.cli.common.global_options import CliOptions
+from kvstore.cli.common.locations import CopyLocation, addresses_where, parse_location
 from kvstore.cli.common.terminal.output import show_fields
 from kvstore.errors import Unsupported
 from kvstore.tools.copy.endpoint import ATTEMPT_TIMEOUT_S, StoreEndpoint
