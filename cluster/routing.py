@@ -67,8 +67,11 @@ class RequestRouter:
     def begin_read(self, request: ReadRequest, on_outcome: Callable[[Any], None]) -> None:
         """Start a read. `on_outcome` gets the outcome or an exception once, possibly before this method returns."""
         if request.key in self._outbox_keys and request.level is not Level.STRONG:
-            on_outcome = self.outbox.with_waiting_changes(request, on_outcome)
-            request = replace(request, ignores_intent=True)
+            self.outbox.begin_estimate(request, self._begin_replica_read, on_outcome)
+        else:
+            self._begin_replica_read(request, on_outcome)
+
+    def _begin_replica_read(self, request: ReadRequest, on_outcome: Callable[[Any], None]) -> None:
         if request.fence is None and not request.at_least:
             self._coordinator.reader.begin_read(request, on_outcome)
         else:

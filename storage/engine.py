@@ -61,6 +61,9 @@ MEMBERS_CHANGED_METADATA = "members_changed"
 Writing this entry raises the schema version, so releases that assume fixed membership reject the data directory.
 """
 
+OUTBOX_METADATA = "outbox/"
+"""The prefix of the outbox's metadata entries. The outbox has them in memory, so an engine need not keep a copy."""
+
 INLINE_KEYS_MAX = 64
 """The most keys that StorageEngine.try_load reads. For more keys, a thread costs little compared with the read."""
 PURGEABLE_KEYS_MAX = 32_000
@@ -223,7 +226,10 @@ class StorageEngine(Protocol):
 
     @property
     def metadata(self) -> Mapping[str, bytes]:
-        """The node's committed metadata entries, by name."""
+        """The node's committed metadata entries, by name. Those of the outbox may be missing."""
+
+    def take_outbox_metadata(self) -> dict[str, bytes]:
+        """Return the outbox's metadata entries as open() found them. Call this method only once."""
 
     async def open(self) -> None:
         """Lock and check the data directory, and load its incarnation, its commit count and the node's metadata.

@@ -14,7 +14,7 @@ from typing import Annotated
 import msgspec
 from msgspec.structs import replace
 
-from kvstore.storage.ballot import NONE, Ballot
+from kvstore.storage.ballot import NONE, Ballot, unix_ms_of
 from kvstore.storage.fences import Fences, merge_fences
 from kvstore.storage.request_log import RequestLog, inherit_requests
 
@@ -27,7 +27,7 @@ Clients cannot set this content type.
 """
 
 
-class Lineage(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class Lineage(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, gc=False):
     """The versions of the earlier writes from which an atomic operation, such as an increment, computed a value.
 
     The result of an atomic operation can have a newer version than a weak write that the operation never saw. Comparing
@@ -41,6 +41,8 @@ class Lineage(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The version of the write that gave the key its value. Changing only the TTL leaves this version unchanged."""
     root_version: Ballot
     """The version of the latest write that replaced the key's value without reading it."""
+    created_ms: NonNegativeInt64 = 0
+    """If an atomic operation has since created the key with a TTL, the Unix time of that operation, and otherwise 0."""
 
 
 class Record(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -82,14 +84,24 @@ class Record(msgspec.Struct, frozen=True, array_like=True, gc=False):
         """
         return self.version if self.lineage is None else self.lineage.root_version
 
-    def derived_from(self, base: Record | None, *, keeps_value: bool = False) -> Record:
+    @property
+    def created_ms(self) -> int:
+        """The Unix time at which the value was created or last replaced. If that is unknown, the time is too early."""
+        return (self.lineage.created_ms if self.lineage else 0) or unix_ms_of(self.root_version)
+
+    def derived_from(self, base: Record | None, now_ms: int, *, keeps_value: bool = False) -> Record:
         """Return a copy of this record that notes that an atomic operation computed it from the record `base`.
 
         `keeps_value` is True for a touch, which changes only the TTL.
         """
+        if base is None or base.value is None:
+            created_ms = self.expires_at_ms and now_ms
+        else:
+            created_ms = base.lineage.created_ms if base.lineage else 0
         if base is None:
-            return replace(self, lineage=Lineage(self.version, NONE))
-        return replace(self, lineage=Lineage(base.value_version if keeps_value else self.version, base.root_version))
+            return replace(self, lineage=Lineage(self.version, NONE, created_ms))
+        value_version = base.value_version if keeps_value else self.version
+        return replace(self, lineage=Lineage(value_version, base.root_version, created_ms))
 
     def with_ballot(self, ballot: int, weak: bool) -> Record:
         """Return a copy of the record for proposing under another ballot. The version and the value stay the same."""
@@ -100,7 +112,9 @@ class Record(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
         The lineage must not be newer than that version, or the record would supersede newer weak writes.
         """
-        lineage = self.lineage and Lineage(min(self.value_version, version), min(self.root_version, version))
+        lineage = self.lineage and replace(
+            self.lineage, value_version=min(self.value_version, version), root_version=min(self.root_version, version)
+        )
         return replace(self, version=version, lineage=lineage)
 
     def without_value(self) -> Record:

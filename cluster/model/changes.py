@@ -56,7 +56,7 @@ class PutChange(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
                 return None
             fences = merge_fences(fences, {self.fence.lock: self.fence.number})
         record = Record(ballot, ballot, False, self.value, self.content_type, self.expires_at_ms, fences)
-        return record.derived_from(base, keeps_value=self.keeps_value) if self.condition.kind else record
+        return record.derived_from(base, self.now_ms, keeps_value=self.keeps_value) if self.condition.kind else record
 
     def conflict(self, committed: Record | None, replicas: tuple[str, ...]) -> Conflict:
         """Return the Conflict that explains why the put was not applied to the `committed` record.

@@ -194,7 +194,7 @@ def with_lineage(record: Record, base: Record | None, operations: Sequence[Atomi
     """
     if not any(operation.reads for operation in operations):
         return record
-    return record.derived_from(base, keeps_value=is_touch_only(operations))
+    return record.derived_from(base, operations[0].now_ms, keeps_value=is_touch_only(operations))
 
 
 def is_touch_only(operations: Iterable[AtomicOperation]) -> bool:

@@ -5,7 +5,8 @@ WaitingChange and Base are stored formats.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import groupby
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -14,6 +15,9 @@ from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.operations import AddAction, AppendAction, AtomicOperation, Evaluated, evaluate
 from kvstore.storage.ballot import NONE
 from kvstore.storage.record import Record
+
+WINDOW_SLACK_MS = 1_000
+"""By how much a delivery and the nodes' clocks can shift the time at which a key seems to have been created."""
 
 
 class ChangeRequest(Struct, frozen=True, gc=False):
@@ -24,6 +28,12 @@ class ChangeRequest(Struct, frozen=True, gc=False):
     ttl_ms: int
     level: Level
     timeout_s: float
+    above: int = NONE
+    """A version that the change's provisional version must exceed."""
+
+
+class OutboxFull(Struct, frozen=True):
+    """Reports that a change was rejected because the node's outbox has no space for it."""
 
 
 class WaitingChange(Struct, frozen=True, array_like=True, gc=False):
@@ -37,24 +47,31 @@ class WaitingChange(Struct, frozen=True, array_like=True, gc=False):
     action: AddAction | AppendAction
     created_ms: int
     expires_at_ms: int = 0
-    """The expiry time that the key gets if this change creates it, or 0."""
+    """The time at which the request's TTL runs out, or 0. The key gets this expiry time if the change creates it."""
     ends_with_key: bool = False
-    """True if the key had or would have got that expiry time. The change is discarded if it arrives later."""
+    """True if the key had or would have got that expiry time. The change is then not meant for a later value."""
     requests: int = 1
+    ttl_ms: int = 0
+    """The request's TTL. Release 0.3 did not store this field or the following ones."""
+    version: int = NONE
+    """The provisional version, a ballot of the change's node. It rises with `number`, and no record ever has it."""
+    value_bytes: int = 0
+    """The size of the key's value with this change, as far as the node knew."""
 
-    def is_expired(self, now_ms: int) -> bool:
-        return self.ends_with_key and self.expires_at_ms <= now_ms
+    def is_overdue(self, now_ms: int) -> bool:
+        return 0 < self.expires_at_ms <= now_ms
+
+    def is_too_late(self, record: Record | None, now_ms: int) -> bool:
+        """Return True if the change's TTL has run out, and the key has not outlived it. `record` is unexpired()."""
+        if not self.is_overdue(now_ms):
+            return False
+        if record is None or record.value is None:
+            return True
+        return self.ends_with_key and record.created_ms >= self.expires_at_ms
 
     def operation(self, now_ms: int) -> AtomicOperation:
         ttl_ms = self.expires_at_ms and max(self.expires_at_ms - now_ms, 1)
         return AtomicOperation(self.action, ttl_ms=ttl_ms, now_ms=now_ms)
-
-    def joined_with(self, later: WaitingChange) -> WaitingChange | None:
-        """Return one append with the effect of this change and the next one of its key, or None if there is none."""
-        first, second = self.action, later.action
-        if type(first) is AppendAction and type(second) is AppendAction and self.expires_at_ms == later.expires_at_ms:
-            return replace(self, action=replace(first, value=first.value + second.value))
-        return None
 
 
 class Base(Struct, frozen=True, array_like=True, gc=False):
@@ -64,6 +81,8 @@ class Base(Struct, frozen=True, array_like=True, gc=False):
     record: Record | None
     is_in_doubt: bool
     """True while some waiting changes may have been applied. A newer record may then include them or not."""
+    is_estimate: bool = False
+    """True if the record has the version of a delivery, but may lack what other nodes have appended before that."""
 
     def or_newer(self, current: Record | None) -> Record | None:
         """Return the record that a replica has now, if the waiting changes can be added to it, and else this one."""
@@ -76,11 +95,61 @@ def unexpired(record: Record | None, now_ms: int) -> Record | None:
     return record.as_tombstone() if record is not None and record.is_expired(now_ms) else record
 
 
+def expiry_of(
+    request: ChangeRequest, start: Record | None, estimate: Record | None, last: WaitingChange | None, now_ms: int
+) -> tuple[int, bool]:
+    """Return the fields `expires_at_ms` and `ends_with_key` of a new change.
+
+    A TTL counts from the request. But if the key's own TTL is at least as long, as in the window of a rate limit, the
+    change ends no later than the key. `start` is the key's record without the waiting changes, `estimate` includes
+    them, and `last` is the latest of them.
+    """
+    if not request.ttl_ms:
+        return 0, False
+    own_ms = now_ms + request.ttl_ms
+    if estimate is None or estimate.value is None:
+        return own_ms, True
+    is_like_last = last is not None and last.ttl_ms == request.ttl_ms and not last.is_overdue(now_ms)
+    if last is not None and is_like_last and (last.ends_with_key or type(request.action) is AddAction):
+        return last.expires_at_ms, last.ends_with_key  # Equal times let the increments add up.
+    is_stored = start is not None and start.value is not None and not start.is_expired(now_ms)
+    created_ms = start.created_ms if start is not None and is_stored else last.created_ms if last else now_ms
+    if created_ms + request.ttl_ms - WINDOW_SLACK_MS <= estimate.expires_at_ms <= own_ms + WINDOW_SLACK_MS:
+        return estimate.expires_at_ms, True
+    return own_ms, False
+
+
 def with_changes(record: Record | None, changes: Iterable[WaitingChange], now_ms: int) -> Record | None:
-    """Return the record after those of the changes that fit it. Its version means nothing."""
-    record = unexpired(record, now_ms)
-    for change in changes:
-        if not change.is_expired(now_ms):
+    """Return the record after those of the changes that are in time and fit it. Its version means nothing."""
+    start = record = unexpired(record, now_ms)
+    for series in _series(change for change in changes if not change.is_too_late(start, now_ms)):
+        if isinstance(evaluated := evaluate([_joined(series).operation(now_ms)], record, NONE), Evaluated):
+            record = evaluated.record
+            continue
+        for change in series:
             evaluated = evaluate([change.operation(now_ms)], record, NONE)
             record = evaluated.record if isinstance(evaluated, Evaluated) else record
     return record
+
+
+def combined(changes: Iterable[WaitingChange]) -> list[WaitingChange]:
+    """Join the neighbouring appends of a key, because each operation copies the whole value."""
+    return [_joined(series) for series in _series(changes)]
+
+
+def _series(changes: Iterable[WaitingChange]) -> Iterator[Sequence[WaitingChange]]:
+    """Yield each increment alone, and neighbouring appends together."""
+    for is_append, group in groupby(changes, lambda change: type(change.action) is AppendAction):
+        if is_append:
+            yield list(group)
+        else:
+            yield from ([change] for change in group)
+
+
+def _joined(series: Sequence[WaitingChange]) -> WaitingChange:
+    """Return one change with the effect of a series. Only its first change can create the key and give it a TTL."""
+    first = series[0]
+    if len(series) == 1:
+        return first
+    values = (change.action.value for change in series if isinstance(change.action, AppendAction))
+    return replace(first, action=replace(first.action, value=b"".join(values)))

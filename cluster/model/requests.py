@@ -164,6 +164,8 @@ class ReadOk(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The names of the replicas that replied."""
     is_estimate: bool = False
     """True if the record includes changes from this node's outbox. No replica has or will have its version."""
+    change_version: int = 0
+    """For an estimate, the provisional version of the latest change that it includes, if that is known."""
 
 
 class WriteOk(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):

@@ -4,6 +4,8 @@ The changes of a partition are delivered in order. An internal key in that parti
 the last delivered change of each process that took some. One transaction compares the marker, applies the next changes
 and raises the marker. After any failure or restart, the marker therefore says what has been applied, and a delayed
 transaction cannot apply it again. Partitions share transactions, but an unavailable one delays no other.
+
+A change that is dropped stays in the outbox until the markers have passed it, because a session may wait for it.
 """
 
 from __future__ import annotations
@@ -15,7 +17,6 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import takewhile
 
-import structlog
 from msgspec.structs import replace
 
 from kvstore.cluster.coordination.coordinator import Coordinator
@@ -23,14 +24,16 @@ from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.model.changes import Merge
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.intents import TxnApplied
-from kvstore.cluster.model.keys import REGISTER_PREFIX, escape_key
+from kvstore.cluster.model.keys import REGISTER_PREFIX
 from kvstore.cluster.model.operations import AtomicOperation, OperationFailed, OperationResult, SetAction, evaluate
-from kvstore.cluster.model.outbox import Base, WaitingChange, unexpired, with_changes
+from kvstore.cluster.model.outbox import Base, WaitingChange, combined, unexpired, with_changes
 from kvstore.cluster.model.requests import Condition, ConditionKind, ReadOk, ReadRequest, WriteOk
+from kvstore.cluster.outbox.dropped import TOO_LATE, DroppedChanges
+from kvstore.cluster.outbox.progress import has_majority, progress_key
 from kvstore.cluster.outbox.store import OutboxStore
 from kvstore.cluster.protocol.messages.replication import ReadBackResult
 from kvstore.cluster.transactions.outcomes import TransactionOutcome, TransactionRequest, TxnCompleted
-from kvstore.storage.ballot import NONE, unix_ms_of
+from kvstore.storage.ballot import NONE, node_id_of, unix_ms_of
 from kvstore.storage.keyspace import key_in_partition
 from kvstore.storage.record import Record
 
@@ -38,15 +41,17 @@ MARKER_PREFIX = REGISTER_PREFIX + b"outbox/"
 PAUSE_S = 0.15
 """The pause between two rounds of deliveries. Changes add up in that time, and other requests get at the keys."""
 TIMEOUT_S = 5.0
+"""The timeout of one step of a delivery, which is the default timeout of a request."""
 BATCHES_MAX = 8
+"""Concurrent batches hide the round trips between sites. More would take memory and capacity from other requests."""
 BATCH_KEYS_MAX = 99
+"""A batch locks about as many keys as the largest transaction of a client."""
 BATCH_CHANGES_MAX = 2_000
+"""Evaluating more changes at once would block the event loop."""
 BATCH_BYTES_MAX = 2 << 20
 """The limit on the values of a batch's keys, as far as this node knows their sizes. One key always fits."""
 BASE_MS_MIN = 2_000
 """A key's base is kept for at least this long after a delivery, because a read may ask a replica that is behind."""
-LOG_INTERVAL_MS = 1_000
-log = structlog.get_logger()
 
 
 class _Failed(Exception):
@@ -58,6 +63,7 @@ class _Batch:
     changes: defaultdict[int, list[WaitingChange]] = field(default_factory=lambda: defaultdict(list))
     """The oldest changes of each partition in the batch. Those of one partition come from one process."""
     by_key: defaultdict[bytes, list[WaitingChange]] = field(default_factory=lambda: defaultdict(list))
+    """The changes to apply, which leaves out the dropped ones."""
     size_bytes: int = 0
     count: int = 0
 
@@ -88,9 +94,9 @@ class Delivery:
         """The value of each marker that is known for certain, by process and partition."""
         self._busy: set[int] = set()
         self._batches = 0
-        self._logged_ms = 0
-        self.dropped = 0
-        """The number of acknowledged requests whose change did not fit its key, since this node started."""
+        self._dropped_numbers: set[int] = set()
+        """The changes in the outbox that will not be applied."""
+        self.dropped = DroppedChanges()
 
     async def run(self) -> None:
         """Deliver changes until cancelled."""
@@ -109,7 +115,8 @@ class Delivery:
         store = self._store
         batch = _Batch()
         idle = [partition for partition in store.by_partition if partition not in self._busy]
-        for partition in sorted(filter(self._is_available, idle), key=lambda one: next(iter(store.by_partition[one]))):
+        available = [partition for partition in idle if has_majority(self._services, partition)]
+        for partition in sorted(available, key=lambda one: next(iter(store.by_partition[one]))):
             if self._batches >= BATCHES_MAX:
                 break
             self._fill(batch, partition)
@@ -119,47 +126,52 @@ class Delivery:
         if batch.changes:
             yield batch
 
-    def _is_available(self, partition: int) -> bool:
-        topology = self._services.topology()
-        alive = self._services.context.peer_health.writable(topology.replica_ids[partition])
-        return topology.votes[partition](alive) >= topology.majority
-
     def _fill(self, batch: _Batch, partition: int) -> None:
         waiting = self._store.by_partition[partition].values()
         run = next(iter(waiting)).run
         for change in takewhile(lambda change: change.run == run and not batch.is_full, waiting):
-            if change.key not in batch.by_key:
-                outbox = self._store.by_key[change.key]
-                known = outbox.cached[1] if outbox.cached else outbox.base and outbox.base.record
-                batch.size_bytes += len(known.value or b"") if known else 0
             batch.changes[partition].append(change)
-            batch.by_key[change.key].append(change)
             batch.count += 1
+            if change.number not in self._dropped_numbers:
+                earlier = batch.by_key[change.key]
+                batch.size_bytes += max(change.value_bytes - (earlier[-1].value_bytes if earlier else 0), 0)
+                earlier.append(change)
         sent_up_to = self._store.sent_up_to
         sent_up_to[partition] = max(sent_up_to[partition], batch.changes[partition][-1].number)
 
     async def _run_batch(self, batch: _Batch) -> None:
         try:
             with suppress(_Failed):
-                if not await self._remove_delivered(batch) and not self._remove_expired(batch):
+                if not await self._remove_delivered(batch):
+                    await self._drop_late(batch)
                     await self._apply(batch)
         finally:
             self._busy.difference_update(batch.changes)
             self._batches -= 1
 
     def discard_expired(self) -> None:
-        for partition in self._store.by_partition.keys() - self._busy:
-            self._store.remove_expired(self._store.by_partition[partition].values(), self._now_ms())
+        """Make space by dropping the changes that have expired with their keys, as far as this node knows.
 
-    def _remove_expired(self, batch: _Batch) -> bool:
-        """Discard the expired changes, and return True if no others remain in the batch."""
+        The last change of a partition stays, so that the markers pass the others.
+        """
         now_ms = self._now_ms()
-        for key, changes in list(batch.by_key.items()):
-            self._store.remove_expired(changes, now_ms)
-            batch.by_key[key] = [change for change in changes if not change.is_expired(now_ms)]
-            if not batch.by_key[key]:
-                del batch.by_key[key]
-        return not batch.by_key
+        for partition in self._store.by_partition.keys() - self._busy:
+            for change in list(self._store.by_partition[partition].values())[:-1]:
+                if change.ends_with_key and change.is_overdue(now_ms):
+                    self._drop(change, TOO_LATE)
+                    self._remove(change)
+
+    async def _drop_late(self, batch: _Batch) -> None:
+        """Drop the changes whose TTL has run out, unless their keys have outlived it."""
+        now_ms = self._now_ms()
+        keys = [key for key, changes in batch.by_key.items() if any(change.is_overdue(now_ms) for change in changes)]
+        for key, found in zip(keys, await self._read(keys, Level.STRONG), strict=True):
+            record = unexpired(found, now_ms)
+            for change in batch.by_key.pop(key):
+                if change.is_too_late(record, now_ms):
+                    self._drop(change, TOO_LATE)
+                else:
+                    batch.by_key[key].append(change)
 
     async def _remove_delivered(self, batch: _Batch) -> bool:
         """Read the markers that are in doubt, and remove the changes that they cover. Return True if there were any."""
@@ -174,22 +186,31 @@ class Delivery:
             if change.run == run and change.number <= number
         ]
         keys = list(dict.fromkeys(change.key for change in delivered))
-        self._finish(delivered, zip(keys, await self._read(keys, Level.STRONG), strict=True))
+        current = zip(keys, await self._read(keys, Level.STRONG), strict=True)
+        self._finish(
+            delivered, [Base(key, record and record.without_fences(), is_in_doubt=False) for key, record in current]
+        )
         self._markers |= found
         return bool(delivered)
 
     async def _apply(self, batch: _Batch) -> None:
         await self._store_bases(list(batch.by_key))
         now_ms = self._now_ms()
-        operations = [(key, change.operation(now_ms)) for key in batch.by_key for change in _combine(batch.by_key[key])]
-        raised = {(changes[0].run, partition): changes[-1].number for partition, changes in batch.changes.items()}
+        operations = [(key, change.operation(now_ms)) for key in batch.by_key for change in combined(batch.by_key[key])]
+        lasts = {partition: changes[-1] for partition, changes in batch.changes.items()}
+        raised = {(last.run, partition): last.number for partition, last in lasts.items()}
         marks = [(self._marker_key(*one), _mark(self._markers.pop(one), number)) for one, number in raised.items()]
+        marks += [self._progress_mark(partition, last.version) for partition, last in lasts.items() if last.version]
+        # The new versions exceed the provisional ones, so that a read with at-least finds what it asks for.
+        above = max(last.version for last in lasts.values())
         majority = self._services.topology().majority
-        match await self._transact(TransactionRequest([*operations, *marks], majority, TIMEOUT_S, None, [])):
+        match await self._transact(
+            TransactionRequest([*operations, *marks], majority, TIMEOUT_S, None, [], above=above)
+        ):
             case TxnCompleted(TxnApplied(results)):
                 last = {key: result for (key, _), result in zip(operations, results, strict=False)}
-                records = [(key, self._record_after(batch.by_key[key], result, now_ms)) for key, result in last.items()]
-                self._finish([change for changes in batch.by_key.values() for change in changes], records)
+                bases = [self._base_after(batch.by_key[key], result, now_ms) for key, result in last.items()]
+                self._finish([change for changes in batch.changes.values() for change in changes], bases)
                 self._markers |= raised
             case TxnCompleted(OperationFailed()) if not await self._remove_delivered(batch):
                 await self._drop_unfit(batch)
@@ -202,8 +223,12 @@ class Delivery:
         # The transaction could miss a weak put that the changes followed, and its result would then supersede that put.
         await asyncio.gather(*(self._merge(key, record) for key, record in records.items() if record and record.weak))
         for key, current in records.items():
-            record = self._store.by_key[key].start_from(current)
-            self._store.set_base(Base(key, record and record.without_fences(), is_in_doubt=True))
+            outbox = self._store.by_key[key]
+            record = outbox.start_from(current)
+            is_estimate = outbox.starts_from_estimate(record)
+            self._store.set_base(
+                Base(key, record and record.without_fences(), is_in_doubt=True, is_estimate=is_estimate)
+            )
         await self._services.commits.wait(self._services.commits.ticket)
 
     async def _merge(self, key: bytes, record: Record) -> None:
@@ -212,17 +237,25 @@ class Delivery:
         if not isinstance(outcome, WriteOk | ReadBackResult):
             raise _Failed
 
-    def _record_after(self, changes: Sequence[WaitingChange], result: OperationResult, now_ms: int) -> Record | None:
-        """Return a key's record after a delivery. An append returns no value, so the value is then an estimate."""
-        start = self._store.by_key[changes[0].key].start_from(None)
-        record = result.returned_value or with_changes(start, _combine(changes), now_ms)
-        return record and replace(record, version=result.version, expires_at_ms=result.expires_at_ms)
+    def _base_after(self, changes: Sequence[WaitingChange], result: OperationResult, now_ms: int) -> Base:
+        """Return a key's base after a delivery. An append returns no value, so the value is then an estimate."""
+        key = changes[0].key
+        start = unexpired(self._store.by_key[key].start_from(None), now_ms)
+        record = result.returned_value or with_changes(start, changes, now_ms)
+        if record is not None:
+            record = replace(record.without_fences(), version=result.version, expires_at_ms=result.expires_at_ms)
+            record = record.derived_from(start, now_ms)
+        return Base(key, record, is_in_doubt=False, is_estimate=result.returned_value is None)
 
-    def _finish(self, delivered: Iterable[WaitingChange], records: Iterable[tuple[bytes, Record | None]]) -> None:
-        for key, record in records:
-            self._store.set_base(Base(key, record and record.without_fences(), is_in_doubt=False))
+    def _finish(self, delivered: Iterable[WaitingChange], bases: Iterable[Base]) -> None:
+        for base in bases:
+            self._store.set_base(base)
         for change in delivered:
-            self._store.remove(change, is_applied=True)
+            self._remove(change)
+
+    def _remove(self, change: WaitingChange) -> None:
+        self._store.remove(change, is_applied=change.number not in self._dropped_numbers)
+        self._dropped_numbers.discard(change.number)
 
     async def _drop_unfit(self, batch: _Batch) -> None:
         """Drop all changes of the batch that do not fit their keys, so that the next attempt delivers the others."""
@@ -238,12 +271,9 @@ class Delivery:
                     record = evaluated.record
 
     def _drop(self, change: WaitingChange, reason: str) -> None:
-        self._store.remove(change, is_applied=False)
-        self.dropped += change.requests
-        if self._now_ms() >= self._logged_ms + LOG_INTERVAL_MS:
-            self._logged_ms = self._now_ms()
-            message = "Dropped a weak increment or append that does not fit the key's value"
-            log.warning(message, key=escape_key(change.key), reason=reason, dropped_in_total=self.dropped)
+        if change.number not in self._dropped_numbers:
+            self._dropped_numbers.add(change.number)
+            self.dropped.add(change, reason, self._now_ms())
 
     async def forget_bases(self) -> None:
         """Forget the keys without changes once a replica shows their deliveries, until cancelled."""
@@ -256,7 +286,8 @@ class Delivery:
                 if outbox.changes or self._now_ms() - BASE_MS_MIN < unix_ms_of(version) <= self._now_ms():
                     continue
                 with suppress(_Failed):
-                    if (not version or await self._has(key, version)) and outbox.base is base and not outbox.changes:
+                    is_shown = not version or await self._has(key, version)
+                    if is_shown and by_key.get(key) is outbox and outbox.base is base and not outbox.changes:
                         self._store.forget(key)
 
     async def _has(self, key: bytes, version: int) -> bool:
@@ -280,6 +311,10 @@ class Delivery:
     def _marker_key(self, run: int, partition: int) -> bytes:
         return key_in_partition(b"%b%016x/" % (MARKER_PREFIX, run), partition, self._services.topology().partitions)
 
+    def _progress_mark(self, partition: int, version: int) -> tuple[bytes, AtomicOperation]:
+        key = progress_key(node_id_of(version), partition, self._services.topology().partitions)
+        return key, AtomicOperation(SetAction(b"%d" % version))
+
 
 def _mark(before: int, after: int) -> AtomicOperation:
     """Return the operation that raises a marker, and fails unless the marker has the value `before`."""
@@ -288,11 +323,3 @@ def _mark(before: int, after: int) -> AtomicOperation:
 
 
 _IF_ABSENT = Condition(ConditionKind.IF_ABSENT)
-
-
-def _combine(changes: Sequence[WaitingChange]) -> list[WaitingChange]:
-    """Combine the neighbouring appends of a key, because each operation copies the whole value."""
-    combined = [changes[0]]
-    for change in changes[1:]:
-        combined[-1:] = [both] if (both := combined[-1].joined_with(change)) else [combined[-1], change]
-    return combined

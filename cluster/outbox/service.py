@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any
@@ -15,21 +16,23 @@ from kvstore.cluster.history.enforcement import PolicyEnforcer
 from kvstore.cluster.history.policies import Policies
 from kvstore.cluster.model.intents import visible_record
 from kvstore.cluster.model.operations import AddAction, AtomicOperation, OperationFailed, evaluate
-from kvstore.cluster.model.outbox import ChangeRequest, WaitingChange
+from kvstore.cluster.model.outbox import ChangeRequest, OutboxFull, WaitingChange, expiry_of
 from kvstore.cluster.model.requests import PolicyViolation, ReadOk, ReadRequest, ReplicasUnavailable, TimedOut, Unknown
 from kvstore.cluster.outbox.delivery import Delivery
+from kvstore.cluster.outbox.progress import POLL_S, DeliveryProgress
 from kvstore.cluster.outbox.store import KeyOutbox, OutboxStore
 from kvstore.cluster.transactions.outcomes import TransactionOutcome, TransactionRequest
+from kvstore.storage.ballot import NONE
 from kvstore.storage.record import Record, ReplicaState
 
 READ_TIMEOUT_S = 1.0
 """How long a change waits for another node's replica of its key. It is then stored without knowing the value."""
-OUTBOX_FULL = (
-    "this node has no space for more weak increments and appends until it has delivered the waiting ones. "
-    "Bring the missing nodes back"
-)
+DISCARD_INTERVAL_MS = 1_000
+"""The shortest time between two searches of a full outbox for expired changes, each of which looks at all of them."""
+IN_DOUBT = "it does not know yet whether the required version includes its own weak increments and appends"
 _UNKNOWN = Unknown(1, 0, (), None)
 OnOutcome = Callable[[Any], None]
+BeginRead = Callable[[ReadRequest, OnOutcome], None]
 
 
 class Outbox:
@@ -52,10 +55,17 @@ class Outbox:
         self._swept_ms = 0
         self.store = OutboxStore(services, bytes_max)
         self.delivery = Delivery(services, self.store, coordinator, transact, enforcer.limit_growth, self._run_id)
+        self.progress = DeliveryProgress(services, coordinator, self.store)
 
     def acknowledged_count(self) -> int:
         """Return the number of waiting changes that may have been acknowledged."""
         return sum(map(len, self.store.by_partition.values())) - len(self.store.on_removed)
+
+    def is_full(self) -> bool:
+        """Return True if the outbox rejects changes for lack of space."""
+        if self.store.is_full:
+            self._discard_expired()
+        return self.store.is_full
 
     def begin_change(self, request: ChangeRequest, on_outcome: OnOutcome) -> None:
         """Store a change, and pass an OperationResult with this node's estimate, or a failure, to `on_outcome`."""
@@ -92,12 +102,14 @@ class Outbox:
         now_ms = self._ballots.now_ms()
         current = found.record if isinstance(found, ReadOk) else None
         outbox = self.store.by_key.get(key) or earlier or KeyOutbox()
-        before = outbox.estimate(current, now_ms)
-        expiry = _expiry_of(request, outbox, before, now_ms)
+        start = outbox.start_from(current)
+        before = self.store.estimate(key, outbox, current, now_ms)
+        expiry = expiry_of(request, start, before, outbox.last, now_ms)
         operation = AtomicOperation(request.action, ttl_ms=request.ttl_ms, now_ms=now_ms)
         is_limited = key.startswith(self._policies.prefixes)
         limited = self._enforcer.limit_growth(key, operation) if is_limited else operation
-        evaluated = evaluate((limited,), before, self._ballots.next_ballot())
+        version = self._ballots.next_ballot(request.above)
+        evaluated = evaluate((limited,), before, version)
         if isinstance(evaluated, OperationFailed):
             on_outcome(self._enforcer.violation_of(key, operation, evaluated.reason) or evaluated.reason)
             return
@@ -105,14 +117,25 @@ class Outbox:
         node_id = self._services.node_id
         may_leave = topology.last_change is not None and topology.is_transient(node_id)
         action = request.action
-        if may_leave or type(action) is not AddAction or not self.store.add_to_last(outbox, action.by, expiry):
-            stored = self._store(WaitingChange(self.store.last_number + 1, self._run_id, key, action, now_ms, *expiry))
+        result = evaluated.results[0]
+        if (
+            may_leave
+            or type(action) is not AddAction
+            or not self.store.add_to_last(outbox, action.by, expiry, request.above)
+        ):
+            self._ballots.check_durable()  # The bound of the ballots then reaches the disk no later than the change.
+            number = self.store.last_number + 1
+            stored = self._store(
+                WaitingChange(
+                    number, self._run_id, key, action, now_ms, *expiry, 1, request.ttl_ms, version, result.size
+                )
+            )
             if stored is None:
-                on_outcome(ReplicasUnavailable(1, 0, (), OUTBOX_FULL))
+                on_outcome(OutboxFull())
                 return
             outbox = stored
-        outbox.cached = outbox.start_from(current), evaluated.record
-        result = replace(evaluated.results[0], replicas=(topology.name_of(node_id),))
+        self.store.cache(key, outbox, (outbox.start_from(current), evaluated.record))
+        result = replace(result, version=outbox.version, replicas=(topology.name_of(node_id),))
         response = _Response(self._services, deadline_s, on_outcome, result, _UNKNOWN)
         if may_leave:  # The membership change does not wait for this change, so its client must.
             self.store.on_removed[self.store.last_number] = response.send
@@ -120,37 +143,50 @@ class Outbox:
             self._services.commits.on_durable(outbox.ticket, response.send)
 
     def _store(self, change: WaitingChange) -> KeyOutbox | None:
-        """Store a change. If there is no space, first discard the expired changes, at most once a second."""
-        if (stored := self.store.add(change)) is not None or change.created_ms < self._swept_ms + 1_000:
+        if (stored := self.store.add(change)) is not None:
             return stored
-        self._swept_ms = change.created_ms
-        self.delivery.discard_expired()
+        self._discard_expired()
         return self.store.add(change)
 
-    def with_waiting_changes(self, request: ReadRequest, on_outcome: OnOutcome) -> OnOutcome:
-        """Return a callback for a weak read of a key in `store.by_key`, which passes on the estimate."""
-        deadline_s = self._services.context.clock.monotonic_s() + request.timeout_s
-        return partial(self._on_read, self.store.by_key[request.key], deadline_s, on_outcome)
+    def _discard_expired(self) -> None:
+        if (now_ms := self._ballots.now_ms()) >= self._swept_ms + DISCARD_INTERVAL_MS:
+            self._swept_ms = now_ms
+            self.delivery.discard_expired()
 
-    def _on_read(self, outbox: KeyOutbox, deadline_s: float, on_outcome: OnOutcome, found: object) -> None:
+    def begin_estimate(self, request: ReadRequest, begin_read: BeginRead, on_outcome: OnOutcome) -> None:
+        """Start a weak read with `begin_read`, and add the key's waiting changes to its result."""
+        if (outbox := self.store.by_key.get(request.key)) is None:
+            begin_read(request, on_outcome)
+            return
+        if request.at_least and outbox.has_change(request.at_least):
+            request = replace(request, at_least=NONE)
+        now_s = self._services.context.clock.monotonic_s
+        deadline_s = now_s() + request.timeout_s
+
+        async def read_again() -> None:
+            await asyncio.sleep(POLL_S)
+            self.begin_estimate(replace(request, timeout_s=deadline_s - now_s()), begin_read, on_outcome)
+
+        def on_read(found: object) -> None:
+            if not (isinstance(found, ReadOk) and outbox.hides(found.record, request.at_least)):
+                self._on_read(request.key, outbox, deadline_s, on_outcome, found)
+            elif now_s() + 2 * POLL_S < deadline_s:
+                self._services.tasks.spawn(read_again(), "read after a delivery")
+            else:
+                on_outcome(ReplicasUnavailable(1, 0, (), IN_DOUBT))
+
+        begin_read(replace(request, ignores_intent=True), on_read)
+
+    def _on_read(self, key: bytes, outbox: KeyOutbox, deadline_s: float, on_outcome: OnOutcome, found: object) -> None:
         if isinstance(found, ReadOk):
-            record = outbox.estimate(found.record, self._ballots.now_ms())
+            record = self.store.estimate(key, outbox, found.record, self._ballots.now_ms())
             if record is not None and (record.version, record.value) != _state_of(found.record):
                 # A real version would let a conditional write store the waiting changes a second time.
-                version = self._ballots.next_ballot()
-                found = replace(found, record=replace(record, ballot=version, version=version), is_estimate=True)
+                version = outbox.version or self._ballots.next_ballot()
+                record = replace(record, ballot=version, version=version)
+                found = replace(found, record=record, is_estimate=True, change_version=outbox.version)
         response = _Response(self._services, deadline_s, on_outcome, found, TimedOut(1, 0, ()))
         self._services.commits.on_durable(outbox.ticket, response.send)
-
-
-def _expiry_of(request: ChangeRequest, outbox: KeyOutbox, before: Record | None, now_ms: int) -> tuple[int, bool]:
-    """Return the fields `expires_at_ms` and `ends_with_key` of a new change."""
-    if before is None or before.value is None:
-        return request.ttl_ms and now_ms + request.ttl_ms, bool(request.ttl_ms)
-    if before.expires_at_ms or not request.ttl_ms:
-        return before.expires_at_ms, bool(before.expires_at_ms)
-    last = next(reversed(outbox.changes.values()), None)  # Equal times let the increments add up.
-    return (last.expires_at_ms if last else 0) or now_ms + request.ttl_ms, False
 
 
 def _state_of(record: Record | None) -> tuple[int, bytes | None] | None:

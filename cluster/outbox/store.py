@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections import defaultdict
-from collections.abc import Callable, Iterable
+from collections import OrderedDict, defaultdict
+from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from msgspec import msgpack
@@ -13,13 +13,18 @@ from msgspec.structs import replace
 from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.model.operations import AddAction, AppendAction
 from kvstore.cluster.model.outbox import Base, WaitingChange, with_changes
+from kvstore.storage.ballot import NONE
+from kvstore.storage.engine import OUTBOX_METADATA
 from kvstore.storage.record import Record
 
-CHANGE_PREFIX = "outbox/change/"
-BASE_PREFIX = "outbox/base/"
+CHANGE_PREFIX = OUTBOX_METADATA + "change/"
+BASE_PREFIX = OUTBOX_METADATA + "base/"
 BYTES_MAX = 64 << 20
 """The size limit of the waiting changes, unless the limit of hints is lower. They are all in memory."""
+CACHE_BYTES_MAX = 16 << 20
+"""The size limit of the values that only make estimates quicker or fresher. The most recent key always fits."""
 OVERHEAD_BYTES = 512
+"""The memory that a change or a key takes besides its data."""
 
 
 @dataclass(slots=True)
@@ -31,19 +36,32 @@ class KeyOutbox:
     base: Base | None = None
     ticket: int = 0
     """The commit that stores the latest change."""
+    version: int = NONE
+    """The provisional version of the latest change, even if it has been delivered."""
     cached: tuple[Record | None, Record | None] | None = None
     """A starting record, and the result of adding the changes to it. It saves repeating a long series of appends."""
+
+    @property
+    def last(self) -> WaitingChange | None:
+        return next(reversed(self.changes.values()), None)
+
+    def has_change(self, version: int) -> bool:
+        """Return True if the change with this provisional version is still waiting."""
+        older = (change.version for change in reversed(self.changes.values()) if change.version <= version)
+        return next(older, NONE) == version
 
     def start_from(self, current: Record | None) -> Record | None:
         """Return the record to which the changes can be added, given the one that a replica has."""
         return current if self.base is None else self.base.or_newer(current)
 
-    def estimate(self, current: Record | None, now_ms: int) -> Record | None:
+    def starts_from_estimate(self, start: Record | None) -> bool:
+        return self.base is not None and self.base.is_estimate and start is self.base.record
+
+    def hides(self, current: Record | None, at_least: int) -> bool:
+        """Return True if a replica's record has the required version, but an estimate must start without it."""
         start = self.start_from(current)
-        cached = self.cached
-        if cached is None or cached[0] != start or (cached[1] is not None and cached[1].is_expired(now_ms)):
-            cached = self.cached = start, with_changes(start, self.changes.values(), now_ms)
-        return cached[1]
+        version = NONE if start is None or self.starts_from_estimate(start) else start.version
+        return current is not None and version < at_least
 
 
 class OutboxStore:
@@ -55,40 +73,59 @@ class OutboxStore:
         self.by_partition: defaultdict[int, dict[int, WaitingChange]] = defaultdict(dict)
         """The waiting changes by number, oldest first, for each partition that has some."""
         self.size_bytes = 0
+        self._rejected_bytes = 0
+        """The size of the latest change that found no space, until some space is freed."""
+        self._cached_bytes: OrderedDict[bytes, int] = OrderedDict()
+        """The size of each key's cached estimate and delivered base, least recently used first."""
+        self.cache_bytes = 0
         self.requests = 0
         self.last_number = 0
         self.has_work = asyncio.Event()
         self.on_removed: dict[int, Callable[[bool], None]] = {}
         """Callbacks by change number, which learn whether their change was applied."""
-        metadata = services.engine.metadata
-        for name in sorted(name for name in metadata if name.startswith((CHANGE_PREFIX, BASE_PREFIX))):
-            if name.startswith(CHANGE_PREFIX):
-                self._hold(msgpack.decode(metadata[name], type=WaitingChange))
-            else:
-                base = msgpack.decode(metadata[name], type=Base)
-                self.by_key[base.key] = KeyOutbox(base=base)
+        self._load(services.engine.take_outbox_metadata())
         self.sent_up_to = [self.last_number] * services.topology().partitions
         """For each partition, the last change that may have been sent. Nothing may be added to it any more."""
+
+    def _load(self, metadata: dict[str, bytes]) -> None:
+        for name in sorted(metadata):
+            if name.startswith(CHANGE_PREFIX):
+                self._hold(msgpack.decode(metadata.pop(name), type=WaitingChange))
+            elif name.startswith(BASE_PREFIX):
+                base = msgpack.decode(metadata.pop(name), type=Base)
+                self.by_key[base.key] = KeyOutbox(base=base)
+
+    @property
+    def is_full(self) -> bool:
+        """True if the outbox has changes, and no space for the smallest change or for the last one that it rejected."""
+        return bool(self.size_bytes) and self.size_bytes + max(self._rejected_bytes, OVERHEAD_BYTES) > self.bytes_max
+
+    # -- changes -----------------------------------------------------------------------------------------------------
 
     def add(self, change: WaitingChange) -> KeyOutbox | None:
         """Store a change, and return its key's outbox, or None if there is no space."""
         if self.size_bytes + _size_of(change) > self.bytes_max:
+            self._rejected_bytes = _size_of(change)
             return None
         outbox = self._hold(change)
         outbox.ticket = self._commits.set_metadata(_name_of(change), msgpack.encode(change))
         return outbox
 
-    def add_to_last(self, outbox: KeyOutbox, by: str, expiry: tuple[int, bool]) -> bool:
-        """Add to the key's last change and return True, if that is an unsent increment with this expiry."""
-        last = next(reversed(outbox.changes.values()), None)
+    def add_to_last(self, outbox: KeyOutbox, by: str, expiry: tuple[int, bool], above: int) -> bool:
+        """Add to the key's last change and return True, if that is an unsent increment with this expiry.
+
+        The change keeps its provisional version, which must exceed `above`.
+        """
+        last = outbox.last
         if last is None or type(last.action) is not AddAction or (last.expires_at_ms, last.ends_with_key) != expiry:
             return False
         partition = self._partition_of(last.key)
-        if not self._is_open(last, partition):
+        if last.version <= above or not self._is_open(last, partition):
             return False
         change = replace(last, action=AddAction(str(int(last.action.by) + int(by))), requests=last.requests + 1)
         outbox.changes[change.number] = self.by_partition[partition][change.number] = change
         outbox.ticket = self._commits.set_metadata(_name_of(change), msgpack.encode(change))
+        self.size_bytes += _size_of(change) - _size_of(last)
         self.requests += 1
         return True
 
@@ -97,9 +134,10 @@ class OutboxStore:
 
     def _hold(self, change: WaitingChange) -> KeyOutbox:
         outbox = self.by_key.get(change.key) or self.by_key.setdefault(change.key, KeyOutbox())
-        self.size_bytes += _size_of(change)
+        self.size_bytes += _size_of(change) + (0 if outbox.changes else OVERHEAD_BYTES)
         self.requests += change.requests
         outbox.changes[change.number] = self.by_partition[self._partition_of(change.key)][change.number] = change
+        outbox.version = change.version
         self.last_number = max(self.last_number, change.number)
         self.has_work.set()
         return outbox
@@ -110,32 +148,69 @@ class OutboxStore:
         del outbox.changes[change.number], self.by_partition[partition][change.number]
         if not self.by_partition[partition]:
             del self.by_partition[partition]
-        outbox.cached = None
-        self.size_bytes -= _size_of(change)
+        self.size_bytes -= _size_of(change) + (0 if outbox.changes else OVERHEAD_BYTES)
+        if not self.is_full:
+            self._rejected_bytes = 0
         self.requests -= change.requests
         self._commits.drop_metadata(_name_of(change))
         if not outbox.changes and outbox.base is None:
-            del self.by_key[change.key]
+            self.forget(change.key)
+        elif outbox.cached is not None:
+            self.cache(change.key, outbox, None)
         if (callback := self.on_removed.pop(change.number, None)) is not None:
             callback(is_applied)
-
-    def remove_expired(self, changes: Iterable[WaitingChange], now_ms: int) -> None:
-        for change in [change for change in changes if change.is_expired(now_ms)]:
-            self.remove(change, is_applied=True)
-
-    def set_base(self, base: Base) -> None:
-        outbox = self.by_key.setdefault(base.key, KeyOutbox())
-        outbox.base, outbox.cached = base, None
-        self._commits.set_metadata(BASE_PREFIX + base.key.hex(), msgpack.encode(base))
-
-    def forget(self, key: bytes) -> None:
-        """Forget a key that has no changes. A read that is still running keeps its KeyOutbox."""
-        del self.by_key[key]
-        self._commits.drop_metadata(BASE_PREFIX + key.hex())
 
     def oldest_age_s(self, now_ms: int) -> float:
         firsts = (next(iter(changes.values())).created_ms for changes in self.by_partition.values())
         return max(now_ms - min(firsts, default=now_ms), 0) / 1000
+
+    # -- bases and estimates -----------------------------------------------------------------------------------------
+
+    def set_base(self, base: Base) -> None:
+        outbox = self.by_key.setdefault(base.key, KeyOutbox())
+        outbox.base = base
+        self._commits.set_metadata(BASE_PREFIX + base.key.hex(), msgpack.encode(base))
+        self.cache(base.key, outbox, None)
+
+    def forget(self, key: bytes) -> None:
+        """Forget a key that has no changes. A read that is still running keeps its KeyOutbox."""
+        self.cache_bytes -= self._cached_bytes.pop(key, 0)
+        if self.by_key.pop(key).base is not None:
+            self._commits.drop_metadata(BASE_PREFIX + key.hex())
+
+    def estimate(self, key: bytes, outbox: KeyOutbox, current: Record | None, now_ms: int) -> Record | None:
+        """Return the key's record with its waiting changes, given the one that a replica has."""
+        start = outbox.start_from(current)
+        cached = outbox.cached
+        if cached is None or cached[0] != start or (cached[1] is not None and cached[1].is_expired(now_ms)):
+            cached = start, with_changes(start, outbox.changes.values(), now_ms)
+            self.cache(key, outbox, cached)
+        return cached[1]
+
+    def cache(self, key: bytes, outbox: KeyOutbox, cached: tuple[Record | None, Record | None] | None) -> None:
+        """Set the key's cached estimate, and evict the values of other keys if they take too much memory."""
+        outbox.cached = cached
+        if self.by_key.get(key) is not outbox:
+            return
+        base = outbox.base
+        records = [*(cached or ()), None if base is None or base.is_in_doubt else base.record]
+        size = sum(OVERHEAD_BYTES + len(record.value or b"") for record in records if record is not None)
+        self.cache_bytes += size - self._cached_bytes.pop(key, 0)
+        self._cached_bytes[key] = size
+        while self.cache_bytes > CACHE_BYTES_MAX and len(self._cached_bytes) > 1:
+            self._evict(next(iter(self._cached_bytes)))
+
+    def _evict(self, key: bytes) -> None:
+        """Free a key's values. Without the base of a finished delivery, an estimate is as stale as its replica."""
+        outbox = self.by_key[key]
+        if not outbox.changes:
+            self.forget(key)
+            return
+        self.cache_bytes -= self._cached_bytes.pop(key)
+        outbox.cached = None
+        if outbox.base is not None and not outbox.base.is_in_doubt:
+            outbox.base = None
+            self._commits.drop_metadata(BASE_PREFIX + key.hex())
 
 
 def _name_of(change: WaitingChange) -> str:
@@ -144,4 +219,5 @@ def _name_of(change: WaitingChange) -> str:
 
 def _size_of(change: WaitingChange) -> int:
     action = change.action
-    return OVERHEAD_BYTES + len(change.key) + (len(action.value) if isinstance(action, AppendAction) else 0)
+    data_bytes = len(action.value) + len(action.content_type) if isinstance(action, AppendAction) else len(action.by)
+    return OVERHEAD_BYTES + len(change.key) + data_bytes

@@ -95,6 +95,8 @@ class TransactionRequest(Struct, frozen=True):
     """The lowest peer protocol that all members need to run these operations."""
     history: Recording | None = None
     """How to record the changes, if any written key has history."""
+    above: int = 0
+    """A ballot that the new versions must exceed. It applies to a transaction with several operations."""
 
     def read_only_keys(self) -> set[bytes]:
         """Return the keys that the request only compares or reads. A fencing token is stored on its key."""

@@ -236,6 +236,7 @@ class TransactionService:
         runner = self._runner(deadline_s, created_ms)
         runner.lock_deadline_s = _lock_deadline_s(pending)
         runner.needed = request.needed
+        runner.above = request.above
         if is_first and (
             request.idempotency_key is not None or any(operation.writes for _, operation in request.operations)
         ):

@@ -65,6 +65,8 @@ class StepRunner:
         """The time by which the keys must be locked or read."""
         self.needed = self._majority
         """The number of replicas that must have each committed value."""
+        self.above = NONE
+        """The ballot that the intents, and so the new versions of the keys, must exceed."""
         self.first_ballot = NONE
         """The ballot under which the commit needs no prepare, or NONE (first_ballots.py)."""
         self.claim_first_ballot: Callable[[bytes], int] = lambda _: NONE
@@ -150,7 +152,9 @@ class StepRunner:
                 if step.committed:
                     batch.needed = max(self.needed, self._majority)
             elif key.startswith(TXN_RECORD_PREFIX):
-                batch.above = self._record_floor
+                batch.above = max(batch.above, self._record_floor)
+            elif type(step) is WriteIntent:
+                batch.above = max(batch.above, self.above)
             if (type(step) is WriteIntent and step.operations) or (type(step) is Observe and step.waits):
                 batch.deadline_s = self.lock_deadline_s
             elif type(step) is CommitOrAbort:

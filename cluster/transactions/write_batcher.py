@@ -35,7 +35,7 @@ After that it is rejected as overloaded, because its deadline would leave the wh
 def can_be_batched(request: TransactionRequest, majority: int) -> bool:
     """Return True for a small transaction that writes, has no fencing token, and needs only a majority of replicas."""
     operations = [operation for _, operation in request.operations]
-    if request.rejection or request.needed > majority or request.timeout_s < TIMEOUT_S_MIN:
+    if request.rejection or request.above or request.needed > majority or request.timeout_s < TIMEOUT_S_MIN:
         return False
     if len(operations) == 1 and operations[0].condition.kind == ConditionKind.IF_VERSION:
         return False  # The primary lets the writers of such a key take turns (cas_queue.py).

@@ -181,6 +181,16 @@ groups:
           description: The node stores these writes for replicas that are down or cut off. The writes are lost if this node's data directory is lost.
           action: Restart the replicas that are down, and keep this node's data directory until they are back.
 
+      - alert: KvstoreChangesDropped
+        expr: >-
+          increase(kvstore_dropped_changes_total[10m]) > 0
+          unless increase(kvstore_dropped_changes_total[10m]) <= increase(kvstore_short_lived_changes_total[10m])
+        labels: {severity: warning}
+        annotations:
+          summary: "Weak changes dropped: {{ $labels.instance }} did not apply acknowledged increments or appends"
+          description: The TTL of the request ran out before its delivery, or the change did not fit the key's value by then.
+          action: Search the node's log for "Dropped a weak increment or append", which names the keys and the reasons.
+
       - alert: KvstoreChangeLasts
         expr: max by (job) (kvstore_partitions_moving) > 0
         for: 6h

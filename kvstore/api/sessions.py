@@ -3,6 +3,10 @@
 A session records the newest version of each key that its user has written or read. The state is small enough for an
 HTTP header or a cookie. Once a session is full, requests for further keys run at the strong level, which needs no
 recorded version. The guarantee therefore holds for any number of keys, and only becomes more expensive.
+
+A weak increment or append gets its version only when it is delivered. The session notes it in a second entry of the
+key, which has twice its provisional version, plus one once the delivery is known. Like a version, that number only
+rises, so copies of a session still merge entry by entry, and older releases pass the entry on.
 """
 
 from __future__ import annotations
@@ -25,6 +29,8 @@ That many keys take about 2,400 characters, which fits the 4,096 of a cookie or 
 _ENTRY = struct.Struct(">6sQ")
 """One entry of an encoded read-your-writes session: a 48-bit digest of a key, and the newest version seen of it."""
 _FORMAT_PREFIX = "v1."
+_CHANGE_SUFFIX = b"\0change"
+"""Names the second entry of a key. No key contains NUL."""
 
 
 class SessionVersions:
@@ -62,6 +68,26 @@ class SessionVersions:
     def record(self, key: bytes, version: int) -> None:
         """Record that the session has written or read a version of a key. The version may be that of a deletion."""
         self._record_digest(_key_digest(key), version)
+
+    def reserve_change(self, key: bytes) -> bool:
+        """Make room for a weak increment or append of a key. Return False if the session is full."""
+        return self.reserve(key) is not None and self.reserve(key + _CHANGE_SUFFIX) is not None
+
+    def record_change(self, key: bytes, version: int, *, is_delivered: bool = False) -> None:
+        """Record the provisional version of a weak increment or append that the session has made or seen."""
+        self.record(key + _CHANGE_SUFFIX, 2 * version + is_delivered)
+
+    def waiting_change(self, key: bytes) -> int:
+        """Return the provisional version of the key's last weak change, or NONE if that is known to be delivered."""
+        version, is_delivered = divmod(self._by_digest.get(_key_digest(key + _CHANGE_SUFFIX), NONE), 2)
+        return NONE if is_delivered else version
+
+    def version_before_change(self, key: bytes) -> int:
+        """Return the version that the provisional version of the key's next weak change must exceed.
+
+        A change may share the version of one that is still waiting, because their node adds them up.
+        """
+        return max(self._by_digest.get(_key_digest(key + _CHANGE_SUFFIX), NONE) - 1, NONE) // 2
 
     def merge(self, other: SessionVersions) -> None:
         """Add the versions from another copy of this session, such as the copy in a response."""

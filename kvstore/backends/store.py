@@ -90,6 +90,8 @@ class CallOptions(Struct, frozen=True):
     """False if a call for a single key must fail at once when it exceeds a rate limit."""
     is_registration: bool = False
     """True if the write belongs to a registered key, which its history then notes."""
+    follows_change: bool = False
+    """True if `at_least` is the provisional version of a weak increment or append, which the read must include."""
     listing: ListOptions = PLAIN_LISTING
     with_values: bool = False
     """True if the entries that page() returns must have their values."""

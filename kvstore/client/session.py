@@ -14,6 +14,7 @@ class AsyncSession(AsyncKeys):
     """A view of a client that guarantees read-your-writes and monotonic reads at any consistency level.
 
     A read through the session never returns an older version of a key than the session has already written or read.
+    After a weak `incr()` or `append()`, every read or write of the key comes after that change.
     Create a session with the client's `session()` method. It works until the client is closed.
     """
 

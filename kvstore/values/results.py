@@ -30,6 +30,8 @@ class Receipt(msgspec.Struct, frozen=True):
     """For a weak or eventual read, the seconds since the returned version was written."""
     hinted: bool = False
     """True if the node that received the write stored it as a hint, to deliver to the key's replicas later."""
+    estimate: bool = False
+    """True if the result includes a weak increment or append that was still waiting, so its version is provisional."""
 
 
 class Value(msgspec.Struct, frozen=True):

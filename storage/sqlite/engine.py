@@ -16,6 +16,7 @@ from typing import TypeVar
 from kvstore.storage.ballot import NONE
 from kvstore.storage.engine import (
     LOG_TRUNCATED_METADATA,
+    OUTBOX_METADATA,
     PURGEABLE_KEYS_MAX,
     CommitFailed,
     CommitHitCorruption,
@@ -127,6 +128,9 @@ class SqliteEngine:
         """Rename a corrupt database so that a new one can be created, and return its new path."""
         return DataDirectory(directory).set_aside()
 
+    def take_outbox_metadata(self) -> dict[str, bytes]:
+        return {name: self.metadata.pop(name) for name in list(self.metadata) if name.startswith(OUTBOX_METADATA)}
+
     async def open(self) -> None:
         """Start the writer thread, open the database, replay the state journal and open the read connections."""
         assert self._thread is None, "open() must be called only once"
@@ -135,7 +139,7 @@ class SqliteEngine:
             self._journal = self._flusher.journal = await self._in_thread(self._writer.open)
             self.incarnation = self._writer.incarnation
             self.commit_sequence = self._writer.commit_sequence
-            self.metadata = dict(self._writer.metadata)
+            self.metadata, self._writer.metadata = self._writer.metadata, {}
             self.leaves = self._writer.leaf_sums.current()
             self._journal.scale_to(self._directory.pages_in_database())
             if not self._journal.is_empty:
@@ -430,7 +434,9 @@ class SqliteEngine:
             self._in_flight = None
         if isinstance(outcome, int):
             self.commit_sequence = outcome
-            self.metadata.update(batch.metadata)
+            for name, value in batch.metadata.items():
+                if not name.startswith(OUTBOX_METADATA):
+                    self.metadata[name] = value
             for name in batch.drop_metadata:
                 self.metadata.pop(name, None)
             self._journal.on_committed(plan)

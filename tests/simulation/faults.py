@@ -14,7 +14,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from time import process_time
 from typing import Any
-from unittest.mock import patch
+from unittest.mock import AsyncMock, patch
 
 from kvstore.cluster.coordination.displaced_writes import DisplacedWrites
 from kvstore.cluster.coordination.driver import ProtocolDriver
@@ -37,8 +37,9 @@ from kvstore.cluster.model.intents import ResolveIntent
 from kvstore.cluster.model.outbox import Base
 from kvstore.cluster.model.requests import ALWAYS
 from kvstore.cluster.outbox import delivery
+from kvstore.cluster.outbox.progress import DeliveryProgress
 from kvstore.cluster.outbox.service import Outbox
-from kvstore.cluster.outbox.store import OutboxStore
+from kvstore.cluster.outbox.store import KeyOutbox, OutboxStore
 from kvstore.cluster.protocol.acceptor import Acceptor
 from kvstore.cluster.protocol.prepared import BallotExpiry, PreparedBallots
 from kvstore.cluster.protocol.quorum import JointVotes
@@ -826,6 +827,27 @@ MUTANTS = (
         "Each process numbers its changes under a marker of its own.",
         "After a restart, new changes count as delivered.",
         lambda: [patch.object(delivery.Delivery, "_marker_key", mutant_patches.marker_of_the_node)],
+        _OUTBOX,
+    ),
+    Mutant(
+        "outbox-progress-not-awaited",
+        "A session's next request waits until the progress marker has passed its change.",
+        "A session misses its own change.",
+        lambda: [patch.object(DeliveryProgress, "_is_delivered", AsyncMock(return_value=True))],
+        _OUTBOX,
+    ),
+    Mutant(
+        "outbox-delivered-below-provisional",
+        "A delivery gives a key a higher version than the provisional ones of its changes.",
+        "A read with at-least reports a delivered change as lost.",
+        lambda: [patch.object(delivery, "TransactionRequest", mutant_patches.request_without_lower_bound)],
+        _OUTBOX,
+    ),
+    Mutant(
+        "outbox-base-hides-required-version",
+        "An estimate starts from a record that satisfies at-least, so it waits while a delivery is in doubt.",
+        "A session misses a change that another node has delivered.",
+        lambda: [patch.object(KeyOutbox, "hides", lambda *_: False)],
         _OUTBOX,
     ),
     Mutant(

@@ -337,5 +337,9 @@ async def learn_markers_only(self: Any, batch: Any) -> bool:
     return False
 
 
+def request_without_lower_bound(*fields: Any, above: int) -> TransactionRequest:
+    return TransactionRequest(*fields)
+
+
 def marker_of_the_node(self: Any, run: int, partition: int) -> bytes:
     return b"\0outbox/%d/%d" % (self._services.node_id, partition)

@@ -30,6 +30,7 @@ if TYPE_CHECKING:
 KEYS = ("count/0", "count/1", "log/0", "log/1")
 CHANGES_MAX = 1_500
 """More changes would exceed the digits of a counter."""
+FOLLOWED_SHARE = 0.15
 
 
 @dataclass
@@ -71,8 +72,27 @@ class OutboxClient(SimulatedClient):
             change.acknowledged_s = self.loop.time()
             if outcome.returned_value is not None:
                 self._check_estimate(host, key, change.start_s, outcome.returned_value.value, ())
+            if self.random.random() < FOLLOWED_SHARE:
+                await self._follow(change, number, outcome.version)
         else:
             change.may_be_applied = isinstance(outcome, Unknown | ConnectionBroken)
+
+    async def _follow(self, change: Change, number: int, provisional: int) -> None:
+        """Wait for a change at any node, as a session does. The version from that wait includes the change."""
+        key, timeout_s = change.key.encode(), self.options.timeout_s
+        version = await self.call(
+            self.node(), lambda node: node.outbox.progress.wait(key, provisional, timeout_s), timeout_s
+        )
+        if not isinstance(version, int):
+            return
+        request = ReadRequest(key, Level.WEAK, 1, timeout_s, at_least=version)
+        found = await self.call(self.node(), lambda node: node.router.read(request), timeout_s)
+        if not isinstance(found, ReadOk) or self.world.state_losses or _was_disk_lost(self.world, change):
+            return
+        if number not in numbers_in(change.key, found.record and found.record.value):
+            raise Violation(f"A session does not see its change {number} of {change.key}: {found}")
+        if version <= provisional:
+            raise Violation(f"The delivery of change {number} has a lower version than its provisional one")
 
     async def _read(self, host: int, key: str) -> None:
         start_s = self.loop.time()

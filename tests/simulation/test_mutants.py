@@ -24,6 +24,7 @@ QUICK = (
     "edit-supersedes-pending-weak-write",
     "weak-write-merged-twice",
     "hint-dropped",
+    "outbox-progress-not-awaited",
     "fence-reset-on-release",
     "fence-not-looked-at",
     "lease-broken-early",

@@ -9,9 +9,19 @@ from typing import Any
 import pytest
 
 from kvstore.cluster.model.consistency import Level
-from kvstore.cluster.model.operations import AddAction, AppendAction, InvalidValue, OperationResult
+from kvstore.cluster.model.intents import TxnApplied
+from kvstore.cluster.model.operations import (
+    AddAction,
+    AppendAction,
+    AtomicOperation,
+    InvalidValue,
+    OperationResult,
+    TouchAction,
+)
+from kvstore.cluster.model.outbox import OutboxFull
 from kvstore.cluster.model.requests import ReplicasUnavailable
-from kvstore.cluster.outbox.store import OVERHEAD_BYTES
+from kvstore.cluster.outbox.store import CACHE_BYTES_MAX, OVERHEAD_BYTES
+from kvstore.cluster.transactions.outcomes import TransactionRequest
 from tests.simulation.faults import BY_NAME, catch
 from tests.simulation.outbox_clients import change_at
 from tests.simulation.test_sites import HERE, LOCAL_S, Site, at_sites
@@ -74,6 +84,137 @@ def test_late_delivery_neither_revives_a_window_nor_counts_in_the_next() -> None
         await heal_and_deliver(site)
         assert [await site.get(key) for key in keys] == [b"2", b"10", None, b"2"]
         assert site.world.final_record("open")[0].expires_at_ms == pytest.approx(expires_at_ms, abs=50)
+        assert (node_of(site).outbox.delivery.dropped.count, node_of(site).outbox.delivery.dropped.short_lived) == (
+            2,
+            0,
+        )
+
+    at_sites(script)
+
+
+async def apply(site: Site, key: str, action: Any, ttl_ms: int = 0) -> None:
+    """Run a strong operation at another site."""
+    request = TransactionRequest([(key.encode(), AtomicOperation(action, ttl_ms=ttl_ms))], 2, 4.0)
+    assert isinstance((await site.send(lambda node: node.router.transact(request), 1)).result, TxnApplied)
+
+
+@pytest.mark.parametrize("ttl_ms", [0, 5_000, 100_000])
+def test_change_is_not_late_for_a_key_that_has_outlived_its_ttl(ttl_ms: int) -> None:
+    async def script(site: Site) -> None:
+        keys = ("extended", "permanent", "replaced", "used")
+        for key in keys:
+            await apply(site, key, AddAction(), 5_000)
+        await asyncio.sleep(0.5)
+        site.world.network.isolate(HERE)
+        for key in keys:
+            await change(site, key, ttl_ms=ttl_ms)
+        await asyncio.sleep(2)
+        for key, ttl in (("extended", 60_000), ("permanent", 0), ("used", 5_000)):
+            await apply(site, key, TouchAction(), ttl)
+        await site.put("replaced", b"1", host=1)
+        await asyncio.sleep(3)
+        await apply(site, "used", AddAction("0"))
+        await apply(site, "used", TouchAction(), 15_000)
+        await heal_and_deliver(site)
+        assert [await site.get(key) for key in keys] == [b"2"] * 4
+        assert node_of(site).outbox.delivery.dropped.count == 0
+
+    at_sites(script)
+
+
+@pytest.mark.parametrize("ttl_ms", [0, 100_000])
+def test_change_that_creates_its_key_again_brings_only_its_own_ttl(ttl_ms: int) -> None:
+    async def script(site: Site) -> None:
+        await site.put("expired", b"5", ttl_ms=3_000)
+        await site.put("deleted", b"5", ttl_ms=30_000)
+        await asyncio.sleep(0.5)
+        site.world.network.isolate(HERE)
+        expires_at_ms = ttl_ms and node_of(site).ballots.now_ms() + ttl_ms
+        for key in ("expired", "deleted"):
+            await change(site, key, ttl_ms=ttl_ms)
+        await asyncio.sleep(4)
+        await site.put("deleted", None, host=1)
+        await heal_and_deliver(site)
+        for key in ("expired", "deleted"):
+            assert await site.get(key) == b"1"
+            assert site.world.final_record(key)[0].expires_at_ms == pytest.approx(expires_at_ms, abs=200)
+
+    at_sites(script)
+
+
+def test_window_of_a_rate_limit_ends_with_its_key_at_both_sites() -> None:
+    async def script(site: Site) -> None:
+        await apply(site, "window", AddAction(), 10_000)
+        await asyncio.sleep(1)
+        site.world.network.isolate(HERE)
+        await asyncio.sleep(7)
+        late = await change(site, "window", ttl_ms=10_000)
+        await asyncio.sleep(3)
+        assert await site.get("window", Level.WEAK) is None
+        await apply(site, "window", AddAction(), 10_000)
+        await heal_and_deliver(site)
+        assert (await site.get("window"), node_of(site).outbox.delivery.dropped.count) == (b"1", 1)
+        followed = await site.send(lambda node: node.outbox.progress.wait(b"window", late.version, 1.0), 2)
+        assert isinstance(followed, int), "a session does not wait for a dropped change"
+
+    at_sites(script)
+
+
+def test_expired_changes_make_space_and_are_counted() -> None:
+    async def script(site: Site) -> None:
+        outbox, key = node_of(site).outbox, site.name_with_primary(1)
+        site.world.network.isolate(HERE)
+        await asyncio.sleep(2)
+        for _ in range(4):
+            await change(site, key, AppendAction(b"x", "", 100), ttl_ms=3_000)
+        outbox.store.bytes_max = outbox.store.size_bytes
+        assert outbox.is_full()
+        await asyncio.sleep(4)
+        assert (outbox.is_full(), outbox.delivery.dropped.count) == (False, 3)
+
+    at_sites(script)
+
+
+def test_large_values_stay_within_the_cache_and_estimates_stay_right() -> None:
+    async def script(site: Site) -> None:
+        store, value = node_of(site).outbox.store, bytes(CACHE_BYTES_MAX // 20)
+        keys = [f"log/{number}" for number in range(30)]
+        for key in keys:
+            await site.put(key, value)
+        site.world.network.isolate(HERE)
+        await asyncio.sleep(2)
+        for key in keys * 2:
+            await change(site, key, AppendAction(b"x", "", 1 << 20))
+
+        def held_bytes() -> int:
+            records = [record for each in store.by_key.values() for record in each.cached or ()]
+            records += [each.base.record for each in store.by_key.values() if each.base and not each.base.is_in_doubt]
+            return sum(len(record.value) for record in records)
+
+        assert 0 < held_bytes() <= CACHE_BYTES_MAX
+        assert [await site.get(key, Level.WEAK) == value + b"xx" for key in keys] == [True] * 30
+        await heal_and_deliver(site)
+        assert held_bytes() <= CACHE_BYTES_MAX
+        assert [await site.get(key) == value + b"xx" for key in keys] == [True] * 30
+        await asyncio.sleep(10)
+        assert (store.size_bytes, store.cache_bytes, store.by_key) == (0, 0, {})
+
+    at_sites(script)
+
+
+def test_change_can_be_followed_while_its_node_is_down() -> None:
+    async def script(site: Site) -> None:
+        async def follow(version: int) -> Any:
+            return await site.send(lambda node: node.outbox.progress.wait(b"k", version, 1.0), 1)
+
+        delivered = await change(site, "k")
+        await heal_and_deliver(site)
+        site.world.network.isolate(HERE)
+        await asyncio.sleep(2)
+        waiting = await change(site, "k")
+        await apply(site, "k", AddAction("10"))
+        assert await follow(delivered.version) > delivered.version
+        assert isinstance(await follow(waiting.version), ReplicasUnavailable)
 
     at_sites(script)
 
@@ -91,7 +232,7 @@ def test_changes_that_do_not_fit_are_counted_and_block_no_others() -> None:
         assert node_of(site).undelivered_writes().waiting == 5
         await heal_and_deliver(site)
         assert [await site.get(key) for key in ("text", "number", "log")] == [b"no", b"1", b"ab1"]
-        assert node_of(site).outbox.delivery.dropped == 3
+        assert node_of(site).outbox.delivery.dropped.count == 3
         assert isinstance(await change(site, "text"), InvalidValue)
 
     at_sites(script)
@@ -119,7 +260,7 @@ def test_full_outbox_refuses_new_changes_but_adds_to_waiting_increments() -> Non
         site.world.network.isolate(HERE)
         await asyncio.sleep(2)
         outcomes = [type(await change(site, key)) for key in ("a", "b", "a")]
-        assert outcomes == [OperationResult, ReplicasUnavailable, OperationResult]
+        assert outcomes == [OperationResult, OutboxFull, OperationResult]
         await heal_and_deliver(site)
         assert [await site.get(key) for key in "ab"] == [b"2", None]
         await asyncio.sleep(10)

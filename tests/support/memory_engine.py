@@ -16,6 +16,7 @@ from types import MappingProxyType
 from kvstore.storage.ballot import NONE
 from kvstore.storage.engine import (
     LOG_TRUNCATED_METADATA,
+    OUTBOX_METADATA,
     PURGEABLE_KEYS_MAX,
     CommitFailed,
     CorruptRow,
@@ -154,6 +155,9 @@ class MemoryEngine:
     @property
     def metadata(self) -> Mapping[str, bytes]:
         return MappingProxyType(self.directory.metadata)
+
+    def take_outbox_metadata(self) -> dict[str, bytes]:
+        return {name: value for name, value in self.metadata.items() if name.startswith(OUTBOX_METADATA)}
 
     async def open(self) -> None:
         if self.directory.in_use:

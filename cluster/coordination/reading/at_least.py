@@ -41,7 +41,7 @@ async def read_at_least(services: NodeServices, reader: KeyReader, request: Read
     rounds = 0
     deadline_s = now_s() + request.timeout_s
     outcome = await reader.read(request)
-    restored_ms = None
+    restore_began_ms = None
     is_on_no_replica = False
     while isinstance(outcome, ReadOk) and (outcome.record is None or outcome.record.version < version):
         topology = services.topology()
@@ -65,9 +65,9 @@ async def read_at_least(services: NodeServices, reader: KeyReader, request: Read
                 lagging.add(node_id)
         # A member that is down may hold the write as a hint, even if it is no replica of the key.
         is_on_no_replica |= not services.down_members(topology) and lagging.issuperset(topology.replicas_of(key))
-        if rounds >= LAG_ROUNDS and restored_ms is None:
-            restored_ms = await _restored_ms(services, reader, min(REPLICA_TIMEOUT_S, deadline_s - now_s()))
-        if restored_ms and unix_ms_of(version) < restored_ms:
+        if rounds >= LAG_ROUNDS and restore_began_ms is None:
+            restore_began_ms = await restored_ms(services, reader, min(REPLICA_TIMEOUT_S, deadline_s - now_s()))
+        if restore_began_ms and unix_ms_of(version) < restore_began_ms:
             return VersionMissing(request.needed, 0, (), is_before_restore=True)
         if now_s() + 2 * PAUSE_S * rounds >= deadline_s:
             if is_on_no_replica:
@@ -84,7 +84,7 @@ async def read_at_least(services: NodeServices, reader: KeyReader, request: Read
     return outcome
 
 
-async def _restored_ms(services: NodeServices, reader: KeyReader, timeout_s: float) -> int | None:
+async def restored_ms(services: NodeServices, reader: KeyReader, timeout_s: float) -> int | None:
     """Return the Unix time in ms at which the last restore from backup began, 0 if there was none, None on failure."""
     if timeout_s <= 0:
         return None

@@ -140,6 +140,8 @@ class HttpStore:
 
     async def read(self, operation: values.Get, options: CallOptions) -> values.Value | None:
         """Return the value of a key, or None if the key does not exist."""
+        if options.follows_change:
+            options = sessions.following_change(options, operation.key)
         request = request_of(operation, options)
         decoder = partial(responses.value_of, operation.key)
         return await _none_if_missing(self._send_in_session([operation.key], request, options, decoder))
@@ -201,6 +203,8 @@ class HttpStore:
         request = with_idempotency_key(request, options, generate=self._idempotent)
         if isinstance(operation, values.Incr | values.Append):
             request = with_change_id(request, options)
+            if request.change_id is not None and isinstance(operation, values.Append):
+                request = replace(request, has_weak_append=True)
         if "If-Match" not in request.headers:
             return await self._send_in_session([operation.key], request, options, decoder)
         caller = waits.caller()
@@ -289,6 +293,8 @@ class HttpStore:
         has_values = any(isinstance(operation, values.Get | values.Incr | values.Append) for operation in operations)
         first_key = operations[0].key.encode() if operations and not has_values else None
         request = Request("POST", BATCH, query_of(options), JSON, body, may_repeat=all(reads), routing_key=first_key)
+        if request.is_weak and any(isinstance(operation, values.Append) for operation in operations):
+            request = replace(request, has_weak_append=True)
         # A batch with reads gets no generated idempotency key, because the node would have to store the response, with
         # up to 16 MiB of values.
         decoder = partial(responses.batch_results_of, operations)

@@ -116,7 +116,8 @@ class AsyncAtomicOperations(ClientBase):
     ) -> Written:
         """Atomically append data to the value of a key.
 
-        A weak or eventual append works like a weak `incr()`. The appends that one node receives keep their order.
+        A weak or eventual append works like a weak `incr()`. A client's appends keep their order while it can reach
+        its node.
 
         Args:
             key: The key, which is created if it does not exist.
@@ -138,7 +139,7 @@ class AsyncAtomicOperations(ClientBase):
 
         Returns:
             The new version of the key, and how many replicas have stored it. The version of a weak or eventual append
-                is provisional, and matches no condition.
+                is provisional, and matches no condition. Pass the result to `get(at_least=...)` to read the append.
 
         Raises:
             TooLarge: The combined value would exceed the size limit.

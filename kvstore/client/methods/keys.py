@@ -88,7 +88,8 @@ class AsyncKeys(AsyncAtomicOperations):
         if at_least is not None or newer_than is not None:
             min_version = optional(to_version, "at_least", at_least)
             known_version = optional(to_version, "newer_than", newer_than)
-            options = replace(options, at_least=min_version, newer_than=known_version)
+            is_estimate = getattr(getattr(at_least, "receipt", None), "estimate", False)
+            options = replace(options, at_least=min_version, newer_than=known_version, follows_change=is_estimate)
         return await (await self._open_store()).read(operation, options)
 
     async def exists(

@@ -297,7 +297,7 @@ class NodeConfig:
     hints_bytes_max: int = _setting(
         _size("256MiB", 1 << 20, 1 << 40),
         "The maximum disk space for hints, which are weak and eventual writes stored for replicas that are "
-        "unreachable.",
+        "unreachable. It also limits the outbox, if it is below 64MiB.",
     )
     """The size limit for writes that this node stores to deliver later: hints for unreachable replicas, and weak writes
     that a concurrent strong write has pushed aside. A hint that may be the only copy of its write is never dropped to

@@ -57,6 +57,12 @@ class _NotServing:
     def begin_change(self, request: ChangeRequest, on_outcome: OnOutcome) -> None:
         on_outcome(self.unavailable(1))
 
+    async def wait(self, key: bytes, version: int, timeout_s: float) -> ReplicasUnavailable:
+        return self.unavailable(1)
+
+    def is_waiting_here(self, key: bytes, version: int) -> bool:
+        return False
+
     def begin_writes(self, writes: Sequence[WriteRequest], timeout_s: float, report: OnOutcome, author: Author) -> None:
         report([(index, self.unavailable(write.needed)) for index, write in enumerate(writes)])
 
@@ -107,6 +113,7 @@ class ClusterOperations:
         self.begin_change = target.begin_change
         self.transact = target.transact
         self.list = self._cluster.lister.page if self._state.is_serving else self._not_serving.page
+        self.deliveries = self._cluster.outbox.progress if self._state.is_serving else self._not_serving
         self.sizes = self._cluster.sizes if self._state.is_serving else self._not_serving
 
     def for_snapshots(self) -> ClusterNode:

@@ -210,6 +210,8 @@ class ClusterView:
             "hints_sole": cluster.hints.only_copy_count,
             "kept_aside": len(cluster.displaced_writes),
             "undelivered_oldest_s": round(undelivered.oldest_s, 1),
+            "outbox_bytes": cluster.outbox.store.size_bytes,
+            "outbox_oldest_s": cluster.outbox.store.oldest_age_s(cluster.ballots.now_ms()),
             "superseded_writes": undelivered.superseded,
             "partitions_in_sync": sync_status.in_sync,
             "partitions_differing": sync_status.differing,
@@ -223,7 +225,10 @@ class ClusterView:
     def not_ready_for_weak_reasons(self) -> Sequence[str]:
         """Return the reasons why this node should not receive weak and eventual requests, which need no quorum."""
         serves_alone = self._cluster.health.serves_weak_alone and self._not_serving_reason() is None
-        return [*(() if serves_alone else self._own_health_problems()), *self._lifecycle_problems()]
+        reasons = [*(() if serves_alone else self._own_health_problems()), *self._lifecycle_problems()]
+        if self._cluster.outbox.is_full():
+            reasons.append("outbox full: this node rejects weak increments and appends until it has delivered others")
+        return reasons
 
     def _lifecycle_problems(self) -> list[str]:
         """Return the reasons for rejecting requests while the node stops, a restore runs, or the cluster forms."""

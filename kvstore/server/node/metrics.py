@@ -255,9 +255,14 @@ def kvstore_superseded_writes(node: NodeParts) -> float:
     return node.cluster.undelivered_writes().superseded
 
 
-@counter("The number of acknowledged weak increments and appends that did not fit their key when they arrived.")
+@counter("The number of acknowledged weak increments and appends that came too late or did not fit their key.")
 def kvstore_dropped_changes(node: NodeParts) -> float:
-    return node.cluster.outbox.delivery.dropped
+    return node.cluster.outbox.delivery.dropped.count
+
+
+@counter("The number of dropped changes whose TTL ran out during an ordinary delivery, within two seconds.")
+def kvstore_short_lived_changes(node: NodeParts) -> float:
+    return node.cluster.outbox.delivery.dropped.short_lived
 
 
 @counter("The number of hints that were dropped undelivered because --hints-bytes-max was reached.")

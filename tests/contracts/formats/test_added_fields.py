@@ -9,12 +9,17 @@ import pytest
 from msgspec import json, msgpack
 
 from kvstore.api.idempotency.fingerprints import Fingerprints
+from kvstore.api.sessions import SessionVersions
 from kvstore.backends.engines.idempotency import _StoredRecord
 from kvstore.backends.file import idempotency
 from kvstore.backends.local_ops import unpack_result
 from kvstore.cluster.model.keys import REGISTER_PREFIX
+from kvstore.cluster.model.operations import AddAction
+from kvstore.cluster.model.outbox import Base, WaitingChange
+from kvstore.cluster.outbox.progress import progress_key
 from kvstore.server.http.idempotency.recorded_responses import _ResponseRecord
 from kvstore.storage.engine import StorageBatch
+from kvstore.storage.record import Lineage
 from kvstore.storage.shared_file.file import SharedFile
 from kvstore.storage.shared_file.rows import RegisterRow
 from kvstore.storage.sqlite.engine import SqliteEngine
@@ -26,6 +31,30 @@ def test_pinned_idempotency_record_of_a_batch_is_decoded() -> None:
     assert msgpack.decode(written, type=_ResponseRecord) == _ResponseRecord(
         b"l", b"r", 200, "h", b"b", versioned_fingerprint=b"v"
     )
+
+
+def test_pinned_creation_time_in_a_lineage_is_decoded() -> None:
+    assert msgpack.decode(bytes.fromhex("93050307"), type=Lineage) == Lineage(5, 3, created_ms=7)
+
+
+def test_pinned_waiting_change_with_a_provisional_version_is_decoded() -> None:
+    written = bytes.fromhex("9b0109c4016b9403a132c0c0030ac302070b01")
+    expected = WaitingChange(1, 9, b"k", AddAction("2"), 3, 10, True, 2, ttl_ms=7, version=11, value_bytes=1)
+    assert msgpack.decode(written, type=WaitingChange) == expected
+
+
+def test_pinned_base_that_is_an_estimate_is_decoded() -> None:
+    assert msgpack.decode(bytes.fromhex("94c4016bc0c2c3"), type=Base) == Base(b"k", None, False, is_estimate=True)
+
+
+def test_pinned_session_with_weak_changes_is_decoded() -> None:
+    session = SessionVersions("v1.msZ0wQO7AAAAAAAAAAoeKh_0uvcAAAAAAAAADw")
+    assert (session.waiting_change(b"waiting"), session.waiting_change(b"delivered")) == (5, 0)
+    assert (session.version_before_change(b"waiting"), session.version_before_change(b"delivered")) == (4, 7)
+
+
+def test_pinned_name_of_a_progress_marker() -> None:
+    assert progress_key(2, 5, 64) == b"\x00outbox-progress/2/50"
 
 
 def test_pinned_idempotency_record_of_etcd_is_decoded() -> None:

@@ -12,6 +12,7 @@ from limits.strategies import FixedWindowRateLimiter
 import kvstore
 import kvstore.integrations.limits
 from kvstore import Append, Client, Fence, Get, Incr
+from kvstore.api.sessions import KEYS_MAX
 from tests.support.cli_runner import Cli
 from tests.support.client_helpers import get_existing
 from tests.support.cluster_harness import wait_until
@@ -60,6 +61,18 @@ def test_session_reads_on_after_an_estimate(db: Client, key: str) -> None:
     session.get(key)
     wait_until(lambda: db.get(key) is not None, "the delivery")
     assert get_existing(session, key, consistency="strong").value == b"1"
+
+
+def test_session_stays_in_order_when_it_is_full(db: Client, key: str) -> None:
+    session = db.session(consistency="weak")
+    for number in range(KEYS_MAX - 1):
+        session.get(f"{key}/{number}")
+    for name in (f"{key}a", f"{key}b"):  # Only the first still has an entry, and none has room for a change.
+        for _ in range(2):
+            session.incr(name, consistency="weak")
+        assert get_existing(session, name).value == get_existing(db, name).value == b"2"
+        written = db.append(name, "0", consistency="weak")
+        assert get_existing(session, name, at_least=written).value == b"20"
 
 
 def test_weak_change_rejects_what_needs_a_quorum(db: Client, key: str) -> None:

@@ -41,6 +41,8 @@ SERIES = {
     "kvstore_quarantined_records{}": ("1 1 0+0", "1+0", "DataMissing"),
     "kvstore_partitions_differing{}": ("1 1 0+0", "1+0", "ReplicasDiffer"),
     "kvstore_hints_sole{}": ("1 1 0+0", "1+0", "SoleCopies"),
+    "kvstore_dropped_changes_total{}": ("0+5", "0+6", "ChangesDropped"),
+    "kvstore_short_lived_changes_total{}": ("0+5", "0+0", "ChangesDropped"),
     "kvstore_partitions_moving{}": ("9 9 0+0", "9+0", "ChangeLasts"),
     "kvstore_audit_lines_lost_total{}": ("0+0", "0+1", "AuditLinesLost"),
     "kvstore_tls_certificate_expiry_timestamp_seconds{}": ("1e7+0", "1e6+0", "CertificateExpires"),

@@ -80,6 +80,28 @@ class KeyRules(WriteRules):
                 self._wait_for_delivery(operation.key, before)
                 self.settle()
 
+    @step(key=keys, kind=st.sampled_from(["incr", "append"]), then=drawn("get", "put", "getset"), level=levels)
+    def session_after_weak_change(self, key: str, kind: str, then: dict[str, Any], level: str) -> None:
+        """The next call of a session comes after its change, although the change waits and another client continues."""
+        session, operation = self.callers()[1], Operation(kind, key, b"1" if kind == "append" else None)
+        expected = self.predict(lambda: self.model.transact([operation], "weak")[0])
+        self.compare(kind, expected, self.call(getattr(session, kind), **arguments(operation), consistency="weak"))
+        continued = self.succeed(self.store.connect(rotation=1).session, session.header)
+        self.run_alone(
+            self.resolve(then | {"key": key, "condition": None}), continued, None if then["kind"] == "getset" else level
+        )
+        self.settle(0.5)
+
+    @step(key=keys, level=levels, as_text=st.booleans())
+    def read_at_least_weak_append(self, key: str, level: str, as_text: bool) -> None:
+        operation = Operation("append", key, b"1")
+        expected = self.predict(lambda: self.model.transact([operation], "weak")[0])
+        self.compare("append", expected, written := self.call(self.client.append, key, b"1", consistency="weak"))
+        if not isinstance(expected, Refused):
+            options = {"at_least": written.version if as_text else written} | self.level_options(level, "r")
+            described = self.model.described(self.model.current(key))
+            self.check(lambda: described, self.store.connect(rotation=1).get, key, **options)
+
     def _stored_version(self, key: str) -> str | None:
         return getattr(self.succeed(self.client.get, key, consistency="strong"), "version", None)
 

@@ -44,8 +44,11 @@ class Target:
         self.environment = environment
         self._running = environment.enter_context(ExitStack())
 
-    def connect(self, token: str | None = None) -> kvstore.AsyncClient:
-        client = kvstore.connect_async(self.address, token=token or self.token)
+    def connect(self, token: str | None = None, rotation: int = 0) -> kvstore.AsyncClient:
+        """Return a new client. With a `rotation`, it prefers another node."""
+        endpoints = self.address.split(",")
+        first = rotation % len(endpoints)
+        client = kvstore.connect_async(",".join(endpoints[first:] + endpoints[:first]), token=token or self.token)
         self._running.callback(lambda: self.environment.run(client.close()))
         return client
 

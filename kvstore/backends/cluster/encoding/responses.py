@@ -74,6 +74,7 @@ def receipt_text(receipt: Receipt) -> str:
         "epoch": receipt.epoch,
         "age": None if receipt.age is None else f"{receipt.age:.3f}",
         "hinted": 1 if receipt.hinted else None,
+        "estimate": 1 if receipt.estimate else None,
     }
     return ", ".join(f"{name}={value}" for name, value in fields.items() if value is not None)
 
@@ -153,6 +154,8 @@ def _batch_result_of(operation: BatchStep, result: Mapping[str, Any], receipt: R
     if isinstance(operation, Incr):
         return msgspec.convert(result["value"], int)
     receipt = receipt or Receipt()
+    if "estimate" in result:
+        receipt = msgspec.structs.replace(receipt, estimate=True)
     return Written(operation.key, result["version"], receipt.level or "", result["acks"], receipt.n or 0, receipt)
 
 

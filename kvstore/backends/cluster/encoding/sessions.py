@@ -14,6 +14,7 @@ from kvstore.api.paths import KEYS
 from kvstore.api.sessions import HEADER, SessionVersions
 from kvstore.backends.cluster.node_request import Request
 from kvstore.backends.cluster.transport.messages import NodeResponse
+from kvstore.backends.store import CallOptions
 from kvstore.errors import ConditionFailed, KvstoreError
 from kvstore.storage.ballot import parse_version, version_text
 
@@ -21,15 +22,29 @@ from kvstore.storage.ballot import parse_version, version_text
 def with_session(session: SessionVersions, request: Request, keys: Sequence[str]) -> Request:
     """Return the request with the minimum key versions that a read-your-writes session requires.
 
-    A plain get, put or delete carries only the minimum version of its own key. The whole session state is sent in two
+    A plain get, put or delete carries only the minimum version of its own key. The whole session state is sent in three
     cases. For an atomic operation or a transaction, the node adds the new versions to the session. If the session is
-    too full to track the key, the node upgrades the request to strong consistency.
+    too full to track the key, the node upgrades the request to strong consistency. And if a weak change of the key may
+    still be waiting, the node orders the request after it.
     """
     versions = [session.reserve(key.encode()) for key in keys]
-    if not request.path.startswith(KEYS) or versions[0] is None:
+    if request.change_id is not None:
+        session.reserve_change(keys[0].encode())
+    if not request.path.startswith(KEYS) or versions[0] is None or session.waiting_change(keys[0].encode()):
         return replace(request, headers={**request.headers, HEADER: str(session)})
     at_least = max(version_text(versions[0]), request.query.get("at-least", ""))
     return replace(request, query={**request.query, "at-least": at_least})
+
+
+def following_change(options: CallOptions, key: str) -> CallOptions:
+    """Turn an `at_least` that is the provisional version of a weak change into a session that has made that change."""
+    session = options.session
+    if session is None or not session.reserve_change(key.encode()):
+        session = SessionVersions()
+        if options.session is not None:  # It has no room for the change, and a strong read satisfies it.
+            options = replace(options, consistency="strong", r=None)
+    session.record_change(key.encode(), parse_version(options.at_least or ""))
+    return replace(options, session=session, at_least=None)
 
 
 def note_response(session: SessionVersions, keys: Sequence[str], response: NodeResponse) -> None:

@@ -111,6 +111,7 @@ async def write(context: RequestContext, action: Action) -> Response:
     if not ((fingerprints or request_id) and isinstance(action, SetAction | AddAction | AppendAction)):
         validation.require_strong("change that depends on the value", level, "written")
     if preconditions is not None:
+        await sessions.follow_changes(context, [key])
         edit = replace(edit, condition=await _resolve_preconditions(context, preconditions))
     edit = replace(edit, queue_ticket=queue_ticket_from_headers(context.request.headers) or 0, request_id=request_id)
     completed = await transact(context, [(key, edit)], fingerprints)
@@ -197,7 +198,7 @@ async def transact(
 
     `fingerprints` is None if the request needs no idempotency record.
     """
-    sessions.attach(context)
+    await sessions.follow_changes(context, (key for key, _ in edits))
     is_optional = context.params.idempotency == "auto"
     keys.reject_weak_automatic_key(context)
     context.upgrade_to_strong()

@@ -425,7 +425,12 @@ class BatchRun:
         if not isinstance(outcome, OperationResult):
             raise failure_problem(outcome, "written")
         assert change.edit.action is not None
-        return {"status": 200, **result_fields(change.key, change.edit.action, outcome), "acks": len(outcome.replicas)}
+        result = {
+            "status": 200,
+            **result_fields(change.key, change.edit.action, outcome),
+            "acks": len(outcome.replicas),
+        }
+        return result if self._params.level is Level.STRONG else result | {"estimate": 1}
 
     def _read_result(self, request: ReadRequest, outcome: ReadOk) -> Result:
         record = outcome.record

@@ -105,7 +105,7 @@ def reparse_query(context: RequestContext) -> None:
 
 
 async def get(context: RequestContext) -> None:
-    sessions.attach(context, context.name)
+    await sessions.require_seen(context, context.name, is_read=True)
     begin_get(context, b"")
 
 
@@ -139,7 +139,7 @@ async def put_or_delete(context: RequestContext) -> None:
     write_headers = _check_headers(context)
     body = await context.read_body(context.service.value_bytes_max if is_put else 0)
     reparse_query(context)
-    sessions.attach(context, context.name)
+    await sessions.require_seen(context, context.name, is_read=False)
     _write(context, write_headers, body if is_put else None)
 
 
@@ -285,6 +285,8 @@ def _read_response(
         receipt += age_field(unix_ms_of(record.version), now_ms)
     if found.is_estimate:
         receipt += ESTIMATE
+        if found.change_version and context.session is not None:
+            context.session.record_change(read.key, found.change_version)
     elif record is not None and context.session is not None:
         context.session.record(read.key, record.version)
     version = record.version if record is not None and record.value is not None else None
@@ -310,7 +312,7 @@ def _read_response(
         f"{VALUE_LENGTH}: {len(record.value)}\r\nKV-Receipt: {receipt}\r\n"
     )
     if found.is_estimate and context.session is None and "at-least=" in context.query:
-        headers += sessions.NOTHING_SEEN
+        headers += sessions.estimate_header(read.key, found.change_version)
     return Response(200, headers, record.value)
 
 

@@ -5,15 +5,21 @@ All other requests run as atomic operations.
 
 from __future__ import annotations
 
+import asyncio
+from collections.abc import Callable
 from functools import partial
+from time import monotonic
 from typing import Any
 
 from msgspec.structs import replace
 
 from kvstore.api.operations import OperationSpec
+from kvstore.api.sessions import SessionVersions
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.operations import AtomicOperation, InvalidValue, OperationResult
 from kvstore.cluster.model.outbox import ChangeRequest
+from kvstore.cluster.model.requests import Unknown
+from kvstore.cluster.runtime.tasks import set_result_once
 from kvstore.server.http.handlers import atomic_operations
 from kvstore.server.http.handlers.operation_fields import weak_change
 from kvstore.server.http.idempotency import keys
@@ -21,7 +27,7 @@ from kvstore.server.http.pipeline import sessions
 from kvstore.server.http.pipeline.change_ids import TEMPORARY_REJECTIONS
 from kvstore.server.http.pipeline.context import RequestContext
 from kvstore.server.http.responses.failures import failure_problem
-from kvstore.server.http.responses.receipts import format_receipt
+from kvstore.server.http.responses.receipts import ESTIMATE, format_receipt
 from kvstore.server.http.responses.response import REPLAYED, Response
 
 
@@ -29,19 +35,46 @@ async def serve(spec: OperationSpec[Any], context: RequestContext) -> Response |
     action = await atomic_operations.parse_action(spec, context)
     if context.params.level is not Level.STRONG:
         edit, _ = atomic_operations.edit_of(context, action)  # This rejects conditions and fences.
-        sessions.attach(context)
         change = weak_change(context.name, edit, context.params)
         if not keys.has_key(context):
-            left_s = await context.service.budget.reserve_key(context, change.key, context.body_bytes)
-            _start(context, replace(change, timeout_s=left_s))
-            return None
+            return await _change(context, change)
     return await atomic_operations.write(context, action)
 
 
-def _start(context: RequestContext, change: ChangeRequest) -> None:
-    """Pass a change to the outbox, or respond with the outcome of its earlier attempt. Raises Problem."""
+async def _change(context: RequestContext, change: ChangeRequest) -> Response | None:
+    service, key = context.service, change.key
+    await sessions.follow_changes(context, [key], uses_outbox=True)
+    change = replace(change, timeout_s=await service.budget.reserve_key(context, key, context.body_bytes))
+    if (session := context.session) is not None:
+        if not session.reserve_change(key):
+            return await _change_and_deliver(context, change, session)
+        change = replace(change, above=service.cluster.write_above(session.version_before_change(key)))
+    _start(context, change, partial(context.build_and_send, _response, context, change))
+    return None
+
+
+async def _change_and_deliver(context: RequestContext, change: ChangeRequest, session: SessionVersions) -> Response:
+    """Respond only after the delivery, because the session has no room to note that the change is waiting."""
+    stored: asyncio.Future[tuple[str, Any]] = asyncio.get_running_loop().create_future()
+    _start(context, change, lambda header, outcome: set_result_once(stored, (header, outcome)))
+    replay_header, outcome = await stored
+    if type(outcome) is OperationResult:
+        context.exclude_from_latency()
+        left_s = context.params.timeout_s - (monotonic() - context.started_s)
+        version = await context.service.cluster.deliveries.wait(change.key, outcome.version, left_s)
+        if isinstance(version, int):
+            session.record(change.key, version)
+        else:
+            outcome = Unknown(version.needed, 1, (), None)
+    return _response(context, change, replay_header, outcome)
+
+
+def _start(context: RequestContext, change: ChangeRequest, respond: Callable[[str, Any], None]) -> None:
+    """Pass a change to the outbox, or find the outcome of its earlier attempt. Raises Problem.
+
+    `respond` gets the header line that marks a replay, and the outcome.
+    """
     service, params = context.service, context.params
-    respond = partial(context.build_and_send, _response, context, change)
     if not params.change_id:
         service.cluster.begin_change(change, partial(respond, ""))
         return
@@ -60,7 +93,9 @@ def _response(context: RequestContext, change: ChangeRequest, replay_header: str
     service = context.service
     if type(outcome) is OperationResult:
         receipt = format_receipt(service.view, change.level, 1, 1, outcome.replicas)
-        headers = f"KV-Receipt: {receipt}\r\n{replay_header}"
+        if context.session is not None:
+            context.session.record_change(change.key, outcome.version)
+        headers = f"KV-Receipt: {receipt}{ESTIMATE}\r\n{replay_header}"
         return atomic_operations.success_response(context, change.action, outcome, change.level, 1, headers)
     context.idempotency.has_record = not isinstance(outcome, TEMPORARY_REJECTIONS)
     if isinstance(outcome, InvalidValue):

@@ -13,6 +13,7 @@ from typing import Any
 
 from msgspec import Struct
 
+from kvstore.cluster.model.outbox import OutboxFull
 from kvstore.cluster.model.requests import NodeOverloaded, NoDiskSpace, ReplicasUnavailable
 from kvstore.server.http.parsing.parameters import QueryParams
 from kvstore.server.http.responses.problems import Problem
@@ -22,7 +23,7 @@ IDS_MAX = 100_000
 """This many ids take about 60 MB."""
 TRANSIT_S = 1.0
 """How long a retry may have travelled since the client computed its `retry_after_ms`."""
-TEMPORARY_REJECTIONS = (NodeOverloaded, NoDiskSpace, ReplicasUnavailable)
+TEMPORARY_REJECTIONS = (NodeOverloaded, NoDiskSpace, OutboxFull, ReplicasUnavailable)
 """The outcomes that are forgotten at once, so that a retry can succeed."""
 
 OnOutcome = Callable[[Any], None]

@@ -6,34 +6,77 @@ the request has read or written. kvstore/api/sessions.py defines the format.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+from time import monotonic
+
 from msgspec.structs import replace
 
 from kvstore.api.sessions import HEADER, SessionVersions
 from kvstore.api.validation import invalid_parameter
+from kvstore.cluster.model.consistency import Level
 from kvstore.server.http.parsing.parameters import parse_field
 from kvstore.server.http.pipeline.context import RequestContext
+from kvstore.server.http.responses.failures import failure_problem
 
-NOTHING_SEEN = f"{HEADER}: {SessionVersions()}\r\n"
-"""The header line for an estimate that a session of the Python client reads. Such a session sends only `at-least`, and
-every release of it records the response's ETag unless the response has this header.
-"""
+DELIVERY_SHARE = 0.7
+"""The fraction of its timeout that a request waits for a weak change of its session. It needs the rest for itself."""
 
 
-def attach(context: RequestContext, key: bytes | None = None) -> None:
-    """Parse the request's KV-Session header, if it has one, into `context.session`. Raises BadRequest.
+def attach(context: RequestContext) -> SessionVersions | None:
+    """Parse the request's KV-Session header into `context.session`, and return that. Raises BadRequest."""
+    if context.session is None and (text := context.request.headers.get(HEADER)) is not None:
+        context.session = parse_field(HEADER, SessionVersions, text)
+    return context.session
 
-    The header lists the key versions that the client has already seen. If `key` is given, the request then requires at
-    least that version of the key. If the header cannot track the key, the request uses strong consistency instead.
+
+async def require_seen(context: RequestContext, key: bytes, *, is_read: bool) -> None:
+    """Make a get, put or delete come after everything that its session has seen of the key. Raises KvstoreError.
+
+    If the session cannot track the key, the request uses strong consistency instead.
     """
-    text = context.request.headers.get(HEADER)
-    if text is None:
+    if (session := attach(context)) is None:
         return
-    session = context.session = parse_field(HEADER, SessionVersions, text)
-    if key is not None:
-        version = session.reserve(key)
-        if version is None:
-            context.upgrade_to_strong()
-        context.params = replace(context.params, at_least=max(context.params.at_least, version or 0))
+    if session.reserve(key) is None:
+        context.upgrade_to_strong()
+    is_estimate = is_read and context.params.level is not Level.STRONG
+    await follow_changes(context, [key], "read" if is_read else "written", uses_outbox=is_estimate)
+    context.params = replace(context.params, at_least=max(context.params.at_least, session.reserve(key) or 0))
+
+
+async def follow_changes(
+    context: RequestContext, keys: Iterable[bytes], verb: str = "written", *, uses_outbox: bool = False
+) -> None:
+    """Wait until the session's weak increments and appends of these keys are delivered. Raises KvstoreError.
+
+    A request that `uses_outbox` comes after the changes in this node's outbox anyway, so it does not wait for those.
+    """
+    if (session := attach(context)) is None:
+        return
+    deliveries, timeout_s, began_s = context.service.cluster.deliveries, context.params.timeout_s, monotonic()
+    for key in keys:
+        change = session.waiting_change(key)
+        if not change or (uses_outbox and deliveries.is_waiting_here(key, change)):
+            continue
+        context.exclude_from_latency()
+        version = await deliveries.wait(key, change, timeout_s * DELIVERY_SHARE - (monotonic() - began_s))
+        if not isinstance(version, int):
+            raise failure_problem(version, verb)
+        session.record(key, version)
+        session.record_change(key, change, is_delivered=True)
+        left_s = max(timeout_s - (monotonic() - began_s), timeout_s * (1 - DELIVERY_SHARE))
+        context.params = replace(context.params, timeout_s=left_s)
+
+
+def estimate_header(key: bytes, change_version: int) -> str:
+    """Return the header line for an estimate that a session of the Python client reads.
+
+    Such a session sends only `at-least`, and every release of it records the response's ETag unless the response has
+    this header.
+    """
+    seen = SessionVersions()
+    if change_version:
+        seen.record_change(key, change_version)
+    return f"{HEADER}: {seen}\r\n"
 
 
 def reject(context: RequestContext) -> None:

@@ -11,6 +11,7 @@ from kvstore.api.sessions import version_lost_error
 from kvstore.api.validation import invalid_parameter
 from kvstore.cluster.model import requests
 from kvstore.cluster.model.locks.register import RegisterError
+from kvstore.cluster.model.outbox import OutboxFull
 from kvstore.errors import Outcome
 from kvstore.server.http.responses.problems import Problem, idempotency_key_reused, overloaded
 from kvstore.server.http.responses.receipts import format_receipt
@@ -24,6 +25,7 @@ _NotApplied = (
     | requests.NoDiskSpace
     | requests.PolicyViolation
     | requests.ReplicasUnavailable
+    | OutboxFull
 )
 Failure = _NotApplied | requests.TimedOut | requests.Unknown
 KeyRequest = requests.ReadRequest | requests.WriteRequest | requests.ListRequest
@@ -66,19 +68,14 @@ def failure_problem(
             return Problem("disk-full", detail, outcome=no_change)
         case requests.PolicyViolation():
             return _policy_problem(outcome)
-        case requests.ReplicasUnavailable(needed=needed, got=got, reason=reason):
-            if reason:
-                detail = f"this node cannot serve the request now ({reason}). Nothing was {verb}. Try another node."
-            else:
-                detail = (
-                    f"{got} of {_required_replicas(needed)} could be reached in time. Nothing was {verb}. "
-                    "Try another node, or wait until more nodes are up."
-                )
-            detail = f"Quorum unavailable: {detail}"
-            problem = Problem("quorum-unavailable", detail, outcome=no_change, needed=needed, got=got)
-            if not reason:
-                problem.if_overloaded = overloaded(f"Overloaded: {TOO_BUSY}. Nothing was {verb}. Try again later.")
-            return problem
+        case requests.ReplicasUnavailable():
+            return _unavailable_problem(outcome, verb, no_change)
+        case OutboxFull():
+            detail = (
+                "Outbox full: this node has no space for more weak increments and appends until it has delivered the "
+                "waiting ones. Nothing was written. Bring the missing nodes back."
+            )
+            return Problem("quorum-unavailable", detail, outcome=no_change, needed=1, got=0, outbox_full=True)
         case requests.TimedOut(needed=needed, got=got):
             advice = (
                 "Nothing was deleted. It is safe to retry." if verb == "deleted" else "It is safe to retry the read."
@@ -101,6 +98,21 @@ def register_errors(verb: str, unknown_advice: str = READ_BEFORE_RETRY) -> Itera
     except RegisterError as error:
         outcome = error.reason if isinstance(error.reason, Failure) else error
         raise failure_problem(outcome, verb, unknown_advice=unknown_advice) from None
+
+
+def _unavailable_problem(outcome: requests.ReplicasUnavailable, verb: str, no_change: Outcome) -> Problem:
+    needed, got, reason = outcome.needed, outcome.got, outcome.reason
+    if reason:
+        detail = f"this node cannot serve the request now ({reason}). Nothing was {verb}. Try another node."
+    else:
+        detail = (
+            f"{got} of {_required_replicas(needed)} could be reached in time. Nothing was {verb}. "
+            "Try another node, or wait until more nodes are up."
+        )
+    problem = Problem("quorum-unavailable", f"Quorum unavailable: {detail}", outcome=no_change, needed=needed, got=got)
+    if not reason:
+        problem.if_overloaded = overloaded(f"Overloaded: {TOO_BUSY}. Nothing was {verb}. Try again later.")
+    return problem
 
 
 def _unknown_problem(outcome: requests.Unknown, verb: str, advice: str) -> Problem:

@@ -55,6 +55,41 @@ async def test_session_of_the_python_client_does_not_record_an_estimate(cut_off_
         assert not SessionVersions(session.header).reserve(b"n")
 
 
+async def test_session_writes_nothing_before_its_waiting_change(cut_off_node: HttpNode) -> None:
+    async with kvstore.connect_async(f"http://127.0.0.1:{cut_off_node.port}", timeout=0.3) as client:
+        session = client.session(consistency="weak")
+        assert [await session.incr("n", consistency="weak", timeout=30) for _ in range(2)] == [1, 2]
+        reader = client.session(consistency="weak")
+        await reader.get("n", timeout=30)
+        for caller in (session, client.session(session.header, consistency="weak"), reader):
+            with pytest.raises(kvstore.QuorumUnavailable, match="n1 has not delivered"):
+                await caller.put("n", "0")
+        await session.put("other", "0", timeout=30)
+    assert cut_off_node.cluster.outbox.store.last_number == 1, "the increments of a session add up too"
+
+
+async def test_waiting_append_satisfies_at_least_at_its_node(cut_off_node: HttpNode) -> None:
+    async with kvstore.connect_async(f"http://127.0.0.1:{cut_off_node.port}", consistency="weak", timeout=30) as client:
+        written = await client.append("log", "a", consistency="weak")
+        (in_batch,) = await client.batch([kvstore.Append("log", "b")], consistency="weak")
+        estimate = await client.get("log")
+        for result in (written, in_batch, estimate):
+            assert result.receipt.estimate
+            assert [(await client.get("log", at_least=each)).text for each in (result, result.version)] == ["ab"] * 2
+
+
+async def test_full_outbox_fails_the_weak_readiness_check(cut_off_node: HttpNode) -> None:
+    node, append = cut_off_node, "/v1/append/log?consistency=weak"
+    node.cluster.outbox.store.bytes_max = 10_000
+    assert (await node.request("POST", append, data=bytes(6_000))).status == 200
+    assert "outbox" not in str((await node.request("GET", "/readyz/weak")).json)
+    rejected = await node.request("POST", append, data=bytes(6_000))
+    assert (rejected.status, rejected.json["outcome"], rejected.json["outbox_full"]) == (503, "not-applied", True)
+    checked = await node.request("GET", "/readyz/weak")
+    assert checked.status == 503
+    assert any(reason.startswith("outbox full") for reason in checked.json["reasons"])
+
+
 async def test_invalid_changes_are_not_applied(node_of_three: HttpNode) -> None:
     node = node_of_three
     await node.request("PUT", "/v1/kv/text?w=all", data=b"x")

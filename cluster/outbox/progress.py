@@ -1,0 +1,110 @@
+"""Finds out, at any node, whether a weak change has been delivered, so that a request can be ordered after it.
+
+A change is known by its provisional version, which names the node that took it. Each delivery stores the version of its
+last change in the *progress marker* of that node and partition. The marker is an internal key, so it can be read while
+that node is down.
+"""
+
+from __future__ import annotations
+
+import asyncio
+
+from kvstore.cluster.coordination.coordinator import Coordinator
+from kvstore.cluster.coordination.reading.at_least import read_at_least, restored_ms
+from kvstore.cluster.coordination.services import NodeServices
+from kvstore.cluster.model.consistency import Level
+from kvstore.cluster.model.keys import REGISTER_PREFIX
+from kvstore.cluster.model.requests import ReadOk, ReadRequest, ReplicasUnavailable
+from kvstore.cluster.outbox.store import OutboxStore
+from kvstore.storage.ballot import NONE, node_id_of, unix_ms_of
+from kvstore.storage.keyspace import key_in_partition
+
+PROGRESS_PREFIX = REGISTER_PREFIX + b"outbox-progress/"
+POLL_S = 0.03
+"""The pause between two looks at a marker. A delivery normally takes several times as long."""
+READ_TIMEOUT_S = 1.0
+"""A read gets this long, or half of the remaining time. If the majority has just been lost, the next read is weak."""
+
+
+def progress_key(node_id: int, partition: int, partitions: int) -> bytes:
+    return key_in_partition(b"%b%d/" % (PROGRESS_PREFIX, node_id), partition, partitions)
+
+
+def has_majority(services: NodeServices, partition: int) -> bool:
+    topology = services.topology()
+    alive = services.context.peer_health.writable(topology.replica_ids[partition])
+    return topology.votes[partition](alive) >= topology.majority
+
+
+class DeliveryProgress:
+    def __init__(self, services: NodeServices, coordinator: Coordinator, store: OutboxStore) -> None:
+        self._services = services
+        self._reader = coordinator.reader
+        self._store = store
+        self._now_s = services.context.clock.monotonic_s
+
+    def is_waiting_here(self, key: bytes, version: int) -> bool:
+        """Return True if the change with this provisional version is in this node's outbox."""
+        return key in self._store.by_key and self._store.by_key[key].has_change(version)
+
+    async def wait(self, key: bytes, version: int, timeout_s: float) -> int | ReplicasUnavailable:
+        """Wait until a change has been applied or dropped, and return a version that the key has had since.
+
+        The wait ends early if this node can see that the change will not arrive soon, so that a client can try the node
+        that has it.
+        """
+        services = self._services
+        deadline_s = self._now_s() + timeout_s
+        partition, node_id = services.trees.partition_of(key), node_id_of(version)
+        while self._now_s() < deadline_s:
+            if await self._is_delivered(key, version, deadline_s):
+                if (current := await self._version_after(key, version, deadline_s)) is not None:
+                    return current
+            elif not (has_majority(services, partition) and services.context.peer_health.is_writable(node_id)):
+                break
+            await asyncio.sleep(min(POLL_S, deadline_s - self._now_s()))
+        name = services.topology().name_of(node_id)
+        reason = (
+            f"the request must follow a weak increment or append that {name} has not delivered yet; "
+            f"if {name} has lost its disk, start a new session"
+        )
+        return ReplicasUnavailable(services.topology().majority, 0, (), reason)
+
+    async def _is_delivered(self, key: bytes, version: int, deadline_s: float) -> bool:
+        """Return True if the change has left its outbox, or has gone with its node or through a restore."""
+        services, node_id = self._services, node_id_of(version)
+        topology = services.topology()
+        if node_id == services.node_id:
+            return not self.is_waiting_here(key, version)
+        if node_id not in topology.by_node_id:
+            return True
+        marker = progress_key(node_id, services.trees.partition_of(key), topology.partitions)
+        found = await self._reader.read(self._best_read(marker, deadline_s - self._now_s(), ignores_intent=True))
+        if not isinstance(found, ReadOk):
+            return False
+        if found.record is not None and found.record.value:
+            return int(found.record.value) >= version
+        timeout_s = min(deadline_s - self._now_s(), READ_TIMEOUT_S)
+        return unix_ms_of(version) < (await restored_ms(services, self._reader, timeout_s) or 0)
+
+    async def _version_after(self, key: bytes, version: int, deadline_s: float) -> int | None:
+        """Return the key's version after a delivery, or None if it cannot be read now."""
+        if (left_s := deadline_s - self._now_s()) <= 0:
+            return None
+        request = self._best_read(key, left_s, ignores_intent=False)
+        if request.level is Level.STRONG:
+            found = await self._reader.read(request)
+        else:  # A delivered change has given the key a higher version than its provisional one.
+            request = ReadRequest(key, Level.WEAK, 1, request.timeout_s, at_least=version)
+            found = await read_at_least(self._services, self._reader, request)
+        if not isinstance(found, ReadOk):
+            return None
+        return NONE if found.record is None else found.record.version
+
+    def _best_read(self, key: bytes, timeout_s: float, *, ignores_intent: bool) -> ReadRequest:
+        """Return a strong read, or a weak one if this node reaches no majority."""
+        services = self._services
+        is_strong = has_majority(services, services.trees.partition_of(key))
+        level, needed = (Level.STRONG, services.topology().majority) if is_strong else (Level.WEAK, 1)
+        timeout_s = min(timeout_s, max(READ_TIMEOUT_S, timeout_s / 2))
+        return ReadRequest(key, level, needed, timeout_s, ignores_intent=ignores_intent)
