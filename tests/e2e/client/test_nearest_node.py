@@ -166,3 +166,21 @@ def test_weak_requests_stay_at_a_cut_off_site(cluster, relays, connect, is_measu
     with cut_off(cluster):
         wait_until(has_refreshed_without_a_table, "a refresh that only n1 answers")
         has_refreshed_without_a_table()
+
+
+@pytest.mark.extended
+def test_appends_move_to_the_nearest_node_in_order(
+    cluster: ProxiedCluster, relays: list[DelayingRelay], connect: Callable[..., Caller]
+) -> None:
+    caller, key = connect(*(relay.url for relay in relays), cluster.url("n1"), timeout=30), f"log/{next(NUMBERS)}"
+    coordinators = []
+
+    def append() -> bool:
+        written = caller.run(caller.client.append(key, f"{len(coordinators)} ", consistency="weak"))
+        coordinators.append(written.receipt.coordinator)
+        return coordinators[-3:] == ["n1"] * 3
+
+    wait_until(append, "the appends to move to n1")
+    assert coordinators[0] == "n2"
+    wait_until(lambda: len(caller.run(caller.client.get(key)).text.split()) == len(coordinators), "the delivery")
+    assert caller.run(caller.client.get(key)).text.split() == [str(number) for number in range(len(coordinators))]

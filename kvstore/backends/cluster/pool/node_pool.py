@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING
 from kvstore.api.node_identity import IDENTIFY
 from kvstore.api.paths import CLUSTER, LIVE
 from kvstore.backends.cluster.node_request import Request
+from kvstore.backends.cluster.pool.append_node import AppendNode
 from kvstore.backends.cluster.pool.liveness_probe import LivenessProbe
 from kvstore.backends.cluster.pool.request_ids import RequestIds
 from kvstore.backends.cluster.transport.blocking import BlockingTransport
@@ -131,6 +132,8 @@ class NodePool:
     def _update_node_endpoints(self) -> None:
         endpoints = tuple(endpoint for url in self.endpoints for endpoint in self.addresses.node_endpoints(url))
         self.node_endpoints = endpoints
+        if (appends_to := self.append_node.endpoint) is not None and appends_to not in endpoints:
+            self.append_node.endpoint = next((each for each in endpoints if url_of(each) == url_of(appends_to)), None)
         if self._preferred not in endpoints:
             url = url_of(self._preferred)
             self._preferred = next((each for each in endpoints if url_of(each) == url), None) or self.random_endpoint()
@@ -171,6 +174,7 @@ class NodePool:
         """Set up the state that each process needs for itself."""
         self.blocking.close_idle_connections()  # Closing a child's copies of them does not disturb the parent.
         self._open_loop = None
+        self.append_node = AppendNode(self.fetch_overview)
         self._router = self._new_router()
 
     def _new_router(self) -> Router | None:
@@ -212,11 +216,22 @@ class NodePool:
     def first_endpoint(self, route: Destination | None, is_weak: bool = False) -> str:
         """Return the endpoint to try first: the one that routing chooses, or else the last one that worked."""
         routed = self._router.first_endpoint(route, is_weak) if self._router is not None else None
+        if is_weak and (appends := self.append_node).endpoint and not appends.has_failed and not self.nearer_endpoint():
+            return appends.endpoint
         return routed or self._preferred
 
-    def endpoints_in_order(self, route: Destination | None, is_weak: bool = False) -> Iterator[str]:
-        """Yield every endpoint once, in the order in which to try them."""
-        yield (first := self.first_endpoint(route, is_weak))
+    def nearer_endpoint(self) -> str | None:
+        """Return the endpoint for weak requests if it is much nearer than the one that receives the weak appends."""
+        if self._router is None or (nearest := self._router.nearest) is None:
+            return None
+        appends_to = self.append_node.endpoint
+        return None if appends_to is None or nearest.is_near(appends_to) else nearest.endpoint_for(None, is_weak=True)
+
+    def endpoints_in_order(
+        self, route: Destination | None, is_weak: bool = False, first: str | None = None
+    ) -> Iterator[str]:
+        """Yield every endpoint once, in the order in which to try them. `first` overrides routing."""
+        yield (first := first or self.first_endpoint(route, is_weak))
         others = [endpoint for endpoint in self._endpoints_from(self._preferred) if endpoint != first]
         if self._router is not None and (nearest := self._router.nearest) is not None:
             others.sort(key=nearest.rank)
@@ -253,6 +268,7 @@ class NodePool:
         """If new requests currently try this endpoint first, make them try the next endpoint first instead."""
         self._prefer_another(endpoint)
         self.addresses.note_failure(endpoint)
+        self.append_node.note_failure(endpoint)
         if self._router is not None:
             self._router.note_failure(endpoint)
 
@@ -263,6 +279,7 @@ class NodePool:
             self._router.note_unavailable(endpoint, is_alive=self.liveness.responded_recently(endpoint))
 
     def note_weak_failure(self, endpoint: str) -> None:
+        self.append_node.note_failure(endpoint)
         if self._router is not None:
             self._router.note_weak_failure(endpoint)
 

@@ -99,9 +99,9 @@ class RequestAttempts:
         """
         is_known = True
         try:
-            if (response := await self._try_fast_path()) is not None:
-                return response
-            return await self._run_with_retries()
+            if self._request.has_weak_append:
+                return await self._run_in_order()
+            return await self._try_fast_path() or await self._run_with_retries()
         except OutcomeUnknown:
             is_known = False
             raise
@@ -110,6 +110,20 @@ class RequestAttempts:
                 self._first_exchange.abandon()
             if self._id is not None:
                 self._pool.ids.finish(self._id, is_known=is_known)
+
+    async def _run_in_order(self) -> NodeResponse:
+        """Send a weak append, starting at the node that has the client's earlier ones."""
+        pool = self._pool
+        if (nearer := pool.nearer_endpoint()) is not None:
+            await pool.append_node.move_to(nearer, self.policy.remaining_s())
+        first = self.policy.append_endpoint = pool.append_node.begin(self, pool.first_endpoint(self._route, True))
+        acknowledged_by = None
+        try:
+            response = await self._try_fast_path() or await self._run_with_retries()
+            acknowledged_by = response.endpoint
+            return response
+        finally:
+            pool.append_node.end(self, first, acknowledged_by)
 
     async def _try_fast_path(self) -> NodeResponse | None:
         """Send a request's first attempt cheaply, without a task or a timer, if the node is healthy.
@@ -130,7 +144,7 @@ class RequestAttempts:
                 return None
             route = pool.route_of(request, may_wait=False)
             deadline_s = self._now_s() + policy.timeout_s - ATTEMPT_S_MIN
-        endpoint = pool.first_endpoint(route, request.is_weak)
+        endpoint = policy.append_endpoint or pool.first_endpoint(route, request.is_weak)
         if (
             not self._may_pipeline(endpoint)
             or endpoint in pool.stopping

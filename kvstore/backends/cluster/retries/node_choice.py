@@ -20,6 +20,10 @@ if TYPE_CHECKING:
 
 NEXT_PROBE_SHARE = 1 / 8
 """The fraction of a short timeout after which the next node is probed too, so that a write can pass several nodes."""
+APPEND_PROBE_S = 2.0
+"""How long a weak append waits for its node to respond. Leaving a node that is only slow would reorder the appends."""
+APPEND_PROBE_SHARE = 0.4
+"""The fraction of a short timeout that it waits instead."""
 
 
 class NodeChoice:
@@ -34,6 +38,8 @@ class NodeChoice:
         self._policy = policy
         self._on_failure = on_failure
         next_probe_s = min(PROBE_TIMEOUT_S, policy.timeout_s * NEXT_PROBE_SHARE)
+        if policy.append_endpoint is not None:
+            next_probe_s = min(APPEND_PROBE_S, policy.timeout_s * APPEND_PROBE_SHARE)
         self._probes = Race(self._probe, next_probe_s, self._pool.deprioritize)
 
     def pause_s(self) -> float:
@@ -72,7 +78,10 @@ class NodeChoice:
             return [self._policy.only_endpoint]
         if (only := self._policy.request.only) is not None:
             return self._pool.endpoints_of(only)
-        return list(self._pool.endpoints_in_order(self._route, self._policy.request.is_weak))
+        first = self._policy.append_endpoint
+        if first is not None and self._policy.stays_at_append_endpoint:
+            return [first]
+        return list(self._pool.endpoints_in_order(self._route, self._policy.request.is_weak, first))
 
     def _needs_no_probe(self, endpoint: str) -> bool:
         if self._policy.only_endpoint is not None:

@@ -13,7 +13,8 @@ A write with an idempotency key is applied once however often it is sent, so it 
 been applied, the outcome counts as unknown until a retry returns a success or a failed condition.
 
 A weak increment or append has a change id instead, which only the node that received it knows. Once that may have
-happened, the write is retried only at the same endpoint.
+happened, the write is retried only at the same endpoint. A weak append also stays at a node that is only busy, to keep
+its order.
 """
 
 from __future__ import annotations
@@ -39,6 +40,7 @@ from kvstore.errors import (
     NotAllowed,
     NotApplied,
     OutcomeUnknown,
+    Overloaded,
     ReadFailed,
     ReadTimedOut,
     Unavailable,
@@ -110,6 +112,10 @@ class RetryPolicy:
         """
         self.only_endpoint: str | None = None
         """The endpoint that may have received a write with a change id."""
+        self.append_endpoint: str | None = None
+        """For a weak append, the endpoint that has the client's earlier ones."""
+        self.stays_at_append_endpoint = False
+        """Whether that node works, and has only asked the client to wait."""
 
     def remaining_s(self) -> float:
         """Return the number of seconds during which further attempts may start.
@@ -204,6 +210,8 @@ class RetryPolicy:
         self._delays_s[endpoint] = BACKOFF.next_delay_s(self._delays_s.get(endpoint, BACKOFF.first_s))
         pause_s = BACKOFF.with_jitter(self._delays_s[endpoint], self.pool.random.uniform)
         is_limited = is_rate_limited(error)
+        if endpoint == self.append_endpoint:
+            self.stays_at_append_endpoint = isinstance(error, Overloaded) or "outbox_full" in error.fields
         pause_s = max(pause_s, retry_after_s(error) if is_limited else error.fields.get("retry_after", 0.0))
         is_lasting = "is_lasting" in error.fields or error.code == self.request.lasting_code
         skip_endpoint = not (self.pool.retry or self._is_in_doubt or is_limited) or is_lasting

@@ -59,6 +59,11 @@ class NearestEndpoints:
             near = [endpoint for endpoint in table.replica_endpoints(route) if endpoint in near] or near
         return near[0]
 
+    def is_near(self, endpoint: str) -> bool:
+        """Return False if a responding endpoint is much nearer than this one."""
+        usable = self.responding()
+        return not usable or self._times_s.get(endpoint, 0.0) <= near_limit_s(self._times_s[usable[0]])
+
     def responding(self) -> list[str]:
         """Return the endpoints that are not silent, nearest first."""
         return [endpoint for endpoint in self.order if endpoint not in self.silent]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Mapping
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, nullcontext
 from typing import Any
 
 import pytest
@@ -30,6 +30,7 @@ from tests.support.scripted_node import (
     ScriptedNode,
     StaySilent,
     case_id,
+    problem,
     serve_nodes,
 )
 
@@ -137,6 +138,44 @@ async def test_strong_write_goes_to_the_primary_regardless_of_advertised_address
         for name, member in cluster.members.items():
             own_paths = [f"/v1/kv/{key}" for key, primary in primaries.items() if primary == name]
             assert member.requested_paths == [path for path in own_paths for _ in range(2)]
+
+
+async def test_weak_requests_follow_the_first_weak_append() -> None:
+    async with scripted_cluster(6) as cluster:
+        for key in cluster.keys(0, 20):
+            await cluster.client.append(key, "v", consistency="weak")
+            await cluster.client.put(key, "v", consistency="weak")
+        assert len(cluster.requested_paths()) == 1
+
+
+@pytest.mark.parametrize("routing", [True, False])
+@pytest.mark.parametrize(
+    ("rejection", "stays"),
+    [
+        (problem(503, "overloaded"), True),
+        (problem(503, "quorum-unavailable", outbox_full=True), True),
+        (problem(507, "disk-full"), False),
+    ],
+    ids=["overloaded", "outbox-full", "disk-full"],
+)
+async def test_weak_appends_leave_only_a_node_that_is_out_of_service(rejection, stays, routing) -> None:
+    async with scripted_cluster(3, routing=routing) as cluster:
+
+        def appended_at() -> set[str]:
+            names = {name for name, paths in cluster.requested_paths().items() if "/v1/append/log" in paths}
+            cluster.clear_requests()
+            return names
+
+        await cluster.client.append("log", "v", consistency="weak", timeout=30)
+        (first,) = appended_at()
+        cluster.members[first].action = rejection
+        await cluster.client.put("other", "v", consistency="weak", timeout=30)
+        with pytest.raises(kvstore.KvstoreError) if stays else nullcontext():
+            await cluster.client.append("log", "v", consistency="weak", timeout=SHORT_TIMEOUT_S if stays else 30)
+        assert len(appended_at() - {first}) == (not stays)
+        cluster.members[first].action = WRITTEN
+        await cluster.client.append("log", "v", consistency="weak", timeout=30)
+        assert (appended_at() == {first}) == stays
 
 
 async def test_reads_and_weak_writes_stay_on_one_node_if_every_node_is_a_replica() -> None:
