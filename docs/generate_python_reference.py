@@ -41,7 +41,7 @@ SECTIONS = {
     "Watches": ("Watch", "Event"),
     "Registered keys": ("Registration",),
     "Results": ("Value", "Written", "Entry", "Receipt"),
-    "History and policies": ("HistoryEntry", "HistoryChange", "RollbackStep", "Policy"),
+    "History and policies": ("HistoryEntry", "HistoryChange", "HistoryGap", "RollbackStep", "Policy"),
     "Operations of batches and transactions": (*STEPS, "Compare"),
     "Type aliases": ("Consistency", "Count", "Duration", "Operation", "EntryWithValue", "PutEvent", "RemovalEvent"),
     "Errors": tuple(name for name in vars(import_module("kvstore.errors")) if name in kvstore.__all__),

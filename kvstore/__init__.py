@@ -39,7 +39,7 @@ _EXPORTS_BY_MODULE = {
     "kvstore.values.results": (
         *("Decision", "Entry", "EntryWithValue", "Holder", "Leader", "LockInfo", "Receipt", "Value", "Written"),
     ),
-    "kvstore.values.history": ("HistoryChange", "HistoryEntry", "Policy", "RollbackStep"),
+    "kvstore.values.history": ("HistoryChange", "HistoryEntry", "HistoryGap", "Policy", "RollbackStep"),
     "kvstore.values.operations": ("Append", "Compare", "Delete", "Get", "GetSet", "Incr", "Operation", "Put", "Touch"),
     "kvstore.errors": (
         *("BadFence", "BadRequest", "ConditionFailed", "DiskFull", "Exists", "Fenced", "KvstoreError", "LockHeld"),

@@ -55,6 +55,7 @@ from kvstore.values import EntryWithValue as EntryWithValue
 from kvstore.values import Fence as Fence
 from kvstore.values import HistoryChange as HistoryChange
 from kvstore.values import HistoryEntry as HistoryEntry
+from kvstore.values import HistoryGap as HistoryGap
 from kvstore.values import Holder as Holder
 from kvstore.values import Leader as Leader
 from kvstore.values import LockInfo as LockInfo

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from typing import Any
+import logging
+from collections.abc import Awaitable, Callable
+from typing import TYPE_CHECKING, Any
 
 import click
 from msgspec.structs import asdict
@@ -13,8 +15,12 @@ from kvstore.api.text_values import size
 from kvstore.cli.common.connect import with_client
 from kvstore.cli.common.global_options import CliOptions
 from kvstore.cli.common.options import KEY, DashArgumentCommand, ParsedType, store_options, timed_store_options
-from kvstore.cli.common.terminal.output import show_fields, show_rows
+from kvstore.cli.common.terminal.output import escape_unprintable, note, show_fields, show_rows
+from kvstore.cli.common.terminal.progress import showing_client_log
 from kvstore.values import Policy
+
+if TYPE_CHECKING:
+    from kvstore import AsyncClient
 
 
 @click.group("policy")
@@ -26,32 +32,69 @@ def policy_command() -> None:
     """
 
 
+def _setting_options(command: Callable[..., None]) -> Callable[..., None]:
+    keep_versions = click.option(
+        "--keep-versions", type=int, help="Entries to keep in each key's history, from 1 to 1000."
+    )
+    keep_for = click.option(
+        "--keep-for",
+        type=ParsedType("period", parse_duration),  # If `30` meant seconds, a forgotten unit would discard the history.
+        help="How long to keep an entry after a newer one has replaced it, such as 30d.",
+    )
+    value_bytes_max = click.option(
+        "--value-bytes-max",
+        type=ParsedType("size", size(1, VALUE_BYTES_CEILING)),
+        help="Reject larger values, such as 64KiB.",
+    )
+    return keep_versions(keep_for(value_bytes_max(command)))
+
+
 @policy_command.command("set", cls=DashArgumentCommand)
 @click.argument("prefix", type=KEY)
-@click.option("--keep-versions", type=int, help="Entries to keep in each key's history, from 1 to 1000.")
-@click.option(
-    "--keep-for",
-    type=ParsedType("period", parse_duration),  # If `30` meant seconds, a forgotten unit would discard the history.
-    help="How long to keep an entry after a newer one has replaced it, such as 30d. [default: no time limit]",
-)
-@click.option(
-    "--value-bytes-max",
-    type=ParsedType("size", size(1, VALUE_BYTES_CEILING)),
-    help="Reject larger values, such as 64KiB.",
-)
+@_setting_options
 @timed_store_options
 @click.pass_obj
 def set_command(options: CliOptions, /, prefix: str, **settings: Any) -> None:
     """Set the policy of the keys that start with PREFIX.
 
-    This replaces all settings of the prefix's previous policy. --keep-versions or --keep-for turns history on, and the
-    keys then accept only strong writes.
+    This replaces all settings of the prefix's previous policy, and warns if that turns one off. To keep the others, use
+    `kvstore policy update`. --keep-versions or --keep-for turns history on, and the keys then accept only strong
+    writes.
     """
     if all(value is None for value in settings.values()):
         raise click.UsageError("Give --keep-versions, --keep-for or --value-bytes-max. Nothing was changed.")
-    policy = with_client(
-        options, lambda client: client.set_policy(prefix, **settings, timeout=options.timeout), "setting the policy"
-    )
+    _change(options, lambda client: client.set_policy(prefix, **settings, timeout=options.timeout), "setting")
+
+
+@policy_command.command("update", cls=DashArgumentCommand)
+@click.argument("prefix", type=KEY)
+@_setting_options
+@click.option(
+    "--unset",
+    type=click.Choice(["keep-versions", "keep-for", "value-bytes-max"]),
+    metavar="SETTING",
+    multiple=True,
+    help="Remove keep-versions, keep-for or value-bytes-max. May be repeated.",
+)
+@timed_store_options
+@click.pass_obj
+def update_command(options: CliOptions, /, prefix: str, unset: tuple[str, ...], **settings: Any) -> None:
+    """Change some settings of the policy of PREFIX, and keep the others.
+
+    This creates the policy if there is none, and removes it if no setting is left.
+    """
+    changes = {name: value for name, value in settings.items() if value is not None}
+    for setting in unset:
+        if changes.setdefault(setting.replace("-", "_"), None) is not None:
+            raise click.UsageError(f"Give either --{setting} or --unset {setting}. Nothing was changed.")
+    if not changes:
+        raise click.UsageError("Give --keep-versions, --keep-for, --value-bytes-max or --unset. Nothing was changed.")
+    _change(options, lambda client: client.update_policy(prefix, **changes, timeout=options.timeout), "updating")
+
+
+def _change(options: CliOptions, call: Callable[[AsyncClient], Awaitable[Policy]], verb: str) -> None:
+    with showing_client_log(lambda text: note(f"kvstore: warning: {escape_unprintable(text)}"), logging.WARNING):
+        policy = with_client(options, call, f"{verb} the policy")
     show_fields(_policy_fields(policy), options.output)
 
 

@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterable
 from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.locks.replicated_register import ReplicatedRegisters
 from kvstore.cluster.model.locks.register import NotChanged
-from kvstore.cluster.model.policies import POLICIES_KEY, POLICIES_MAX, Policy, PolicyTable
+from kvstore.cluster.model.policies import POLICIES_KEY, POLICIES_MAX, PolicyChange, PolicyTable
 from kvstore.cluster.protocol.messages.policies import AdoptPolicies, PoliciesAdopted
 from kvstore.cluster.protocol.messages.replication import Respond, Unhealthy
 
@@ -117,27 +117,28 @@ class Policies:
         else:
             respond(token, Unhealthy("this node cannot read the policies"))
 
-    async def change(self, prefix: bytes, policy: Policy | None, timeout_s: float) -> bool:
-        """Store a prefix's policy, or remove it, and return True if the prefix had one. Call announce() afterwards.
+    async def change(self, prefix: bytes, change: PolicyChange, timeout_s: float) -> tuple[PolicyTable, PolicyTable]:
+        """Change a prefix's policy atomically, and return the tables before and after. Call announce() afterwards.
 
         Raises RegisterError or TooManyPolicies.
         """
         now_ms = self._services.context.ballots.now_ms()
-        had_policy = False
+        before: PolicyTable | None = None
 
         def apply(value: bytes | None, _: int) -> bytes | None:
-            nonlocal had_policy
+            nonlocal before
             table = PolicyTable.decode(value)
-            had_policy |= prefix in table.by_prefix
-            changed = table.with_policy(prefix, policy, now_ms)
+            changed = table.with_policy(prefix, change, now_ms)
             is_needed = changed.by_prefix != table.by_prefix and len(changed.by_prefix) <= POLICIES_MAX
+            if is_needed:  # Otherwise this call may be looking at the result of its own earlier attempt.
+                before = table
             return changed.encode() if is_needed else None
 
         stored = PolicyTable.decode((await self._registers.of(POLICIES_KEY).change(apply, timeout_s)).value)
-        if stored.by_prefix.get(prefix) != policy:
+        if stored.with_policy(prefix, change, now_ms).by_prefix != stored.by_prefix:
             raise TooManyPolicies
         self.cleanup.add(prefixes=[prefix])
-        return had_policy
+        return before or stored, stored
 
     async def announce(self, timeout_s: float) -> tuple[str, ...]:
         """Make all members adopt the stored table. Return the names of those that have not confirmed it in time."""

@@ -12,6 +12,7 @@ from kvstore.cluster.coordination.internal_keys import InternalKeys
 from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.history.cleaner import HistoryCleaner
 from kvstore.cluster.history.policies import Policies
+from kvstore.cluster.model.gaps import Gap, prefix_gaps
 from kvstore.cluster.model.history import HISTORY_PREFIX, Entry, History, history_key, history_prefix
 from kvstore.cluster.model.keys import REGISTER_PREFIX
 from kvstore.cluster.model.locks.register import MayBeChanged, NotChanged
@@ -25,7 +26,7 @@ PAGE_CHANGES = 1_000
 """A page of changes ends with the key that takes it to this length."""
 READS_AT_ONCE = 16
 
-ChangesPage = tuple[list[tuple[bytes, Entry]], bytes | None]
+ChangesPage = tuple[list[tuple[bytes, Entry]], list[Gap], bytes | None]
 
 
 class HistoryService:
@@ -77,21 +78,23 @@ class HistoryService:
 
     def is_covered(self, prefix: bytes, at_ms: int) -> bool:
         """Return True if the history knows every change under the prefix since this time."""
-        return self._policies.table.coverage_of(prefix).knows_all_since(at_ms, self.now_ms())
+        return self._policies.table.knows_all_under(prefix, at_ms, self.now_ms())
 
     async def changes(self, prefix: bytes, since_ms: int, after: bytes, timeout_s: float) -> ChangesPage | None:
-        """List the entries from `since_ms` on, without their large values."""
+        """List the entries from `since_ms` on without their large values, and the gaps in that list."""
         if (listed := await self._histories(prefix, after, timeout_s)) is None:
             return None
         histories, last = listed
         changes: list[tuple[bytes, Entry]] = []
+        gaps = prefix_gaps(self._policies.table, prefix, since_ms, self.now_ms())
         for history in _of_application_keys(histories):
             if history.last_ms >= since_ms:
-                entries = await self._recorded_entries(history, timeout_s, since_ms - 1)
-                changes += [(history.key, entry) for entry in entries if entry.time_ms >= since_ms]
+                timeline = await self._recorded_timeline(history, timeout_s, since_ms - 1)
+                changes += [(history.key, entry) for entry in timeline.recorded if entry.time_ms >= since_ms]
+                gaps += filter(None, [timeline.gap_since(since_ms)])
                 if len(changes) >= PAGE_CHANGES:
-                    return changes, _cursor_of(history)
-        return changes, last
+                    return changes, gaps, _cursor_of(history)
+        return changes, gaps, last
 
     async def plan_rollback(
         self, prefix: bytes, at_ms: int, after: bytes, timeout_s: float
@@ -121,7 +124,7 @@ class HistoryService:
             if not history.entries or await self._keys.write(history_key(key), erased, version, timeout_s):
                 break
         with _after_erasing():
-            count = len(await self._recorded_entries(history, timeout_s))
+            count = len((await self._recorded_timeline(history, timeout_s)).recorded)
             await self.cleaner.clean(key, timeout_s, READS_AT_ONCE)
         return count
 
@@ -184,11 +187,11 @@ class HistoryService:
             return step
         return timeline.settled(step, await self._value_of(timeline, step.entry, timeout_s))
 
-    async def _recorded_entries(self, history: History, timeout_s: float, at_ms: int = -1) -> list[Entry]:
-        """Return the entries within the limits. The key is read only if it can have changed without a record."""
+    async def _recorded_timeline(self, history: History, timeout_s: float, at_ms: int = -1) -> Timeline:
+        """Return a timeline for the recorded entries. The key is read only if it can have changed without a record."""
         may_lack = history.may_lack_current(self._policies.table.coverage_of(history.key), self.now_ms())
         current = await self._keys.read(history.key, timeout_s) if may_lack else None
-        return (await self._timeline(history, current, timeout_s, at_ms)).recorded
+        return await self._timeline(history, current, timeout_s, at_ms)
 
     async def _timeline(self, history: History, current: Record | None, timeout_s: float, at_ms: int = -1) -> Timeline:
         """Read the pages that reach back to `at_ms`, which by default are all."""

@@ -41,6 +41,18 @@ class Policy(Struct, frozen=True):
 NO_POLICY = Policy()
 
 
+class PolicyUpdate(Struct, frozen=True):
+    """A change of some settings of a policy. None keeps a setting, and 0 removes it."""
+
+    keep_versions: int | None = None
+    keep_for_ms: int | None = None
+    value_bytes_max: int | None = None
+
+
+PolicyChange = Policy | PolicyUpdate | None
+"""A Policy replaces all settings of a prefix, and None removes them."""
+
+
 class PolicyTable(Struct, frozen=True):
     by_prefix: dict[bytes, Policy] = {}
     changed_ms: dict[bytes, int] = {}
@@ -85,18 +97,39 @@ class PolicyTable(Struct, frozen=True):
     def coverage_of(self, key: bytes) -> Coverage:
         return _coverage_of(tuple(self.periods(key)))
 
+    def coverages_under(self, prefix: bytes) -> dict[bytes, Coverage]:
+        """Return the coverage of a prefix, and of each longer one that has or had its own history settings."""
+        prefixes = {prefix, *(period.prefix for period in self.periods() if period.prefix.startswith(prefix))}
+        return {each: self.coverage_of(each) for each in sorted(prefixes)}
+
+    def knows_all_under(self, prefix: bytes, at_ms: int, now_ms: int) -> bool:
+        """Return True if Coverage.knows_all_since() is true for every key with this prefix."""
+        return all(each.knows_all_since(at_ms, now_ms) for each in self.coverages_under(prefix).values())
+
     def may_miss_changes_under(self, prefix: bytes, at_ms: int, now_ms: int) -> bool:
         """Return True if Coverage.may_miss_changes() can be true for a key with this prefix."""
-        prefixes = {prefix, *(period.prefix for period in self.periods() if period.prefix.startswith(prefix))}
-        return any(self.coverage_of(each).may_miss_changes(at_ms, now_ms) for each in prefixes)
+        return any(each.may_miss_changes(at_ms, now_ms) for each in self.coverages_under(prefix).values())
 
     def has_history_under(self, prefix: bytes) -> bool:
         """Return True if the changes of any key with this prefix are recorded."""
         overlapping = (other for other in self.by_prefix if other.startswith(prefix) or prefix.startswith(other))
         return any(self.by_prefix[other].keep_versions for other in overlapping)
 
-    def with_policy(self, prefix: bytes, policy: Policy | None, now_ms: int) -> PolicyTable:
-        """Return the table with the prefix's policy replaced, or removed if `policy` is None."""
+    def _updated(self, prefix: bytes, update: PolicyUpdate) -> Policy | None:
+        """Return the prefix's policy after an update, or None if no setting is left.
+
+        A policy with a history setting hides both history settings of shorter prefixes, so it takes over the other one.
+        """
+        own = self.by_prefix.get(prefix, NO_POLICY)
+        history = self.policy_of(prefix) if update.keep_versions or update.keep_for_ms else own
+        keep_versions = history.keep_versions if update.keep_versions is None else update.keep_versions
+        keep_for_ms = history.keep_for_ms if update.keep_for_ms is None else update.keep_for_ms
+        value_bytes_max = own.value_bytes_max if update.value_bytes_max is None else update.value_bytes_max
+        policy = Policy(keep_versions or (keep_for_ms and KEEP_VERSIONS_MAX), keep_for_ms, value_bytes_max)
+        return None if policy == NO_POLICY else policy
+
+    def with_policy(self, prefix: bytes, change: PolicyChange, now_ms: int) -> PolicyTable:
+        policy = self._updated(prefix, change) if isinstance(change, PolicyUpdate) else change
         by_prefix = {other: kept for other, kept in self.by_prefix.items() if other != prefix}
         if policy is not None:
             by_prefix[prefix] = policy

@@ -9,15 +9,17 @@ from msgspec.structs import replace
 from kvstore import values
 from kvstore.backends.store import Store
 from kvstore.cluster.model import ownership
-from kvstore.cluster.model.policies import Policy
+from kvstore.cluster.model.policies import Policy, PolicyUpdate
 from kvstore.errors import ConditionFailed, Unsupported
 
 HistoryPage = tuple[list[values.HistoryEntry], str | None]
 """Entries of one key, newest first, and the `before` argument for the next page, which is None after the last page."""
-ChangesPage = tuple[list[values.HistoryChange], str | None]
-"""Changes under a prefix, and the `after` argument for the next page, which is None after the last page."""
+ChangesPage = tuple[list[values.HistoryGap | values.HistoryChange], str | None]
+"""Gaps and changes under a prefix, and the `after` argument for the next page, which is None after the last page."""
 PlanPage = tuple[list[values.RollbackStep], str | None]
 """Steps of a rollback, and the `after` argument for the next page, which is None after the last page."""
+PolicyResult = tuple[values.Policy, list[str]]
+"""The policy after a change, and the warnings about its side effects."""
 
 
 class HistoryStore(Protocol):
@@ -34,7 +36,10 @@ class HistoryStore(Protocol):
         """Return an entry as a rollback writes it back. Raise owned_key_error() if the key must be left alone."""
 
     async def changes(self, prefix: str, since_ms: int, after: str | None) -> ChangesPage:
-        """Return one page of the changes from a Unix time on, in the order of the keys and newest first."""
+        """Return one page of the changes from a Unix time on, in the order of the keys and newest first.
+
+        The gaps come before the changes. Each page has all gaps of prefixes, and the gaps of its own keys.
+        """
 
     async def erase_prefix(self, prefix: str, after: str | None) -> tuple[int, str | None]:
         """Erase the next histories under a prefix. Return the number of their entries, and the next `after` if any."""
@@ -50,7 +55,10 @@ class HistoryStore(Protocol):
 
     async def policies(self) -> list[values.Policy]: ...
 
-    async def set_policy(self, prefix: str, policy: Policy) -> None: ...
+    async def set_policy(self, prefix: str, policy: Policy) -> PolicyResult: ...
+
+    async def update_policy(self, prefix: str, update: PolicyUpdate) -> PolicyResult:
+        """Change some settings atomically, so that a concurrent change of the others is kept."""
 
     async def remove_policy(self, prefix: str) -> bool:
         """Remove the policy of exactly this prefix, and return True if there was one."""

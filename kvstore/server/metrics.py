@@ -33,7 +33,7 @@ narrowest around the usual latency of strong reads and writes.
 WAIT_BOUNDS_S = (0.01, 0.1, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 120.0, 300.0, 600.0)
 """The upper bounds of the lock wait histogram buckets, from a free lock to the longest wait that a client can request.
 """
-METHODS = frozenset({"GET", "HEAD", "PUT", "DELETE", "POST"})
+METHODS = frozenset({"GET", "HEAD", "PUT", "DELETE", "POST", "PATCH"})
 """The HTTP methods that have their own label value. All others are counted as `other`, so that a client cannot create
 an unlimited number of series.
 """

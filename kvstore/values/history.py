@@ -82,6 +82,24 @@ class HistoryChange(msgspec.Struct, frozen=True):
         return self.size is None
 
 
+class HistoryGap(msgspec.Struct, frozen=True):
+    """A part of the history from which `prefix_history()` may be missing changes."""
+
+    reason: str
+    """Why changes may be missing.
+
+    With "off", history was off for some or all keys with the prefix. With "trimmed", entries have exceeded the limits
+    of a policy, and with "erased", someone has erased them. With "older-release", the node does not report gaps, so
+    nothing is known about them. Later releases may add reasons.
+    """
+    key: str
+    """The key or the prefix whose changes may be missing."""
+    is_prefix: bool
+    """True if `key` is a prefix."""
+    until: datetime | None
+    """The latest time of a change that may be missing, or None if the gap reaches to the present."""
+
+
 class RollbackStep(msgspec.Struct, frozen=True):
     """The write that returns one key to its state at an earlier time, as returned by `plan_rollback()`."""
 

@@ -682,6 +682,13 @@ MUTANTS = (
         replace(HISTORY, skew_s=1.0, policy_changes=0.05),
     ),
     Mutant(
+        "history-policy-updated-from-a-copy",
+        "An update of a policy takes the other settings from the very table that it replaces.",
+        "A change of the size limit undoes a concurrent change of the history settings.",
+        lambda: [patch.object(Policies, "change", mutant_patches.update_from_own_copy)],
+        replace(HISTORY, policy_changes=0.05),
+    ),
+    Mutant(
         "history-trusts-old-versions",
         "The time in a version does not prove when an unrecorded write happened.",
         "A rollback keeps half of a transaction that ran while history was off.",

@@ -16,7 +16,7 @@ from kvstore.cluster.model.consistency import Level, majority
 from kvstore.cluster.model.intents import TxnApplied
 from kvstore.cluster.model.locks.register import RegisterError
 from kvstore.cluster.model.operations import AtomicOperation, GetAction, SetAction
-from kvstore.cluster.model.policies import Policy
+from kvstore.cluster.model.policies import Policy, PolicyUpdate
 from kvstore.cluster.model.requests import ALWAYS, Condition, ConditionKind, Unknown, WriteOk, WriteRequest
 from kvstore.cluster.node import ClusterNode
 from kvstore.cluster.transactions.outcomes import TransactionRequest, TxnCompleted
@@ -49,7 +49,8 @@ class HistoryClient(SimulatedClient):
                 if options.has_exact_clocks and random.random() < 0.3:
                     await self.set_policy(0)
                     await self.change(draw_values(random, KEYS, self._new_value))
-                await self.set_policy(random.choice((2, 5, 30, options.keep_versions)))
+                keep_versions = random.choice((2, 5, 30, options.keep_versions))
+                await asyncio.gather(self.set_policy(keep_versions), self.update_size_limit())
             elif (roll := random.random()) < 0.15:
                 await self.entries(random.choice(KEYS), options.timeout_s)
             elif roll < 0.3:
@@ -144,6 +145,16 @@ class HistoryClient(SimulatedClient):
             return None if await node.policies.announce(timeout_s) else {}
 
         return await self._record(OperationKind.POLICY, PREFIX, change, timeout_s, value=keep_versions) is not None
+
+    async def update_size_limit(self) -> None:
+        """Set a limit that no value reaches. It is not recorded, because it must not affect the history settings."""
+        update = PolicyUpdate(value_bytes_max=self.random.randrange(1 << 20, 2 << 20))
+
+        async def change(node: ClusterNode) -> None:
+            with suppress(RegisterError):
+                await node.policies.change(PREFIX.encode(), update, self.options.timeout_s)
+
+        await self.call(self.node(), change, self.options.timeout_s)
 
     async def erase(self, key: str) -> None:
         async def erase(node: ClusterNode) -> dict[str, Any]:

@@ -328,6 +328,11 @@ def keep_ballots_across_policies(self, services, registers, on_change, original=
     original(self, services, registers, lambda: None)
 
 
+async def update_from_own_copy(self, prefix, change, timeout_s, original=Policies.change):
+    policy = self.table.with_policy(prefix, change, 0).by_prefix.get(prefix)
+    return await original(self, prefix, policy, timeout_s)
+
+
 async def learn_markers_only(self: Any, batch: Any) -> bool:
     """Read the markers of a batch, but keep the changes that they cover."""
     ids = [(changes[0].run, partition) for partition, changes in batch.changes.items()]

@@ -17,6 +17,7 @@ RESULTS = {
     "history": (
         *(f"step {action}" for action in ("nothing", "put", "delete", "unknown", "owned")),
         *(f"result {error}" for error in ("NotFound", "TooLarge")),
+        *(f"gap {reason}" for reason in ("off", "trimmed")),
     ),
     "keys": (
         *(f"result {error}" for error in ("BadRequest", "Exists", "NeedsStrong", "VersionMismatch")),

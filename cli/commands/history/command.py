@@ -13,6 +13,7 @@ from kvstore.cli.common.options import KEY, DashArgumentCommand, option, timed_s
 from kvstore.cli.common.terminal.confirmation import confirm, yes_option
 from kvstore.cli.common.terminal.output import show_fields, wants_json
 from kvstore.cli.common.times import PAST_TIME
+from kvstore.values import HistoryGap
 
 
 @click.command("history", cls=DashArgumentCommand)
@@ -48,7 +49,8 @@ def history_command(
       kvstore history --prefix P [--since TIME]  list the changes under a prefix
 
     The newest change comes first. For KEY, the JSON output has the complete values instead of diffs. Changes are
-    recorded only after `kvstore policy set` has turned history on.
+    recorded only after `kvstore policy set` has turned history on. With --prefix, the command warns if changes may be
+    missing.
     """
     if erase and (limit is not None or since is not None):
         flag = "--limit" if since is None else "--since"
@@ -62,14 +64,22 @@ def history_command(
     elif key is not None or prefix is None:
         raise click.UsageError("Give either KEY or --prefix; --since and --all require --prefix. Nothing was changed.")
     elif not erase:
-        changes = with_client(
-            options, lambda client: read_newest(client.prefix_history(prefix, since, timeout=options.timeout), limit)
-        )
-        show_changes(changes, options.output)
+        _list_changes(options, prefix, since, limit)
     elif prefix or everything:
         _erase_prefix(options, prefix, yes=yes)
     else:
         raise click.UsageError("--prefix is empty. Nothing was erased. To erase the history of every key, add --all.")
+
+
+def _list_changes(options: CliOptions, prefix: str, since: datetime | None, limit: int | None) -> None:
+    gaps: list[HistoryGap] = []
+    changes = with_client(
+        options,
+        lambda client: read_newest(
+            client.prefix_history(prefix, since, on_gap=gaps.append, timeout=options.timeout), limit
+        ),
+    )
+    show_changes(changes, gaps, options.output)
 
 
 def _erase_key(options: CliOptions, key: str, *, yes: bool) -> None:

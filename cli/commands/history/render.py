@@ -5,14 +5,19 @@ from __future__ import annotations
 from collections.abc import AsyncIterator
 from typing import Any
 
+from msgspec.structs import asdict
+
 from kvstore.api.paths import value_fields
 from kvstore.cli.commands.history.diff import diff_lines
 from kvstore.cli.common.keys.results import time_text
 from kvstore.cli.common.terminal.output import RowStream, escape_unprintable, note, wants_json
-from kvstore.values import HistoryChange, HistoryEntry
+from kvstore.client.methods.history_gaps import gap_text
+from kvstore.values import HistoryChange, HistoryEntry, HistoryGap
 
 TABLE_ROWS = 1_000
 """A longer list is printed as several tables, because all rows of a table are formatted before the first is printed."""
+GAPS_SHOWN = 3
+"""The number of warnings for each reason. More would push the changes off the screen."""
 
 
 async def show_json(entries: AsyncIterator[HistoryEntry], limit: int | None) -> None:
@@ -64,14 +69,29 @@ def _newest_first(changes: list[HistoryChange]) -> list[HistoryChange]:
     return sorted(changes, key=lambda change: change.time, reverse=True)
 
 
-def show_changes(changes: list[HistoryChange], output: str | None) -> None:
+def show_changes(changes: list[HistoryChange], gaps: list[HistoryGap], output: str | None) -> None:
     is_json = wants_json(output)
     if not changes and not is_json:
         note("kvstore: no recorded changes were found")
     row_of = _json_fields if is_json else _table_row
-    with RowStream("changes", ("key", "time", "change", "token", "version"), output) as stream:
+    fields = {"gaps": [*map(_gap_fields, gaps)]} if gaps else {}
+    with RowStream("changes", ("key", "time", "change", "token", "version"), output, fields) as stream:
         for start in range(0, len(changes), TABLE_ROWS):
             stream.add([*map(row_of, changes[start : start + TABLE_ROWS])])
+    _warn_of(gaps)
+
+
+def _warn_of(gaps: list[HistoryGap]) -> None:
+    for reason in dict.fromkeys(gap.reason for gap in gaps):
+        similar = [gap for gap in gaps if gap.reason == reason]
+        for gap in similar[:GAPS_SHOWN]:
+            note(f"kvstore: warning: incomplete history: {gap_text(gap)}")
+        if len(similar) > GAPS_SHOWN:
+            note(f"kvstore: warning: the JSON output lists {len(similar) - GAPS_SHOWN:,} more of these gaps.")
+
+
+def _gap_fields(gap: HistoryGap) -> dict[str, Any]:
+    return asdict(gap) | {"until": gap.until and time_text(gap.until)}
 
 
 def _json_fields(change: HistoryChange) -> dict[str, Any]:

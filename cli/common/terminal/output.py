@@ -69,8 +69,10 @@ def show_rows(name: str, rows: Sequence[Row], columns: Sequence[str], output: st
 class RowStream:
     """Prints a list that may not fit in memory, page by page, as one JSON document or as one table per page."""
 
-    def __init__(self, name: str, columns: Sequence[str], output: str | None) -> None:
-        self._json_prefix = f"{{{json.dumps(name)}: ["
+    def __init__(self, name: str, columns: Sequence[str], output: str | None, fields: Row | None = None) -> None:
+        """`fields` come before the list in the JSON document, and are left out of a table."""
+        before = "".join(f"{json.dumps(field)}: {json_text(value)}, " for field, value in (fields or {}).items())
+        self._json_prefix = f"{{{before}{json.dumps(name)}: ["
         self._columns = columns
         self._json = wants_json(output)
         self._row_count = 0

@@ -17,8 +17,8 @@ from kvstore.backends.cluster.encoding.requests import JSON
 from kvstore.backends.cluster.encoding.responses import Result, decode_response, value_bytes_of
 from kvstore.backends.cluster.nodes import Nodes, Request
 from kvstore.backends.cluster.older_nodes import OLDER_MEMBER, send_skipping_older_nodes
-from kvstore.backends.history import ChangesPage, HistoryPage, PlanPage, owned_key_error, to_write_back
-from kvstore.cluster.model.policies import Policy
+from kvstore.backends.history import ChangesPage, HistoryPage, PlanPage, PolicyResult, owned_key_error, to_write_back
+from kvstore.cluster.model.policies import Policy, PolicyUpdate
 from kvstore.errors import KvstoreError, NotApplied, NotFound, Unsupported
 
 _LAST_KEY = "\U0010ffff" * 8
@@ -49,9 +49,7 @@ class HttpHistory:
 
     async def changes(self, prefix: str, since_ms: int, after: str | None) -> ChangesPage:
         query = _page_query(prefix, after) | {"since": rfc3339(since_ms)}
-        return await self._send(
-            "GET", CHANGES, query, lambda body: (convert(body["changes"], list[values.HistoryChange]), body.get("next"))
-        )
+        return await self._send("GET", CHANGES, query, lambda body: _changes_page_of(prefix, body))
 
     async def erase_prefix(self, prefix: str, after: str | None) -> tuple[int, str | None]:
         return await self._send(
@@ -74,14 +72,13 @@ class HttpHistory:
     async def policies(self) -> list[values.Policy]:
         return await self._send("GET", POLICIES, {}, lambda body: [*map(_policy_of, body["policies"])])
 
-    async def set_policy(self, prefix: str, policy: Policy) -> None:
-        fields = {
-            "keep_versions": policy.keep_versions,
-            "keep_for": policy.keep_for_ms and duration_text(policy.keep_for_ms / 1000),
-            "value_bytes_max": policy.value_bytes_max,
-        }
-        body = orjson.dumps({name: value for name, value in fields.items() if value})
-        await self._send("PUT", POLICIES, {"prefix": prefix}, _policy_of, body)
+    async def set_policy(self, prefix: str, policy: Policy) -> PolicyResult:
+        body = orjson.dumps({name: value for name, value in _settings_of(policy).items() if value})
+        return await self._send("PUT", POLICIES, {"prefix": prefix}, _policy_result_of, body)
+
+    async def update_policy(self, prefix: str, update: PolicyUpdate) -> PolicyResult:
+        body = orjson.dumps({name: value or None for name, value in _settings_of(update).items() if value is not None})
+        return await self._send("PATCH", POLICIES, {"prefix": prefix}, _policy_result_of, body)
 
     async def remove_policy(self, prefix: str) -> bool:
         return await self._send("DELETE", POLICIES, {"prefix": prefix}, lambda body: convert(body["removed"], bool))
@@ -126,6 +123,13 @@ def _entry_of(key: str, item: Mapping[str, Any]) -> values.HistoryEntry:
     return convert(fields, values.HistoryEntry)
 
 
+def _changes_page_of(prefix: str, body: Mapping[str, Any]) -> ChangesPage:
+    gaps = [values.HistoryGap("older-release", prefix, True, None)]
+    if "gaps" in body:
+        gaps = convert(body["gaps"], list[values.HistoryGap])
+    return [*gaps, *convert(body["changes"], list[values.HistoryChange])], body.get("next")
+
+
 def _step_of(item: Mapping[str, Any]) -> values.RollbackStep:
     entry = _entry_of(item["key"], item["entry"]) if item.get("entry") else None
     return convert({**item, "entry": entry}, values.RollbackStep)
@@ -133,3 +137,15 @@ def _step_of(item: Mapping[str, Any]) -> values.RollbackStep:
 
 def _policy_of(item: Mapping[str, Any]) -> values.Policy:
     return convert({**item, "keep_for": item["keep_for"] and parse_duration(item["keep_for"])}, values.Policy)
+
+
+def _policy_result_of(body: Mapping[str, Any]) -> PolicyResult:
+    return _policy_of(body), convert(body.get("warnings", []), list[str])
+
+
+def _settings_of(change: Policy | PolicyUpdate) -> dict[str, int | str | None]:
+    return {
+        "keep_versions": change.keep_versions,
+        "keep_for": change.keep_for_ms and duration_text(change.keep_for_ms / 1000),
+        "value_bytes_max": change.value_bytes_max,
+    }

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from kvstore import values
 from kvstore.api.limits import LIST_LIMIT_MAX
+from kvstore.api.policy_warnings import policy_warnings
 from kvstore.api.validation import invalid_parameter
 from kvstore.backends.file.calls import FileCall
 from kvstore.backends.file.entries import live_record
@@ -20,13 +21,23 @@ from kvstore.backends.history import (
     ChangesPage,
     HistoryPage,
     PlanPage,
+    PolicyResult,
     owned_key_error,
     to_public_policy,
     to_write_back,
 )
 from kvstore.backends.list_cursor import end_of_subtree
+from kvstore.cluster.model.gaps import Gap, prefix_gaps
 from kvstore.cluster.model.history import HISTORY_PREFIX, Entry, History, history_key, history_prefix
-from kvstore.cluster.model.policies import POLICIES_KEY, POLICIES_MAX, Policy, PolicyTable
+from kvstore.cluster.model.policies import (
+    NO_POLICY,
+    POLICIES_KEY,
+    POLICIES_MAX,
+    Policy,
+    PolicyChange,
+    PolicyTable,
+    PolicyUpdate,
+)
 from kvstore.cluster.model.timeline import Timeline, may_have_changed_unrecorded
 from kvstore.errors import KvstoreError, NotFound
 from kvstore.storage.ballot import version_text
@@ -83,13 +94,13 @@ class FileHistory:
             raise _no_history_error()
         return timeline
 
-    def _recorded_entries(self, file: ReadTransaction, history: History, at_ms: int = -1) -> list[Entry]:
-        """Return the entries within the limits. The key is read only if it can have changed without a record."""
+    def _recorded_timeline(self, file: ReadTransaction, history: History, at_ms: int = -1) -> Timeline:
+        """Return a timeline for the recorded entries. The key is read only if it can have changed without a record."""
         current = None
         if history.may_lack_current(read_policies(file).table.coverage_of(history.key), self._now_ms()):
             with suppress(EntryCorrupt):
                 current = live_record(file, history.key, self._now_ms())
-        return self._timeline(file, history, current, at_ms).recorded
+        return self._timeline(file, history, current, at_ms)
 
     def _timeline(self, file: ReadTransaction, history: History, current: Record | None, at_ms: int = -1) -> Timeline:
         """Read the pages that reach back to `at_ms`, which by default are all."""
@@ -100,17 +111,21 @@ class FileHistory:
         def read_page(file: ReadTransaction) -> ChangesPage:
             names, last = _next_histories(file, prefix.encode(), after, LIST_LIMIT_MAX)
             changes: list[values.HistoryChange] = []
+            gaps = prefix_gaps(read_policies(file).table, prefix.encode(), since_ms, self._now_ms())
             for history in _decode_histories(file, names, prefix.encode()):
+                timeline = self._recorded_timeline(file, history, since_ms - 1)
+                gaps += filter(None, [timeline.gap_since(since_ms)])
                 changes += [
                     values.HistoryChange(
                         history.key.decode(), version_text(entry.version), _to_datetime(entry.time_ms), None, entry.size
                     )
-                    for entry in self._recorded_entries(file, history, since_ms - 1)
+                    for entry in timeline.recorded
                     if entry.time_ms >= since_ms
                 ]
                 if len(changes) >= LIST_LIMIT_MAX:
-                    return changes, history_key(history.key).removeprefix(HISTORY_PREFIX).decode()
-            return changes, last
+                    last = history_key(history.key).removeprefix(HISTORY_PREFIX).decode()
+                    break
+            return [*map(_to_public_gap, gaps), *changes], last
 
         return await self._call.read(read_page)
 
@@ -132,13 +147,13 @@ class FileHistory:
         count = 0
         with suppress(EntryCorrupt):  # Erasing a corrupt history makes its key writable again.
             history = read_history(file, key)
-            count = len(self._recorded_entries(file, history))
+            count = len(self._recorded_timeline(file, history).recorded)
         read_policies(file).tidy(file, history.erased(), self._now_ms(), ALL_LEFTOVERS)
         return count
 
     async def is_covered(self, prefix: str, at_ms: int) -> bool:
         table = (await self._call.read(read_policies)).table
-        return table.coverage_of(prefix.encode()).knows_all_since(at_ms, self._now_ms())
+        return table.knows_all_under(prefix.encode(), at_ms, self._now_ms())
 
     async def plan(self, prefix: str, at_ms: int, after: str | None) -> PlanPage:
         def read_page(file: ReadTransaction) -> PlanPage:
@@ -197,30 +212,41 @@ class FileHistory:
         table = (await self._call.read(read_policies)).table
         return [to_public_policy(prefix.decode(), policy) for prefix, policy in table.by_prefix.items()]
 
-    async def set_policy(self, prefix: str, policy: Policy) -> None:
-        await self._change_policy(prefix.encode(), policy)
+    async def set_policy(self, prefix: str, policy: Policy | PolicyUpdate) -> PolicyResult:
+        before, after = await self._change_policy(encoded := prefix.encode(), policy)
+        stored = to_public_policy(prefix, after.by_prefix.get(encoded, NO_POLICY))
+        return stored, policy_warnings(before, after, encoded, policy)
+
+    async def update_policy(self, prefix: str, update: PolicyUpdate) -> PolicyResult:
+        return await self.set_policy(prefix, update)
 
     async def remove_policy(self, prefix: str) -> bool:
-        return await self._change_policy(prefix.encode(), None)
+        before, _ = await self._change_policy(prefix.encode(), None)
+        return prefix.encode() in before.by_prefix
 
-    async def _change_policy(self, prefix: bytes, policy: Policy | None) -> bool:
-        def change(file: WriteTransaction) -> bool:
-            table = PolicyTable()
-            with suppress(EntryCorrupt):  # A corrupt table blocks all writes, so it must be possible to replace it.
+    async def _change_policy(self, prefix: bytes, change: PolicyChange) -> tuple[PolicyTable, PolicyTable]:
+        """Return the tables before and after the change."""
+
+        def apply(file: WriteTransaction) -> tuple[PolicyTable, PolicyTable]:
+            try:
                 table = read_policies(file).table
-            changed = replace(table.with_policy(prefix, policy, self._now_ms()), changed_ms={})
+            except EntryCorrupt:  # A corrupt table blocks all writes, so it must be possible to replace it.
+                if isinstance(change, PolicyUpdate):
+                    raise
+                table = PolicyTable()
+            changed = replace(table.with_policy(prefix, change, self._now_ms()), changed_ms={})
             if len(changed.by_prefix) > POLICIES_MAX:
                 raise invalid_parameter("prefix", f"the file already has {POLICIES_MAX} policies; remove one")
             file.put_register(POLICIES_KEY, RegisterRow(changed.encode()))
-            return prefix in table.by_prefix
+            return table, changed
 
         until_s = monotonic() + self._call.timeout_s * TIDY_SHARE
-        had_policy = await self._call.write(change)
+        tables = await self._call.write(apply)
         first: bytes | None = history_prefix(prefix)
         with suppress(KvstoreError):
             while first is not None and (left_s := until_s - monotonic()) > 0:
                 first = await replace(self._call, timeout_s=left_s).write(partial(self._tidy, prefix, first))
-        return had_policy
+        return tables
 
     def _tidy(self, prefix: bytes, first: bytes, file: WriteTransaction) -> bytes | None:
         """Trim the histories under a prefix from the one named `first` on, and return where to go on."""
@@ -271,6 +297,11 @@ def _to_public_entry(key: str, entry: Entry) -> values.HistoryEntry:
     expires_at = _to_datetime(entry.expires_at_ms) if entry.expires_at_ms else None
     version, time = version_text(entry.version), _to_datetime(entry.time_ms)
     return values.HistoryEntry(key, version, time, None, entry.value, entry.content_type, expires_at)
+
+
+def _to_public_gap(gap: Gap) -> values.HistoryGap:
+    until = None if gap.until_ms is None else _to_datetime(gap.until_ms)
+    return values.HistoryGap(gap.reason, gap.key.decode(), gap.is_prefix, until)
 
 
 def _to_datetime(unix_ms: int) -> datetime:

@@ -5,6 +5,7 @@ The synchronous client shows these docstrings too, so they must not assume `awai
 
 from __future__ import annotations
 
+import logging
 from collections.abc import AsyncIterator
 from datetime import datetime
 
@@ -17,9 +18,10 @@ from kvstore.backends.history import (
     HistoryPage,
     HistoryStore,
     PlanPage,
+    PolicyResult,
     history_store_of,
-    to_public_policy,
 )
+from kvstore.client.methods.history_gaps import GapHandler, GapReporter
 from kvstore.client.methods.keys import AsyncKeys
 from kvstore.client.methods.update import without_idempotency_key
 from kvstore.cluster.model.keys import KEY_BYTES_MAX
@@ -38,6 +40,8 @@ from kvstore.values import (
     Versioned,
     Written,
 )
+
+log = logging.getLogger("kvstore.client")
 
 
 class AsyncHistory(AsyncKeys):
@@ -71,17 +75,25 @@ class AsyncHistory(AsyncKeys):
                 return
 
     async def prefix_history(
-        self, prefix: str, since: datetime | None = None, *, timeout: Duration | None = None
+        self,
+        prefix: str,
+        since: datetime | None = None,
+        *,
+        on_gap: GapHandler | None = None,
+        timeout: Duration | None = None,
     ) -> AsyncIterator[HistoryChange]:
         """Iterate over the recorded changes of all keys with a prefix, including the keys that are now deleted.
 
         The changes come in key order, newest first within a key, and without their values. The call needs the read
-        permission for the whole prefix.
+        permission for the whole prefix. The list is complete only if the whole iteration reports no gap.
 
         Args:
             prefix: List the changes of the keys that start with this text. An empty prefix matches all keys.
             since: Leave out the changes before this time, which must have a time zone. It is compared with the store's
-                clock, in milliseconds. By default, all recorded changes are listed.
+                clock, in milliseconds. By default, the list starts when history was first turned on under the prefix.
+            on_gap: A function that is called with a `HistoryGap` wherever changes may be missing, because history was
+                off, or entries were trimmed or erased. An exception that it raises ends the iteration. By default, the
+                logger `kvstore.client` gets a warning.
             timeout: The time limit in seconds for each page of changes. The default is the client's timeout.
 
         Yields:
@@ -91,10 +103,11 @@ class AsyncHistory(AsyncKeys):
             NotFound: No key with the prefix has a history, and no policy turns history on for any.
             KvstoreError: The read failed, as for `history()`.
         """
+        gaps = GapReporter(on_gap)
         after = None
         while True:
-            changes, after = await self._changes_page(prefix, since, timeout, after)
-            for change in changes:
+            items, after = await self._changes_page(prefix, since, timeout, after)
+            for change in filter(None, map(gaps.split_off, items)):
                 yield change
             if after is None:
                 return
@@ -240,6 +253,9 @@ class AsyncHistory(AsyncKeys):
         the longest prefix that sets them. In a cluster, the call needs the admin permission for the prefix, and all
         members must be up.
 
+        The logger `kvstore.client` gets a warning if the call turns off a setting, or if nested policies hide each
+        other's settings. To change some settings and keep the others, use `update_policy()`.
+
         Args:
             prefix: The policy applies to the keys that start with this text. An empty prefix matches all keys.
             keep_versions: How many entries of each key to keep, including the current one: 1 to 1,000. The default is
@@ -258,14 +274,48 @@ class AsyncHistory(AsyncKeys):
             OutcomeUnknown: The policy may apply to only some writes. Repeat the call.
         """
         prefix = _to_prefix(prefix)
-        keep_for_s = optional(to_seconds, "keep_for", keep_for)
         policy = validation.policy(
             optional(to_int, "keep_versions", keep_versions),
-            None if keep_for_s is None else keep_for_s * 1000,
+            optional(_to_ms, "keep_for", keep_for),
             optional(to_int, "value_bytes_max", value_bytes_max),
         )
-        await (await self._history_store(timeout)).set_policy(prefix, policy)
-        return to_public_policy(prefix, policy)
+        return _log_warnings(await (await self._history_store(timeout)).set_policy(prefix, policy))
+
+    async def update_policy(
+        self,
+        prefix: str,
+        *,
+        keep_versions: int | UnsetType | None = UNSET,
+        keep_for: Duration | UnsetType | None = UNSET,
+        value_bytes_max: int | UnsetType | None = UNSET,
+        timeout: Duration | None = None,
+    ) -> Policy:
+        """Change the given settings of a prefix's policy, and keep the others. A value of None removes a setting.
+
+        The change is atomic, so it keeps a concurrent change of another setting. The call creates the policy if there
+        is none, and removes it if no setting is left. If the prefix gets its history from a shorter prefix and you set
+        one of the two history settings, the policy takes over the current value of the other.
+
+        Args:
+            prefix: The prefix of the policy, as for `set_policy()`.
+            keep_versions: How many entries of each key to keep. None means 1,000 while `keep_for` is set.
+            keep_for: How long to keep an entry after a newer one has replaced it.
+            value_bytes_max: The maximum size of a value in bytes.
+            timeout: The time limit, as for `put()`.
+
+        Returns:
+            The policy after the change.
+
+        Raises:
+            KvstoreError: The change failed, as for `set_policy()`.
+        """
+        prefix = _to_prefix(prefix)
+        update = validation.policy_update(
+            UNSET if keep_versions is UNSET else optional(to_int, "keep_versions", keep_versions),
+            UNSET if keep_for is UNSET else optional(_to_ms, "keep_for", keep_for),
+            UNSET if value_bytes_max is UNSET else optional(to_int, "value_bytes_max", value_bytes_max),
+        )
+        return _log_warnings(await (await self._history_store(timeout)).update_policy(prefix, update))
 
     async def policies(self, *, timeout: Duration | None = None) -> Policies:
         """List the policies of the prefixes for which the caller has the admin permission.
@@ -312,6 +362,17 @@ class AsyncHistory(AsyncKeys):
 
     async def _history_store(self, timeout: Duration | None) -> HistoryStore:
         return history_store_of(await self._open_store(), optional(to_seconds, "timeout", timeout))
+
+
+def _log_warnings(result: PolicyResult) -> Policy:
+    policy, warnings = result
+    for warning in warnings:
+        log.warning("%s", warning)
+    return policy
+
+
+def _to_ms(name: str, duration: object) -> float:
+    return to_seconds(name, duration) * 1000
 
 
 def _to_key(key: object) -> str:

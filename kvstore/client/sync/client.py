@@ -25,6 +25,7 @@ from kvstore.client.async_client import AsyncClient
 from kvstore.client.client_loop import Result, Work
 from kvstore.client.locks.sync_locks import Election, Lock
 from kvstore.client.methods.batches import KeysAndValues, distinct_keys, values_by_key
+from kvstore.client.methods.history_gaps import GapHandler, GapReporter
 from kvstore.client.methods.keys import AsyncKeys
 from kvstore.client.methods.overloads import BatchOptions, ListingOptions, TxnOptions, WatchOptions
 from kvstore.client.methods.update import UPDATE_TIMEOUT_S, UpdateAttempts, UpdateFunction
@@ -411,10 +412,17 @@ class Client(SyncKeys):
 
     @_documented_by(AsyncClient.prefix_history)
     def prefix_history(
-        self, prefix: str, since: datetime | None = None, *, timeout: Duration | None = None
+        self,
+        prefix: str,
+        since: datetime | None = None,
+        *,
+        on_gap: GapHandler | None = None,
+        timeout: Duration | None = None,
     ) -> Iterator[HistoryChange]:
         """Iterate over the recorded changes of all keys with a prefix. See AsyncClient.prefix_history()."""
-        return self._iterate(partial(self._async._changes_page, prefix, since, timeout))
+        gaps = GapReporter(on_gap)
+        items = self._iterate(partial(self._async._changes_page, prefix, since, timeout))
+        yield from filter(None, map(gaps.split_off, items))
 
     @_documented_by(AsyncClient.plan_rollback)
     def plan_rollback(self, prefix: str, to: datetime, *, timeout: Duration | None = None) -> Iterator[RollbackStep]:
@@ -425,6 +433,7 @@ class Client(SyncKeys):
     erase_history = _blocking(AsyncClient.erase_history)
     erase_prefix_history = _blocking(AsyncClient.erase_prefix_history)
     set_policy = _blocking(AsyncClient.set_policy)
+    update_policy = _blocking(AsyncClient.update_policy)
     policies = _blocking(AsyncClient.policies)
     remove_policy = _blocking(AsyncClient.remove_policy)
 

@@ -107,7 +107,7 @@ def openapi_facts(document: dict[str, Any]) -> Facts:
 
     facts = {"the error codes in /openapi.json": list(error_codes(document))}
     for path, methods in document["paths"].items():
-        for method in methods.keys() & {"get", "head", "put", "post", "delete"}:
+        for method in methods.keys() & {"get", "head", "put", "post", "patch", "delete"}:
             route = methods[method]
             parameters = map(resolve, (*methods.get("parameters", ()), *route.get("parameters", ())))
             successes = [body for status, body in route.get("responses", {}).items() if status.startswith("2")]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import uuid
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime, timedelta
 
 import pytest
@@ -370,3 +371,65 @@ def test_invalid_arguments_are_rejected(db, prefix):
         with pytest.raises(kvstore.BadRequest, match="Invalid"):
             call()
     assert db.policies() == []
+
+
+def gaps_of(db: Client, prefix: str, since: datetime | None = None) -> list[tuple[str, str, bool]]:
+    gaps: list[kvstore.HistoryGap] = []
+    list(db.prefix_history(prefix, since, on_gap=gaps.append))
+    return [(gap.reason, gap.key.removeprefix(prefix), gap.is_prefix) for gap in gaps]
+
+
+def test_prefix_history_reports_trimmed_and_erased_keys_only_for_the_time_that_they_affect(db, prefix, caplog):
+    db.set_policy(prefix, keep_versions=30)
+    db.put(f"{prefix}erased", "secret")
+    db.batch([Put(f"{prefix}paged", str(number)) for number in range(30)])
+    assert gaps_of(db, prefix) == []
+
+    db.erase_history(f"{prefix}erased")
+    db.put(f"{prefix}paged", "one too many")
+    assert gaps_of(db, prefix) == [("erased", "erased", False), ("trimmed", "paged", False)]
+    assert "Incomplete history" not in caplog.text
+    assert len([*db.prefix_history(prefix)]) == 30
+    assert caplog.text.count("Incomplete history") == 2
+
+    since = moment_after(db, f"{prefix}paged") + timedelta(milliseconds=1)
+    db.put(f"{prefix}paged", "later")
+    assert gaps_of(db, prefix, since) == []
+
+
+def test_prefix_history_reports_a_nested_policy_with_a_shorter_time_limit(db, prefix):
+    db.set_policy(prefix, keep_versions=20)
+    db.set_policy(f"{prefix}brief/", keep_for=0.1)
+    db.put(f"{prefix}brief/k", "")
+    db.delete(f"{prefix}brief/k")
+    wait_until(lambda: not [*db.prefix_history(prefix, on_gap=id)], "the entries to age out")
+    assert gaps_of(db, prefix) == [("trimmed", "brief/", True)]
+
+
+@pytest.mark.extended
+def test_prefix_history_reports_each_gap_once_across_pages(db, prefix):
+    db.set_policy(f"{prefix}part/", keep_versions=1)
+    keys = [f"part/{number:04}" for number in range(1_100)]
+    for value in "ab":
+        db.put_many({prefix + key: value for key in keys})
+    assert gaps_of(db, prefix) == [("off", "", True), *(("trimmed", key, False) for key in keys)]
+
+
+def test_concurrent_updates_of_different_settings_are_all_kept(db, address, prefix):
+    def update(name: str) -> None:
+        with kvstore.connect(address, timeout=30) as admin:
+            for value in range(2, 8):
+                admin.update_policy(prefix, **{name: value})
+                assert [getattr(policy, name) for policy in admin.policies()] == [value]
+
+    with ThreadPoolExecutor() as threads:
+        list(threads.map(update, ("keep_versions", "keep_for", "value_bytes_max")))
+    assert db.policies() == [Policy(prefix, 7, 7, 7)]
+
+
+@pytest.mark.parametrize("settings", [{}, {"keep_versions": 0}, {"keep_for": 0}, {"value_bytes_max": -1}])
+def test_invalid_update_changes_no_setting(db, prefix, settings):
+    policy = db.set_policy(prefix, keep_versions=5, keep_for=60, value_bytes_max=9)
+    with pytest.raises(kvstore.BadRequest):
+        db.update_policy(prefix, **settings)
+    assert db.policies() == [policy]

@@ -71,10 +71,66 @@ def test_policy_is_set_listed_and_removed(local: Cli) -> None:
     assert local("history", "c/k").code == 3
 
 
+def test_policy_set_warns_that_history_is_off_and_the_list_of_changes_shows_the_gap(cli: Cli) -> None:
+    assert cli("policy", "set", "gap/", "--keep-versions", "20").err == ""
+    since = checkpoint()
+    listing = ("history", "--prefix", "gap/", "--since", since)
+    complete = cli(*listing)
+    assert (complete.json(), complete.err) == ({"changes": []}, "")
+
+    replaced = cli("policy", "set", "gap/", "--value-bytes-max", "64KiB")
+    assert (replaced.code, replaced.json()["keep_versions"]) == (0, None)
+    assert "warning: History is now off for 'gap/'" in replaced.err
+    updated = cli("policy", "update", "gap/", "--keep-versions", "20")
+    assert (updated.json()["value_bytes_max"], updated.err) == (65_536, "")
+
+    incomplete = cli(*listing)
+    (gap,) = incomplete.json()["gaps"]
+    assert (incomplete.code, gap["reason"], gap["key"], gap["is_prefix"]) == (0, "off", "gap/", True)
+    assert f"changes under 'gap/' up to {gap['until']} may be missing" in incomplete.err
+
+
+def test_policy_commands_warn_of_nested_policies_that_hide_settings(local: Cli) -> None:
+    assert local("policy", "set", "c/", "--keep-versions", "20", "--keep-for", "30d").err == ""
+    assert local("policy", "set", "c/small/", "--value-bytes-max", "1KiB").err == ""
+    hiding = local("policy", "set", "c/db/", "--keep-versions", "20").err
+    assert "keep_for is now off for 'c/db/'. It was 30d in the policy of 'c/'" in hiding
+    assert "keep_versions does not apply to 'c/db/'" in local("policy", "update", "c/", "--keep-versions", "50").err
+
+    nested = local("policy", "update", "c/small/", "--keep-versions", "5").json()
+    assert nested == {"prefix": "c/small/", "keep_versions": 5, "keep_for": "30d", "value_bytes_max": 1024}
+    assert local("policy", "update", "c/small/", "--unset", "keep-for").json() == nested | {"keep_for": None}
+
+
+def test_rollback_warns_that_the_history_of_a_nested_prefix_has_aged_out(local: Cli, client: kvstore.Client) -> None:
+    client.set_policy("c/brief/", keep_for=0.1)
+    client.put("c/brief/k", "old")
+    time = checkpoint()
+    client.delete("c/brief/k")
+    wait_until(lambda: not [*client.history("c/brief/k")], "the entries to age out")
+    assert "the plan may be incomplete" in local("rollback", "--prefix", "c/", "--to", time, "--dry-run").err
+
+
+@pytest.mark.extended
+def test_nodes_that_report_no_gaps_are_not_taken_for_complete_and_reject_an_update(tmp_path: Path) -> None:
+    with MixedCluster(tmp_path, unpack_release("f5cd2a7", tmp_path), "kvstore") as cluster:
+        older = Cli(cluster.endpoints)
+        assert older("policy", "set", "c/", "--keep-versions", "5").code == 0
+        assert [gap["reason"] for gap in older("history", "--prefix", "c/").json()["gaps"]] == ["older-release"]
+        assert "Unsupported feature" in older("policy", "update", "c/", "--keep-for", "1d").err
+
+        cluster.switch_release("n3")
+        assert older("policy", "update", "c/", "--keep-for", "1d").code == 0
+        (policy,) = Cli([cluster.url("n1")])("policy", "list").json()["policies"]
+        assert (policy["keep_versions"], policy["keep_for"]) == (5, "1d")
+
+
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
         ("policy set c/", "Give --keep-versions"),
+        ("policy update c/", "or --unset"),
+        ("policy update c/ --keep-for 1d --unset keep-for", "Give either"),
         ("policy set c/ --keep-for 30", "a number and a unit"),
         ("history c/k --erase", "Add --yes"),
         ("history --prefix c/ --erase", "Add --yes"),

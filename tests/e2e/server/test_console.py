@@ -312,6 +312,7 @@ def test_folder_lists_its_changes_and_says_before_a_delete_whether_it_has_histor
     shown = f"kept/{MARKUP}" + r"\u{202e}"
     expect(changes.locator("td a")).to_have_text([shown, shown, "kept/a"])
     expect(changes.locator("td:nth-child(3)")).to_have_text(["deleted", "written, 5 B", "written, 5 B"])
+    expect(changes).to_contain_text("Keys under shop/: history was off for some or all of them.")
     assert page.locator("main img").count() == 0
     assert page.evaluate("document.documentElement.scrollWidth <= innerWidth")
     click(page, "Delete folder")
@@ -319,6 +320,7 @@ def test_folder_lists_its_changes_and_says_before_a_delete_whether_it_has_histor
     click(page, "Cancel")
     follow(page, "kept/")
     expect(changes.locator("td a").last).to_have_text("a")
+    expect(changes).not_to_contain_text("Changes may be missing")
     click(page, "Delete folder")
     expect(card(page, "Delete 1 key?")).to_contain_text("This folder has history")
     click(page, "Cancel")

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections import defaultdict
 from dataclasses import dataclass, field, replace
-from itertools import pairwise, takewhile
+from itertools import dropwhile, pairwise, takewhile
 from typing import Any, NamedTuple
 
 from tests.specification.model.keys import Keys, Operation
-from tests.specification.model.state import Change, Commit, Policy, Refused, Version
+from tests.specification.model.state import Change, Commit, Policy, Refused, State, Version
 
 KEEP_VERSIONS_MAX = 1_000
 VERSION_LAG_S = 60
@@ -60,6 +60,23 @@ class History(Keys):
                 history.recorded = self.entries(key)
         self.trim()
         return {"prefix": prefix, **vars(policy)}
+
+    def update_policy(self, prefix: str, **settings: Any) -> dict[str, Any]:
+        """Change only the given settings. Setting one history setting takes over the other from the policy in force."""
+        if not settings:
+            raise Refused("BadRequest")
+        policy = self.state.policies.get(prefix, Policy())
+        if (settings.get("keep_versions") or settings.get("keep_for")) and (above := self.state.history_policy(prefix)):
+            policy = replace(above, value_bytes_max=policy.value_bytes_max)
+        if (policy := replace(policy, **settings)) != Policy():
+            return self.set_policy(prefix, policy)
+        self.remove_policy(prefix)
+        return {"prefix": prefix, **vars(policy)}
+
+    def settings_in_force(self, prefix: str) -> set[str]:
+        """Return the names of the settings that are on for a prefix. Setting a policy warns if it turns one off."""
+        policy = replace(self.state.history_policy(prefix) or Policy(), value_bytes_max=self.state.size_limit(prefix))
+        return {name for name, value in vars(policy).items() if value not in (None, float("inf"))}
 
     def remove_policy(self, prefix: str) -> bool:
         self.require("admin", prefix)
@@ -135,6 +152,37 @@ class History(Keys):
         if since:
             entries = [entry for entry in entries if self.dates.get(entry.version, since.time) >= since.time]
         return [entry for entry in entries if not since or entry.commit.index > since.index]
+
+    def _states_since(self, prefix: str, since: Moment | None) -> list[State]:
+        """Without a moment, a listing starts when history was first turned on for any key with the prefix."""
+        if since:
+            return self.states[since.index :]
+
+        def is_off(state: State) -> bool:
+            longer = (other for other in state.policies if other.startswith(prefix))
+            return not any(map(state.history_policy, (prefix, *longer)))
+
+        return [*dropwhile(is_off, self.states)]
+
+    def unlisted_changes(self, prefix: str, since: Moment | None) -> list[Change]:
+        """Return the changes that prefix_history() leaves out. It must report a gap for each."""
+        listed = {entry.version for entry in self.prefix_history(prefix, since)}
+        return [
+            change
+            for before, after in pairwise(self._states_since(prefix, since))
+            for key, change in after.values.items()
+            if key.startswith(prefix) and change != before.values.get(key) and change.version not in listed
+        ]
+
+    def may_have_gap(self, reason: str, key: str, is_prefix: bool, since: Moment | None) -> bool:
+        """Return False if this gap would be a false alarm."""
+        if reason == "off":
+            return not all(state.history_policy(key) for state in self._states_since(key, since) or self.states)
+        if is_prefix:
+            policies = (state.history_policy(key) for state in self.states)
+            after = since.time if since else 0
+            return any(policy and policy.keep_for and after <= self.now - policy.keep_for for policy in policies)
+        return self.histories[key].lost_before > (since.index if since else 0)
 
     def erase_history(self, key: str) -> int:
         """Erase the entries, and return their number. The current value stays."""

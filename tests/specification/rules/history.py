@@ -2,19 +2,31 @@
 
 from __future__ import annotations
 
+import logging
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any
 
 from hypothesis import strategies as st
 
 import kvstore
+from kvstore.cli.common.terminal.progress import showing_client_log
 from tests.specification.comparison import require
 from tests.specification.machine import KEYS, as_datetime, keys, pick, picks, policies, prefixes, step
-from tests.specification.model.history import Moment
-from tests.specification.model.state import Refused
+from tests.specification.model.history import VERSION_LAG_S, Moment
+from tests.specification.model.state import Policy, Refused
 from tests.specification.rules.operations import conditions, if_match, resolve_condition
 from tests.specification.rules.writes import WriteRules
 
 PLANS_PER_STEP = 6
+setting_names = st.lists(st.sampled_from([*vars(Policy())]), max_size=2, unique=True)
+
+
+@contextmanager
+def logged_warnings() -> Iterator[list[str]]:
+    warnings: list[str] = []
+    with showing_client_log(warnings.append, logging.WARNING):
+        yield warnings
 
 
 def has_history(machine: WriteRules) -> bool:
@@ -28,7 +40,16 @@ def had_policy(machine: WriteRules) -> bool:
 class HistoryRules(WriteRules):
     @step("Client.set_policy", when=has_history, prefix=prefixes, settings=policies)
     def set_policy(self, prefix: str, settings: tuple) -> None:
-        self.change_policy(prefix, settings)
+        before = self.model.settings_in_force(prefix)
+        with logged_warnings() as warnings:
+            self.change_policy(prefix, settings)
+        for name in before - self.model.settings_in_force(prefix):
+            require(any(name in warning for warning in warnings), f"set_policy turned {name} off silently", warnings)
+
+    @step("Client.update_policy", when=has_history, prefix=prefixes, settings=policies, names=setting_names)
+    def update_policy(self, prefix: str, settings: tuple, names: list[str]) -> None:
+        given = {name: getattr(Policy(*settings), name) for name in names}
+        self.check(lambda: self.model.update_policy(prefix, **given), self.client.update_policy, prefix, **given)
 
     @step("Client.remove_policy", "Client.policies", when=had_policy, prefix=prefixes)
     def remove_policy(self, prefix: str) -> None:
@@ -47,7 +68,8 @@ class HistoryRules(WriteRules):
     @step("Client.prefix_history", when=had_policy, prefix=prefixes, number=st.none() | picks)
     def prefix_history(self, prefix: str, number: int | None) -> None:
         since = None if number is None else pick(self.moments, number)
-        found = self.call(self.client.prefix_history, prefix, since and as_datetime(since))
+        gaps: list[kvstore.HistoryGap] = []
+        found = self.call(self.client.prefix_history, prefix, since and as_datetime(since), on_gap=gaps.append)
         if not self._has_no_history(prefix, "prefix_history", found):
             expected = [
                 {"key": each.version.key, "version": each.version, "token": each.token}
@@ -55,6 +77,20 @@ class HistoryRules(WriteRules):
                 for each in self.model.prefix_history(prefix, since)
             ]
             self.compare("prefix_history", expected, found)
+            self._check_gaps(prefix, since, gaps)
+
+    def _check_gaps(self, prefix: str, since: Moment | None, gaps: list[kvstore.HistoryGap]) -> None:
+        for change in self.model.unlisted_changes(prefix, since):
+            key, time = change.version.key, change.commit.time - self.store.tolerance_s
+            if self.store.is_cluster and not change.is_recorded:
+                time -= VERSION_LAG_S
+            own = [gap for gap in gaps if gap.key == key or (gap.is_prefix and key.startswith(gap.key))]
+            is_reported = any(gap.until is None or time <= gap.until.timestamp() for gap in own)
+            require(is_reported, "prefix_history leaves out a change without a gap", f"{change} is not in {gaps}")
+        for gap in gaps:
+            is_possible = self.model.may_have_gap(gap.reason, gap.key, gap.is_prefix, since)
+            require(is_possible, f"prefix_history reports a false gap ({gap.reason})", gap)
+            self.seen[f"gap {gap.reason}"] += 1
 
     def _has_no_history(self, prefix: str, what: str, result: Any) -> bool:
         """Return True if the result is NotFound, which it may be only without any history under the prefix."""

@@ -6,18 +6,29 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Annotated, Any
 
-from msgspec import Meta, Struct
+from msgspec import UNSET, Meta, Struct, UnsetType, to_builtins
 
 from kvstore.api.durations import shortest_duration_text
 from kvstore.api.error_mapping import rfc3339
 from kvstore.api.limits import TTL_S_MAX, VALUE_BYTES_CEILING
 from kvstore.api.paths import value_fields
+from kvstore.api.policy_warnings import policy_warnings
 from kvstore.api.validation import invalid_parameter
 from kvstore.cluster.history.policies import TooManyPolicies
 from kvstore.cluster.history.service import HistoryService
+from kvstore.cluster.model.gaps import Gap
 from kvstore.cluster.model.history import Entry
 from kvstore.cluster.model.locks.register import MayBeChanged
-from kvstore.cluster.model.policies import KEEP_VERSIONS_MAX, POLICIES_KEY, POLICIES_MAX, Policy, PolicyTable
+from kvstore.cluster.model.policies import (
+    KEEP_VERSIONS_MAX,
+    NO_POLICY,
+    POLICIES_KEY,
+    POLICIES_MAX,
+    Policy,
+    PolicyChange,
+    PolicyTable,
+    PolicyUpdate,
+)
 from kvstore.cluster.model.timeline import RollbackStep
 from kvstore.cluster.protocol.versions import POLICY_PROTOCOL
 from kvstore.server.auth.permissions import NameRange, Permission
@@ -31,6 +42,7 @@ from kvstore.server.http.responses.response import Response, json_response
 from kvstore.storage.ballot import version_text
 
 BODY_BYTES_MAX = 1_024
+NO_SETTING = "set at least one of keep_versions, keep_for and value_bytes_max"
 REPEAT = "It is safe to repeat the request."
 
 
@@ -55,6 +67,26 @@ class PolicyBody(Struct, forbid_unknown_fields=True):
     ] = None
 
 
+class PolicyUpdateBody(Struct, forbid_unknown_fields=True):
+    """The body of PATCH /v1/policies."""
+
+    keep_versions: Annotated[
+        Annotated[int, Meta(ge=1, le=KEEP_VERSIONS_MAX)] | UnsetType | None,
+        documented("The number of history entries to keep for each key. Null means 1,000 while `keep_for` is set."),
+    ] = UNSET
+    keep_for: Annotated[
+        str | UnsetType | None,
+        documented(
+            "How long to keep an entry after a newer one has replaced it, or null for no time limit.",
+            override={"anyOf": [{"use": "token lifetime"}, {"type": "null"}]},
+        ),
+    ] = UNSET
+    value_bytes_max: Annotated[
+        Annotated[int, Meta(ge=1, le=VALUE_BYTES_CEILING)] | UnsetType | None,
+        documented("The largest value that may be written, or null to remove the limit."),
+    ] = UNSET
+
+
 async def list_policies(context: RequestContext) -> Response:
     with _errors("read"):
         table = PolicyTable.decode(await context.service.cluster.register(POLICIES_KEY).read(context.params.timeout_s))
@@ -65,25 +97,51 @@ async def list_policies(context: RequestContext) -> Response:
 
 async def set_policy(context: RequestContext) -> Response:
     body = await context.read_json(BODY_BYTES_MAX, lambda body: decode_strictly(body, PolicyBody))
-    keep_for_ms = 0 if body.keep_for is None else duration_ms("keep_for", body.keep_for)
-    if body.keep_for is not None and not 0 < keep_for_ms <= 1000 * TTL_S_MAX:
-        raise invalid_parameter("keep_for", "the time must be above 0 and at most ten years")
+    keep_for_ms = _keep_for_ms(body.keep_for)
     if body == PolicyBody():
-        raise invalid_parameter("body", "set at least one of keep_versions, keep_for and value_bytes_max")
+        raise invalid_parameter("body", NO_SETTING)
     policy = Policy(body.keep_versions or (keep_for_ms and KEEP_VERSIONS_MAX), keep_for_ms, body.value_bytes_max or 0)
-    described = _describe_policy(context.params.prefix.encode(), policy)
-    context.audit_entries = [described]
-    await _change_policy(context, policy)
-    return json_response(described)
+    context.audit_entries = [_describe_policy(context.params.prefix.encode(), policy)]
+    return await _store_policy(context, policy)
+
+
+async def update_policy(context: RequestContext) -> Response:
+    body = await context.read_json(BODY_BYTES_MAX, lambda body: decode_strictly(body, PolicyUpdateBody))
+    if body == PolicyUpdateBody():
+        raise invalid_parameter("body", NO_SETTING)
+    update = PolicyUpdate(
+        None if body.keep_versions is UNSET else body.keep_versions or 0,
+        None if body.keep_for is UNSET else _keep_for_ms(body.keep_for),
+        None if body.value_bytes_max is UNSET else body.value_bytes_max or 0,
+    )
+    context.audit_entries = [{"prefix": context.params.prefix, **to_builtins(body)}]
+    return await _store_policy(context, update)
+
+
+def _keep_for_ms(text: str | None) -> int:
+    keep_for_ms = 0 if text is None else duration_ms("keep_for", text)
+    if text is not None and not 0 < keep_for_ms <= 1000 * TTL_S_MAX:
+        raise invalid_parameter("keep_for", "the time must be above 0 and at most ten years")
+    return keep_for_ms
+
+
+async def _store_policy(context: RequestContext, change: Policy | PolicyUpdate) -> Response:
+    prefix = context.params.prefix.encode()
+    before, after = await _change_policy(context, change)
+    described = _describe_policy(prefix, after.by_prefix.get(prefix, NO_POLICY))
+    warnings = policy_warnings(before, after, prefix, change)
+    return json_response(described | ({"warnings": warnings} if warnings else {}))
 
 
 async def remove_policy(context: RequestContext) -> Response:
     await context.read_body(0)
-    return json_response({"removed": await _change_policy(context, None)})
+    before, _ = await _change_policy(context, None)
+    return json_response({"removed": context.params.prefix.encode() in before.by_prefix})
 
 
-async def _change_policy(context: RequestContext, policy: Policy | None) -> bool:
-    """Change the policy of the request's prefix on all members, and return True if the prefix had one."""
+async def _change_policy(context: RequestContext, change: PolicyChange) -> tuple[PolicyTable, PolicyTable]:
+    """Change the policy of the request's prefix on all members, and return the tables before and after."""
+    prefix = context.params.prefix.encode()
     cluster = context.service.cluster
     timeout_s = context.params.timeout_s
     if "\0" in context.params.prefix:
@@ -102,15 +160,15 @@ async def _change_policy(context: RequestContext, policy: Policy | None) -> bool
             )
             raise Problem("quorum-unavailable", f"Member unavailable: {detail}")
         try:
-            had_policy = await policies.change(context.params.prefix.encode(), policy, timeout_s / 2)
+            before, after = await policies.change(prefix, change, timeout_s / 2)
         except TooManyPolicies:
             raise invalid_parameter("prefix", f"the cluster already has {POLICIES_MAX} policies; remove one") from None
     if missing := await policies.announce(timeout_s / 2):
         detail = f"Outcome unknown: the change is stored, but may not be in force yet on {', '.join(missing)}. {REPEAT}"
         raise Problem("outcome-unknown", detail, outcome="unknown")
-    if policy and policy.keep_versions:
-        await cluster.history.cleaner.resume(context.params.prefix.encode(), timeout_s / 4)
-    return had_policy
+    if after.by_prefix.get(prefix, NO_POLICY).keep_versions:
+        await cluster.history.cleaner.resume(prefix, timeout_s / 4)
+    return before, after
 
 
 async def list_entries(context: RequestContext) -> Response:
@@ -146,12 +204,12 @@ async def list_changes(context: RequestContext) -> Response:
         page = await history.changes(params.prefix.encode(), params.at_ms, params.after.encode(), params.timeout_s)
     if page is None:
         raise _no_history()
-    entries, after = page
+    entries, gaps, after = page
     changes = [
         {"key": key.decode(), **_describe_change(entry), "deleted": entry.size is None, "size": entry.size}
         for key, entry in entries
     ]
-    return json_response({"changes": changes} | _next(after))
+    return json_response({"changes": changes, "gaps": [*map(_describe_gap, gaps)]} | _next(after))
 
 
 async def plan_rollback(context: RequestContext) -> Response:
@@ -209,6 +267,11 @@ def _describe_step(step: RollbackStep, now_ms: int) -> dict[str, Any]:
     entry = {} if step.entry is None else {"entry": _describe_entry(step.entry)}
     optional = {"reason": step.reason, "ttl": step.ttl_s(now_ms)}
     return fields | entry | {name: value for name, value in optional.items() if value is not None}
+
+
+def _describe_gap(gap: Gap) -> dict[str, Any]:
+    until = None if gap.until_ms is None else rfc3339(gap.until_ms)
+    return {"reason": gap.reason, "key": gap.key.decode(), "is_prefix": gap.is_prefix, "until": until}
 
 
 def _describe_change(entry: Entry) -> dict[str, Any]:

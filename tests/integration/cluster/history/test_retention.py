@@ -161,7 +161,7 @@ async def test_node_that_missed_a_policy_change_reads_all_entries(missed_change:
 
 
 async def test_node_that_missed_a_policy_change_lists_all_changes(missed_change: tuple[Cluster, Node]) -> None:
-    changes, _ = await missed_change[1].history.changes(b"config/", 0, b"", 5.0)
+    changes, *_ = await missed_change[1].history.changes(b"config/", 0, b"", 5.0)
     assert len(changes) == 3
 
 

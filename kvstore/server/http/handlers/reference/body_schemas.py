@@ -20,7 +20,7 @@ from kvstore.cluster.model.snapshot_entries import SnapshotEntry
 from kvstore.server.http.handlers import membership
 from kvstore.server.http.handlers.batch_parsing import RawBatchBody
 from kvstore.server.http.handlers.copies import MarkBody, SourceRecordBody
-from kvstore.server.http.handlers.history import PolicyBody
+from kvstore.server.http.handlers.history import PolicyBody, PolicyUpdateBody
 from kvstore.server.http.handlers.snapshots import SnapshotPageBody
 from kvstore.server.http.handlers.tokens import NewTokenBody
 from kvstore.server.http.parsing.lock_bodies import AcquireBody, BreakBody, CampaignBody, ProposalBody, RenewBody
@@ -51,6 +51,7 @@ BODY_TYPES: dict[str, Any] = {
     "SnapshotEntry": SnapshotEntry,
     "NewToken": NewTokenBody,
     "NewPolicy": PolicyBody,
+    "PolicyUpdate": PolicyUpdateBody,
     "CopyMark": MarkBody,
     "TokenMark": TokenMark,
     "Mark": Mark,

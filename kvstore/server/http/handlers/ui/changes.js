@@ -7,6 +7,13 @@ import { count, number, size, timestamp } from "./format.js";
 const ROWS_PER_STEP = 50;
 /** More pages are read only on request, so that opening a large folder does not burden the cluster. */
 const PAGES_PER_STEP = 10;
+const GAPS_SHOWN = 5;
+const GAP_CAUSES = {
+  off: "history was off for some or all of them",
+  trimmed: "older entries were trimmed under the limits of a policy",
+  erased: "the history was erased",
+  "older-release": "the node runs an older release, which does not report gaps",
+};
 const PERIODS_MS = { "Any time": 0, "Last 10 minutes": 600_000, "Last hour": 3_600_000, "Last 24 hours": 86_400_000 };
 
 /** Create the list for the keys page. It stays empty if the prefix has neither a policy nor a recorded history. */
@@ -23,7 +30,7 @@ export function recentChanges(prefix, folder) {
   const reload = () => {
     const periodMs = Number(period.value);
     const since = periodMs > 0 && { since: new Date(Date.now() - periodMs).toISOString() };
-    current = { query: { prefix, timeout, ...since }, changes: [], next: "", shown: ROWS_PER_STEP };
+    current = { query: { prefix, timeout, ...since }, changes: [], gaps: new Map(), next: "", shown: ROWS_PER_STEP };
     read(current);
   };
   const read = async (list) => {
@@ -32,6 +39,8 @@ export function recentChanges(prefix, folder) {
       for (let pages = 0; pages < PAGES_PER_STEP && list.next !== undefined && list === current; pages++) {
         const page = await get("/v1/changes", { ...list.query, ...(list.next && { after: list.next }) });
         list.changes = list.changes.concat(page.changes);
+        const gaps = page.gaps ?? [{ reason: "older-release", key: prefix, is_prefix: true, until: null }];
+        for (const gap of gaps) list.gaps.set(JSON.stringify([gap.reason, gap.key, gap.is_prefix]), gap);
         list.next = page.next;
         reveal();
       }
@@ -54,6 +63,7 @@ export function recentChanges(prefix, folder) {
     const unread = p("Only the first keys of the folder were read, so newer changes may be missing.");
     show(
       !isComplete && card("warn", "This list is incomplete", unread, button("Read more keys", () => read(list))),
+      list.gaps.size > 0 && card("warn", "Changes may be missing", ...gapNotes([...list.gaps.values()])),
       rows.length > 0 && table(["Key", "Time", "Change", "Token", "Version"], rows, "changes"),
       isComplete && !rows.length && p("No changes are recorded for this period."),
       rows.length < changes.length && [
@@ -65,6 +75,15 @@ export function recentChanges(prefix, folder) {
 
   reload();
   return region;
+}
+
+function gapNotes(gaps) {
+  const notes = gaps.slice(0, GAPS_SHOWN).map((gap) => {
+    const keys = gap.key ? [gap.is_prefix ? "Keys under " : "The key ", keyName(gap.key)] : ["All keys"];
+    const until = gap.until ? [", up to ", timestamp(gap.until)] : [];
+    return p(...keys, ...until, `: ${GAP_CAUSES[gap.reason] ?? gap.reason}.`);
+  });
+  return gaps.length > GAPS_SHOWN ? [...notes, note(`Showing ${GAPS_SHOWN} of ${count(gaps.length, "gap")}.`)] : notes;
 }
 
 function changeRow(change, folder) {

@@ -101,7 +101,7 @@ async def test_every_route_requires_its_documented_permission(
             assert (await secured_node.request(method, pattern)).status == 200
             continue
         path = pattern.replace("%zz", "app/x") + queries.get(pattern, "")
-        path += "?prefix=app/" if pattern == "/v1/policies" and method in ("PUT", "DELETE") else ""
+        path += "?prefix=app/" if pattern == "/v1/policies" and method in ("PUT", "PATCH", "DELETE") else ""
         path = path.partition("&at=")[0] if method == "DELETE" else path
         grant = required_permission(method, pattern)
         rejected = {"": 401, "not-a-token": 401, new_secret(): 401}
