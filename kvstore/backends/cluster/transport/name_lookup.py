@@ -19,8 +19,6 @@ from kvstore.backends.scheduling.threads import prepare_for_uwsgi_fork
 from kvstore.storage.interruptions import raise_if_interruption
 from kvstore.storage.unpatched import monotonic, unpatched
 
-LOOKUP_FLAGS = 0 if sys.platform == "win32" else socket.AI_ADDRCONFIG
-"""The flags for getaddrinfo(). With AI_ADDRCONFIG, a Windows machine that is offline cannot resolve localhost."""
 POLL_S = 0.0002
 """The first pause of a blocking call that waits for a lookup. The pauses grow by a tenth of the time waited."""
 POLL_S_MAX = 0.02
@@ -69,7 +67,8 @@ class NameLookup:
     def _run(self, getaddrinfo: Callable[..., list[Any]]) -> None:
         result: list[Any] | Exception
         try:
-            result = getaddrinfo(0, socket.SOCK_STREAM, 0, LOOKUP_FLAGS)
+            # AI_ADDRCONFIG would hide 127.0.0.1 or ::1 on a machine whose other interfaces lack that address family.
+            result = getaddrinfo(0, socket.SOCK_STREAM, 0, 0)
         except Exception as error:
             result = error.with_traceback(None)
         self.ended_s = monotonic()
