@@ -191,6 +191,7 @@ def main() -> int:
     gc.set_threshold(GC_THRESHOLD)
     prepare_streams()
     signals.install_signal_handlers()
+    signals.reset_inherited_signals()
     exit_code = run()
     signals.mark_finished(exit_code)
     gc.freeze()  # The process is about to exit. This spares it several collections over all loaded modules.

@@ -76,6 +76,17 @@ def install_signal_handlers() -> None:
             _set_handler(number, _on_signal)
 
 
+def reset_inherited_signals() -> None:
+    """Undo the signal settings of the parent process under which no command can work. Child processes inherit this.
+
+    If SIGCHLD is ignored, the kernel discards the exit codes of child processes. A blocked signal never reaches its
+    handler, so call this function after installing the handlers, and before starting a thread.
+    """
+    if hasattr(signal, "SIGCHLD"):
+        _set_handler(signal.SIGCHLD, signal.SIG_DFL)
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, [*_SIGNALS, signal.SIGCHLD])
+
+
 def _set_handler(number: int, handler: Any) -> None:
     with suppress(ValueError):  # Only the main thread can set signal handlers, and only it gets signals.
         signal.signal(number, handler)
