@@ -22,7 +22,8 @@ from kvstore.storage.interruptions import raise_if_interruption
 File = str | os.PathLike[str]
 T = TypeVar("T")
 
-VARIABLES = {name: f"KVSTORE_{name.upper()}" for name in ("token", "token_file", "ca", "cert", "key")}
+FILE_SETTINGS = ("token_file", "ca", "cert", "key")
+VARIABLES = {name: f"KVSTORE_{name.upper()}" for name in ("token", *FILE_SETTINGS)}
 
 
 def option_names(name: str) -> str:
@@ -58,7 +59,7 @@ class Credentials:
         token = settings.pop("token")
         if not re.fullmatch("[!-~]*", token):
             raise ValueError("Invalid token (KVSTORE_TOKEN or token=): a token is one word of ASCII characters")
-        files = {name: _absolute_path(text) for name, text in settings.items()}
+        files = {name: absolute_path(text) for name, text in settings.items()}
         if file := files["token_file"]:
             file_token = _read_token(file)
             if token and token != file_token:
@@ -175,12 +176,12 @@ def _unquoted(text: str) -> str:
     return strip_quotes(text)
 
 
-def _absolute_path(text: str) -> str:
+def absolute_path(text: str) -> str:
     """Return an absolute path, which stays valid if the program changes its working directory.
 
     Text that names no existing file is returned unchanged, because it may be a secret that was passed by mistake.
     """
-    path = os.path.expanduser(text)
+    path = os.path.expanduser(_unquoted(text))
     return str(Path(path).absolute()) if os.path.exists(path) else text
 
 

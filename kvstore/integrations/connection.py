@@ -8,6 +8,8 @@ from typing import Any
 
 import kvstore
 from kvstore.api import isolation
+from kvstore.backends.credentials import FILE_SETTINGS, VARIABLES, absolute_path
+from kvstore.client.relative_paths import absolute_variables
 
 
 class Connection:
@@ -27,6 +29,11 @@ class Connection:
         self._is_project_setting = is_project_setting
         # Sessions and rate limits need the latest value, even if the nodes default to weak consistency.
         self._options: dict[str, Any] = {"consistency": "strong", **options}
+        for name in FILE_SETTINGS:
+            if options.get(name) is not None:
+                self._options[name] = absolute_path(os.fsdecode(options[name]))
+        self._first_paths = {(name, os.environ[name]): path for name, path in absolute_variables(os.environ).items()}
+        """What the variables' relative paths meant at first. A later client may be created in another directory."""
         self._own_client = None if address is None else kvstore.connect(address, **self._options)
         self._follower = self._connect() if address is None else None
 
@@ -50,4 +57,10 @@ class Connection:
 
     def _connect(self) -> tuple[str, kvstore.Client]:
         """Return the address from the environment and a new client for it. Threads replace the two as one pair."""
-        return isolation.configured_endpoints(os.environ), kvstore.connect(**self._options)
+        address = isolation.configured_endpoints(os.environ)
+        options = dict(self._options)
+        has_token = options.get("token") is not None or os.environ.get(VARIABLES["token"])
+        for name in FILE_SETTINGS:
+            if options.get(name) is None and not (name == "token_file" and has_token):
+                options[name] = self._first_paths.get((VARIABLES[name], os.environ.get(VARIABLES[name], "")))
+        return address, kvstore.connect(self._first_paths.get(("KVSTORE_ENDPOINTS", address)), **options)

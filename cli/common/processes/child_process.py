@@ -30,6 +30,7 @@ from pathlib import Path
 
 from kvstore.api.platforms import IS_POSIX
 from kvstore.cli.common.processes.process_trees import descendants, kill_windows_tree, running_trees
+from kvstore.client.relative_paths import absolute_variables
 from kvstore.tools.local.node_process import die_with_parent_hook
 
 EXIT_NOT_FOUND = 127
@@ -67,7 +68,8 @@ class CommandProcess:
 
         Args:
             command: The program and its arguments.
-            environment: The command's environment variables.
+            environment: The command's environment variables. The paths of a store and of its credentials are made
+                absolute, because the command may change its working directory.
             blocked_signals: The signals that this process has blocked. They are unblocked in the command.
             stdin: The bytes to send to the command's standard input, or None to let it inherit standard input.
 
@@ -81,7 +83,7 @@ class CommandProcess:
             process = await asyncio.create_subprocess_exec(
                 *command,
                 stdin=None if stdin is None else asyncio.subprocess.PIPE,
-                env=environment,
+                env={**environment, **absolute_variables(environment)},
                 # Pass on the descriptors that kvstore inherited. Those that Python opens are not inheritable anyway.
                 close_fds=False,
                 process_group=0 if own_group else None,

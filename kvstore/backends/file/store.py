@@ -88,7 +88,6 @@ class FileStore(LocalStore):
         if os.fsdecode(path) in ("", ":memory:"):
             raise ValueError(f"Invalid path {os.fsdecode(path)!r}: the file backend needs the path of a file on disk.")
         super().__init__(timeout_s)
-        self._path = path
         self._clock = clock or SystemClock()
         self._random = random.Random()
         self._file = SharedFile(path)
@@ -102,7 +101,7 @@ class FileStore(LocalStore):
 
     def __reduce__(self) -> tuple[Any, ...]:
         """Pickle only the absolute path and the timeout, so that another process opens the file for itself."""
-        return partial(FileStore, timeout_s=self.timeout_s), (os.path.abspath(self._path),)
+        return partial(FileStore, timeout_s=self.timeout_s), (self._file.path,)
 
     async def open(self) -> None:
         """Open or create the file now, so that an unusable file is reported before the first operation."""
