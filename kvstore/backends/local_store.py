@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import asyncio
 import secrets
 from abc import ABC, abstractmethod
-from collections.abc import Coroutine, Sequence
+from collections.abc import Sequence
 from typing import Any
 
 from msgspec.structs import replace
@@ -14,6 +13,7 @@ from kvstore import values
 from kvstore.api import validation
 from kvstore.backends import local_ops
 from kvstore.backends.local_ops import BatchItem, ValidatedOp
+from kvstore.backends.scheduling.cleanups import Cleanups
 from kvstore.backends.store import BatchResults, CallOptions
 from kvstore.backends.version_filter import record_in_session
 from kvstore.cluster.model.consistency import Level
@@ -36,17 +36,15 @@ class LocalStore(ABC):
 
     def __init__(self, timeout_s: float) -> None:
         self.timeout_s = timeout_s
-        self._cleanup_tasks: set[asyncio.Task[None]] = set()
+        self.cleanups = Cleanups()
 
     async def open(self) -> None:
-        """Forget the cleanup tasks of an earlier event loop, because the current loop cannot wait for them."""
-        self._cleanup_tasks = set()
+        """Continue to release the locks that an earlier event loop has left behind."""
+        self.cleanups.open()
 
     async def close(self) -> None:
         """Wait until the cleanup after failed or cancelled lock requests has finished."""
-        loop = asyncio.get_running_loop()
-        while unfinished := [task for task in self._cleanup_tasks if task.get_loop() is loop]:
-            await asyncio.wait(unfinished)
+        await self.cleanups.close()
 
     @abstractmethod
     async def read(self, operation: values.Get, options: CallOptions) -> values.Value | None:
@@ -139,13 +137,6 @@ class LocalStore(ABC):
             raise results[0]
         record_in_session(options, results)
         return results
-
-    def _start_cleanup(self, cleanup: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-        """Run `cleanup` in a background task that close() waits for."""
-        task = asyncio.get_running_loop().create_task(cleanup)
-        self._cleanup_tasks.add(task)
-        task.add_done_callback(self._cleanup_tasks.discard)
-        return task
 
     def _timeout_or_default(self, timeout_s: float | None) -> float:
         return self.timeout_s if timeout_s is None else timeout_s

@@ -136,7 +136,8 @@ class Store(Protocol):
 
     The methods raise KvstoreError. They raise ValueError or TypeError only for arguments that no backend accepts.
 
-    A store that offers history and policies also has the method `history_store()`, which history.py describes.
+    A store that offers history and policies also has the method `history_store()`, which history.py describes. A
+    store that releases locks in the background has the attribute `cleanups`, to which its client adds its own releases.
     """
 
     timeout_s: float

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import weakref
+from contextlib import suppress
 from functools import partial
 from typing import Any, Literal, Self, TypeVar, Unpack, cast, overload
 
@@ -39,7 +40,7 @@ from kvstore.client.session import AsyncSession
 from kvstore.client.watches.outage import Outage
 from kvstore.client.watches.watch import AsyncWatch
 from kvstore.client.watches.watched_keys import WatchedKeys
-from kvstore.errors import BadRequest
+from kvstore.errors import BadRequest, KvstoreError
 from kvstore.storage.unpatched import monotonic
 from kvstore.values import Consistency, Data, Decision, Duration, LockInfo, LockInfos, Put
 
@@ -70,8 +71,10 @@ class AsyncClient(AsyncHistory, AsyncBatches, AsyncPrefixes):
         self._clock = clock
         self._pickled_as = partial(AsyncClient, consistency=consistency), (store,)
         self._opening = asyncio.Lock()
-        self._loop = ClientLoop()
+        self._loop = ClientLoop(getattr(store, "cleanups", None))
         self._is_open = False
+        self._needs_closing = False
+        """True once the store has begun to open, even if that call was cancelled."""
         self._is_closed = False
         self._lease_holders: weakref.WeakKeyDictionary[AsyncLeaseHolder, None] = weakref.WeakKeyDictionary()
         self._watches: weakref.WeakKeyDictionary[AsyncWatch, None] = weakref.WeakKeyDictionary()
@@ -99,6 +102,9 @@ class AsyncClient(AsyncHistory, AsyncBatches, AsyncPrefixes):
         registrations = list(self._registrations)
         self._stop_background_work()
         try:
+            if not self._is_closed and self._loop.has_cleanups:
+                with suppress(KvstoreError):  # The cleanups may be left from an earlier event loop.
+                    await self._open_store()
             await self._loop.finish_cleanups()
             for registration in registrations:
                 await wait_until_ended(registration._task)
@@ -109,8 +115,8 @@ class AsyncClient(AsyncHistory, AsyncBatches, AsyncPrefixes):
         finally:
             self._is_closed = True
             self._stop_background_work()  # A lock may have been granted meanwhile.
-        if self._is_open:
-            self._is_open = False
+        if self._needs_closing:
+            self._is_open = self._needs_closing = False
             await self._store.close()
 
     def _close_soon(self) -> None:
@@ -390,9 +396,11 @@ class AsyncClient(AsyncHistory, AsyncBatches, AsyncPrefixes):
             self._loop.bind(loop)
             self._is_open = False
             self._opening = asyncio.Lock()
+            self._loop.start_queued()
         if not self._is_open:
             async with self._opening:
                 if not self._is_open:
+                    self._needs_closing = True
                     await self._store.open()
                     self._is_open = True
         return self._store

@@ -14,11 +14,11 @@ import traceback
 from collections import deque
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
-from itertools import takewhile
 from typing import Any, Protocol, TypeVar
 
+from kvstore.backends.scheduling.cleanups import Cleanups
 from kvstore.backends.scheduling.shutdown import ShutdownGuard
-from kvstore.backends.scheduling.tasks import running_loop, start_background_task
+from kvstore.backends.scheduling.tasks import running_loop
 
 Result = TypeVar("Result")
 Work = Callable[[], Coroutine[Any, Any, Result]]
@@ -37,11 +37,11 @@ class ClientLoop:
 
     _shutdown = ShutdownGuard()
 
-    def __init__(self) -> None:
+    def __init__(self, cleanups: Cleanups | None = None) -> None:
         self._loop: asyncio.AbstractEventLoop | None = None
         self._pid = os.getpid()
         self._queued: deque[Work[None]] = deque()
-        self._cleanups: dict[asyncio.Task[None], None] = {}
+        self.cleanups = cleanups or Cleanups()
 
     def is_bound_to(self, loop: asyncio.AbstractEventLoop | None) -> bool:
         return loop is self._loop
@@ -55,10 +55,14 @@ class ClientLoop:
         """Switch to another event loop. Raise RuntimeError if the previous one is still running."""
         if self.is_running:
             raise RuntimeError("The client is in use on another event loop. Create one client for each running loop.")
-        self._queued = deque()
-        self._cleanups = {}
+        if self._pid != os.getpid():
+            self._queued = deque()
         self._loop = loop
         self._pid = os.getpid()
+
+    @property
+    def has_cleanups(self) -> bool:
+        return self.cleanups.is_pending or (self._pid == os.getpid() and bool(self._queued))
 
     def closes_without_waiting(self, close_soon: Callable[[], None]) -> bool:
         """Call `close_soon` and return True if the calling coroutine cannot wait for the store."""
@@ -71,24 +75,22 @@ class ClientLoop:
         return False
 
     def run_soon(self, cleanup: Work[None]) -> None:
-        """Run a cleanup on the loop, unless the loop is closed or belongs to a parent process. Never block."""
+        """Run a cleanup on the loop, or on the next one if it has ended, but not in a forked child. Never block."""
         if self._loop is not None and self._pid == os.getpid():
             self._queued.append(cleanup)
             with suppress(RuntimeError):  # The loop is closed.
-                self._loop.call_soon_threadsafe(self._start_queued)
+                self._loop.call_soon_threadsafe(self.start_queued)
 
     async def finish_cleanups(self) -> None:
-        """Wait for the cleanups that run_soon() has received. A cleanup waits only for earlier ones."""
+        """Wait for the cleanups, including those that run_soon() has received."""
         if self._loop is asyncio.get_running_loop():
-            self._start_queued()
-            if earlier := list(takewhile(lambda task: task is not asyncio.current_task(), self._cleanups)):
-                await asyncio.wait(earlier)
+            self.start_queued()
+            await self.cleanups.finish()
 
-    def _start_queued(self) -> None:
+    def start_queued(self) -> None:
+        """Start the cleanups that run_soon() has received, if the caller runs on the loop."""
         while self._queued and self._loop is asyncio.get_running_loop():
-            task = start_background_task(self._queued.popleft()(), "kvstore cleanup")
-            self._cleanups[task] = None
-            task.add_done_callback(self._cleanups.pop)
+            self.cleanups.start(self._queued.popleft(), "kvstore cleanup")
 
 
 def _is_coroutine_being_closed() -> bool:

@@ -28,8 +28,9 @@ from kvstore.backends.cluster.encoding import responses
 from kvstore.backends.cluster.encoding.requests import JSON
 from kvstore.backends.cluster.nodes import RELEASE_TIMEOUT_S, AlreadyApplied, Nodes, Request
 from kvstore.backends.cluster.transport.messages import NodeResponse
-from kvstore.backends.orphaned_locks import ACQUIRE_UNKNOWN, RELEASE_UNKNOWN, OrphanedLocks, advising
+from kvstore.backends.orphaned_locks import ACQUIRE_UNKNOWN, RELEASE_UNKNOWN, advising
 from kvstore.backends.scheduling import timers
+from kvstore.backends.scheduling.cleanups import IN_FLIGHT_S, Cleanups
 from kvstore.backends.store import TEMPORARY_ERRORS, WAIT_S_MAX
 from kvstore.errors import KvstoreError, LockHeld, LockLost
 from kvstore.values import LockLease
@@ -43,14 +44,10 @@ log = logging.getLogger("kvstore.client")
 class HttpLocks:
     """Sends the lock requests of one client, and releases locks that were granted to failed or cancelled requests."""
 
-    def __init__(self, nodes: Nodes, *, idempotent: bool) -> None:
+    def __init__(self, nodes: Nodes, cleanups: Cleanups, *, idempotent: bool) -> None:
         self._nodes = nodes
         self._idempotent = idempotent
-        self._orphans = OrphanedLocks()
-
-    async def close(self) -> None:
-        """Wait briefly for the background releases of locks that cancelled requests may hold, and then give up."""
-        await self._orphans.close(RELEASE_TIMEOUT_S)
+        self._cleanups = cleanups
 
     async def acquire(
         self, name: str, *, owner: str, ttl_s: float, wait_s: float, permits: int, timeout_s: float
@@ -101,7 +98,7 @@ class HttpLocks:
             with advising(RELEASE_UNKNOWN):
                 await self._send_release(name, token, timeout_s)
         except TEMPORARY_ERRORS:
-            self._orphans.add(partial(self._try_release, name, token, RELEASE_TIMEOUT_S), has_failed=True)
+            self._cleanups.retry(partial(self._try_release, name, token, RELEASE_TIMEOUT_S))
             raise
 
     async def _send_release(self, name: str, token: str, timeout_s: float) -> None:
@@ -133,14 +130,15 @@ class HttpLocks:
         An acquire request that was combined with other calls into one HTTP request cannot be aborted, so a release may
         overtake it. A token that `may_be_in_flight` is therefore released twice.
         """
-        releases_left = 2 if may_be_in_flight else 1
+        release = partial(self._try_release, name, token, RELEASE_TIMEOUT_S)
 
-        async def release() -> bool:
-            nonlocal releases_left
-            releases_left -= await self._try_release(name, token, RELEASE_TIMEOUT_S)
-            return not releases_left
+        async def release_twice() -> bool:
+            if not await release():
+                return False
+            await timers.sleep(IN_FLIGHT_S)
+            return await release()
 
-        self._orphans.add(release)
+        self._cleanups.keep_trying(release_twice if may_be_in_flight else release)
 
     async def _try_release(self, name: str, token: str, timeout_s: float) -> bool:
         """Release a lock that may have been granted to this lock token. Return False if the release needs a retry."""

@@ -31,6 +31,7 @@ from kvstore.backends.cluster.transport.messages import NodeResponse
 from kvstore.backends.credentials import NO_CREDENTIALS, Credentials
 from kvstore.backends.events import EventBatch
 from kvstore.backends.scheduling import waits
+from kvstore.backends.scheduling.cleanups import Cleanups
 from kvstore.backends.store import TIMEOUT_S, BatchResults, CallOptions, PageCount
 from kvstore.cluster.model.locks.outcomes import BreakResult
 from kvstore.errors import (
@@ -100,6 +101,8 @@ class HttpStore:
         self._routing = routing
         self._may_repeat = may_repeat
         self._idempotent = idempotent and not may_repeat
+        self.cleanups = Cleanups()
+        self._locks = HttpLocks(self._nodes, self.cleanups, idempotent=self._idempotent)
         self._queue_tickets: WeakKeyDictionary[object, tuple[str, int]] = WeakKeyDictionary()
         """For each caller, the key of its last failed compare-and-set, and the node's ticket for the retry.
 
@@ -123,12 +126,12 @@ class HttpStore:
     async def open(self) -> None:
         """Prepare the store for use on the running event loop. Nothing is sent before the first call."""
         self._nodes.open()
-        self._locks = HttpLocks(self._nodes, idempotent=self._idempotent)
+        self.cleanups.open(self._nodes.stop_background_requests)
 
     async def close(self) -> None:
         """Close the connections, after releasing any locks that cancelled requests may have acquired."""
         try:
-            await self._locks.close()
+            await self.cleanups.close()
         finally:
             await self._nodes.close()
 

@@ -6,8 +6,8 @@ import asyncio
 import io
 import math
 import os
-from collections.abc import AsyncGenerator, AsyncIterator, Coroutine, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, suppress
+from collections.abc import AsyncGenerator, Coroutine, Iterator, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, contextmanager, suppress
 from typing import Any, TypeVar
 
 import aiohttp
@@ -220,15 +220,16 @@ class Etcd:
         token = self._token
         request = {"create_request": {**span, "start_revision": after, "prev_kv": True, "fragment": True}}
         try:
-            async with self._handling_errors(member), AsyncExitStack() as stack:
-                opening = stack.enter_async_context(self._post(member, "watch", request))
-                response = await self._while_alive(member, opening)
-                decoder = gateway.WatchDecoder()
-                while (chunk := await self._next_chunk(member, response)) != b"":
-                    changes = decoder.feed(chunk) if chunk else []
-                    if changes or chunk is None or decoder.is_idle:
-                        yield [change for change in changes if change.revision > after]
-                decoder.finish()
+            with self._handling_errors(member):
+                async with AsyncExitStack() as stack:
+                    opening = stack.enter_async_context(self._post(member, "watch", request))
+                    response = await self._while_alive(member, opening)
+                    decoder = gateway.WatchDecoder()
+                    while (chunk := await self._next_chunk(member, response)) != b"":
+                        changes = decoder.feed(chunk) if chunk else []
+                        if changes or chunk is None or decoder.is_idle:
+                            yield [change for change in changes if change.revision > after]
+                    decoder.finish()
         except MessageTooLarge as error:  # The watch can only continue by listing its keys again.
             raise Compacted(error.detail) from error
         except errors.NotAllowed as denied:
@@ -281,10 +282,11 @@ class Etcd:
         member = self._members[0]
         sent_ms = wall_ms()
         try:
-            async with self._handling_errors(member), self._post(member, path, request, needs_leader) as response:
-                date = response.headers.get("Date", "")
-                self.clock_offset_ms = corrected_offset_ms(self.clock_offset_ms, date, sent_ms)
-                result = gateway.decode_response(await response.read())
+            with self._handling_errors(member):
+                async with self._post(member, path, request, needs_leader) as response:
+                    date = response.headers.get("Date", "")
+                    self.clock_offset_ms = corrected_offset_ms(self.clock_offset_ms, date, sent_ms)
+                    result = gateway.decode_response(await response.read())
         except asyncio.CancelledError:
             self._fail_over_from(member)
             raise
@@ -303,8 +305,8 @@ class Etcd:
         body = io.BytesIO(msgspec.json.encode(request))
         return self._http.request(member, "POST", f"/v3/{path}", aiohttp.ClientTimeout(), headers, body, False)
 
-    @asynccontextmanager
-    async def _handling_errors(self, member: str) -> AsyncIterator[None]:
+    @contextmanager
+    def _handling_errors(self, member: str) -> Iterator[None]:
         """Convert a failed etcd request to a client error, and prepare the retry by failing over or logging out."""
         token = self._token
         try:

@@ -141,14 +141,13 @@ class EngineLockWaiter:
             raise outcome
         return outcome
 
-    async def cancel(self) -> None:
+    async def cancel(self, call: EngineCall) -> None:
         """Withdraw a lock request by revoking its leases.
 
         This deletes the request's key from the lock's holders or queue, and makes its commits that are still in flight
-        fail.
+        fail. It takes a new `call`, because it may run on a later event loop than the request.
         """
-        self._call.reset_deadline()
-        await map_concurrently(partial(self._call.retry, self._engine.revoke), self._leases)
+        await map_concurrently(partial(call.retry, call.engine.revoke), self._leases)
 
     @property
     def _remaining_s(self) -> float:

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import secrets
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager
+from collections.abc import AsyncGenerator, Sequence
+from contextlib import AsyncExitStack
 from copy import copy
 from functools import partial
 from itertools import zip_longest
@@ -41,8 +41,9 @@ from kvstore.backends.events import EventBatch
 from kvstore.backends.list_cursor import ListCursor
 from kvstore.backends.local_ops import BatchItem, ValidatedOp
 from kvstore.backends.local_store import LocalStore
-from kvstore.backends.orphaned_locks import ACQUIRE_UNKNOWN, RELEASE_UNKNOWN, OrphanedLocks, advising
+from kvstore.backends.orphaned_locks import ACQUIRE_UNKNOWN, RELEASE_UNKNOWN, advising, try_release
 from kvstore.backends.scheduling import timers
+from kvstore.backends.scheduling.tasks import wait_until_ended
 from kvstore.backends.store import TEMPORARY_ERRORS, BatchResults, CallOptions, PageCount
 from kvstore.backends.version_filter import VersionFilter
 from kvstore.cluster.model.consistency import Level
@@ -87,23 +88,23 @@ class EngineStore(LocalStore):
 
     async def open(self) -> None:
         """Create the engine object on the running event loop. Nothing is sent until the first call."""
-        await super().open()
         self._engine = self._engine_factory(self._address)
         self._leases = LeaseCache()
         self._layout_version = LayoutVersion()
-        self._orphans = OrphanedLocks()
         self._loop = asyncio.get_running_loop()
         self._key_locks: WeakValueDictionary[bytes, asyncio.Lock] = WeakValueDictionary()
         self._was_reached = False
         """True once a lock request has reached the engine. A later failure is then an outage, not a wrong address."""
+        await super().open()
 
     async def close(self) -> None:
         """Close the connections to the engine, after all cancelled lock requests have left their queues."""
         if self._engine is None or self._loop is not asyncio.get_running_loop():
             return
-        await super().close()
-        await self._orphans.close()
-        await self._engine.close()
+        try:
+            await super().close()
+        finally:
+            await self._engine.close()
 
     # -- keys and values -------------------------------------------------------------------------------------------
 
@@ -212,7 +213,7 @@ class EngineStore(LocalStore):
             level = Level.STRONG if needs_strong else self._consistency_level(options)
             transaction = OptimisticTransaction(call, self._leases, [operations], level, record)
             contended_keys = {key for key, edit, _ in operations if edit.writes and not is_blind(edit)}
-            async with self._lock_keys(call, contended_keys):
+            async with await self._lock_keys(call, contended_keys):
                 return await transaction.run()
         except (errors.TooLarge, errors.Unsupported):  # The first call may have met other limits of the engine.
             if record is None or not record.has_caller_key or (found := await call.read_cell(record.key)) is None:
@@ -261,8 +262,7 @@ class EngineStore(LocalStore):
             self._leases.invalidate()
         return record.results(found)
 
-    @asynccontextmanager
-    async def _lock_keys(self, call: EngineCall, keys: set[bytes]) -> AsyncIterator[None]:
+    async def _lock_keys(self, call: EngineCall, keys: set[bytes]) -> AsyncExitStack:
         """Make this client's calls on the same keys run one at a time, so that their commits do not conflict."""
         async with AsyncExitStack() as stack:
             try:
@@ -271,7 +271,7 @@ class EngineStore(LocalStore):
                         await stack.enter_async_context(self._key_locks.setdefault(key, asyncio.Lock()))
             except TimeoutError:
                 raise contention_error() from None
-            yield
+            return stack.pop_all()
 
     # -- locks -----------------------------------------------------------------------------------------------------
 
@@ -281,16 +281,12 @@ class EngineStore(LocalStore):
             with advising(ACQUIRE_UNKNOWN):
                 return await waiter.acquire()
         except BaseException as error:
-            cleanup = self._start_cleanup(self._withdraw(waiter))
+            cleanup = self.cleanups.keep_trying(partial(try_release, lambda: waiter.cancel(self._call(timeout_s))))
             if isinstance(error, errors.LockHeld):
-                await asyncio.wait([cleanup])
+                await wait_until_ended(cleanup)
             raise
         finally:
             self._was_reached |= waiter.was_reached
-
-    async def _withdraw(self, waiter: locks.EngineLockWaiter) -> None:
-        if not await _try_once(waiter.cancel):
-            self._orphans.add(partial(_try_once, waiter.cancel), has_failed=True)
 
     async def renew(self, name: str, token: str, *, timeout_s: float | None) -> None:
         """Restart the lease of a held lock. Raise LockLost if the caller's lock token no longer holds it."""
@@ -307,7 +303,7 @@ class EngineStore(LocalStore):
             with advising(RELEASE_UNKNOWN):
                 await self._release(name, token, timeout_s)
         except TEMPORARY_ERRORS:
-            self._orphans.add(partial(_try_once, partial(self._release, name, token, None)), has_failed=True)
+            self.cleanups.retry(partial(try_release, partial(self._release, name, token, None)))
             raise
 
     async def _release(self, name: str, token: str, timeout_s: float | None) -> None:
@@ -374,15 +370,6 @@ class EngineStore(LocalStore):
 
 def _fingerprints(operations: Sequence[ValidatedOp]) -> Fingerprints:
     return Fingerprints(local_ops.fingerprint(operations), legacy.engine_steps(operations))
-
-
-async def _try_once(release: Callable[[], Awaitable[None]]) -> bool:
-    """Make one attempt to give up a lock or a place in its queue. Return False if a later attempt may succeed."""
-    try:
-        await release()
-    except errors.KvstoreError as error:
-        return not isinstance(error, TEMPORARY_ERRORS)
-    return True
 
 
 async def _holder_lease(call: EngineCall, name: str, token: str) -> int:

@@ -7,7 +7,6 @@ so even a hundred waiters hardly slow down the holder.
 from __future__ import annotations
 
 import random
-from contextlib import suppress
 
 from kvstore.api.error_mapping import lock_held_error
 from kvstore.backends.file.register import LockRegister
@@ -15,7 +14,6 @@ from kvstore.backends.scheduling import timers
 from kvstore.cluster.model.locks.lock import RegisterLock
 from kvstore.cluster.model.locks.register import NotChanged, RegisterError
 from kvstore.cluster.model.locks.state import LockGrant, LockRequest, LockState, after_acquire
-from kvstore.storage.engine import StorageError
 from kvstore.storage.shared_file.errors import FileBusy
 
 FIRST_PAUSE_S = 0.005
@@ -63,15 +61,18 @@ class FileLockWaiter:
             await self._poll_until_ready(timeout_s)
             may_try_at_once = True
 
-    async def cancel(self, timeout_s: float) -> None:
-        """Leave the queue, and release the lock in case it was granted.
+    async def cancel(self, timeout_s: float) -> bool:
+        """Leave the queue, and release the lock in case it was granted. Return False if the file was busy.
 
-        A failure is ignored, because a silent waiter is soon removed from the queue and a grant expires with its lease.
+        Any other failure is ignored, because a silent waiter is soon removed from the queue and a lease expires.
         """
         self._register.contender = None
         self._register.leaving_token = self._request.token
-        with suppress(RegisterError, StorageError):
+        try:
             await self._lock.release(self._request.token, timeout_s)
+        except RegisterError as error:
+            return not isinstance(error.reason, FileBusy)
+        return True
 
     async def _poll_until_ready(self, timeout_s: float) -> None:
         while not self._is_ready() and (remaining_s := self._remaining_s()) > 0:

@@ -295,7 +295,7 @@ class FileStore(LocalStore):
                 return await waiter.acquire(call.timeout_s)
         except BaseException as error:
             if wait_s > 0 or not isinstance(error, LockHeld):
-                self._start_cleanup(waiter.cancel(CLEANUP_TIMEOUT_S))
+                self.cleanups.keep_trying(partial(waiter.cancel, CLEANUP_TIMEOUT_S))
             raise
 
     async def renew(self, name: str, token: str, *, timeout_s: float | None) -> None:

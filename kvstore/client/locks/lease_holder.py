@@ -23,9 +23,9 @@ from functools import partial
 from typing import Any, Self, TypeVar
 
 from kvstore.backends.scheduling import timers
-from kvstore.backends.scheduling.tasks import ignore_error, start_background_task, wait_until_ended
+from kvstore.backends.scheduling.tasks import wait_until_ended
 from kvstore.backends.store import TEMPORARY_ERRORS, WAIT_S_MAX, Store, StoreOpener
-from kvstore.client.client_loop import ClientLoop
+from kvstore.client.client_loop import ClientLoop, Work
 from kvstore.client.locks.lease_renewer import Clock, LeaseRenewer
 from kvstore.errors import KvstoreError, LockLost
 from kvstore.storage.unpatched import monotonic
@@ -236,7 +236,7 @@ class AsyncLeaseHolder:
                 store = await self._open_store()
                 await self._wait_for_release()
                 if lost is not None and not lost.is_refused and not lost.is_inherited:
-                    await self._discard(store, lost.lease)  # The store may still consider the old lease valid.
+                    await self._discard_in_background(lost.lease)  # The store may still consider the old lease valid.
                 acquisition.renewer = await self._wait_for_grant(store)
         except BaseException as error:
             if self._current is acquisition:
@@ -287,7 +287,7 @@ class AsyncLeaseHolder:
                 if (wait_s := end_s - self._clock()) <= 0:
                     raise
             except BaseException:
-                await self._in_background(self._discard(store, lease))
+                await self._discard_in_background(lease)
                 raise
 
     async def _confirm(self, store: Store, lease: LockLease, end_s: float) -> LeaseRenewer:
@@ -349,12 +349,16 @@ class AsyncLeaseHolder:
                 raise renewer.lost_error()
 
     async def _release_unattended(self, renewer: LeaseRenewer) -> None:
+        task = self._releasing = asyncio.current_task()
         try:
-            await self._in_background(self._send_release(renewer))
+            await self._send_release(renewer)
         except LockLost:
             pass
         except KvstoreError as error:
             self._warn_unreleased(error)
+        finally:
+            if self._releasing is task:
+                self._releasing = None
 
     def _warn_unreleased(self, error: KvstoreError) -> None:
         log.warning("could not release the lock %r; it becomes free when its lease expires: %s", self.name, error)
@@ -364,7 +368,7 @@ class AsyncLeaseHolder:
         if (renewer := self._renewer) is not None:
             self._current = None
             renewer.stop()
-            await self._in_background(self._send_release(renewer))
+            await self._in_background(partial(self._send_release, renewer))
         elif self._releasing is not None:
             await self._result_of(self._releasing)
 
@@ -378,23 +382,26 @@ class AsyncLeaseHolder:
                 store = await self._open_store()
                 await store.release(self.name, renewer.lease.token, timeout_s=min(renewer.left_s, store.timeout_s))
             elif not renewer.is_refused:  # After an outage, the store would count the lease from its beginning again.
-                await self._discard(await self._open_store(), renewer.lease)
+                await self._discard(renewer.lease)
         except RuntimeError as error:  # The client is closed, or the program is exiting and cannot start a thread.
             log.info("the lock %r becomes free when its lease expires: %s", self.name, error)
         if not was_held:
             raise renewer.lost_error()
 
-    async def _discard(self, store: Store, lease: LockLease) -> None:
+    async def _discard(self, lease: LockLease) -> None:
         """Try to release a lock that will not be used. A failure is only logged, because the lease expires anyway."""
         try:
-            await store.release(self.name, lease.token, timeout_s=DISCARD_TIMEOUT_S)
+            await (await self._open_store()).release(self.name, lease.token, timeout_s=DISCARD_TIMEOUT_S)
         except KvstoreError as error:
             log.info("could not release an unused grant of the lock %r; its lease will expire: %s", self.name, error)
 
-    async def _in_background(self, release: Coroutine[Any, Any, None]) -> None:
-        """Run a release in a task of its own, so that cancelling the caller does not cancel it."""
-        task = self._releasing = start_background_task(release, f"release of {self.name}")
-        task.add_done_callback(ignore_error)
+    async def _discard_in_background(self, lease: LockLease) -> None:
+        with suppress(RuntimeError):  # The client is closed.
+            await self._in_background(partial(self._discard, lease))
+
+    async def _in_background(self, release: Work[None]) -> None:
+        """Run a release in a task of its own, so that it outlives a cancelled caller and the end of the event loop."""
+        task = self._releasing = self._client_loop.cleanups.start(release, f"release of {self.name}")
         await self._result_of(task)
 
     async def _result_of(self, task: asyncio.Task[None]) -> None:

@@ -5,45 +5,18 @@ from __future__ import annotations
 import asyncio
 import itertools
 import math
-import types
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
 import kvstore
 from kvstore.backends.cluster import locks as http_locks
+from tests.support.cancellation import cancelled_at
 from tests.support.client_helpers import wait_for_waiters
 from tests.support.lock_waiters import until
 
 LONG_TTL = 3_600
 """A lease that outlasts every test, so that a leaked grant cannot go unnoticed by expiring."""
-
-
-@types.coroutine
-def cancelled_at(coroutine, point, *, when_ready, reached):
-    """Run the coroutine, and cancel its task at the suspension with this number.
-
-    With `when_ready`, the cancellation arrives after the awaited result is ready and before the task has seen it.
-    """
-    task = asyncio.current_task()
-    resume = coroutine.send
-    argument = None
-    for number in itertools.count():
-        try:
-            awaited = resume(argument)
-        except StopIteration:
-            return
-        if number == point:
-            reached.append(point)
-            if when_ready and awaited is not None:
-                awaited.add_done_callback(lambda _: task.cancel())
-            else:
-                task.cancel()
-        try:
-            resume, argument = coroutine.send, (yield awaited)
-        except asyncio.CancelledError as error:
-            resume = coroutine.throw
-            argument = error
 
 
 async def acquire_renew_release(lock):

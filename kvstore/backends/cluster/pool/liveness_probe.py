@@ -94,6 +94,7 @@ class LivenessProbe:
         """The probes that are in progress on the event loop."""
         self._latest: dict[tuple[str, bool], tuple[float, waits.Task[KvstoreError | None]]] = {}
         """The latest of them for each endpoint and kind, and until when other requests may share it."""
+        self._waiting_calls = 0
         self._is_closed = False
 
     def open(self, loop: asyncio.AbstractEventLoop) -> None:
@@ -107,6 +108,11 @@ class LivenessProbe:
         """Cancel the probes in progress and start no new ones, even if requests are waiting for them."""
         self._is_closed = True
         await waits.stop(list(self._running))
+
+    async def stop_unused_probes(self) -> None:
+        """Cancel the probes in progress, unless a call is waiting for one."""
+        if not self._waiting_calls:
+            await waits.stop(list(self._running))
 
     def require_open(self) -> None:
         """Raise RuntimeError if the client is closed."""
@@ -138,7 +144,7 @@ class LivenessProbe:
         probe = self._start_probe(
             endpoint, True, partial(self._run_probe, endpoint, min(response_s, timeout_s), timeout_s)
         )
-        return await _problem_found_by(probe, timeout_s + RESULT_WAIT_S)
+        return await self._problem_found_by(probe, timeout_s + RESULT_WAIT_S)
 
     async def check(self, endpoint: str, on_suspect: Callable[[], None] | None = None) -> KvstoreError | None:
         """Like probe(), but give the node only as long as it usually needs. A node that has just responded is alive.
@@ -157,7 +163,7 @@ class LivenessProbe:
             if not probe.done() and self._now_s() < late_s:  # After late_s, the client itself was too busy.
                 on_suspect()
                 break
-        return await _problem_found_by(probe, math.inf)
+        return await self._problem_found_by(probe, math.inf)
 
     async def while_responsive(
         self,
@@ -227,12 +233,15 @@ class LivenessProbe:
             self.note_response(endpoint, took_s)
         return error
 
-
-async def _problem_found_by(probe: waits.Task[KvstoreError | None], timeout_s: float) -> KvstoreError | None:
-    await waits.wait([probe], timeout_s)
-    if not probe.done():
-        return NoNodeReachable("connection timeout")
-    if probe.cancelled():
-        raise RuntimeError("this client is closed")
-    error = probe.result()  # Several requests may share it, so each gets an error of its own.
-    return error and NoNodeReachable(error.detail, **error.fields)
+    async def _problem_found_by(self, probe: waits.Task[KvstoreError | None], timeout_s: float) -> KvstoreError | None:
+        self._waiting_calls += 1
+        try:
+            await waits.wait([probe], timeout_s)
+        finally:
+            self._waiting_calls -= 1
+        if not probe.done():
+            return NoNodeReachable("connection timeout")
+        if probe.cancelled():
+            raise RuntimeError("this client is closed")
+        error = probe.result()  # Several requests may share it, so each gets an error of its own.
+        return error and NoNodeReachable(error.detail, **error.fields)

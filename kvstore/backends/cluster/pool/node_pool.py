@@ -194,6 +194,13 @@ class NodePool:
             await self.liveness.close()
         await self.connections.close()
 
+    async def stop_background_requests(self) -> None:
+        """End the requests and connection attempts that no call waits for, because the event loop is about to close."""
+        if self._router is not None:
+            await self._router.stop_refresh()
+        await self.liveness.stop_unused_probes()
+        await self.pipeline.stop_unused_connecting()
+
     def endpoint_at(self, address: str) -> str:
         """Return the URL for a HOST:PORT that a node advertised. The URL uses TLS if any configured endpoint does."""
         uses_tls = any(endpoint.startswith("https:") for endpoint in self._configured)

@@ -119,6 +119,10 @@ class Router:
     async def close(self) -> None:
         """Stop refreshing the routing table, and cancel a refresh that is in progress."""
         self._next_refresh_s = float("inf")
+        await self.stop_refresh()
+
+    async def stop_refresh(self) -> None:
+        """Cancel a refresh that is in progress, and start no other until open() is called."""
         self._is_closed = True
         if self._refresh_task is not None:
             await waits.stop([self._refresh_task])

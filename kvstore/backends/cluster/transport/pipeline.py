@@ -22,7 +22,7 @@ from kvstore.backends.cluster.transport.pipeline_connection import PipelineConne
 from kvstore.backends.cluster.transport.small_client import SLOW_S, OnResponse, SmallClient
 from kvstore.backends.cluster.transport.sockets import IDLE_TIMEOUT_S, new_keepalive_socket
 from kvstore.backends.credentials import Credentials
-from kvstore.backends.scheduling import timers
+from kvstore.backends.scheduling import timers, waits
 from kvstore.errors import KvstoreError, NoNodeReachable
 
 SHARED_CALLS_MAX = 32
@@ -91,6 +91,10 @@ class Pipeline(SmallClient[PipelineConnection]):
             resolve_all(exchanges, Pending.NOT_SENT)
         for connection in [*self._busy, *(connection for idle in self._idle.values() for connection in idle)]:
             connection.close("the client was closed")
+
+    async def stop_unused_connecting(self) -> None:
+        """Cancel the connection attempts that no call waits for."""
+        await waits.stop([task for task, calls in self._connecting.items() if all(c.result.done() for c in calls)])
 
     def release(self, connection: PipelineConnection, *, is_reusable: bool) -> None:
         """Return a connection to the pool after its request has finished, or forget the connection if it is closed."""
