@@ -82,7 +82,7 @@ def reset_inherited_signals() -> None:
     If SIGCHLD is ignored, the kernel discards the exit codes of child processes. A blocked signal never reaches its
     handler, so call this function after installing the handlers, and before starting a thread.
     """
-    if hasattr(signal, "SIGCHLD"):
+    if hasattr(signal, "pthread_sigmask"):  # Windows has neither a signal mask nor SIGCHLD.
         _set_handler(signal.SIGCHLD, signal.SIG_DFL)
         signal.pthread_sigmask(signal.SIG_UNBLOCK, [*_SIGNALS, signal.SIGCHLD])
 
