@@ -6,6 +6,7 @@ import json
 import os
 import subprocess
 import sys
+from collections.abc import Sequence
 from contextlib import closing
 from pathlib import Path
 from typing import cast
@@ -21,8 +22,8 @@ from tests.support.requirements import cannot_run
 class MixedCluster(ClusterHarness):
     """A cluster in which the nodes named in `old` start from the source of an older release. At first, all nodes do."""
 
-    def __init__(self, directory: Path, source: Path, module: str = "cli") -> None:
-        super().__init__(directory)
+    def __init__(self, directory: Path, source: Path, module: str = "cli", flags: Sequence[str] = ()) -> None:
+        super().__init__(directory, flags=flags)
         self._source = source
         self._module = module
         self.old = set(self.names)
