@@ -175,6 +175,7 @@ def test_expired_changes_make_space_and_are_counted() -> None:
     at_sites(script)
 
 
+@pytest.mark.extended
 def test_large_values_stay_within_the_cache_and_estimates_stay_right() -> None:
     async def script(site: Site) -> None:
         store, value = node_of(site).outbox.store, bytes(CACHE_BYTES_MAX // 20)

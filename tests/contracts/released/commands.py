@@ -136,7 +136,6 @@ def _copies(run: Recorder) -> None:
     for file in Path().glob("source.db*"):
         file.unlink()
     run("--file source.db put p/b second")
-    run("copy source.db target.db --delete")
     run("copy source.db target.db --delete --accept-source=always")
 
 

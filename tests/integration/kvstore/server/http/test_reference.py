@@ -68,7 +68,7 @@ def test_every_json_request_body_has_a_generated_schema() -> None:
     contents = [operation["requestBody"]["content"] for operation in operations if "requestBody" in operation]
     refs = {content["application/json"]["schema"]["$ref"] for content in contents if "application/json" in content}
 
-    nested = {"Operation", "Comparison", "TxnOperation", "Call", "SnapshotEntry"}
+    nested = {"Operation", "Comparison", "TxnOperation", "Call", "SnapshotEntry", "Mark", "TokenMark"}
     assert {ref.rpartition("/")[2] for ref in refs} == BODY_TYPES.keys() - nested
 
 
