@@ -181,7 +181,8 @@ def evaluate(operations: Iterable[AtomicOperation], base: Record | None, version
     for index, operation in enumerate(operations):
         after = _check_conditions(operation, record) or _apply_action(operation, record, version)
         if not isinstance(after, Record):
-            return OperationFailed(index, after)
+            # A version that an earlier operation of the list has written will never exist.
+            return OperationFailed(index, replace(after, version=live_version(base)) if index else after)
         results.append(_result(operation, record, after))
         record = after if operation.fence is None else after.with_fences({operation.fence.lock: operation.fence.number})
     return Evaluated(record, results)

@@ -21,7 +21,7 @@ from kvstore.api.idempotency import fingerprints, legacy_messages
 from kvstore.api.operations import Operands, spec_of, spec_of_action
 from kvstore.backends.arguments import integers_of, to_bytes, ttl_seconds
 from kvstore.cluster.model import operations as edits
-from kvstore.cluster.model.changes import LOWEST_BALLOT, highest_fence_seen
+from kvstore.cluster.model.changes import LOWEST_BALLOT, highest_fence_seen, live_version
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.keys import KEY_BYTES_MAX
 from kvstore.cluster.model.locks import vote
@@ -215,7 +215,7 @@ def evaluate(
     for operation in operations:
         key, edit, location = operation
         base = changed.get(key) or cached.get(key) or view.record(key)
-        result, record = evaluate_operation(key, edit, base, view, verb)
+        result, record = evaluate_operation(key, edit, base, view, verb, is_uncommitted=key in changed)
         if isinstance(result, KvstoreError):
             return [_with_location(result, location)], {}
         if record is not None:
@@ -228,19 +228,28 @@ def evaluate(
 
 
 def evaluate_operation(
-    key: bytes, edit: edits.AtomicOperation, base: Record | None, view: ReadView, verb: str
+    key: bytes,
+    edit: edits.AtomicOperation,
+    base: Record | None,
+    view: ReadView,
+    verb: str,
+    *,
+    is_uncommitted: bool = False,
 ) -> tuple[Any, Record | None]:
     """Evaluate one operation against the key's current record, `base`.
 
     Return the result or the error of the operation, and the record to write, which is None if nothing changes. `verb`
-    is "read" or "written", for the error message.
+    is "read" or "written", for the error message. If `base` `is_uncommitted`, an error names the stored version.
     """
     base = base or _ABSENT
     if edit.fence and (error := _check_fence_granted(view.lock(edit.fence.lock), base, edit.fence, verb)):
         return error, None
     evaluated = edits.evaluate([replace(edit, now_ms=view.now_ms)], base, view.version)
     if isinstance(evaluated, edits.OperationFailed):
-        return operation_error(edit, evaluated.reason, verb), None
+        reason = evaluated.reason
+        if is_uncommitted:
+            reason = replace(reason, version=live_version(view.record(key)))
+        return operation_error(edit, reason, verb), None
     result = None if edit.action is None else _to_result(key.decode(), edit.action, evaluated.results[0], view)
     return result, None if evaluated.record == base else evaluated.record
 
