@@ -1,4 +1,5 @@
-"""The executable specification: a reference model of the public API, and a state machine that compares stores with it.
+"""A reference model of the public API, and a state machine that compares the stores with it.
 
-Start with model/. docs/design/verification.md explains how to run the machine.
+model/ says what the manual promises. rules/ has one module of calls for each subject, machine.py runs them, and stores/
+starts the product in virtual time. mutants/ has the faults that all this must catch. See docs/design/verification.md.
 """

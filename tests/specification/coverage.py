@@ -7,10 +7,11 @@ import sys
 from collections.abc import Iterator
 
 import kvstore
-from tests.specification.machines import AREAS, rules_of
+from tests.specification.machine import rules_of
+from tests.specification.machines import AREAS, machine_class
 
 CLASSES = ("Client", "Session", "Lock", "Election", "Registration", "Watch")
-"""The rules call the asynchronous form of each class, which the synchronous form wraps."""
+"""The rules call the synchronous and the asynchronous form of each class."""
 _SHARED_LEASE_METHODS = {
     "take": "acquire() and campaign() are its public names.",
     "give_back": "release() and resign() are its public names.",
@@ -35,13 +36,11 @@ def public_methods() -> set[str]:
     }
 
 
-def rules(area: str = "everything") -> dict[str, tuple[str, ...]]:
-    """Return the methods that each rule says it calls. A full run checks that it does."""
-    return {name: rule.methods for part in AREAS[area] for name, rule in rules_of(part).items()}
-
-
 def omissions() -> Iterator[str]:
-    public, covered = public_methods(), {method for methods in rules().values() for method in methods}
+    public, covered = (
+        public_methods(),
+        {method for area in AREAS for rule in rules_of(machine_class(area)).values() for method in rule.methods},
+    )
     for method in sorted(public - covered - REASONS.keys()):
         yield f"tests/specification: {method}() has no rule. Add one in rules/, or a reason in coverage.py."
     for method in sorted((covered | REASONS.keys()) - public):

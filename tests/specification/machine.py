@@ -1,197 +1,274 @@
-"""The core of the state machine: it runs one step on the store and on the model, and then compares their contents."""
+"""The core of the state machine: it runs one step on the store and on the model, and then compares their contents.
+
+A step is the name of a rule and a seed. The rule draws its arguments from that seed and from the model's state, so it
+can aim at a case that matters. Every step also draws its caller: an access token, a kind of client and a first node.
+"""
 
 from __future__ import annotations
 
 import inspect
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, field
 from datetime import UTC, datetime
-from functools import wraps
-from typing import Any, ClassVar
-
-from hypothesis import strategies as st
-from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition, rule
+from typing import Any, NamedTuple
 
 import kvstore
 from tests.specification import comparison
-from tests.specification.comparison import Mismatch, require
-from tests.specification.model.history import Moment
-from tests.specification.model.locks import Model
-from tests.specification.model.state import Change, Policy, Refused
+from tests.specification.comparison import Mismatch, require, shortened
+from tests.specification.model.state import Moment, Refused, Undecided
+from tests.specification.model.store import Model
+from tests.specification.stores import sizes
+from tests.specification.stores.environments import CommandResult
 from tests.specification.stores.targets import Target
+from tests.specification.world import KEYS, Dice
 
-KEYS = ("a/1", "a/b/2", "ç é")
-PREFIXES = ("", "a/", "a/b/")
-"""There are few keys, and the prefixes are nested, so that features collide."""
-
-keys = st.sampled_from(KEYS)
-prefixes = st.sampled_from(PREFIXES)
-picks = st.integers(0, 11)
-"""Selects one of the things that exist when a step runs. With such plain arguments, steps can be replayed."""
-policies = st.tuples(st.sampled_from([20, 2, 3, 1, None]), st.sampled_from([None, 4.0]), st.sampled_from([None, 2]))
-first_policies = st.lists(st.tuples(prefixes, policies), max_size=2)
-
-REPEATS_MAX = 3
-"""Further repetitions of a step are skipped. The first example of Hypothesis consists of nothing else."""
-
-Step = tuple[str, dict[str, Any]]
+TOKEN_SHARE = 0.35
+SYNC_SHARE = 0.5
+EXIT_CODES = {"NotAllowed": 7, "NotFound": 3, "BadRequest": 2, "ConditionFailed": 4}
+"""The exit code of a command for each class of error."""
 
 
-def pick(items: Any, number: int) -> Any:
-    """Select an item, counting from the newest."""
-    items = list(items)
-    return items[-1 - number % len(items)]
+class Step(NamedTuple):
+    rule: str
+    seed: int
 
 
-def step(*methods: str, when: Callable[[Any], object] = lambda _: True, **strategies: Any) -> Callable[..., Any]:
+@dataclass(frozen=True)
+class Rule:
+    body: Callable[[Any], None]
+    methods: tuple[str, ...]
+    """The public methods that it calls. A rule without any runs commands, or acts on the store from outside."""
+    when: Callable[[Any], object]
+    weight: float
+    has_caller: bool
+
+
+def step(
+    *methods: str, when: Callable[[Any], object] = lambda _: True, weight: float = 1.0, has_caller: bool = True
+) -> Callable[[Any], Any]:
     """Declare a rule that calls these public methods, and that applies only `when` its condition holds."""
 
-    def decorate(body: Callable[..., None]) -> Any:
-        @wraps(body)
-        def run(machine: Machine, **arguments: Any) -> None:
-            if when(machine):
-                machine.run_step(body, arguments)
-
-        run.methods, run.strategies = methods, strategies
-        return precondition(lambda machine: machine.failure or bool(when(machine)))(rule(**strategies)(run))
+    def decorate(body: Any) -> Any:
+        body.rule = Rule(body, methods, when, weight, has_caller)
+        return body
 
     return decorate
 
 
-class Machine(RuleBasedStateMachine):
-    target_class: ClassVar[type[Target]]
-    seen: ClassVar[Counter[str]]
-    """How often each rule, method and kind of result has occurred in all examples."""
-    on_failure: ClassVar[Callable[[Mismatch, list[Step]], None] | None] = None
-    """If this is set, a mismatch is passed to it and ends only the example."""
+def rules_of(machine: type) -> dict[str, Rule]:
+    return {name: member.rule for name, member in inspect.getmembers(machine) if hasattr(member, "rule")}
 
-    def __init__(self) -> None:
-        super().__init__()
-        self.steps: list[Step] = []
-        self.failure: Exception | None = None
-        self.environment = self.target_class.environment_class()
-        try:
-            self.use(self.target_class(self.environment))
-        except BaseException:
-            self.environment.close()
-            raise
-        self.model = Model(self.environment.now())
-        self.model.caller = self.root
-        self.moments: list[Moment] = []
-        """The times between the steps that changed something, and the times of history entries."""
 
-    def use(self, store: Target) -> None:
-        self.store = store
-        self.client = store.connect()
-        self.root = "root" if store.is_cluster else None
+class Caller(NamedTuple):
+    token: str | None = None
+    """The name of a restricted access token, or None for the root token or a store without tokens."""
+    is_sync: bool = False
+    node: int = 0
+
+
+@dataclass
+class Subject:
+    """A store, its model, and the clients that are connected to it."""
+
+    store: Target
+    model: Model
+    moments: list[Moment] = field(default_factory=list)
+    """The times between the steps that changed something."""
+    secrets: dict[str, str] = field(default_factory=dict)
+    clients: dict[Caller, Any] = field(default_factory=dict)
+
+
+class Machine:
+    def __init__(self, target: type[Target], seed: int) -> None:
+        self.seen: Counter[str] = Counter()
+        """How often each rule, method and kind of result has occurred."""
+        self.rules = rules_of(type(self))
+        self.dice = Dice(seed)
+        self.caller = Caller()
+        self._trace: list[tuple] = []
+        self._target = target
+        self.environment = target.environment_class()
+
+    def begin(self) -> None:
+        """Start the store. A rule class extends this to prepare the example."""
+        if page_entries := self.dice.one_of(2, 2, 3, None):
+            sizes.shrink(self.environment.replace, page_entries)
+        self.favourite_keys = self.dice.sample(KEYS, 3)
+        self.subject = self.new_subject(self._target(self.environment))
+        self.become(Caller())
+        self._trace.append((f"pages of {page_entries or 'the default size'}",))
+
+    def end(self) -> None:
+        self.become(Caller())
+        self.settle()
+        self.check_everything()
+
+    def check_everything(self) -> None:
+        """Read the whole store through a client. A rule class extends this."""
+        self.check(self.model.listing, self.client.list, values=True)
 
     def disconnect(self) -> None:
-        """End everything that the client does in the background, before it is replaced."""
+        """End everything that clients do in the background. A rule class extends this."""
+        for client in self.subject.clients.values():
+            self.succeed(client.close)
+        self.subject.clients.clear()
 
-    def teardown(self) -> None:
-        self.environment.close()
+    def note_outage(self) -> None:
+        """Allow for connections that have broken. A rule class extends this."""
 
-    @initialize(first_policies=first_policies)
-    def begin(self, first_policies: list[tuple[str, tuple]]) -> None:
-        def begin(machine: Machine, first_policies: list[tuple[str, tuple]]) -> None:
-            for prefix, settings in first_policies if machine.store.has_history else ():
-                machine.change_policy(prefix, settings)
+    # -- stores and callers ----------------------------------------------------------------------------------------
 
-        self.run_step(begin, {"first_policies": first_policies})
+    def new_subject(self, store: Target) -> Subject:
+        model = Model(self.environment.now())
+        model.version_lag_s = store.version_lag_s
+        return Subject(store, model)
 
-    def change_policy(self, prefix: str, settings: tuple) -> None:
-        policy = Policy(*settings)
-        self.check(lambda: self.model.set_policy(prefix, policy), self.client.set_policy, prefix, **vars(policy))
+    @property
+    def store(self) -> Target:
+        return self.subject.store
+
+    @property
+    def model(self) -> Model:
+        return self.subject.model
+
+    @contextmanager
+    def visiting(self, subject: Subject) -> Iterator[None]:
+        """Use another store for the duration of the block, and then compare its contents."""
+        home, caller = self.subject, self.caller
+        self.subject = subject
+        self.become(Caller())
+        self.settle()
+        yield
+        self.settle()
+        self.audit()
+        self.subject = home
+        self.become(caller)
+        self.settle()
+
+    def become(self, caller: Caller) -> None:
+        self.caller = caller
+        self.model.caller = caller.token or ("root" if self.store.is_cluster else None)
+
+    @contextmanager
+    def as_root(self) -> Iterator[Any]:
+        """Yield an asynchronous client that may do everything."""
+        caller = self.caller
+        self.become(Caller())
+        yield self.client
+        self.become(caller)
+
+    def any_caller(self) -> Caller:
+        tokens = sorted(self.model.tokens)
+        token = self.dice.choice(tokens) if tokens and self.dice.chance(TOKEN_SHARE) else None
+        return Caller(token, self.dice.chance(SYNC_SHARE), self.dice.randrange(len(self.store.endpoints)))
+
+    @property
+    def secret(self) -> str | None:
+        return self.subject.secrets.get(self.caller.token, self.store.token)
+
+    @property
+    def client(self) -> Any:
+        """The caller's client, which stays open for later steps."""
+        clients = self.subject.clients
+        if self.caller not in clients:
+            clients[self.caller] = self.new_client()
+        return clients[self.caller]
+
+    def new_client(self, **options: Any) -> Any:
+        return self.store.connect(self.secret, **{"is_sync": self.caller.is_sync, "node": self.caller.node} | options)
+
+    def key(self) -> str:
+        """Choose a key. One whose value has expired is likely, because the store may still have that value."""
+        if (expired := self.model.expired_keys()) and self.dice.chance(0.25):
+            self.seen["call that meets an expired value"] += 1
+            return self.dice.choice(sorted(expired))
+        return self.dice.choice(self.favourite_keys if self.dice.chance(0.5) else KEYS)
 
     # -- steps -----------------------------------------------------------------------------------------------------
 
-    def run_step(self, body: Callable[..., None], arguments: dict[str, Any]) -> None:
-        is_stuck = self.steps[-REPEATS_MAX:] == [(body.__name__, arguments)] * REPEATS_MAX
-        if self.failure or is_stuck:
+    def run_step(self, step: Step) -> None:
+        """Run a rule if it applies. Raises Mismatch or Undecided."""
+        rule = self.rules[step.rule]
+        if not rule.when(self):
             return
-        self.steps.append((body.__name__, arguments))
-        self.seen[f"rule {body.__name__}"] += 1
+        self.dice = Dice(step.seed)
+        self.become(self.any_caller() if rule.has_caller else Caller())
+        self._trace.append((f"{step.rule} as {self.caller}",))
+        self.seen.update(["steps", f"rule {step.rule}"])
+        self.seen[f"rule {step.rule} with a token"] += self.caller.token is not None
+        self.seen[f"rule {step.rule} {'' if self.caller.is_sync else 'a'}synchronously"] += 1
         try:
             self.settle()
-            body(self, **arguments)
+            rule.body(self)
+            self.become(Caller())
             self.settle()
             self.audit()
         except Mismatch as mismatch:
-            self.failure = mismatch
             if self.is_late() and not self.environment.is_virtual:
-                self.seen["late examples"] += 1
-            elif self.on_failure is None:
-                raise
-            else:
-                type(self).on_failure(mismatch, self.steps)
+                raise Undecided("a step was too slow for the model to know its time") from mismatch
+            raise
+
+    def run_within_step(self, rule: str) -> None:
+        """Run another rule as part of the current step, with a caller of its own."""
+        dice, caller = self.dice, self.caller
+        self.run_step(Step(rule, dice.getrandbits(32)))
+        self.dice = dice
+        self.become(caller)
 
     def is_late(self) -> bool:
-        """Return True if the step took so long that the model does not know when the store ran it."""
         return self.environment.now() - self.model.now > self.store.tolerance_s
 
-    def settle(self, wait_s: float = 0.0) -> None:
-        """Let time pass until no expiry or renewal is so close that its order with the next call is uncertain."""
+    def deadlines(self) -> set[float]:
+        return self.model.deadlines()
+
+    def settle(self, wait_s: float = 0.0, *, quiet_s: float = 0.0) -> None:
+        """Let time pass until no expiry or renewal is so close that its order with the next call is uncertain.
+
+        If that call takes a while, `quiet_s` says how long.
+        """
         margin_s = self.store.tolerance_s + self.store.pause_s
         self.environment.sleep(wait_s + self.store.pause_s)
         while True:
             self.model.advance(now := self.environment.now())
-            if not (close := [time for time in self.model.deadlines() if abs(time - now) < margin_s]):
+            if not (close := [time for time in self.deadlines() if -margin_s < time - now < margin_s + quiet_s]):
                 break
-            self.environment.sleep(max(close) + margin_s - now + self.store.pause_s)
-        if not self.moments or self.moments[-1].index < len(self.model.states) - 1 or wait_s:
-            self.moments.append(Moment(round(now, 3), len(self.model.states) - 1))
+            self.environment.sleep(max(close) + margin_s - now + 0.001)
+        moments = self.subject.moments
+        if self.store.has_history and (not moments or moments[-1].index < len(self.model.states) - 1 or wait_s):
+            moments.append(Moment(round(now, 3), len(self.model.states) - 1))
             self.environment.sleep(0.002)
 
     def audit(self) -> None:
-        """Compare all keys and all histories."""
-        self.compare("the contents", self.model.listing(), self.call(self.client.list, values=True, counted=False))
-        if self.store.has_history and any(state.policies for state in self.model.states):
-            for key in self.model.state.values:
-                self.check_history(key, counted=False)
-
-    def check_history(self, key: str, client: Any = None, counted: bool = True) -> None:
-        found = self.call((client or self.client).history, key, counted=counted)
-        entries = self.predict(lambda: self.model.history(key))
-        if isinstance(entries, Refused) or isinstance(found, Exception):
-            self.compare("history", entries, found)
-            return
-        self.compare("history", [self.describe_entry(entry) for entry in entries], found)
-        times = [entry.time for entry in found]
-        require(times == sorted(times, reverse=True), "the times of a history decrease", found)
-        for entry, shown in zip(entries, found, strict=True):
-            if entry.is_recorded:
-                self._check_time(entry, shown.time.timestamp())
-            elif self.store.is_cluster:
-                self.model.dates[entry.version] = shown.time.timestamp()
-
-    def _check_time(self, entry: Change, time: float) -> None:
-        self.compare("history.time", entry.commit.time, time)
-        entry.commit.shown_time = entry.commit.shown_time or time
-        require(entry.commit.shown_time == time, "the entries of a transaction have different times", entry)
-
-    @staticmethod
-    def describe_entry(entry: Change) -> dict[str, Any]:
-        names = ("value", "content_type", "expires_at", "version", "token")
-        return {"key": entry.version.key} | {name: getattr(entry, name) for name in names}
+        """Compare all keys. This changes nothing, so the next call still meets expired values and cold caches."""
+        found = self.store.stored(KEYS, self.model.expired_keys())
+        live = {key: each for key, each in found.items() if (each.expires_at or float("inf")) > self.model.now}
+        require(sorted(live) == self.model.live_keys(), "the store has wrong keys", (live, self.model.live_keys()))
+        for key, stored in live.items():
+            change = self.model.current(key)
+            self.compare("the stored", {name: getattr(change, name) for name in stored._fields}, stored)
 
     # -- calls -----------------------------------------------------------------------------------------------------
 
-    def call(self, method: Callable[..., Any], *arguments: Any, counted: bool = True, **options: Any) -> Any:
-        """Call a public method, and return its result or its error. An iterator is read to its end."""
+    def call(self, method: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
+        """Call a method of either client, and return its result or its error. An iterator is read to its end."""
 
-        async def run() -> Any:
-            result = method(*arguments, **options)
-            if inspect.isasyncgen(result):
-                return [item async for item in result]
-            return await result if inspect.iscoroutine(result) else result
+        async def read_to_end(items: Any) -> list[Any]:
+            return [item async for item in items]
 
+        owner = type(method.__self__).__name__.removeprefix("Async")
         try:
-            result = self.environment.run(run())
+            result = method(*arguments, **options)
+            if inspect.iscoroutine(result) or inspect.isasyncgen(result):
+                result = self.environment.run(result if inspect.iscoroutine(result) else read_to_end(result))
+            elif inspect.isgenerator(result):
+                result = list(result)
         except kvstore.KvstoreError as error:
             result = error
-        if counted:
-            self.seen[f"method {type(method.__self__).__name__.removeprefix('Async')}.{method.__name__}"] += 1
-            self.seen[f"result {type(result).__name__}"] += 1
+        self._trace.append((f"    {owner}.{method.__name__}", arguments, options, result))
+        self.seen[f"method {owner}.{method.__name__}"] += 1
+        self.seen[f"result {type(result).__name__}"] += 1
         return result
 
     def succeed(self, method: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
@@ -215,12 +292,31 @@ class Machine(RuleBasedStateMachine):
         self.compare(method.__name__, expected, actual)
         return actual
 
-    def command(self, *arguments: object, code: int = 0, address: bool = True) -> Any:
-        """Run a command on the store, check its exit code, and return its JSON output."""
-        endpoints = ("--endpoints", self.store.address) if address else ()
-        result = self.environment.command(*arguments, *endpoints, token=self.store.token)
-        require(result.code == code, f"`kvstore {arguments[0]}` exited with {result.code} instead of {code}", result)
-        return result.json
+    def command(self, *arguments: object, code: int | Refused | None = 0, **options: Any) -> CommandResult:
+        """Run a command as the caller, and check its exit code. That may be given as the model's refusal."""
+        variables = {"KVSTORE_ENDPOINTS": self.store.address, "KVSTORE_TOKEN": self.secret or ""}
+        result = self.environment.command(*arguments, **variables | options)
+        self._trace.append(("    kvstore", arguments, {}, result))
+        self.seen[f"exit code {result.code}"] += 1
+        codes = [_exit_code_of(error) for error in code.args] if isinstance(code, Refused) else [code]
+        is_right = code is None or result.code in codes
+        require(is_right, f"`kvstore {arguments[0]}` exited with {result.code} instead of {codes[0]}", result)
+        return result
+
+    def transcript(self) -> Iterator[str]:
+        for title, *call in self._trace:
+            if call:
+                arguments, options, result = call
+                listed = ", ".join([*map(repr, arguments), *(f"{name}={each!r}" for name, each in options.items())])
+                yield shortened(f"{title}({listed}) -> {result!r}")[:400]
+            else:
+                yield title
+
+
+def _exit_code_of(error: str) -> int:
+    return next(
+        code for name, code in EXIT_CODES.items() if issubclass(getattr(kvstore, error), getattr(kvstore, name))
+    )
 
 
 def as_datetime(moment: Moment) -> datetime:

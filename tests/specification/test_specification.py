@@ -1,4 +1,4 @@
-"""Compares a local file and a cluster in virtual time with the model. `make campaign` runs more examples."""
+"""Compares the stores with the model, and checks the specification itself. `make campaign` runs more examples."""
 
 from __future__ import annotations
 
@@ -9,15 +9,32 @@ from pathlib import Path
 
 import pytest
 
+from tests.specification import mutants
+from tests.specification.quick_runs import EXAMPLES
 from tests.support.repository import ROOT
 
 
-@pytest.mark.parametrize(("store", "examples"), [("file", 65), ("cluster", 26)])
-def test_store_agrees_with_the_model(store: str, examples: int) -> None:
-    # Virtual time replaces the clocks of the whole process, and Hypothesis draws constants from all loaded modules.
-    command = [sys.executable, "-m", "tests.specification", store, f"--examples={examples}", "--no-shrink"]
-    run = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
-    assert run.returncode == 0, f"{run.stdout}{run.stderr}\nTo shrink the steps, run: {' '.join(command[:-1])}"
+def run_in_process(*arguments: str) -> None:
+    """Virtual time replaces the clocks of the whole process."""
+    run = subprocess.run([sys.executable, *arguments], cwd=ROOT, capture_output=True, text=True, check=False)
+    assert run.returncode == 0, f"{run.stdout}{run.stderr}"
+
+
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("store", EXAMPLES)
+def test_store_agrees_with_the_model(store: str) -> None:
+    run_in_process("-m", "tests.specification", store, f"--examples={EXAMPLES[store]}", "--no-shrink")
+
+
+def test_audit_leaves_an_expired_value_in_the_store() -> None:
+    run_in_process("-m", "tests.specification.audit_check")
+
+
+def test_every_mutant_still_fits_the_source() -> None:
+    kept = mutants.load()
+    assert len({mutant.name for mutant in kept}) == len(kept)
+    for mutant in kept:
+        ast.parse(mutant.mutated_source())
 
 
 def test_model_imports_nothing_from_the_product() -> None:

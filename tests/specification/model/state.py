@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
+from typing import Any, NamedTuple
 
 BYTES = "application/octet-stream"
 
@@ -10,8 +11,20 @@ BYTES = "application/octet-stream"
 class Refused(Exception):
     """The call changes nothing, and raises an error of one of these classes. The manual does not rank them."""
 
-    def __init__(self, *errors: str) -> None:
+    def __init__(self, *errors: str, **attributes: Any) -> None:
         super().__init__(*sorted(set(errors)))
+        self.attributes = attributes
+
+
+class Undecided(Exception):
+    """The manual allows several outcomes that lead to different states, so the example ends without a verdict."""
+
+
+class Moment(NamedTuple):
+    """A time in the past, and the index of the state that the store had then."""
+
+    time: float
+    index: int
 
 
 @dataclass(eq=False)
@@ -40,6 +53,8 @@ class Registration:
     value: bytes
     ttl: float
     renews_at: float
+    content_type: str | None = None
+    token: str | None = None
 
 
 @dataclass(frozen=True)
@@ -84,11 +99,20 @@ class State:
         return [self.policies[prefix] for prefix in sorted(self.policies, reverse=True) if key.startswith(prefix)]
 
 
+class Event(NamedTuple):
+    """A "put", a "delete" or an "expire" of a key. The change of an expiry is the value that expired."""
+
+    kind: str
+    change: Change
+    time: float
+
+
 class Timeline:
     def __init__(self, now: float) -> None:
         self.now = now
         self.states = [State()]
-        self.versions: list[Version] = []
+        self.events: dict[str, list[Event]] = {}
+        self.versions: dict[str, list[Version]] = {}
         self.tokens: dict[str, set[tuple[str, str]]] = {}
         """The permissions of each access token that is not the root token, each with its prefix."""
         self.caller: str | None = None
@@ -106,18 +130,51 @@ class Timeline:
     def live_keys(self, prefix: str = "") -> list[str]:
         return sorted(key for key in self.state.values if key.startswith(prefix) and self.current(key))
 
+    def expired_keys(self) -> list[str]:
+        """Return the keys whose last write is a value that has expired."""
+        return [key for key, change in self.state.values.items() if change.value is not None and not self.current(key)]
+
     def new_version(self, key: str) -> Version:
-        self.versions.append(Version(key, len(self.versions)))
-        return self.versions[-1]
+        versions = self.versions.setdefault(key, [])
+        versions.append(Version(key, len(versions)))
+        return versions[-1]
 
     def add_state(self, **changed: dict) -> None:
         self.states.append(replace(self.state, **changed))
 
-    def may(self, permission: str, key: str) -> bool:
-        """No permission includes another."""
-        grants = self.tokens.get(self.caller)
-        return grants is None or any(granted == permission and key.startswith(prefix) for granted, prefix in grants)
+    def commit(self, changes: dict[str, Change]) -> None:
+        self.add_state(values=self.state.values | changes)
+        for key, change in changes.items():
+            self.events.setdefault(key, []).append(Event("delete" if change.value is None else "put", change, self.now))
 
-    def require(self, permission: str, key: str) -> None:
-        if not self.may(permission, key):
-            raise Refused("NotAllowed")
+    def move_clock(self, now: float) -> None:
+        self.now = now
+        for key in self.expired_keys():
+            if (last := self.events[key][-1]).kind == "put":
+                self.events[key].append(Event("expire", last.change, last.change.expires_at))
+
+    def deadlines(self) -> set[float]:
+        """Return the times at which a result changes without a call."""
+        return {event.change.expires_at for events in self.events.values() for event in events} - {None}
+
+    # -- permissions. No permission includes another, and a prefix never matches part of a word. --------------------
+
+    def may(self, permission: str, name: str) -> bool:
+        return self.may_all(permission, name) or name in self._granted(permission)
+
+    def may_all(self, permission: str, prefix: str) -> bool:
+        """Return True if the caller has the permission for every name with this prefix."""
+        folders = (granted if granted[-1:] in ("", "/") else f"{granted}/" for granted in self._granted(permission))
+        return prefix.startswith(tuple(folders))
+
+    def may_any(self, permission: str, prefix: str) -> bool:
+        return self.may(permission, prefix) or any(each.startswith(prefix) for each in self._granted(permission))
+
+    def _granted(self, permission: str) -> list[str]:
+        grants = self.tokens.get(self.caller)
+        return [""] if grants is None else [prefix for granted, prefix in grants if granted == permission]
+
+
+def require_allowed(*conditions: bool) -> None:
+    if not all(conditions):
+        raise Refused("NotAllowed")

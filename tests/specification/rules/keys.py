@@ -1,35 +1,19 @@
-"""The rules for the remaining calls on keys: consistency levels, sessions, retries, batches and listings."""
+"""The rules for the remaining calls on single keys, for consistency levels and for batches."""
 
 from __future__ import annotations
 
+import asyncio
 import json
 from dataclasses import replace
+from math import inf
 from typing import Any
 
-from hypothesis import strategies as st
-
-from tests.specification.comparison import require
-from tests.specification.machine import KEYS, keys, pick, picks, prefixes, step
+from tests.specification.machine import step
 from tests.specification.model.keys import Operation
-from tests.specification.model.state import Refused
-from tests.specification.rules.operations import arguments, drawn, for_client, levels, ttls
+from tests.specification.model.state import Refused, require_allowed
+from tests.specification.rules.operations import arguments, for_client
 from tests.specification.rules.writes import WriteRules
-
-DELIVERY_S = 5.0
-"""How long a rule waits for a node to apply a weak increment or append."""
-
-bounds = st.sampled_from([None, None, "a/", *KEYS])
-listing_options = st.fixed_dictionaries(
-    {
-        "values": st.booleans(),
-        "start": bounds,
-        "end": bounds,
-        "after": bounds,
-        "reverse": st.booleans(),
-        "delimiter": st.sampled_from([None, "/"]),
-        "limit": st.sampled_from([None, 1, 2]),
-    }
-)
+from tests.specification.world import KEYS, SHORT_TTL_S
 
 
 def both(*methods: str) -> list[str]:
@@ -37,211 +21,208 @@ def both(*methods: str) -> list[str]:
 
 
 class KeyRules(WriteRules):
-    def __init__(self) -> None:
-        super().__init__()
-        self.session: Any = None
+    def __init__(self, *arguments: Any) -> None:
+        super().__init__(*arguments)
+        self._session: Any = None
 
     def disconnect(self) -> None:
-        self.session = None
+        self._session = None
         super().disconnect()
 
-    def callers(self) -> list[Any]:
-        """Return the client, and a session that continues the previous one. The same rules hold for both."""
-        self.session = self.succeed(self.client.session, self.session and self.session.header)
-        return [self.client, self.session]
+    def session(self, client: Any = None) -> Any:
+        """Return a session that continues the previous one."""
+        self._session = self.succeed((client or self.client).session, self._session and self._session.header)
+        return self._session
 
-    @step(*both("get", "put", "delete"), "Client.session", fields=drawn("get", "put", "delete"), level=levels)
-    def plain_operation(self, fields: dict[str, Any], level: str) -> None:
-        for caller in self.callers():
-            self.run_alone(self.resolve(fields), caller, level)
-            self.settle()
+    def client_or_session(self) -> Any:
+        return self.session() if self.dice.chance(0.4) else self.client
 
-    @step(*both("incr", "append", "touch", "getset", "txn"), key=keys, ttl=ttls)
-    def atomic_operations_in_session(self, key: str, ttl: float | None) -> None:
-        session = self.callers()[1]
-        for kind, value in (("getset", b"1"), ("append", b"0"), ("incr", None), ("touch", None)):
-            self.run_alone(Operation(kind, key, value, ttl=ttl), session)
-            self.settle()
-        self.run_transaction([Operation("get", key)], session)
+    @step(*both("get", "put", "delete"), "Client.session", weight=5)
+    def operation_at_a_level(self) -> None:
+        operation = self.dice.one_of(self.operation, self.plain_operation)("get", "get", "put", "delete")
+        self.run_alone(operation, self.client_or_session(), self.dice.level())
 
-    @step(
-        fields=drawn("incr", "append", without=("condition", "fence", "min", "max")),
-        guard=st.sampled_from([{}, {}, {}, {"min": 0}, {"condition": "exists"}]),
-        level=st.sampled_from(["weak", "eventual"]),
-    )
-    def weak_change(self, fields: dict[str, Any], guard: dict[str, Any], level: str) -> None:
-        operation = self.resolve(fields if "min" in guard and fields["kind"] == "append" else fields | guard)
-        for caller in self.callers():
-            before, method = self._stored_version(operation.key), getattr(caller, operation.kind)
-            expected = self.predict(lambda: self.model.transact([operation], level)[0])
-            self.compare(operation.kind, expected, self.call(method, **arguments(operation), consistency=level))
-            if not isinstance(expected, Refused):
-                self.succeed(caller.get, operation.key, consistency="weak")  # A session must not record an estimate.
-                self._wait_for_delivery(operation.key, before)
-                self.settle()
+    @step("Client.get", "Client.put")
+    def operation_at_the_clients_level(self) -> None:
+        """A client's default level applies to plain reads and writes, and never weakens anything else."""
+        if self.store.weak_quorum:
+            return
+        client, operation = self.new_client(consistency="weak"), self.plain_operation("get", "put", "incr", "append")
+        level = "weak" if operation.kind in ("get", "put") else "strong"
+        method = getattr(client, operation.kind)
+        result = self.check(lambda: self.model.transact([operation], level)[0], method, **arguments(operation))
+        if self.store.is_cluster and hasattr(result, "version") and not isinstance(result, Exception):
+            self.compare("receipt.level", level, result.receipt.level)
+        self.succeed(client.close)
 
-    @step(key=keys, kind=st.sampled_from(["incr", "append"]), then=drawn("get", "put", "getset"), level=levels)
-    def session_after_weak_change(self, key: str, kind: str, then: dict[str, Any], level: str) -> None:
-        """The next call of a session comes after its change, although the change waits and another client continues."""
-        session, operation = self.callers()[1], Operation(kind, key, b"1" if kind == "append" else None)
-        expected = self.predict(lambda: self.model.transact([operation], "weak")[0])
-        self.compare(kind, expected, self.call(getattr(session, kind), **arguments(operation), consistency="weak"))
-        continued = self.succeed(self.store.connect(rotation=1).session, session.header)
-        self.run_alone(
-            self.resolve(then | {"key": key, "condition": None}), continued, None if then["kind"] == "getset" else level
+    @step("Client.get", "Client.put", when=lambda self: self.store.is_cluster)
+    def operation_on_all_replicas(self) -> None:
+        operation, level = self.plain_operation("get", "put"), self.dice.level()
+        options = {"consistency": level, "w" if operation.writes else "r": self.dice.one_of("all", self.store.replicas)}
+        method = getattr(self.client, operation.kind)
+        result = self.check(
+            lambda: self.model.transact([operation], level)[0], method, **arguments(operation), **options
         )
-        self.settle(0.5)
+        if result is not None and not isinstance(result, Exception):
+            self.compare("receipt", dict.fromkeys(("needed", "acks"), self.store.replicas), result.receipt)
 
-    @step(key=keys, level=levels, as_text=st.booleans())
-    def read_at_least_weak_append(self, key: str, level: str, as_text: bool) -> None:
-        operation = Operation("append", key, b"1")
-        expected = self.predict(lambda: self.model.transact([operation], "weak")[0])
-        self.compare("append", expected, written := self.call(self.client.append, key, b"1", consistency="weak"))
-        if not isinstance(expected, Refused):
-            options = {"at_least": written.version if as_text else written} | self.level_options(level, "r")
-            described = self.model.described(self.model.current(key))
-            self.check(lambda: described, self.store.connect(rotation=1).get, key, **options)
-
-    def _stored_version(self, key: str) -> str | None:
-        return getattr(self.succeed(self.client.get, key, consistency="strong"), "version", None)
-
-    def _wait_for_delivery(self, key: str, version_before: str | None) -> None:
-        """A node applies a weak change a little later, and a file or etcd applies it at once."""
-        end_s = self.environment.now() + (DELIVERY_S if self.store.is_cluster else 0)
-        while self._stored_version(key) == version_before:
-            require(self.environment.now() < end_s, "a weak change was not delivered", key)
-            self.environment.sleep(0.02)
-
-    @step(key=keys, ttl=ttls)
-    def create(self, key: str, ttl: float | None) -> None:
-        self.run_alone(Operation("put", key, b"1", ttl=ttl, condition="create"))
-
-    @step(*both("exists", "get_json"), key=keys, level=levels)
-    def read(self, key: str, level: str) -> None:
-        current, options = self.model.current(key), self.level_options(level, "r")
-        for caller in self.callers():
-            self.check(lambda: current is not None, caller.exists, key, **options)
-            if current is None or (current.value.isdigit() and not current.value.startswith(b"0")):
-                self.check(lambda: current and json.loads(current.value), caller.get_json, key, **options)
-        if current:
-            described = self.model.described(current)
-            self.check(lambda: described, self.client.get, key, at_least=current.version.text, **options)
-            self.check(lambda: None, self.client.get, key, newer_than=current.version.text, **options)
-
-    @step(*both("put_json", "get_and_touch"), key=keys, ttl=st.sampled_from([3.0, 100.0]))
-    def put_json_and_touch(self, key: str, ttl: float) -> None:
-        def get_and_touch() -> Any:
-            touch = [Operation("touch", key, ttl=ttl), Operation("get", key)]
-            return self.model.current(key) and self.model.transact(touch)[1]
-
-        put = Operation("put", key, b"7", "application/json")
-        for caller in self.callers():
-            self.check(get_and_touch, caller.get_and_touch, key, ttl)
-            self.settle()
-            self.check(lambda: self.model.transact([put])[0], caller.put_json, key, 7)
-            self.settle()
-
-    @step(*both("compare_and_set"), key=keys, expected=st.sampled_from([None, b"1", b"99"]), deletes=st.booleans())
-    def compare_and_set(self, key: str, expected: bytes | None, deletes: bool) -> None:
-        value = None if deletes and expected else b"1"
-        write = Operation("put" if value else "delete", key, value, condition=expected or "create")
-
-        def predict() -> Any:
-            try:
-                return self.model.transact([write])[0]
-            except Refused as refused:
-                raise Refused(*(name.replace("ValueMismatch", "VersionMismatch") for name in refused.args)) from None
-
-        for caller in self.callers():
-            self.check(predict, caller.compare_and_set, key, expected, value)
-            self.settle()
-
-    @step(*both("update"), key=keys, ttl=ttls, keep_ttl=st.booleans(), keep_content_type=st.booleans())
-    def update(self, key: str, ttl: float | None, keep_ttl: bool, keep_content_type: bool) -> None:
-        def predict() -> Any:
-            old = self.model.current(key)
-            content_type = old.content_type if old and keep_content_type else None
-            put = Operation("put", key, (old.value if old else b"") + b"1", content_type, ttl, keep_ttl)
-            return self.model.transact([put])[0]
-
-        options = {"ttl": ttl, "keep_ttl": keep_ttl, "keep_content_type": keep_content_type}
-        for caller in self.callers():
-            self.check(predict, caller.update, key, lambda old: (old.value if old else b"") + b"1", **options)
-            self.settle()
-
-    # -- idempotency keys ------------------------------------------------------------------------------------------
-
-    @step(fields=drawn("put", "delete", "incr", "append", "getset"))
-    def write_with_idempotency_key(self, fields: dict[str, Any]) -> None:
-        self._write_once(self.resolve(fields), f"request-{len(self.steps)}", as_transaction=False)
-
-    @step(when=lambda self: self.model.remembered, number=picks, as_transaction=st.booleans(), differs=st.booleans())
-    def retry(self, number: int, as_transaction: bool, differs: bool) -> None:
-        if remembered := self.model.remembered_calls():
-            idempotency_key, (operation,) = pick(remembered.items(), number)
-            self._write_once(
-                Operation("touch", operation.key) if differs else operation, idempotency_key, as_transaction
-            )
-
-    def _write_once(self, operation: Operation, idempotency_key: str, as_transaction: bool) -> None:
-        def predict() -> Any:
-            return self.model.transact_once([operation], idempotency_key)
-
-        if as_transaction:
-            self.check(predict, self.client.txn, [for_client(operation)], idempotency_key=idempotency_key)
+    @step(*(f"Session.{method}" for method in ("incr", "append", "touch", "getset", "txn")), weight=2)
+    def atomic_operation_in_session(self) -> None:
+        if self.dice.chance(0.2):
+            self.run_transaction(self.draw_transaction(), self.session())
         else:
-            method = getattr(self.client, operation.kind)
-            self.check(lambda: predict()[0], method, **arguments(operation), idempotency_key=idempotency_key)
+            self.run_alone(self.operation("incr", "append", "touch", "getset"), self.session())
 
-    # -- many keys -------------------------------------------------------------------------------------------------
+    @step("Client.put")
+    def create(self) -> None:
+        self.run_alone(replace(self.plain_operation("put"), condition="create"))
 
-    @step(
-        "Client.batch",
-        drawn_fields=st.lists(
-            drawn("get", "put", "delete", "incr", "append", without=("keep_ttl",)), min_size=1, max_size=4
-        ),
-        level=levels,
-    )
-    def batch(self, drawn_fields: list[dict[str, Any]], level: str) -> None:
-        batch = [self.resolve(fields) for fields in drawn_fields]
+    def read(self, key: str) -> Any:
+        require_allowed(self.model.may("read", key))
+        return self.model.current(key)
+
+    @step(*both("exists", "get_json"), weight=2)
+    def other_reads(self) -> None:
+        key, caller, options = self.key(), self.client_or_session(), self.level_options(self.dice.level(), "r")
+        value = getattr(self.model.current(key), "value", b"0")
+        if self.dice.chance(0.5) and value.isdigit() and value == b"%d" % int(value):
+            self.check(lambda: self.read(key) and json.loads(value), caller.get_json, key, **options)
+        else:
+            self.check(lambda: self.read(key) is not None, caller.exists, key, **options)
+
+    @step("Client.get", weight=2)
+    def read_with_a_version(self) -> None:
+        """`at_least` accepts the current version and older ones, and `newer_than` only older ones."""
+        key, options = self.key(), self.level_options(self.dice.level(), "r")
+        if not ((current := self.model.current(key)) and current.version.text):
+            return
+        known = self.dice.recent(each for each in self.model.versions[key][: current.version.number + 1] if each.text)
+        name = self.dice.one_of("at_least", "newer_than")
+
+        def predict() -> Any:
+            described = self.model.described(self.read(key))
+            return None if name == "newer_than" and known is current.version else described
+
+        self.check(predict, self.client.get, key, **{name: known.text}, **options)
+
+    @step(*both("put_json"))
+    def put_json(self) -> None:
+        data, put = self.dice.one_of(7, None, ["é"]), self.operation("put")
+        put = replace(put, value=json.dumps(data, ensure_ascii=False).encode(), content_type="application/json")
+        options = {
+            name: value for name, value in arguments(put).items() if name not in ("key", "value", "content_type")
+        }
+        self.check(lambda: self.model.transact([put])[0], self.client_or_session().put_json, put.key, data, **options)
+
+    @step(*both("get_and_touch"))
+    def get_and_touch(self) -> None:
+        key, ttl = self.key(), self.dice.one_of(None, SHORT_TTL_S, 100.0)
+
+        def predict() -> Any:
+            require_allowed(self.model.may("write", key))
+            if self.model.current(key) is None:
+                return None
+            self.model.transact([Operation("touch", key, ttl=ttl)])
+            return self.model.described(self.read(key))
+
+        self.check(predict, self.client_or_session().get_and_touch, key, ttl)
+
+    @step(*both("compare_and_set"), weight=2)
+    def compare_and_set(self) -> None:
+        key = self.key()
+        last = getattr(self.model.state.values.get(key), "value", None)
+        expected = self.dice.one_of(last, last, None, b"", b"1")
+        value = None if expected is not None and self.dice.chance(0.3) else self.dice.value()
+        condition = "create" if expected is None else expected
+        ttl = self.dice.ttl() if value is not None else None
+        write = Operation("delete" if value is None else "put", key, value, ttl=ttl, condition=condition)
+
+        def predict() -> Any:
+            current = expected is not None and self.read(key)
+            if expected is not None and getattr(current, "value", None) != expected:
+                raise Refused("VersionMismatch", *([] if self.model.may("write", key) else ["NotAllowed"]))
+            return self.model.transact([write])[0]
+
+        self.check(predict, self.client_or_session().compare_and_set, key, expected, value, ttl=ttl)
+
+    @step(*both("update"), weight=2)
+    def update(self) -> None:
+        """The function may decline, or may lose a race against another writer and run again."""
+        key, declines, calls = self.key(), self.dice.chance(0.15), []
+        options = {"ttl": self.dice.ttl(), "keep_ttl": self.dice.chance(0.5)}
+        keeps_type = self.dice.chance(0.5)
+        is_raced = self.caller.is_sync and self.model.state.size_limit(key) == inf and self.dice.chance(0.4)
+
+        def change(old: Any) -> bytes | None:
+            calls.append(self.model.current(key))
+            self.compare("the value that update() read", calls[-1] and self.model.described(calls[-1]), old)
+            if is_raced and len(calls) == 1:
+                with self.as_root() as client:
+                    self.run_alone(Operation("put", key, b"0", "text/css"), client)
+                    self.settle()
+            return None if declines else (old.value if old else b"") + b"1"
+
+        def predict() -> Any:
+            old = self.read(key)
+            content_type = old.content_type if old and keeps_type else None
+            put = Operation("put", key, (old.value if old else b"") + b"1", content_type, **options)
+            return None if declines else self.model.transact([put])[0]
+
+        result = self.call(self.client_or_session().update, key, change, keep_content_type=keeps_type, **options)
+        self.compare("update", self.predict(predict), result)
+
+    @step(when=lambda self: all(self.model.state.size_limit(key) > 2 for key in KEYS))
+    def concurrent_writes(self) -> None:
+        """All calls write one key, whose versions reveal the order in which they took effect."""
+        shared, client = self.key(), self.new_client(is_sync=False)
+        kind = self.dice.one_of("put", "append")
+
+        async def run(steps: list[Operation], delay_s: float) -> tuple[Any, list[Operation]]:
+            await asyncio.sleep(delay_s)
+            if len(steps) > 1:
+                return await client.txn([*map(for_client, steps)]), steps
+            return [await getattr(client, steps[0].kind)(**arguments(steps[0]))], steps
+
+        async def run_all() -> list[Any]:
+            return await asyncio.gather(*(run(steps, self.dice.one_of(0, 0.001, 0.003)) for steps in calls))
+
+        calls = []
+        for number in range(self.dice.randint(2, 4)):
+            is_bounded = self.model.state.size_limit(shared) < inf
+            first = Operation("append" if kind == "append" and not is_bounded else "put", shared, b"%d" % number)
+            others = self.dice.some({self.key()} - {shared}, 0, 1)
+            calls.append([first, *(Operation("put", key, b"%d" % number) for key in others)])
+        if all(self.model.may("write", each.key) for steps in calls for each in steps):
+            for results, steps in sorted(self.environment.run(run_all()), key=lambda done: done[0][0].version):
+                self.compare("a concurrent write", self.model.transact(steps), results)
+        self.succeed(client.close)
+
+    # -- batches ---------------------------------------------------------------------------------------------------
+
+    def draw_batch(self, *kinds: str) -> list[Operation]:
+        keys = [self.key() for _ in range(3)]
+        draw = self.dice.one_of(self.operation, self.plain_operation)
+        batch = [draw(*kinds, key=self.dice.choice(keys)) for _ in range(self.dice.randint(1, 5))]
         for index, operation in enumerate(batch):  # An earlier operation may fail and still leave its fencing token.
-            if any(earlier.fence and earlier.key == operation.key for earlier in batch[:index]):
-                batch[index] = replace(operation, fence=None)
+            follows_fence = any(earlier.fence and earlier.key == operation.key for earlier in batch[:index])
+            batch[index] = replace(operation, keep_ttl=False, fence=None if follows_fence else operation.fence)
+        return batch
+
+    @step("Client.batch", weight=3)
+    def batch(self) -> None:
+        level = self.dice.level()
+        changes = ("incr", "append") if level == "strong" else ()
+        batch = self.draw_batch("get", "put", "put", "delete", *changes)
         if level != "strong":  # A weak read need not see a weak write that has only just been acknowledged.
-            batch = [*{each.key: replace(each, condition=None, fence=None) for each in batch}.values()]
-        if level != "strong" and self.store.weak_quorum:  # A weak increment or append cannot have such a `w`.
-            batch = [each for each in batch if each.kind not in ("incr", "append")] or [Operation("get", KEYS[0])]
-        changed = [each.key for each in batch if level != "strong" and each.kind in ("incr", "append")]
-        before = {key: self._stored_version(key) for key in changed}
+            batch = [*{each.key: each for each in batch}.values()]
         options = self.level_options(level, "r") | self.level_options(level, "w")
-        results = self.check(
-            lambda: self.model.batch(batch, level), self.client.batch, [*map(for_client, batch)], **options
-        )
-        for operation, result in zip(batch, results, strict=True):
-            if operation.key in before and not isinstance(result, Exception):
-                self._wait_for_delivery(operation.key, before[operation.key])
+        self.check(lambda: self.model.batch(batch, level), self.client.batch, [*map(for_client, batch)], **options)
 
-    @step("Client.put_many", "Client.get_many", chosen=st.lists(keys, min_size=1, unique=True), ttl=ttls)
-    def put_and_get_many(self, chosen: list[str], ttl: float | None) -> None:
-        self.model.batch([Operation("put", key, b"1", ttl=ttl) for key in chosen])
-        self.succeed(self.client.put_many, dict.fromkeys(chosen, b"1"), ttl=ttl)
-        found = self.succeed(self.client.get_many, KEYS)
-        require([*found] == self.model.live_keys(), "get_many has wrong keys", found)
-        self.compare("get_many", [self.model.described(self.model.current(key)) for key in found], [*found.values()])
-
-    @step(
-        "Client.list",
-        "Client.pages",
-        "Client.count",
-        prefix=prefixes,
-        options=listing_options,
-        level=st.one_of(levels, st.just("snapshot")),
-    )
-    def list_keys(self, prefix: str, options: dict[str, Any], level: str) -> None:
-        how = {"snapshot": True} if level == "snapshot" else self.level_options(level, "r")
-        self.check(lambda: len(self.model.live_keys(prefix)), self.client.count, prefix, **how)
-        self.check(lambda: self.model.listing(prefix, **options), self.client.list, prefix, **options, **how)
-        pages, entries = self.succeed(self.client.pages, prefix, **options, **how), []
-        while not pages.is_over:
-            entries += self.succeed(pages.next_page)
-        self.compare("pages", self.model.listing(prefix, **options), entries)
+    @step("Client.get_many")
+    def get_many(self) -> None:
+        keys = self.dice.choices(KEYS, k=self.dice.randint(1, 9))
+        wanted = self.predict(lambda: [key for key in dict.fromkeys(keys) if self.read(key)])
+        found = self.call(self.client.get_many, keys, **self.level_options(self.dice.level(), "r"))
+        self.compare("get_many", wanted, found if isinstance(found, Exception) else [*found])
+        if not isinstance(found, Exception):
+            self.compare("get_many", [self.model.described(self.read(key)) for key in found], [*found.values()])

@@ -1,24 +1,23 @@
-"""The rules for locks, semaphores, elections and votes."""
+"""The rules for locks, semaphores, elections, fencing tokens and votes."""
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Any, NamedTuple
 
-from hypothesis import strategies as st
-
-import kvstore
 from tests.specification.comparison import require
-from tests.specification.machine import keys, pick, picks, step
-from tests.specification.model.keys import Operation
+from tests.specification.machine import step
+from tests.specification.model.locks import Holder
 from tests.specification.model.state import Refused
+from tests.specification.rules.operations import CLASSES, arguments
 from tests.specification.rules.writes import WriteRules
 
-NAMES = ("a/lock", "lock")
-TTL_S = 9.0
-CRASHING_TTL_S = 2.0
+NAMES = ("a/lock", "a/lock/2", "a0", "lock")
+TTLS_S = (9.0, 12.0)
+SHORT_TTL_S = 2.0
 """The shortest lease that every backend supports."""
-
-names = st.sampled_from(NAMES)
+HAND_OVER_S = 0.5
+"""A waiter gets a lock within this time after its release."""
 
 
 class Held(NamedTuple):
@@ -27,9 +26,13 @@ class Held(NamedTuple):
     holder: Any
 
 
+def holds_any(machine: LockRules) -> bool:
+    return bool(machine.held)
+
+
 class LockRules(WriteRules):
-    def __init__(self) -> None:
-        super().__init__()
+    def __init__(self, *arguments: Any) -> None:
+        super().__init__(*arguments)
         self.held: list[Held] = []
 
     def disconnect(self) -> None:
@@ -42,81 +45,182 @@ class LockRules(WriteRules):
         for held in self.held:
             require(held.holder.is_held, "a renewed lease was lost", held)
 
-    @step("Client.lock", "Lock.acquire", "Lock.renew", "Lock.check", name=names, permits=st.sampled_from([1, 1, 2]))
-    def acquire(self, name: str, permits: int) -> None:
-        lock = self.succeed(
-            self.client.lock, name, ttl=TTL_S, wait=0, owner=f"owner-{len(self.steps)}", permits=permits
-        )
+    def _name(self) -> str:
+        return self.dice.choice(NAMES[:1] * 3 + NAMES)
+
+    def _granted(self, name: str, lock: Any, holder: Holder, permits: int = 1) -> Held:
+        fence = lock.fenced.fence
+        require(self.model.grant(name, holder, permits, fence), "a fencing token did not increase", fence)
+        return Held(name, fence, lock)
+
+    def _lock(self, name: str, client: Any = None, **options: Any) -> tuple[Any, Holder]:
+        holder = Holder(f"owner-{self.dice.getrandbits(16)}", options.pop("ttl", self.dice.choice(TTLS_S)))
+        options = {"wait": 0, "owner": holder.owner, "ttl": holder.ttl} | options
+        return self.succeed((client or self.client).lock, name, **options), holder
+
+    @step("Client.lock", "Lock.acquire", "Lock.renew", "Lock.check", weight=4)
+    def acquire(self) -> None:
+        name = self._name()
+        usual = self.model.locks[name].permits if self.model.locks[name].holders else self.dice.one_of(1, 1, 2, 3)
+        permits = usual if self.dice.chance(0.85) else usual % 2 + 1
+        lock, holder = self._lock(name, permits=permits)
         if self.check(lambda: self.model.check_acquire(name, permits), lock.acquire) is None:
-            self.held.append(self._granted(name, lock, permits))
+            self.held.append(self._granted(name, lock, holder, permits))
+            self.check(lambda: None, self.dice.one_of(lock.renew, lock.check))
 
-    @step("Client.election", "Election.campaign", "Election.leader", "Election.renew", "Election.check", name=names)
-    def campaign(self, name: str) -> None:
-        election = self.succeed(self.client.election, name, ttl=TTL_S, wait=0, candidate=f"candidate-{len(self.steps)}")
+    @step("Client.election", "Election.campaign", "Election.leader", "Election.renew", "Election.check", weight=2)
+    def campaign(self) -> None:
+        name, holder = self._name(), Holder(f"candidate-{self.dice.getrandbits(16)}", self.dice.choice(TTLS_S))
+        election = self.succeed(self.client.election, name, ttl=holder.ttl, wait=0, candidate=holder.owner)
         if self.check(lambda: self.model.check_acquire(name, 1), election.campaign) is None:
-            self.held.append(self._granted(name, election, 1))
-            self.check(lambda: {"name": name, "leader": election.candidate, "term": election.term}, election.leader)
+            self.held.append(self._granted(name, election, holder))
+            self.compare("the election", {"term": self.held[-1].fence, "is_leader": True}, election)
+            self.check(lambda: None, self.dice.one_of(election.renew, election.check))
+        if self.model.locks[name].permits == 1:
+            self.check(lambda: self.model.leader(name), election.leader)
 
-    def _granted(self, name: str, holder: Any, permits: int) -> Held:
-        fence = holder.fenced.fence
-        require(self.model.grant(name, holder.owner, permits, fence), "a fencing token did not increase", fence)
-        self.fences.append((name, fence))
-        self.check(lambda: None, holder.renew)
-        self.check(lambda: None, holder.check)
-        return Held(name, fence, holder)
+    @step("Client.lock")
+    def hold_for_a_block(self) -> None:
+        name = self._name()
+        if self.model.locks[name].holders or not self.model.may("lock", name):
+            return
+        lock, holder = self._lock(name)
+        self.succeed(lock.__enter__ if self.caller.is_sync else lock.__aenter__)
+        self.held.append(held := self._granted(name, lock, holder))
+        self.check(lambda: self.model.lock_info(name), self.client.lock_info, name)
+        self.succeed(lock.__exit__ if self.caller.is_sync else lock.__aexit__, None, None, None)
+        self.held.remove(held)
+        self.model.release(name, held.fence)
+        self.check(lambda: None, self.client.lock_info, name)
 
-    @step(when=lambda self: self.held, key=keys)
-    def work_under_locks(self, key: str) -> None:
-        for name, fence, holder in self.held:
-            if self.model.may_be_fenced(key, name, fence):
-                continue
-            put = Operation("put", key, b"1", fence=(name, fence))
-            self.check(lambda put=put: self.model.transact([put])[0], self.client.put, key, b"1", fence=holder)
+    @step("Client.put", when=holds_any, weight=2)
+    def work_under_lock(self) -> None:
+        held, operation = self.dice.choice(self.held), self.plain_operation("put", "get", "incr", "delete")
+        if not self.model.may_be_fenced(operation.key, held.name, held.fence):
+            fenced, method = replace(operation, fence=(held.name, held.fence)), getattr(self.client, operation.kind)
+            self.check(lambda: self.model.transact([fenced])[0], method, **arguments(operation), fence=held.holder)
+
+    @step("Client.put", when=lambda self: len(self.model.granted_fences) > 1, weight=3)
+    def return_as_stale_holder(self) -> None:
+        """A key remembers a fencing token whatever happens to its value, and rejects the earlier holders."""
+        key, (name, number) = self.key(), self.dice.recent(sorted(self.model.granted_fences, key=lambda each: each[1]))
+        if not (earlier := sorted(each for each in self.model.granted_fences if each[0] == name and each[1] < number)):
+            return
+        if not self.model.may_be_fenced(key, name, number):
+            with self.as_root():
+                self._run_somehow(replace(self.plain_operation("get", "put", "delete", key=key), fence=(name, number)))
+                for _ in range(self.dice.randint(0, 2)):
+                    self.settle()
+                    self._run_somehow(self.plain_operation("put", "put", "delete", "getset", "append", key=key))
             self.settle()
+        if not self.model.may_be_fenced(key, *earlier[-1]):
+            self._run_somehow(replace(self.plain_operation(*CLASSES, key=key), fence=earlier[-1]))
 
-    @step("Lock.release", "Election.resign", when=lambda self: self.held, number=picks)
-    def release(self, number: int) -> None:
-        self._release(pick(self.held, number))
+    def _run_somehow(self, operation: Any) -> None:
+        if self.dice.chance(0.75):
+            self.run_alone(operation)
+        else:
+            self.run_transaction([operation])
+
+    @step("Lock.release", "Election.resign", when=holds_any, weight=3, has_caller=False)
+    def release(self) -> None:
+        """The holder's own client and token release it."""
+        self._release(self.dice.choice(self.held))
 
     def _release(self, held: Held) -> None:
         self.held.remove(held)
         self.check(lambda: self.model.release(held.name, held.fence), _release_method(held.holder))
         self.compare("check", Refused("LockLost"), self.call(held.holder.check))
 
-    @step(when=lambda self: self.held, number=picks)
-    def break_lock(self, number: int) -> None:
-        self.held.remove(held := pick(self.held, number))
-        raised = self.command("lock", "break", held.name, "--fence", held.fence)["fence"]
-        require(self.model.break_lock(held.name, held.fence, raised), "a fencing token did not increase", raised)
-        self.fences.append((held.name, raised))
-        self.compare("release", Refused("LockLost"), self.call(_release_method(held.holder)))
-
-    @step(name=names)
-    def outlive_crashed_holder(self, name: str) -> None:
-        """The lock of a closed client stays held until its lease expires, and then goes to a waiter."""
-        if self.model.lock_info(name):
+    @step(when=holds_any)
+    def break_lock(self) -> None:
+        held = self.dice.choice(self.held)
+        command = ("lock", "break", held.name, "-o", "json", "--fence")
+        if not self.model.may("admin", held.name):
+            self.command(*command, held.fence, code=Refused("NotAllowed"))
             return
-        crashing, started = self.store.connect(), self.environment.now()
-        lock = self.succeed(crashing.lock, name, ttl=CRASHING_TTL_S, wait=0)
+        if self.caller.token and not self.model.may("lock", held.name):
+            return
+        if self.dice.chance(0.25):
+            self.command(*command, max(self.model.locks[held.name].holders) + 1, code=4)
+            return
+        self.held.remove(held)
+        raised = self.command(*command, held.fence).json["fence"]
+        require(self.model.break_lock(held.name, held.fence, raised), "a fencing token did not increase", raised)
+        self.compare(
+            "renew", Refused("LockLost"), self.call(self.dice.one_of(held.holder.renew, _release_method(held.holder)))
+        )
+        require(not held.holder.is_held, "a holder has not noticed that its lock was broken", held)
+
+    @step("Lock.acquire", when=holds_any)
+    def wait_in_vain(self) -> None:
+        name = self.dice.choice(self.held).name
+        permits, started = self.model.locks[name].permits, self.environment.now()
+        if self.model.may("lock", name) and len(self.model.locks[name].holders) == permits:
+            lock, _ = self._lock(name, wait=0.5, permits=permits)
+            self.check(lambda: self.model.check_acquire(name, permits), lock.acquire)
+            require(self.environment.now() - started >= 0.45, "a wait for a lock ended early")
+
+    @step("Client.lock_info", when=holds_any)
+    def queue_for_lock(self) -> None:
+        """Waiters get a lock in the order of their requests, and one that gives up is skipped."""
+        held = self.dice.choice(self.held)
+        name, permits = held.name, self.model.locks[held.name].permits
+        if not self.model.may("lock", name) or len(self.model.locks[name].holders) < permits:
+            return
+        waiters = []
+        for node in range(self.dice.randint(2, 3)):
+            lock, holder = self._lock(name, self.new_client(is_sync=False, node=node), wait=60, permits=permits)
+            waiters.append((lock, holder, self.environment.loop.create_task(lock.acquire())))
+            self.settle(0.1)
+        if self.dice.chance(0.4):
+            waiters.pop(0)[2].cancel()
+            self.settle(HAND_OVER_S)
+        for lock, holder, acquiring in list(waiters):
+            if self.store.is_cluster:
+                self.check(lambda: self.model.lock_info(name, len(waiters)), self.client.lock_info, name)
+            require(not any(task.done() for *_, task in waiters), "a waiter did not wait for its turn")
+            self._release(held)
+            self.settle(HAND_OVER_S)
+            require(acquiring.done() and not acquiring.exception(), "the first waiter did not get the lock")
+            self.held.append(held := self._granted(name, lock, holder, permits))
+            waiters.pop(0)
+        self._release(held)
+
+    @step("Lock.acquire", weight=0.7)
+    def outlive_crashed_holder(self) -> None:
+        """The lock of a closed client stays held until its last lease expires, and then goes to a waiter."""
+        name = self._name()
+        if self.model.locks[name].holders or not self.model.may("lock", name):
+            return
+        crashing = self.new_client()
+        lock, holder = self._lock(name, crashing, ttl=SHORT_TTL_S)
         self.succeed(lock.acquire)
-        first = self._granted(name, lock, 1)
+        first = self._granted(name, lock, holder)
+        self.settle(self.dice.one_of(0, 1.3 * SHORT_TTL_S))
+        renewed = self.environment.now()
+        self.succeed(lock.renew)
         self.succeed(crashing.close)
-        successor = self.succeed(self.client.lock, name, ttl=TTL_S, wait=3 * CRASHING_TTL_S)
+        successor, holder = self._lock(name, wait=3 * SHORT_TTL_S)
         self.succeed(successor.acquire)
-        require(self.environment.now() - started >= CRASHING_TTL_S - 0.01, "a lease was cut short")
+        waited_s = self.environment.now() - renewed
+        require(waited_s >= SHORT_TTL_S - 0.01, "a lease was cut short", waited_s)
+        require(waited_s <= SHORT_TTL_S + 1 or not self.environment.is_virtual, "a lease lasted too long", waited_s)
         self.model.release(name, first.fence)
-        self.held.append(self._granted(name, successor, 1))
+        self.held.append(self._granted(name, successor, holder))
 
-    @step("Client.lock_info", "Client.locks", name=names)
-    def show_locks(self, name: str) -> None:
+    @step("Client.lock_info", "Client.locks", weight=2)
+    def show_locks(self) -> None:
+        name, prefix = self._name(), self.dice.one_of("", "", "a", "a/", "a/lock/", "l")
         self.check(lambda: self.model.lock_info(name), self.client.lock_info, name)
-        self.check(lambda: [*filter(None, map(self.model.lock_info, NAMES))], self.client.locks)
+        self.check(lambda: self.model.held_locks(prefix), self.client.locks, prefix)
 
-    @step("Client.vote", "Client.vote_result", name=names, candidate=st.sampled_from("xy"), value=st.none() | picks)
-    def vote(self, name: str, candidate: str, value: int | None) -> None:
+    @step("Client.vote", "Client.vote_result")
+    def vote(self) -> None:
+        name, candidate, value = self.dice.choice(NAMES), self.dice.choice("xy"), self.dice.one_of(None, 0, {"é": [1]})
         self.check(lambda: self.model.vote_result(name), self.client.vote_result, name)
         self.check(lambda: self.model.vote(name, candidate, value), self.client.vote, name, candidate, value)
 
 
 def _release_method(holder: Any) -> Any:
-    return holder.resign if isinstance(holder, kvstore.AsyncElection) else holder.release
+    return holder.resign if hasattr(holder, "resign") else holder.release

@@ -1,16 +1,16 @@
-"""Draws operations as plain data, and converts them for the model and for the client."""
+"""Draws operations that sit at the edge of their conditions, and converts them for the client."""
 
 from __future__ import annotations
 
+import re
+from dataclasses import replace
 from typing import Any
 
-from hypothesis import strategies as st
-
 import kvstore
-from tests.specification.machine import keys, pick
 from tests.specification.model.keys import Operation
-from tests.specification.model.locks import Model
 from tests.specification.model.state import Version
+from tests.specification.model.store import Model
+from tests.specification.world import Dice
 
 CLASSES = {
     "get": kvstore.Get,
@@ -22,64 +22,70 @@ CLASSES = {
     "getset": kvstore.GetSet,
 }
 
-values = st.sampled_from([b"1", b"99", b"x", b"", "large"])
-"""The values include numbers, and one that an increment makes longer."""
-LARGE = b"\xff" * 600
-"""A value that is too large to be stored inline. Steps call it "large", so that they stay readable."""
-ttls = st.sampled_from([None, 3.0, 100.0])
-levels = st.sampled_from(["strong", "weak", "eventual"])
-content_types = st.sampled_from([None, "text/html"])
-conditions = st.sampled_from([None, None, None, None, "current", "stale", "exists", "absent"])
-fences = st.sampled_from([None, None, 0, 1, 2])
-
-_GUARDS = {"condition": conditions, "fence": fences}
-_VALUE = {"value": values, "content_type": content_types, "ttl": ttls}
-_FIELDS = {
-    "get": {"fence": fences},
-    "put": _VALUE | _GUARDS | {"keep_ttl": st.sampled_from([False, False, True])},
-    "delete": _GUARDS,
-    "incr": _GUARDS
-    | {
-        "by": st.sampled_from([1, -2, 500]),
-        "min": st.sampled_from([None, 0]),
-        "max": st.sampled_from([None, 1]),
-        "ttl": ttls,
-    },
-    "append": _VALUE | _GUARDS,
-    "touch": _GUARDS | {"ttl": ttls},
-    "getset": _VALUE | _GUARDS | {"keep_ttl": st.booleans()},
-    "compare": {"condition": st.sampled_from(["current", "stale", "exists", "absent", b"1"])},
+_VALUE = ("value", "content_type", "ttl")
+FIELDS = {
+    "get": (),
+    "put": (*_VALUE, "keep_ttl"),
+    "delete": (),
+    "incr": ("by", "min", "max", "ttl"),
+    "append": _VALUE,
+    "touch": ("ttl",),
+    "getset": (*_VALUE, "keep_ttl"),
 }
+"""The arguments of each operation, besides its key, its condition and its fencing token."""
 
 
-def drawn(*kinds: str, without: tuple[str, ...] = ()) -> st.SearchStrategy[dict[str, Any]]:
-    """Return a strategy for the fields of an operation of one of these kinds."""
-    return st.one_of(
-        st.fixed_dictionaries(
-            {"kind": st.just(kind), "key": keys}
-            | {name: each for name, each in _FIELDS[kind].items() if name not in without}
-        )
-        for kind in kinds
-    )
+def draw_plain(dice: Dice, kind: str, key: str) -> Operation:
+    """Return an operation that needs no quorum, if its kind allows that."""
+    fields = {
+        "value": dice.value(),
+        "content_type": dice.content_type(),
+        "ttl": dice.ttl(),
+        "by": dice.one_of(1, -2, 500),
+    }
+    return Operation(kind, key, **{name: value for name, value in fields.items() if name in FIELDS[kind]})
 
 
-def resolve(fields: dict[str, Any], model: Model, fences: list[tuple[str, int]]) -> Operation:
-    """Replace the drawn condition and fence with a version and a fencing token that exist now."""
-    number = fields.get("fence")
-    fence = pick(fences, number) if fences and number is not None else None
-    fence = None if fence and model.may_be_fenced(fields["key"], *fence) else fence
-    fields = fields | {"value": LARGE} if fields.get("value") == "large" else fields
-    return Operation(**fields | {"condition": resolve_condition(fields, model), "fence": fence})
+def draw(dice: Dice, model: Model, kind: str, key: str) -> Operation:
+    """Return an operation that may have a condition, bounds and a fencing token."""
+    operation = replace(draw_plain(dice, kind, key), fence=draw_fence(dice, model, key))
+    if "keep_ttl" in FIELDS[kind]:
+        operation = replace(operation, keep_ttl=dice.chance(0.3))
+    if kind == "incr":
+        current = model.current(key)
+        total = operation.by + (int(current.value) if current and re.fullmatch(rb"-?\d+", current.value) else 0)
+        bounds = dice.one_of({}, {}, {"min": total}, {"max": total}, {"min": total + 1}, {"max": total - 1}, {"min": 0})
+        operation = replace(operation, **bounds)
+    is_conditional = kind != "get" and dice.chance(0.3)
+    return replace(operation, condition=draw_condition(dice, model, key)) if is_conditional else operation
 
 
-def resolve_condition(fields: dict[str, Any], model: Model) -> Version | bytes | str | None:
-    condition, current = fields.get("condition"), model.current(fields["key"])
-    if condition == "current":
-        return current.version if current else "absent"
-    if condition == "stale":
-        shown = [each for each in model.versions if each.key == fields["key"] and each.text]
-        return next((each for each in reversed(shown) if not current or each is not current.version), None) or "exists"
-    return condition
+def draw_comparison(dice: Dice, model: Model, key: str) -> Operation:
+    if dice.chance(0.5):
+        return Operation("compare", key, condition=draw_condition(dice, model, key))
+    last = model.state.values.get(key)  # It may have expired.
+    value = last.value if last and last.value is not None else b""
+    return Operation("compare", key, condition=dice.one_of(value, value, value, b"", value[:-1], value + b"1"))
+
+
+def draw_condition(dice: Dice, model: Model, key: str) -> Version | str:
+    """Return a condition that holds, or else the version before the current one or a wrong claim about existence."""
+    current = model.current(key)
+    if dice.chance(0.55):
+        return dice.one_of(current.version, current.version, "exists") if current and current.version.text else "absent"
+    stale = [each for each in model.versions.get(key, ()) if each.text and not (current and each is current.version)]
+    return dice.recent(stale) if stale and dice.chance(0.6) else "absent" if current else "exists"
+
+
+def draw_fence(dice: Dice, model: Model, key: str) -> tuple[str, int] | None:
+    """Return no fencing token, one that has been issued, or rarely one that has not."""
+    issued = sorted(model.issued_fences, key=lambda fence: fence[1])
+    if not issued or dice.chance(0.5):
+        return None
+    lock, number = dice.recent(issued)
+    if dice.chance(0.05):
+        return lock, number + 10**9
+    return None if model.may_be_fenced(key, lock, number) else (lock, number)
 
 
 def if_match(condition: Version | str | None) -> dict[str, Any]:
@@ -90,11 +96,10 @@ def if_match(condition: Version | str | None) -> dict[str, Any]:
 
 def arguments(operation: Operation) -> dict[str, Any]:
     """Return the keyword arguments of the operation's client method, which its class for transactions shares."""
-    names = _FIELDS[operation.kind].keys() - {"condition", "fence"}
     fence = {"fence": kvstore.Fence(*operation.fence)} if operation.fence else {}
     return (
         {"key": operation.key}
-        | {name: getattr(operation, name) for name in names}
+        | {name: getattr(operation, name) for name in FIELDS[operation.kind]}
         | fence
         | if_match(operation.condition)
     )

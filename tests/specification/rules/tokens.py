@@ -1,68 +1,86 @@
-"""The rules for access tokens, which only a cluster has."""
+"""The rules for managing access tokens, which only a cluster has. All other rules use these tokens."""
 
 from __future__ import annotations
 
-from typing import Any
+from tests.specification.comparison import require
+from tests.specification.machine import Caller, Machine, step
+from tests.specification.model.state import Refused
 
-from hypothesis import strategies as st
-
-from tests.specification.machine import keys, prefixes, step
-from tests.specification.model.state import Policy, Refused
-from tests.specification.rules.operations import CLASSES, drawn
-from tests.specification.rules.writes import WriteRules
-
+PERMISSIONS = ("read", "write", "lock", "admin")
+PREFIXES = ("", "", "a", "a/", "a/", "a/b/")
 REVOCATION_S = 5.0
 """Every node rejects a revoked token within this time."""
-
-grants = st.lists(st.tuples(st.sampled_from(["write", "read", "admin", "lock"]), prefixes), max_size=4, unique=True)
-
-
-def has_token(machine: TokenRules) -> bool:
-    return machine.token is not None and machine.token[0] in machine.model.tokens
+LIFETIME_S = 2
 
 
-class TokenRules(WriteRules):
-    def __init__(self) -> None:
-        super().__init__()
-        self.token: tuple[str, str] | None = None
-        """The name and the secret of the newest access token."""
+def has_tokens(machine: Machine) -> bool:
+    return machine.store.is_cluster
 
-    @step(when=lambda self: self.store.is_cluster and not has_token(self), granted=grants)
-    def create_token(self, granted: list[tuple[str, str]]) -> None:
-        name = f"token-{len(self.steps)}"
-        options = [f"--allow={permission}:{prefix}".removesuffix(":") for permission, prefix in granted]
-        self.token = name, self.command("token", "create", name, *options)["token"]
-        self.model.tokens[name] = set(granted)
 
-    @step(when=has_token, fields=drawn(*CLASSES), as_transaction=st.booleans())
-    def operation_with_token(self, fields: dict[str, Any], as_transaction: bool) -> None:
-        client, operation = self._switch_to_token(), self.resolve(fields)
-        if as_transaction:
-            self.run_transaction([operation], client)
-        else:
-            self.run_alone(operation, client)
-        self._switch_back(client)
+class TokenRules(Machine):
+    def begin(self) -> None:
+        super().begin()
+        if self.store.is_cluster:
+            lacking, prefix = self.dice.choice(("read", "read", *PERMISSIONS)), self.dice.choice(PREFIXES[2:])
+            self._create({(permission, "") for permission in PERMISSIONS if permission != lacking})
+            self._create({(permission, prefix) for permission in PERMISSIONS})
+            self._create(self._draw_grants())
 
-    @step(when=has_token, key=keys, prefix=prefixes)
-    def manage_history_with_token(self, key: str, prefix: str) -> None:
-        client = self._switch_to_token()
-        self.check_history(key, client)
-        self.check(lambda: self.model.erase_history(key), client.erase_history, key)
-        self.check(lambda: self.model.set_policy(prefix, Policy(3)), client.set_policy, prefix, keep_versions=3)
-        self._switch_back(client)
+    def _draw_grants(self) -> set[tuple[str, str]]:
+        count = self.dice.randint(1, 5)
+        return {(self.dice.choice(("read", "write", *PERMISSIONS)), self.dice.choice(PREFIXES)) for _ in range(count)}
 
-    @step(when=has_token, key=keys)
-    def revoke_token(self, key: str) -> None:
-        name, secret = self.token
-        self.command("token", "revoke", name)
+    def _may_manage(self, grants: set[tuple[str, str]]) -> bool:
+        """A token manages those whose permissions all lie within its `admin` prefixes."""
+        model = self.model
+        return all(model.may_all("admin", prefix) or (prefix and model.may("admin", prefix)) for _, prefix in grants)
+
+    def _create(self, grants: set[tuple[str, str]], *options: str) -> str | None:
+        name = f"token-{self.dice.getrandbits(24)}"
+        allowed = [f"--allow={permission}:{prefix}".removesuffix(":") for permission, prefix in sorted(grants)]
+        command = ("token", "create", name, *allowed, "--offline=1h", *options, "-o", "json")
+        if not self._may_manage(grants):
+            self.command(*command, code=Refused("NotAllowed"))
+            return None
+        self.subject.secrets[name] = self.command(*command).json["token"]
+        self.model.tokens[name] = grants
+        return name
+
+    @step(when=has_tokens, weight=0.3)
+    def create_token(self) -> None:
+        self._create(self._draw_grants())
+
+    @step(when=has_tokens, weight=0.3)
+    def list_tokens(self) -> None:
+        if not self.model.may_any("admin", ""):
+            self.command("token", "list", "-o", "json", code=Refused("NotAllowed"))
+            return
+        listed = {each["name"] for each in self.command("token", "list", "-o", "json").json["tokens"]}
+        expected = {name for name, grants in self.model.tokens.items() if self._may_manage(grants)}
+        require(listed & self.model.tokens.keys() == expected, "`token list` shows wrong tokens", (listed, expected))
+
+    @step(when=lambda self: len(self.model.tokens) > 1, weight=0.15)
+    def revoke_token(self) -> None:
+        name = self.dice.choice(sorted(self.model.tokens))
+        if not self._may_manage(self.model.tokens[name]):
+            self.command("token", "revoke", name, "-o", "json", code=Refused("NotAllowed", "NotFound"))
+            return
+        self.disconnect()
+        self.command("token", "revoke", name, "-o", "json")
+        self._check_rejected(name, REVOCATION_S)
+
+    @step(when=has_tokens, weight=0.15)
+    def outlive_token(self) -> None:
+        if name := self._create({("read", "a/b/")}, f"--expires={LIFETIME_S}s"):
+            self.become(Caller(name))
+            self.check(lambda: self.model.current("a/b/2") is not None, self.client.exists, "a/b/2")
+            self._check_rejected(name, LIFETIME_S + 1)
+
+    def _check_rejected(self, name: str, after_s: float) -> None:
+        self.become(self.any_caller()._replace(token=name))
+        client = self.new_client()
         del self.model.tokens[name]
-        self.settle(REVOCATION_S)
-        self.compare("put", Refused("NotAllowed"), self.call(self.store.connect(secret).put, key, b"1"))
-
-    def _switch_to_token(self) -> Any:
-        self.model.caller, secret = self.token
-        return self.store.connect(secret)
-
-    def _switch_back(self, client: Any) -> None:
-        self.model.caller = self.root
-        self.succeed(client.close)
+        self.become(Caller())
+        self.settle(after_s)
+        self.compare("a call with an invalid token", Refused("NotAllowed"), self.call(client.exists, "a/b/2"))
+        self.compare("a call with an invalid token", Refused("NotAllowed"), self.call(client.put, "a/b/2", b""))

@@ -1,101 +1,171 @@
-"""The rules for a watch, which stays open while the other rules run."""
+"""The rules for watches, which stay open or wait to be resumed while the other rules run."""
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from typing import Any
 
-from hypothesis import strategies as st
-
 from tests.specification.comparison import require
-from tests.specification.machine import KEYS, prefixes, step
+from tests.specification.machine import Caller, step
 from tests.specification.model.keys import Operation
+from tests.specification.model.state import Refused
+from tests.specification.model.watches import Subscription
 from tests.specification.rules.writes import WriteRules
+from tests.specification.stores import sizes
+from tests.specification.world import KEYS
 
 EVENT_TIMEOUT_S = 10.0
+QUIET_S = 0.06
+"""A watch that has delivered nothing for this long has no further event."""
+RESUMABLE_S = 100.0
+"""A store keeps the changes since an event for at least this long."""
 TTL_S = 2.0
+WATCHES_MAX = 2
+
+
+@dataclass(eq=False)
+class Watcher:
+    caller: Caller
+    options: dict[str, Any]
+    subscription: Subscription
+    watch: Any
+    """The client's watch, or None while it waits to be resumed."""
+    last_id: str = ""
+    last_id_at: float = 0.0
+    may_reset: bool = False
+    is_resumed: bool = False
+
+
+def open_watchers(machine: WatchRules) -> list[Watcher]:
+    return [each for each in machine.watchers if each.watch]
 
 
 class WatchRules(WriteRules):
-    def __init__(self) -> None:
-        super().__init__()
-        self.watch: Any = None
-        self.watched_prefix = ""
-        self.last_events: dict[str, Any] = {}
+    def __init__(self, *arguments: Any) -> None:
+        super().__init__(*arguments)
+        self.watchers: list[Watcher] = []
+        self._resets_readily = False
+
+    def begin(self) -> None:
+        super().begin()
+        if self.store.is_cluster and self.dice.chance(0.25):
+            self._resets_readily = True
+            sizes.set_constant(self.environment.replace, "cluster.watching.catch_up", "KEYS_MAX", 1)
+
+    def end(self) -> None:
+        for watcher in open_watchers(self):
+            self._catch_up(watcher)
+        super().end()
 
     def disconnect(self) -> None:
-        if self.watch:
-            self._close_watch()
+        for watcher in open_watchers(self):
+            self._catch_up(watcher)
+            self.succeed(watcher.watch.close)
+        self.watchers.clear()
         super().disconnect()
 
-    @step(
-        "Client.watch",
-        "Watch.initial_events",
-        when=lambda self: not self.watch,
-        prefix=prefixes,
-        snapshot=st.booleans(),
-    )
-    def open_watch(self, prefix: str, snapshot: bool) -> None:
-        self.watch = self.succeed(self.client.watch, prefix, values=True, initial=True, snapshot=snapshot)
-        events = self.succeed(self.watch.initial_events)
-        expected = [
-            {"kind": "put", "key": key, "value": change.value, "version": change.version}
-            for key, change in self.model.exported(prefix).items()
-        ]
-        self.compare("initial_events", expected, sorted(events, key=lambda event: event.key))
-        self.watched_prefix, self.last_events = prefix, {event.key: event for event in events}
+    def note_outage(self) -> None:
+        super().note_outage()
+        for watcher in self.watchers:
+            watcher.subscription.has_reconnected = watcher.may_reset = True
 
-    @step("Watch.next", when=lambda self: self.watch)
+    @step("Client.watch", "Watch.initial_events", when=lambda self: len(self.watchers) < WATCHES_MAX, weight=3)
+    def open_watch(self) -> None:
+        is_exact, has_values, is_initial = self.dice.chance(0.2), self.dice.chance(0.6), self.dice.chance(0.5)
+        name = self.key() if is_exact else self.dice.prefix()
+        options = {"key" if is_exact else "prefix": name, "values": has_values}
+        subscription = self.predict(
+            lambda: Subscription(self.model, name, is_exact=is_exact, has_values=has_values, is_initial=is_initial)
+        )
+        watch = self._start(**options, initial=is_initial, snapshot=is_initial and self.dice.chance(0.4))
+        if isinstance(subscription, Refused) or isinstance(watch, Exception):
+            self.compare("watch", subscription, watch)
+            return
+        self.watchers.append(watcher := Watcher(self.caller, options, subscription, watch))
+        if is_initial:
+            for event in self.succeed(watch.initial_events):
+                self._deliver(watcher, event)
+            require(not subscription.owed(), "the initial events lack a key", subscription.owed())
+            watcher.last_id = ""
+
+    def _start(self, **options: Any) -> Any:
+        watch = self.call(self.client.watch, **options)
+        if self.caller.is_sync or isinstance(watch, Exception):
+            return watch
+        return failure if isinstance(failure := self.call(watch.begin), Exception) else watch
+
+    @step("Watch.next", when=open_watchers, weight=3, has_caller=False)
     def read_watch(self) -> None:
-        self._catch_up()
+        self._catch_up(self.dice.choice(open_watchers(self)))
 
-    @step(when=lambda self: self.watch, expires=st.booleans())
-    def watch_a_key_disappear(self, expires: bool) -> None:
-        key = next(key for key in KEYS if key.startswith(self.watched_prefix))
+    @step("Client.put", when=open_watchers)
+    def watch_a_key_disappear(self) -> None:
+        watcher = self.dice.choice(open_watchers(self))
+        key = self.dice.choice([*filter(watcher.subscription.covers, KEYS)] or KEYS)
         self.run_alone(Operation("put", key, b"1", ttl=TTL_S))
         self.settle()
         self.audit()
-        self._catch_up()
-        if not expires:
-            self.settle()
-            self.run_alone(Operation("delete", key))
-        self.settle(TTL_S if expires else 0)
+        ending = self.dice.one_of(None, None, Operation("delete", key), Operation("touch", key, ttl=100.0))
+        if ending:
+            self.run_alone(ending)
+        self.settle(TTL_S if ending is None or ending.kind == "touch" else 0)
         self.audit()
-        self._catch_up()
+        self._catch_up(watcher)
 
-    @step("Watch.close", when=lambda self: self.watch)
+    @step("Watch.close", when=open_watchers, weight=2, has_caller=False)
     def close_watch(self) -> None:
-        self._close_watch()
+        """A watch may be closed with unread events, and then gets them when it is resumed."""
+        watcher = self.dice.choice(open_watchers(self))
+        if not watcher.last_id or self.dice.chance(0.4):
+            self._catch_up(watcher)
+        elif watcher.subscription.owed():
+            self._read_one(watcher, EVENT_TIMEOUT_S)
+        self.succeed(watcher.watch.close)
+        watcher.watch = None
+        if not watcher.last_id or self.dice.chance(0.2):
+            self.watchers.remove(watcher)
 
-    def _close_watch(self) -> None:
-        self._catch_up()
-        self.succeed(self.watch.close)
-        self.watch = None
+    @step("Client.watch", when=lambda self: len(open_watchers(self)) < len(self.watchers), weight=1.5)
+    def resume_watch(self) -> None:
+        watcher = next(each for each in self.watchers if not each.watch)
+        for _ in range(self.dice.randint(0, 3)):
+            self.run_within_step(self.dice.one_of("put", "put", "delete", "transaction"))
+        self.become(self.caller._replace(token=watcher.caller.token))
+        watcher.watch = self._start(**watcher.options, after=watcher.last_id)
+        require(not isinstance(watcher.watch, Exception), "a watch could not be resumed", watcher.watch)
+        watcher.may_reset |= self._resets_readily or self.model.now > watcher.last_id_at + RESUMABLE_S
+        watcher.subscription.has_reconnected = watcher.is_resumed = True
+        self.seen["change during a gap"] += len(watcher.subscription.owed())
+        self._catch_up(watcher)
 
-    def _catch_up(self) -> None:
-        """A watch may skip versions, but it delivers the latest state of every key."""
+    def _catch_up(self, watcher: Watcher) -> None:
+        """Read until the watch has delivered what it owes, and then check that nothing else follows."""
         while True:
-            shown = {key: event.version for key, event in self.last_events.items() if event.kind == "put"}
-            wanted = {key: change.version.text for key, change in self.model.exported(self.watched_prefix).items()}
-            if shown == wanted:
-                return
-            event = self.succeed(self.watch.next, EVENT_TIMEOUT_S)
-            require(event, "a watch missed a change", f"it shows {shown} instead of {wanted}")
-            if self.is_late():
-                self.settle()
-                self.audit()
-            self._check_event(event)
-            self.last_events[event.key] = event
-            self.seen[f"event {event.kind}"] += 1
+            if not self._read_one(watcher, QUIET_S):
+                self._note_resets(watcher)
+                if not (owed := watcher.subscription.owed()):
+                    break
+                has_event = self._read_one(watcher, EVENT_TIMEOUT_S)
+                self._note_resets(watcher)
+                require(has_event or not watcher.subscription.owed(), f"a watch missed a {owed[0].kind}", owed)
+        watcher.subscription.caught_up()
 
-    def _check_event(self, event: Any) -> None:
-        """An event reports a change that was committed, and the versions of a key never go backwards."""
-        require(event.key.startswith(self.watched_prefix), "a watch reported a key outside its prefix", event)
-        last = self.last_events.get(event.key)
-        require(last is None or last.version <= event.version, "a watch went backwards", (last, event))
-        changes = [state.values[event.key] for state in self.model.states if event.key in state.values]
-        possible = [change for change in changes if change.version.text in (None, event.version)]
-        if event.kind == "put":
-            require(any(change.value == event.value for change in possible), "a watch invented a value", event)
-        elif event.kind == "expire":
-            has_expired = any(change.expires_at and not change.is_live(self.model.now) for change in possible)
-            require(has_expired, "a watch reported an expiry too early", event)
+    def _note_resets(self, watcher: Watcher) -> None:
+        if watcher.watch.resets:
+            require(watcher.may_reset, "a watch was reset without a reason")
+            watcher.subscription.misses_deletes = watcher.is_resumed
+            self.seen["reset"] += 1
+
+    def _read_one(self, watcher: Watcher, timeout_s: float) -> bool:
+        event = self.succeed(watcher.watch.next, timeout_s)
+        if self.is_late() or (event is not None and event.kind == "expire"):
+            self.settle()
+        if event is not None:
+            self._deliver(watcher, event)
+        return event is not None
+
+    def _deliver(self, watcher: Watcher, event: Any) -> None:
+        problem = watcher.subscription.deliver(event.key, event.kind, event.version, event.value)
+        require(problem is None, f"a watch {problem}", (event, self.model.events.get(event.key, [])[-4:]))
+        watcher.last_id, watcher.last_id_at = event.id, self.model.now
+        self.seen[f"event {event.kind}"] += 1

@@ -2,27 +2,44 @@
 
 from __future__ import annotations
 
-import asyncio
 from typing import Any
 
-from hypothesis import strategies as st
-
 from tests.specification.comparison import require
-from tests.specification.machine import KEYS, Machine, keys, prefixes, step
+from tests.specification.machine import Machine, step
 from tests.specification.model.keys import Operation
-from tests.specification.model.state import Refused
+from tests.specification.model.state import Policy, Refused
 from tests.specification.rules import operations
-from tests.specification.rules.operations import arguments, drawn, for_client, ttls, values
+from tests.specification.rules.operations import CLASSES, arguments, draw_comparison, draw_plain, for_client
+from tests.specification.world import KEYS, SHORT_TTL_S
+
+DELIVERY_S = 0.5
+"""A node applies a weak increment or append within this time, or within ten times as long in real time."""
 
 
 class WriteRules(Machine):
-    def __init__(self) -> None:
-        super().__init__()
-        self.fences: list[tuple[str, int]] = []
-        """All fencing tokens that a lock has ever had."""
+    policies_at_start = (0, 0, 1, 2, 3)
 
-    def resolve(self, fields: dict[str, Any]) -> Operation:
-        return operations.resolve(fields, self.model, self.fences)
+    def begin(self) -> None:
+        super().begin()
+        self.run_within_step("put_many")
+        for _ in range(self.dice.choice(self.policies_at_start) * self.store.has_history):
+            self.change_policy(self.dice.prefix(), self.draw_policy())
+            self.settle()
+
+    def draw_policy(self) -> Policy:
+        keep_for = self.dice.one_of(None, None, None, 4.0) if self.store.version_lag_s < 1 else None
+        return Policy(
+            self.dice.one_of(20, 20, 20, 3, 2, 1, None, None), keep_for, self.dice.one_of(None, None, 2, 3, 700)
+        )
+
+    def change_policy(self, prefix: str, policy: Policy) -> None:
+        self.check(lambda: self.model.set_policy(prefix, policy), self.client.set_policy, prefix, **vars(policy))
+
+    def operation(self, *kinds: str, key: str | None = None) -> Operation:
+        return operations.draw(self.dice, self.model, self.dice.choice(kinds), key or self.key())
+
+    def plain_operation(self, *kinds: str, key: str | None = None) -> Operation:
+        return draw_plain(self.dice, self.dice.choice(kinds), key or self.key())
 
     def level_options(self, level: str, quorum: str) -> dict[str, Any]:
         count = self.store.weak_quorum
@@ -30,18 +47,18 @@ class WriteRules(Machine):
 
     def run_alone(self, operation: Operation, client: Any = None, level: str | None = None) -> Any:
         """Run an operation through the client method of the same name."""
-
-        def predict() -> Any:
-            return self.model.transact([operation], level or "strong")[0]
-
-        expected = self.predict(predict)
+        expected = self.predict(lambda: self.model.transact([operation], level or "strong")[0])
         options = self.level_options(level, "w" if operation.writes else "r") if level else {}
+        if operation.kind in ("incr", "append"):
+            options.pop("w", None)
         actual = self.call(getattr(client or self.client, operation.kind), **arguments(operation), **options)
         if operation.kind == "touch" and actual is False:  # Outside a transaction, a missing key is no error.
             is_expected = isinstance(expected, Refused) and "NotFound" in expected.args
             require(is_expected, "touch did not find the key", expected)
         else:
             self.compare(operation.kind, expected, actual)
+        if level and self.store.is_cluster and getattr(actual, "receipt", None) and not isinstance(actual, Exception):
+            self.compare("receipt", {"level": level, "n": self.store.replicas}, actual.receipt)
         return actual
 
     def run_transaction(self, steps: list[Operation], client: Any = None) -> None:
@@ -49,55 +66,57 @@ class WriteRules(Machine):
         comparisons = [for_client(each) for each in steps if each.kind == "compare"]
         self.check(lambda: self.model.transact(steps), (client or self.client).txn, changes, comparisons)
 
-    @step("Client.put", key=keys, value=values, ttl=ttls)
-    def put(self, key: str, value: bytes | str, ttl: float | None) -> None:
-        self.run_alone(self.resolve({"kind": "put", "key": key, "value": value, "ttl": ttl}))
+    def draw_transaction(self) -> list[Operation]:
+        """Return comparisons and then operations, several of which are likely to have the same key."""
+        keys = [self.key() for _ in range(3)]
+        comparisons = [draw_comparison(self.dice, self.model, key) for key in self.dice.some(keys, 0, 2)]
+        draw = self.dice.one_of(self.plain_operation, self.plain_operation, self.operation)
+        kinds = (*CLASSES, "put", "get")
+        changes = [draw(*kinds, key=self.dice.choice(keys)) for _ in range(self.dice.randint(1, 4))]
+        return comparisons + changes
 
-    @step("Client.delete", key=keys)
-    def delete(self, key: str) -> None:
-        self.run_alone(Operation("delete", key))
+    def wait_for_delivery(self) -> None:
+        if self.store.is_cluster:
+            self.settle(DELIVERY_S if self.environment.is_virtual else 10 * DELIVERY_S)
 
-    @step(
-        "Client.incr",
-        "Client.append",
-        "Client.touch",
-        "Client.getset",
-        fields=drawn("incr", "append", "touch", "getset"),
-    )
-    def atomic_operation(self, fields: dict[str, Any]) -> None:
-        self.run_alone(self.resolve(fields))
+    @step("Client.put", weight=4)
+    def put(self) -> None:
+        self.run_alone(self.plain_operation("put"))
 
-    @step(
-        "Client.txn",
-        comparisons=st.lists(drawn("compare"), max_size=1),
-        changes=st.lists(drawn(*operations.CLASSES, without=("condition",)), min_size=1, max_size=3),
-    )
-    def transaction(self, comparisons: list[dict], changes: list[dict]) -> None:
-        self.run_transaction([self.resolve(fields) for fields in comparisons + changes])
+    @step("Client.delete", weight=1.5)
+    def delete(self) -> None:
+        self.run_alone(Operation("delete", self.key()))
 
-    @step(
-        when=lambda self: all(self.model.state.size_limit(key) > 2 for key in KEYS),
-        shared=keys,
-        others=st.lists(st.tuples(keys, st.sampled_from([0, 0.001, 0.003])), min_size=2, max_size=4),
-    )
-    def concurrent_transactions(self, shared: str, others: list[tuple[str, float]]) -> None:
-        """All transactions write one key, whose versions reveal the order in which they took effect."""
+    @step("Client.incr", "Client.append", "Client.touch", "Client.getset", weight=3)
+    def atomic_operation(self) -> None:
+        self.run_alone(self.operation("incr", "append", "touch", "getset"))
 
-        async def run(number: int, other: str, delay_s: float) -> tuple[Any, list[Operation]]:
-            puts = [Operation("put", key, b"%d" % number) for key in dict.fromkeys((shared, other))]
-            await asyncio.sleep(delay_s)
-            return await self.client.txn([*map(for_client, puts)]), puts
+    @step("Client.txn", weight=3)
+    def transaction(self) -> None:
+        self.run_transaction(self.draw_transaction())
 
-        async def run_all() -> list[Any]:
-            return await asyncio.gather(*(run(number, *other) for number, other in enumerate(others)))
+    @step("Client.put_many")
+    def put_many(self) -> None:
+        """Only the last key may be refused, because the keys after a failure may or may not be written."""
+        content_type, ttl, values, results = self.dice.content_type(), self.dice.ttl(), {}, []
+        for key in self.dice.some(KEYS, 2, len(KEYS)):
+            values[key] = self.dice.value()
+            results += self.model.batch([Operation("put", key, values[key], content_type, ttl)])
+            if isinstance(results[-1], Refused):
+                break
+        expected = None
+        if isinstance(results[-1], Refused):
+            expected = results[-1] if len(results) == 1 else Refused("OutcomeUnknown")
+        self.check(lambda: expected, self.client.put_many, values, ttl=ttl, content_type=content_type)
 
-        for results, puts in sorted(self.environment.run(run_all()), key=lambda done: done[0][0].version):
-            self.compare("concurrent txn", self.model.transact(puts), results)
-
-    @step("Client.delete_prefix", prefix=prefixes)
-    def delete_prefix(self, prefix: str) -> None:
+    @step("Client.delete_prefix", weight=0.5)
+    def delete_prefix(self) -> None:
+        prefix = self.dice.prefix()
         self.check(lambda: self.model.delete_prefix(prefix), self.client.delete_prefix, prefix, all=not prefix)
 
-    @step(seconds=st.sampled_from([1.5, 5.0, 120.0]))
-    def wait(self, seconds: float) -> None:
-        self.settle(seconds if seconds <= self.store.wait_s_max else 2.5)
+    @step(has_caller=False)
+    def wait(self) -> None:
+        """Wait for a while, often until just after the next expiry."""
+        left = [time - self.model.now for time in self.model.deadlines() if time > self.model.now]
+        seconds = self.dice.one_of(min(left, default=1.0), min(left, default=1.0), SHORT_TTL_S + 2, 1.5, 120.0)
+        self.settle(seconds if seconds <= self.store.wait_s_max else 0.5)

@@ -1,27 +1,42 @@
-"""The four kinds of store. Each starts empty, and stops when its environment is closed."""
+"""The kinds of store. Each starts empty, and stops when its environment is closed."""
 
 from __future__ import annotations
 
 import asyncio
-from contextlib import ExitStack
+import sqlite3
+from collections.abc import Callable, Collection
+from contextlib import ExitStack, closing
 from dataclasses import replace
 from random import Random
-from typing import Any, ClassVar
+from shutil import rmtree
+from typing import Any, ClassVar, NamedTuple
 from unittest.mock import patch
 
 import kvstore
+from kvstore.cluster.model.intents import visible_record
 from kvstore.server.config.node_config import load_config
-from kvstore.server.node import database, node
+from kvstore.server.node import node
 from kvstore.server.node.prerequisites import ListenAddresses
+from kvstore.storage.ballot import version_text
+from tests.specification.stores import sizes
 from tests.specification.stores.environments import Environment
-from tests.specification.stores.virtual import HOST, VirtualEnvironment
+from tests.specification.stores.network import HOST, PEER_PORT
+from tests.specification.stores.virtual import VirtualEnvironment
 from tests.support.cluster_harness import ClusterHarness
 from tests.support.etcd import EtcdCluster
-from tests.support.memory_engine import MemoryDirectory, MemoryEngine
 
 ROOT_TOKEN = "the-root-token-of-the-specification-0123456789"
-COMMIT_S = 0.001
-"""The duration of a virtual node's commit, without which concurrent requests would not overlap."""
+PARTITIONS = 4
+"""With so few partitions, keys share them."""
+
+
+class Stored(NamedTuple):
+    """A value as the audit finds it. `expires_at` is a Unix time."""
+
+    value: bytes
+    content_type: str
+    version: str
+    expires_at: float | None
 
 
 class Target:
@@ -29,8 +44,12 @@ class Target:
     has_history = True
     is_cluster = False
     """Only a cluster has access tokens, and only a cluster can be restored into."""
+    can_cut_off = False
+    replicas = 1
     tolerance_s = 0.25
     """The longest duration of a step, and so the precision with which the model knows the store's times."""
+    version_lag_s = 0.0
+    """How much older than its write a version can be."""
     pause_s = 0.01
     """The time between two steps."""
     wait_s_max = 1_000.0
@@ -38,22 +57,40 @@ class Target:
     weak_quorum: int | None = None
     """The `r` and `w` of weak requests. In virtual time, all replicas have a write before the next step."""
     token: str | None = None
-    address: str
+    endpoints: list[str]
 
     def __init__(self, environment: Environment) -> None:
         self.environment = environment
         self._running = environment.enter_context(ExitStack())
+        self._auditor: kvstore.AsyncClient | None = None
 
-    def connect(self, token: str | None = None, rotation: int = 0) -> kvstore.AsyncClient:
-        """Return a new client. With a `rotation`, it prefers another node."""
-        endpoints = self.address.split(",")
-        first = rotation % len(endpoints)
-        client = kvstore.connect_async(",".join(endpoints[first:] + endpoints[:first]), token=token or self.token)
-        self._running.callback(lambda: self.environment.run(client.close()))
+    @property
+    def address(self) -> str:
+        return ",".join(self.endpoints)
+
+    def connect(self, token: str | None = None, *, is_sync: bool = False, node: int = 0, **options: Any) -> Any:
+        """Return a new client, which tries the node with this number first."""
+        first = node % len(self.endpoints)
+        options.setdefault("endpoints", ",".join(self.endpoints[first:] + self.endpoints[:first]))
+        client = (kvstore.connect if is_sync else kvstore.connect_async)(token=token or self.token, **options)
+        self._running.callback(client.close if is_sync else lambda: self.environment.run(client.close()))
         return client
 
+    def stored(self, keys: Collection[str], expired: Collection[str]) -> dict[str, Stored]:
+        """Return the values of these keys, without changing the store. A value that has expired may be among them.
+
+        A store in another process is read through a client, which would remove an expired value.
+        """
+        self._auditor = self._auditor or self.connect()
+        found = self.environment.run(self._auditor.get_many(key for key in keys if key not in expired))
+        now = self.environment.now()
+        return {
+            key: Stored(each.value, each.content_type, each.version, each.expires_in and now + each.expires_in)
+            for key, each in found.items()
+        }
+
     def restart(self) -> None:
-        """Restart the servers, if there are any. The machine opens a new client afterwards."""
+        """Restart the servers, if there are any."""
 
     def close(self) -> None:
         self._running.close()
@@ -67,47 +104,109 @@ class Target:
 class File(Target):
     def __init__(self, environment: Environment) -> None:
         super().__init__(environment)
-        self.address = f"file:{environment.new_path('.db')}"
+        self.path = environment.new_path(".db")
+        self.endpoints = [f"file:{self.path}"]
+
+    def stored(self, keys: Collection[str], expired: Collection[str]) -> dict[str, Stored]:
+        if not (self.path.exists() and self.path.stat().st_size):
+            return {}
+        query = "SELECT key, value, content_type, version, expires_at_ms FROM entries WHERE value IS NOT NULL"
+        with closing(sqlite3.connect(f"file:{self.path}?mode=ro", uri=True)) as database:
+            rows = database.execute(query).fetchall()
+        return {
+            key.decode(): Stored(value, content_type.decode(), version_text(version), expires_at_ms / 1000 or None)
+            for key, value, content_type, version, expires_at_ms in rows
+            if key.decode() in keys
+        }
 
 
-class VirtualCluster(Target):
-    """The product's own nodes with their HTTP servers and peer connections, which keep their data in memory."""
+class Cluster(Target):
+    """The product's own nodes in this process, with their HTTP servers, peer connections and SQLite databases."""
 
     is_cluster = True
+    can_cut_off = True
+    size = replicas = 3
+    version_lag_s = sizes.VERSION_LAG_S
     wait_s_max = 10.0
     token = ROOT_TOKEN
 
-    def __init__(self, environment: Environment, size: int = 3) -> None:
+    def __init__(self, environment: Environment) -> None:
         super().__init__(environment)
+        sizes.set_constant(
+            environment.replace, "cluster.protocol.prepared", "PREPARED_MS_MAX", 1000 * self.version_lag_s
+        )
         base = 100 * next(environment.numbers)
-        members = ",".join(f"n{index}={HOST}:{base + 50 + index}" for index in range(size))
-        self.address = ",".join(f"http://{HOST}:{base + index}" for index in range(size))
-        self._disks = {}
-        for index in range(size):
-            (data := environment.new_path()).mkdir()
-            flags = {"name": f"n{index}", "data": str(data), "members": members, "replicas": str(size)}
+        members = ",".join(f"n{index}={HOST}:{base + 50 + index}" for index in range(self.size))
+        self.endpoints = [f"http://{HOST}:{base + index}" for index in range(self.size)]
+        self.site_endpoint = self.endpoints[-1]
+        self._configs = []
+        for index in range(self.size):
+            flags = {"name": f"n{index}", "data": str(environment.new_path()), "members": members}
             flags |= {"http": f"{HOST}:{base + index}", "peer": f"{HOST}:{base + 50 + index}"}
+            flags |= {"replicas": str(self.replicas), "partitions": str(PARTITIONS)}
             config = load_config(flags | {"root_token_file": self._token_file()}, {})
-            config = replace(config, drain_timeout_s=0.3)  # All nodes stop together, so none can take over.
-            self._disks[config.data] = config, MemoryDirectory(f"{base + index:032x}")
+            self._configs.append(replace(config, drain_timeout_s=0.3))  # All nodes stop together.
         self._nodes: list[node.Node] = []
         self._running.callback(lambda: environment.run(self._stop()))
         environment.run(self._start())
 
-    def restart(self) -> None:
+    def stored(self, keys: Collection[str], expired: Collection[str]) -> dict[str, Stored]:
+        """Return the newest record that the replicas in the majority have, from their caches or their databases."""
+
+        async def read(each: node.Node, key: bytes) -> Any:
+            return (each._cluster.replica.peek(key) or (await each.database.engine.load([key])).get(key)) or None
+
+        async def read_all() -> dict[str, Stored]:
+            found = {}
+            for key in keys:
+                states = [await read(each, key.encode()) for each in self._nodes[: len(self.endpoints)]]
+                records = [state.record for state in states if state and state.record]
+                record = visible_record(max(records, key=lambda each: each.ballot, default=None))
+                if record is not None and record.value is not None:
+                    expires_at = record.expires_at_ms / 1000 or None
+                    found[key] = Stored(record.value, record.content_type, version_text(record.version), expires_at)
+            return found
+
+        return self.environment.run(read_all())
+
+    def restart(self, *, loses_data: bool = False) -> None:
         self.environment.run(self._stop())
+        for config in self._configs if loses_data else ():
+            rmtree(config.data)
         self.environment.run(self._start())
 
-    async def _start(self) -> None:
-        def create_engine(data: Any, *_: Any, **__: Any) -> MemoryEngine:
-            return MemoryEngine(self._disks[data][1], commit_delay=lambda: asyncio.sleep(COMMIT_S))
+    def cut_off_site(self) -> None:
+        """Separate the last node from the others. New clients get only the addresses of the majority."""
+        self.endpoints.remove(self.site_endpoint)
+        self.environment.loop.cut_off(self._configs[-1].peer.port)
 
-        with patch.object(database, "TimedEngine", create_engine), patch.object(node, "SystemRandom", Random):
-            self._nodes = [node.Node(config, ListenAddresses((HOST,), (HOST,))) for config, _ in self._disks.values()]
-        await asyncio.gather(*(each.start() for each in self._nodes))
-        async with asyncio.timeout(30):
-            while not all(map(self._is_ready, self._nodes)):  # noqa: ASYNC110 - a node has no event for this
-                await asyncio.sleep(0.02)
+    def reconnect_site(self) -> None:
+        """End the partition, and return as soon as the last node serves strong requests again."""
+        self.endpoints.append(self.site_endpoint)
+        self.environment.loop.cut_off(None)
+        self.environment.run(self._until(lambda each: not each._view.not_ready_reasons(), 0.002))
+
+    def wait_for_deliveries(self) -> None:
+        self.environment.run(self._until(lambda each: self._is_ready(each) and not _has_undelivered_writes(each)))
+
+    def metric(self, name: str) -> float:
+        lines = (line for each in self._nodes for line in each._metrics.exposition().decode().splitlines())
+        return sum(float(line.split()[-1]) for line in lines if line.startswith(f"{name} "))
+
+    async def _start(self) -> None:
+        async def start(each: node.Node) -> None:
+            PEER_PORT.set(each._config.peer.port)
+            await each.start()
+
+        with patch.object(node, "SystemRandom", Random):
+            self._nodes = [node.Node(config, ListenAddresses((HOST,), (HOST,))) for config in self._configs]
+        await asyncio.gather(*map(start, self._nodes))
+        await self._until(self._is_ready)
+
+    async def _until(self, holds: Callable[[node.Node], bool], poll_s: float = 0.02) -> None:
+        async with asyncio.timeout(60):
+            while not all(map(holds, self._nodes)):  # noqa: ASYNC110 - a node has no event for this
+                await asyncio.sleep(poll_s)
 
     def _is_ready(self, each: node.Node) -> bool:
         reaches_all = all(map(each._cluster.peer_health.is_writable, range(len(self._nodes))))
@@ -117,13 +216,32 @@ class VirtualCluster(Target):
         await asyncio.gather(*(each.stop() for each in self._nodes))
 
 
+def _has_undelivered_writes(each: node.Node) -> bool:
+    return bool(each._cluster.undelivered_writes().waiting)
+
+
+class Node(Cluster):
+    """A cluster of one node, on which a step costs far less."""
+
+    can_cut_off = False
+    size = replicas = 1
+
+
+class LargeCluster(Cluster):
+    """A cluster in which a request's coordinator need not be a replica of its key."""
+
+    can_cut_off = False
+    size = 4
+
+
 class RealCluster(Target):
     environment_class = Environment
     is_cluster = True
+    replicas = weak_quorum = 3
     tolerance_s = 0.6
+    version_lag_s = 60.0
     pause_s = 0.05
     wait_s_max = 10.0
-    weak_quorum = 3
     token = ROOT_TOKEN
 
     def __init__(self, environment: Environment) -> None:
@@ -131,7 +249,7 @@ class RealCluster(Target):
         (directory := environment.new_path()).mkdir()
         self._cluster = ClusterHarness(directory, flags=["--root-token-file", self._token_file()])
         self._running.enter_context(self._cluster)
-        self.address = ",".join(self._cluster.endpoints)
+        self.endpoints = list(self._cluster.endpoints)
 
     def restart(self) -> None:
         self._cluster.kill(*self._cluster.names)
@@ -144,16 +262,17 @@ class Etcd(Target):
     environment_class = Environment
     has_history = False
     tolerance_s = 1.5  # The client reads etcd's clock from a header that has whole seconds.
-    wait_s_max = 10.0
+    pause_s = 0.0
+    wait_s_max = 4.0
 
     def __init__(self, environment: Environment) -> None:
         super().__init__(environment)
         (directory := environment.new_path()).mkdir()
         self._etcd = self._running.enter_context(EtcdCluster(directory, size=1))
-        self.address = self._etcd.address
+        self.endpoints = [self._etcd.address]
 
     def restart(self) -> None:
         self._etcd.restart(0)
 
 
-TARGETS = {"file": File, "cluster": VirtualCluster, "nodes": RealCluster, "etcd": Etcd}
+TARGETS = {"file": File, "node": Node, "cluster": Cluster, "large": LargeCluster, "nodes": RealCluster, "etcd": Etcd}

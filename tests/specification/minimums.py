@@ -1,0 +1,85 @@
+"""How often each rule and each kind of result must occur in a full run. One occurrence would prove little."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator
+from typing import NamedTuple
+
+from tests.specification.machine import Rule, rules_of
+from tests.specification.machines import AREAS, machine_class
+
+RULE_MIN = 8
+CALLER_MIN = 3
+"""Each rule also runs this often with a restricted token, and through each client. Each method is called as often."""
+RESULTS = {
+    "operation_at_a_level": {"result NeedsStrong": 10, "result VersionMismatch": 10},
+    "atomic_operation": {f"result {error}": 10 for error in ("NotANumber", "OutOfRange", "TooLarge")},
+    "transaction": {"result ValueMismatch": 10, "call that meets an expired value": 100},
+    "create": {"result Exists": 10},
+    "retry": {"result BadRequest": 10},
+    "read_pages": {"further page": 10},
+    "plan_rollback": {
+        **{"plan must say nothing": 100, "plan must say put": 50, "plan must say delete": 25},
+        "plan may say unknown": 20,
+    },
+    "roll_back_registered_key": {"plan must say owned": 3},
+    "prefix_history": {"gap off": 5, "gap trimmed": 5, "gap erased": 3},
+    "lengthen_history": {"long history": 20},
+    "acquire": {"result LockHeld": 10, "result LockLost": 10},
+    "return_as_stale_holder": {"result Fenced": 10},
+    "watch_a_key_disappear": {"event put": 100, "event delete": 20, "event expire": 10},
+    "resume_watch": {"change during a gap": 10},
+    "copy": {"copy into a target with keys": 10},
+    "change_at_site": {"change that waits behind another": 5},
+    "move_session_to_site": {"session refused at the site": 3},
+}
+"""What must occur besides the rules, under the rule that is most likely to produce it."""
+RESULTS_ON_NODES = {"back_up": {"incremental backup read": 10}, "put": {"result NotAllowed": 100}}
+ONLY_ON_NODES = {
+    "create_token",
+    "list_tokens",
+    "revoke_token",
+    "outlive_token",
+    "operation_on_all_replicas",
+    "restore_over_keys",
+}
+
+
+class Requirement(NamedTuple):
+    name: str
+    minimum: int
+    area: str
+    rule: str
+
+
+def shortfalls(store: str, seen: Counter[str]) -> Iterator[Requirement]:
+    return (each for each in _requirements(store) if seen[each.name] < each.minimum)
+
+
+def _requirements(store: str) -> Iterator[Requirement]:
+    for name, (rule, area) in _rules(store).items():
+        results = RESULTS.get(name, {}) | (RESULTS_ON_NODES.get(name, {}) if store == "node" else {})
+        yield from (Requirement(result, minimum, area, name) for result, minimum in results.items())
+        yield Requirement(f"rule {name}", RULE_MIN, area, name)
+        yield from (Requirement(f"method {method}", CALLER_MIN, area, name) for method in rule.methods)
+        if rule.has_caller and store != "file":
+            yield Requirement(f"rule {name} with a token", CALLER_MIN, area, name)
+        if rule.has_caller and rule.methods:
+            yield Requirement(f"rule {name} synchronously", CALLER_MIN, area, name)
+            yield Requirement(f"rule {name} asynchronously", CALLER_MIN, area, name)
+
+
+def _rules(store: str) -> dict[str, tuple[Rule, str]]:
+    """Return the rules that must occur on a store, each with the first area that has it.
+
+    The other stores repeat the same rules, and are too slow for any minimum.
+    """
+    rules: dict[str, tuple[Rule, str]] = {}
+    for area in AREAS:
+        for name, rule in rules_of(machine_class(area)).items():
+            rules.setdefault(name, (rule, area))
+    at_site = {name: each for name, each in rules.items() if each[1] == "outages"}
+    others = {name: each for name, each in rules.items() if name not in at_site}
+    on_file = {name: each for name, each in others.items() if name not in ONLY_ON_NODES}
+    return {"file": on_file, "node": others, "cluster": at_site}.get(store, {})

@@ -1,0 +1,63 @@
+"""The rules for the limits of docs/reference/limits.md. A request at a limit succeeds, and one beyond it is refused."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import kvstore
+from tests.specification.comparison import require
+from tests.specification.machine import step
+from tests.specification.model.state import Refused
+from tests.specification.rules.writes import WriteRules
+
+KEY = "limit"
+"""A key outside the model. A rule deletes it again."""
+TEN_YEARS_S = 315_360_000
+
+
+def _puts(count: int) -> list[kvstore.Put]:
+    return [kvstore.Put(f"{KEY}/{number}", b"") for number in range(count)]
+
+
+def _cases(client: Any, beyond: int) -> dict[str, tuple]:
+    """Return calls that are just within each limit, or beyond it by this much."""
+    return {
+        "key length": (client.put, KEY.ljust(1_022 + beyond, "k") + "é", b""),
+        "empty key": (client.put, KEY * (not beyond), b""),
+        "NUL in a key": (client.put, KEY + "\0" * beyond, b""),
+        "value size": (client.put, KEY, bytes((1 << 20) + beyond)),
+        "appended size": (client.txn, [kvstore.Put(KEY, bytes(1 << 20)), kvstore.Append(KEY, bytes(beyond))]),
+        "shortest TTL": (client.txn, [kvstore.Put(KEY, b"", ttl=0.1 - 0.01 * beyond)]),
+        "longest TTL": (client.txn, [kvstore.Put(KEY, b"", ttl=TEN_YEARS_S + beyond)]),
+        "keys of a transaction": (client.txn, _puts(100 + beyond)),
+        "operations of a batch": (client.batch, [kvstore.Get(KEY)] * (1_000 + beyond)),
+        "length of a lock name": (client.lock_info, "n" * (256 + beyond)),
+        "size of a vote": (client.vote, "limit/vote", "x", "v" * (60_000 + 6_000 * beyond)),
+        "empty prefix": (client.delete_prefix, KEY * (not beyond)),
+    }
+
+
+def _is_unobserved(machine: WriteRules) -> bool:
+    """Return True if no policy applies to the key outside the model."""
+    return "" not in machine.model.state.policies and machine.store.has_history
+
+
+class LimitRules(WriteRules):
+    @step("Client.put", when=_is_unobserved, weight=0.7)
+    def request_at_a_limit(self) -> None:
+        name = self.dice.choice(sorted(_cases(self.client, 0)))
+        refusal = ["BadRequest", *(["NotAllowed"] if self.caller.token else [])]
+        self.compare(f"a request beyond the {name}", Refused(*refusal), self.call(*_cases(self.client, 1)[name]))
+        with self.as_root() as client:
+            self.check(lambda: 0, client.count, KEY)
+            if name != "keys of a transaction" or self.dice.chance(0.3):
+                result = self.call(*_cases(client, 0)[name])
+                require(not isinstance(result, Exception), f"a request at the {name} was refused", result)
+                self.succeed(client.delete_prefix, KEY)
+
+    @step("Client.lock", weight=0.3)
+    def lock_beyond_a_limit(self) -> None:
+        options = self.dice.one_of({"ttl": 0.9}, {"ttl": 3_601}, {"permits": 101}, {"permits": 0})
+        lock = self.call(self.client.lock, "limit/lock", wait=0, **options)
+        refusal = Refused("BadRequest", *(["NotAllowed"] if self.caller.token else []))
+        self.compare("acquire", refusal, lock if isinstance(lock, Exception) else self.call(lock.acquire))

@@ -1,0 +1,76 @@
+"""The rules for listings and counts."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from tests.specification.comparison import require
+from tests.specification.machine import step
+from tests.specification.model.keys import Operation
+from tests.specification.rules.writes import WriteRules
+from tests.specification.world import KEYS
+
+BOUNDS = (*[None] * 20, "a/", "a/b/", "a/b", *KEYS)
+
+
+class ListingRules(WriteRules):
+    def _how(self) -> dict[str, Any]:
+        return {"snapshot": True} if self.dice.chance(0.25) else self.level_options(self.dice.level(), "r")
+
+    def _selection(self) -> dict[str, Any]:
+        return self.dice.options(
+            values=(True, False),
+            start=BOUNDS,
+            end=BOUNDS,
+            after=BOUNDS,
+            reverse=(True, False, False),
+            delimiter=(None, None, None, "/", "/", "/b"),
+            limit=(None, None, None, 1, 2, 3, 5),
+        )
+
+    @step("Client.list", weight=5)
+    def list_keys(self) -> None:
+        prefix, options = self.dice.prefix(), self._selection()
+        self.check(lambda: self.model.listing(prefix, **options), self.client.list, prefix, **options, **self._how())
+
+    @step("Client.count", weight=2)
+    def count(self) -> None:
+        prefix = self.dice.prefix()
+        self.check(lambda: len(self.model.readable(prefix)), self.client.count, prefix, **self._how())
+
+    @step("Client.pages")
+    def read_pages(self) -> None:
+        """Only the asynchronous client has a cursor."""
+        prefix, options, client = self.dice.one_of("", "a"), self._selection(), self.new_client(is_sync=False)
+        pages, entries = self.succeed(client.pages, prefix, **options, **self._how()), []
+        while not pages.is_over and not isinstance(entries, Exception):
+            page = self.call(pages.next_page)
+            entries = page if isinstance(page, Exception) else [*entries, *page]
+            self.seen["further page"] += not pages.is_over
+        self.compare("pages", self.predict(lambda: self.model.listing(prefix, **options)), entries)
+        self.succeed(client.close)
+
+    @step(when=lambda self: all(self.model.state.size_limit(key) > 2 for key in KEYS))
+    def list_a_snapshot_during_writes(self) -> None:
+        """A snapshot shows one of the states between its start and its end, although it takes several pages."""
+        if not self.model.may_any("read", ""):
+            return
+        reader, keys = self.new_client(is_sync=False), self.dice.sample(KEYS, 4)
+
+        async def read() -> list[Any]:
+            return [entry async for entry in reader.list(values=True, snapshot=True)]
+
+        def contents() -> dict[str, bytes]:
+            return {key: change.value for key, change in self.model.readable("").items()}
+
+        states, reading = [contents()], self.environment.loop.create_task(read())
+        for number in range(2):
+            with self.as_root() as client:
+                steps = [Operation("put", key, b"s%d" % number) for key in keys[1:]]
+                self.run_transaction(
+                    [*steps, Operation("delete" if number else "put", keys[0], None if number else b"")], client
+                )
+            states.append(contents())
+        shown = {entry.key: entry.value for entry in self.environment.run(reading)}
+        require(shown in states, "a snapshot shows a state that never existed", shown)
+        self.succeed(reader.close)

@@ -1,0 +1,71 @@
+"""The rules for idempotency keys."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any, NamedTuple
+
+from tests.specification.machine import step
+from tests.specification.model.keys import Operation
+from tests.specification.rules.keys import KeyRules
+from tests.specification.rules.operations import arguments, for_client
+
+
+class Request(NamedTuple):
+    kind: str
+    """The name of the method. A single write counts as a transaction that contains only that write."""
+    content: Any
+
+
+class RetryRules(KeyRules):
+    @step("Client.txn", "Client.batch", "Client.delete_prefix", weight=2)
+    def call_with_idempotency_key(self) -> None:
+        transaction = [replace(each, fence=None) for each in self.draw_transaction()]
+        single = replace(self.operation("put", "delete", "incr", "incr", "append", "getset"), fence=None)
+        batch = [replace(each, fence=None) for each in self.draw_batch("put", "delete", "incr", "append")]
+        request = self.dice.one_of(
+            Request("txn", [single]),
+            Request("txn", [single]),
+            Request("txn", [*transaction, single]),
+            Request("batch", batch),
+            Request("delete_prefix", self.dice.one_of("a/b/", "ç")),
+        )
+        self._call_once(f"request-{self.dice.getrandbits(32)}", request)
+
+    @step("Client.txn", when=lambda self: self.model.first_calls, weight=3)
+    def retry(self) -> None:
+        """Repeat a call, perhaps with another token, or with one difference, which makes it another call."""
+        if not (calls := self.model.repeatable_calls()):
+            return
+        idempotency_key, request = self.dice.recent(calls)
+        if request.kind != "delete_prefix" and self.dice.chance(0.3):
+            *others, last = request.content
+            changed = [replace(last, key="a0" if last.key == "a" else "a")]
+            changed += [replace(last, value=b"0" if last.value else b"1")] * (last.value is not None)
+            changed += [replace(last, ttl=50.0)] * (last.kind != "delete")
+            changed += [replace(last, by=7)] * (last.kind == "incr")
+            changed += [replace(last, condition=None if last.condition else "exists")]
+            request = request._replace(content=[*others, self.dice.choice(changed)])
+        self._call_once(idempotency_key, request)
+
+    def _call_once(self, idempotency_key: str, request: Request) -> None:
+        model, client, (kind, content) = self.model, self.client, request
+        run = {"txn": model.transact, "batch": model.batch, "delete_prefix": model.delete_prefix}[kind]
+        options = {"idempotency_key": idempotency_key}
+
+        def predict() -> Any:
+            if kind == "txn" and not all(model.may_run(each) for each in content):
+                return run(content)
+            return model.once(idempotency_key, request, lambda: run(content))
+
+        if kind == "delete_prefix":
+            self.check(predict, client.delete_prefix, content, **options)
+        elif kind == "batch":
+            self.check(predict, client.batch, [*map(for_client, content)], **options)
+        elif len(content) == 1 and self.dice.chance(0.7):
+            operation: Operation = content[0]
+            self.check(lambda: predict()[0], getattr(client, operation.kind), **arguments(operation), **options)
+        else:
+            changes = [for_client(each) for each in content if each.kind != "compare"]
+            comparisons = [for_client(each) for each in content if each.kind == "compare"]
+            self.check(predict, client.txn, changes, comparisons, **options)

@@ -1,0 +1,76 @@
+"""The rules for `kvstore export` and `kvstore import`."""
+
+from __future__ import annotations
+
+import gzip
+import json
+from base64 import b64decode
+from datetime import datetime
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from tests.specification.comparison import require
+from tests.specification.machine import step
+from tests.specification.model.state import BYTES, Change, Refused
+from tests.specification.rules.writes import WriteRules
+
+COMMAND_S = 0.5
+"""A command that moves a few keys ends within this time."""
+
+
+class Export(NamedTuple):
+    path: Path
+    prefix: str
+    values: dict[str, Change]
+
+
+class TransferRules(WriteRules):
+    def __init__(self, *arguments: Any) -> None:
+        super().__init__(*arguments)
+        self.export: Export | None = None
+
+    @step()
+    def export_keys(self) -> None:
+        self.settle(quiet_s=COMMAND_S)
+        prefix, suffix = self.dice.one_of("", "", "a/", "a/b/"), self.dice.one_of(".jsonl", ".jsonl.gz", "")
+        path, values = self.environment.new_path(suffix), self.predict(lambda: self.model.readable(prefix))
+        command = ("export", path, "--prefix", prefix, "-o", "json", *["--snapshot"] * self.dice.chance(0.4))
+        self.command(*command, code=values if isinstance(values, Refused) else 0)
+        if isinstance(values, Refused):
+            return
+        if suffix:
+            lines = (gzip.decompress(path.read_bytes()) if suffix.endswith(".gz") else path.read_bytes()).splitlines()
+            self._check_records(values, {prefix + record["key"]: record for record in map(json.loads, lines)})
+        self.export = Export(path, prefix, values)
+
+    def _check_records(self, values: dict[str, Change], records: dict[str, dict[str, Any]]) -> None:
+        require([*records] == [*values], "an export has wrong keys", records)
+        for key, record in records.items():
+            value = record["value"].encode() if "value" in record else b64decode(record["value_base64"])
+            expires_at = record.get("expires_at") and datetime.fromisoformat(record["expires_at"])
+            change = values[key]
+            expected = [change.value, change.content_type, change.expires_at]
+            self.compare("an exported key", expected, [value, record.get("content_type", BYTES), expires_at])
+
+    @step(when=lambda self: self.export and self.export.values)
+    def import_keys(self) -> None:
+        """An import overwrites keys like any other write, and leaves out the values that have expired since."""
+        self.settle(quiet_s=COMMAND_S)
+        path, prefix, values = self.export
+        live = [change for change in values.values() if change.is_live(self.model.now)]
+        command = ("import", path, "--prefix", prefix, "-o", "json")
+        if any(len(change.value) > self.model.state.size_limit(change.version.key) for change in live):
+            return
+        if not all(self.model.may(permission, each.version.key) for each in live for permission in ("read", "write")):
+            if live and not any(self.model.may("write", key) for key in values) and path.is_file():
+                self.command(*command, code=Refused("NotAllowed"))
+            return
+        if path.is_dir() and self.caller.token:
+            return
+        if path.is_dir():  # Its keys are first deleted, because the command skips those with the right contents.
+            self.check(lambda: self.model.delete_prefix(prefix), self.client.delete_prefix, prefix, all=not prefix)
+            self.settle()
+            live = [change for change in live if change.is_live(self.model.now)]
+        self.model.batch([*map(self.model.rewriting, live)])
+        self.command(*command)
+        self.export = None  # Each export and import rounds the expiry times, and the errors would add up.

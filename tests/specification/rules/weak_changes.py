@@ -1,0 +1,84 @@
+"""The rules for weak increments and appends on a healthy store. outages.py has those at a cut-off site."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from tests.specification.machine import step
+from tests.specification.model.keys import Operation
+from tests.specification.model.state import Refused
+from tests.specification.rules.keys import KeyRules
+from tests.specification.rules.operations import arguments, for_client
+from tests.specification.rules.writes import DELIVERY_S
+
+
+class WeakChangeRules(KeyRules):
+    def _level(self) -> str:
+        return self.dice.one_of("weak", "eventual")
+
+    def _change(self, key: str) -> Operation:
+        change = self.plain_operation("incr", "append", "append", key=key)
+        return replace(change, value=b"%d" % self.dice.randrange(10)) if change.value is not None else change
+
+    @step("Client.incr", "Client.append", "Client.batch", when=lambda self: not self.store.weak_quorum, weight=2)
+    def several_weak_changes(self) -> None:
+        """The changes of one client wait together. Its estimates include them, and they are applied in order."""
+        self.settle(quiet_s=DELIVERY_S)
+        keys, client = [self.key(), self.key()], self.new_client(routing=False)
+        for _ in range(self.dice.randint(1, 5)):
+            change, level = self._change(self.dice.choice(keys)), self._level()
+            if self.dice.chance(0.2):
+                batch = [change, self._change(change.key)]
+                expected = self.model.batch(batch, level)
+                self.compare("batch", expected, self.call(client.batch, [*map(for_client, batch)], consistency=level))
+            else:
+                self.run_alone(change, client, level)
+            if self.dice.chance(0.3) and self.model.may("read", change.key):
+                current = self.model.current(change.key)
+                estimate = current and {"value": current.value, "content_type": current.content_type}
+                self.compare("the estimate", estimate, self.call(client.get, change.key, consistency=level))
+        self.wait_for_delivery()
+        self.succeed(client.close)
+
+    @step("Client.incr", "Client.append", weight=0.5)
+    def weak_change_with_a_guard(self) -> None:
+        guard = self.dice.one_of({"min": 0}, {"max": 1_000}, {"condition": "exists"})
+        self.run_alone(Operation("incr", self.key(), **guard), level=self._level())
+        self.run_alone(Operation("append", self.key(), b"1", condition="absent"), level=self._level())
+
+    @step("Session.incr", "Session.append", when=lambda self: not self.store.weak_quorum)
+    def session_after_weak_change(self) -> None:
+        """The next call of a session comes after its change, although the change waits and another node gets it."""
+        self.settle(quiet_s=DELIVERY_S)
+        change = self._change(self.key())
+        self.run_alone(change, self.session(), self._level())
+        other = self.new_client(node=self.caller.node + 1, routing=False)
+        following = self.plain_operation("get", "put", "put", "delete", "getset", key=change.key)
+        level = None if following.kind == "getset" else self.dice.level()
+        if following.kind == "get" and level != "strong" and self.model.may("read", change.key):
+            value = getattr(self.model.current(change.key), "value", None)
+            found = self.succeed(self.session(other).get, change.key, consistency=level)
+            self.compare("the session's read", value, found and found.value)
+        else:
+            self.run_alone(following, self.session(other), level)
+        self.wait_for_delivery()
+        self.succeed(other.close)
+
+    @step("Client.get", when=lambda self: not self.store.weak_quorum)
+    def read_at_least_weak_append(self) -> None:
+        self.settle(quiet_s=DELIVERY_S)
+        append = Operation("append", self.key(), b"1")
+        expected = self.predict(lambda: self.model.transact([append], "weak")[0])
+        self.compare(
+            "append", expected, written := self.call(self.client.append, **arguments(append), consistency="weak")
+        )
+        if not isinstance(expected, Refused):
+            with self.as_root():
+                other, at_least = (
+                    self.new_client(node=self.dice.randrange(3)),
+                    self.dice.one_of(written, written.version),
+                )
+                found = self.call(other.get, append.key, at_least=at_least, consistency=self.dice.level())
+                self.compare("get", {"value": self.model.current(append.key).value}, found)
+                self.succeed(other.close)
+            self.wait_for_delivery()
