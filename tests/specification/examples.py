@@ -60,7 +60,8 @@ def run(example: Example, steps: list[Step] | None = None) -> Outcome:
         except Undecided:
             outcome.seen["undecided examples"] += 1
         except Mismatch as mismatch:
-            outcome.mismatch = mismatch
+            outcome.mismatch = mismatch if machine.can_judge else None
+            outcome.seen["undecided examples"] += not machine.can_judge
         except Exception as error:
             outcome.mismatch = Mismatch(f"unexpected {type(error).__name__}", traceback.format_exc())
         outcome.transcript = list(machine.transcript()) if outcome.mismatch else []

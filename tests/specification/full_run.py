@@ -15,7 +15,7 @@ SHARES = {
     "cluster": {"keys": 1, "outages": 2, "history": 1, "locks": 1, "everything": 1},
     "large": {"keys": 1, "everything": 1},
     "nodes": {"everything": 1},
-    "etcd": {"keys": 1, "locks": 1, "watches": 1, "copies": 1},
+    "etcd": {"keys": 2, "locks": 1, "watches": 1, "copies": 1},
 }
 """How the examples of each store are divided among the areas."""
 FAVOURED_MAX = 4

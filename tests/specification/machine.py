@@ -16,8 +16,8 @@ from typing import Any, NamedTuple
 
 import kvstore
 from tests.specification import comparison
-from tests.specification.comparison import Mismatch, require, shortened
-from tests.specification.model.state import Moment, Refused, Undecided
+from tests.specification.comparison import require, shortened
+from tests.specification.model.state import Moment, Refused
 from tests.specification.model.store import Model
 from tests.specification.stores import sizes
 from tests.specification.stores.environments import CommandResult
@@ -26,6 +26,7 @@ from tests.specification.world import KEYS, Dice
 
 TOKEN_SHARE = 0.35
 SYNC_SHARE = 0.5
+WAITING_METHODS = ("next", "acquire")
 EXIT_CODES = {"NotAllowed": 7, "NotFound": 3, "BadRequest": 2, "ConditionFailed": 4}
 """The exit code of a command for each class of error."""
 
@@ -89,12 +90,15 @@ class Machine:
         self.caller = Caller()
         self._trace: list[tuple] = []
         self._target = target
+        self._had_slow_call = False
+        self._has_short_ttls = True
         self.environment = target.environment_class()
 
     def begin(self) -> None:
         """Start the store. A rule class extends this to prepare the example."""
         if page_entries := self.dice.one_of(2, 2, 3, None):
             sizes.shrink(self.environment.replace, page_entries)
+        self._has_short_ttls = self.environment.is_virtual or self.dice.chance(0.25)
         self.favourite_keys = self.dice.sample(KEYS, 3)
         self.subject = self.new_subject(self._target(self.environment))
         self.become(Caller())
@@ -194,21 +198,22 @@ class Machine:
         if not rule.when(self):
             return
         self.dice = Dice(step.seed)
+        self.dice.has_short_ttls = self._has_short_ttls
         self.become(self.any_caller() if rule.has_caller else Caller())
         self._trace.append((f"{step.rule} as {self.caller}",))
         self.seen.update(["steps", f"rule {step.rule}"])
         self.seen[f"rule {step.rule} with a token"] += self.caller.token is not None
         self.seen[f"rule {step.rule} {'' if self.caller.is_sync else 'a'}synchronously"] += 1
-        try:
-            self.settle()
-            rule.body(self)
-            self.become(Caller())
-            self.settle()
-            self.audit()
-        except Mismatch as mismatch:
-            if self.is_late() and not self.environment.is_virtual:
-                raise Undecided("a step was too slow for the model to know its time") from mismatch
-            raise
+        self.settle()
+        rule.body(self)
+        self.become(Caller())
+        self.settle()
+        self.audit()
+
+    @property
+    def can_judge(self) -> bool:
+        """False if a call in real time was so slow that the model does not know when the store ran it."""
+        return self.environment.is_virtual or not self._had_slow_call
 
     def run_within_step(self, rule: str) -> None:
         """Run another rule as part of the current step, with a caller of its own."""
@@ -266,6 +271,7 @@ class Machine:
                 result = list(result)
         except kvstore.KvstoreError as error:
             result = error
+        self._had_slow_call |= self.is_late() and method.__name__ not in WAITING_METHODS
         self._trace.append((f"    {owner}.{method.__name__}", arguments, options, result))
         self.seen[f"method {owner}.{method.__name__}"] += 1
         self.seen[f"result {type(result).__name__}"] += 1
@@ -296,6 +302,7 @@ class Machine:
         """Run a command as the caller, and check its exit code. That may be given as the model's refusal."""
         variables = {"KVSTORE_ENDPOINTS": self.store.address, "KVSTORE_TOKEN": self.secret or ""}
         result = self.environment.command(*arguments, **variables | options)
+        self._had_slow_call |= self.is_late()
         self._trace.append(("    kvstore", arguments, {}, result))
         self.seen[f"exit code {result.code}"] += 1
         codes = [_exit_code_of(error) for error in code.args] if isinstance(code, Refused) else [code]

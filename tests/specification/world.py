@@ -23,6 +23,9 @@ SHORT_TTL_S = 3.0
 class Dice(Random):
     """The random choices of one step."""
 
+    has_short_ttls = True
+    """In real time, most examples do without them, because waiting for each expiry takes too long."""
+
     def chance(self, probability: float) -> bool:
         return self.random() < probability
 
@@ -50,7 +53,7 @@ class Dice(Random):
         return self.one_of(None, None, "text/html", "application/json")
 
     def ttl(self) -> float | None:
-        return self.one_of(None, None, None, SHORT_TTL_S, 100.0)
+        return self.one_of(None, None, None, SHORT_TTL_S if self.has_short_ttls else 200.0, 100.0)
 
     def level(self) -> str:
         return self.one_of("strong", "strong", "weak", "eventual")

@@ -43,4 +43,4 @@ class Gaps(History):
 
 def _is_new(change: Change, before: Change | None) -> bool:
     """A restore gives a value a new version, which is no change."""
-    return before is None or change.commit is not before.commit
+    return before is None or (change.commit is not before.commit and not change.commit.is_restore)

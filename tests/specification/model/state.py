@@ -45,6 +45,7 @@ class Commit:
     time: float
     shown_time: float | None = None
     """The time that the store shows in all history entries of this commit, once it has shown one."""
+    is_restore: bool = False
 
 
 @dataclass(eq=False)

@@ -26,7 +26,7 @@ class Model(Listings, Retries, Locks, Registrations, Rollbacks, Gaps):
         self.advance(now)
         self.restored_at = now
         renewed = {key: replace(self.current(key), version=self.new_version(key)) for key in self.live_keys()}
-        commit = Commit(len(self.states), now)
+        commit = Commit(len(self.states), now, is_restore=True)
         for key, change in renewed.items():
             if not self.has_entry(change):  # Only its version dates such a value, so it counts as written now.
                 renewed[key] = replace(change, commit=commit, owner=None, is_recorded=False)

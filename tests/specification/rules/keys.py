@@ -11,7 +11,7 @@ from typing import Any
 from tests.specification.machine import step
 from tests.specification.model.keys import Operation
 from tests.specification.model.state import Refused, require_allowed
-from tests.specification.rules.operations import arguments, for_client
+from tests.specification.rules.operations import CLASSES, arguments, draw_comparison, for_client
 from tests.specification.rules.writes import WriteRules
 from tests.specification.world import KEYS, SHORT_TTL_S
 
@@ -72,6 +72,23 @@ class KeyRules(WriteRules):
             self.run_transaction(self.draw_transaction(), self.session())
         else:
             self.run_alone(self.operation("incr", "append", "touch", "getset"), self.session())
+
+    @step("Client.txn", "Client.batch", weight=2)
+    def each_operation_in_each_form(self) -> None:
+        """With only one operation in a call, nothing else can be the reason for a refusal or hide a wrong result."""
+        for kind in self.dice.sample([*CLASSES, "compare"], 5):
+            key, form = self.key(), self.dice.one_of("alone", "txn", "txn", "batch")
+            operation = (
+                draw_comparison(self.dice, self.model, key) if kind == "compare" else self.operation(kind, key=key)
+            )
+            if form == "batch" and kind in ("get", "put", "delete", "incr", "append"):
+                batch = [replace(operation, keep_ttl=False)]
+                self.check(lambda: self.model.batch(batch), self.client.batch, [for_client(*batch)])  # noqa: B023
+            elif form == "alone" and kind != "compare":
+                self.run_alone(operation)
+            else:
+                self.run_transaction([operation])
+            self.settle()
 
     @step("Client.put")
     def create(self) -> None:

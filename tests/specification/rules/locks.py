@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from dataclasses import replace
 from typing import Any, NamedTuple
 
@@ -172,22 +173,32 @@ class LockRules(WriteRules):
         for node in range(self.dice.randint(2, 3)):
             lock, holder = self._lock(name, self.new_client(is_sync=False, node=node), wait=60, permits=permits)
             waiters.append((lock, holder, self.environment.loop.create_task(lock.acquire())))
-            self.settle(0.1)
+            self._wait_for_waiters(name, len(waiters))
         if self.dice.chance(0.4):
             waiters.pop(0)[2].cancel()
-            self.settle(HAND_OVER_S)
+            self._wait_for_waiters(name, len(waiters))
         for lock, holder, acquiring in list(waiters):
-            if self.store.is_cluster:
-                self.check(lambda: self.model.lock_info(name, len(waiters)), self.client.lock_info, name)
+            self.check(lambda: self.model.lock_info(name, len(waiters)), self.client.lock_info, name)
             require(not any(task.done() for *_, task in waiters), "a waiter did not wait for its turn")
             self._release(held)
-            self.settle(HAND_OVER_S)
+            self.environment.run(asyncio.wait([acquiring], timeout=self._patience_s))
             require(acquiring.done() and not acquiring.exception(), "the first waiter did not get the lock")
+            self.settle()
             self.held.append(held := self._granted(name, lock, holder, permits))
             waiters.pop(0)
         self._release(held)
 
-    @step("Lock.acquire", weight=0.7)
+    @property
+    def _patience_s(self) -> float:
+        return HAND_OVER_S if self.environment.is_virtual else 60 * HAND_OVER_S
+
+    def _wait_for_waiters(self, name: str, count: int) -> None:
+        end_s = self.environment.now() + self._patience_s
+        while (shown := getattr(self.succeed(self.client.lock_info, name), "waiters", None)) != count:
+            require(self.environment.now() < end_s, "a lock has a wrong number of waiters", (shown, count))
+            self.settle(0.03)
+
+    @step("Lock.acquire", when=lambda self: self.dice.has_short_ttls, weight=0.7)
     def outlive_crashed_holder(self) -> None:
         """The lock of a closed client stays held until its last lease expires, and then goes to a waiter."""
         name = self._name()
@@ -197,11 +208,11 @@ class LockRules(WriteRules):
         lock, holder = self._lock(name, crashing, ttl=SHORT_TTL_S)
         self.succeed(lock.acquire)
         first = self._granted(name, lock, holder)
-        self.settle(self.dice.one_of(0, 1.3 * SHORT_TTL_S))
+        self.settle(self.dice.one_of(0, 1.3 * SHORT_TTL_S) * self.environment.is_virtual)
         renewed = self.environment.now()
         self.succeed(lock.renew)
         self.succeed(crashing.close)
-        successor, holder = self._lock(name, wait=3 * SHORT_TTL_S)
+        successor, holder = self._lock(name, wait=30)
         self.succeed(successor.acquire)
         waited_s = self.environment.now() - renewed
         require(waited_s >= SHORT_TTL_S - 0.01, "a lease was cut short", waited_s)

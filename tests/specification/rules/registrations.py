@@ -16,7 +16,7 @@ class RegistrationRules(WriteRules):
         super().__init__(*arguments)
         self.registered: tuple[Registration, Any] | None = None
 
-    @step("Client.register", "Registration.start", when=lambda self: not self.registered)
+    @step("Client.register", "Registration.start", when=lambda self: not self.registered and self.dice.has_short_ttls)
     def register(self) -> None:
         key, content_type = self.key(), self.dice.content_type()
         if self.model.may("write", key) and not self.model.may("read", key):
@@ -36,7 +36,7 @@ class RegistrationRules(WriteRules):
         expected, registration = self.registered
         if self.dice.chance(0.5):
             self.run_alone(self.plain_operation("put", "delete", key=expected.key))
-        if (left_s := expected.renews_at - self.model.now) <= self.store.wait_s_max:
+        if (left_s := expected.renews_at - self.model.now) <= self.store.wait_s_max and self.environment.is_virtual:
             self.settle(left_s)
             self.compare("is_registered", self.model.holds_key(expected), registration.is_registered)
 

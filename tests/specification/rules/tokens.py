@@ -21,8 +21,9 @@ class TokenRules(Machine):
     def begin(self) -> None:
         super().begin()
         if self.store.is_cluster:
-            lacking, prefix = self.dice.choice(("read", "read", *PERMISSIONS)), self.dice.choice(PREFIXES[2:])
-            self._create({(permission, "") for permission in PERMISSIONS if permission != lacking})
+            for lacking in ("read", self.dice.one_of("write", "write", "lock", "admin")):
+                self._create({(permission, "") for permission in PERMISSIONS if permission != lacking})
+            prefix = self.dice.choice(PREFIXES[2:])
             self._create({(permission, prefix) for permission in PERMISSIONS})
             self._create(self._draw_grants())
 

@@ -98,7 +98,7 @@ class WatchRules(WriteRules):
     def read_watch(self) -> None:
         self._catch_up(self.dice.choice(open_watchers(self)))
 
-    @step("Client.put", when=open_watchers)
+    @step("Client.put", when=lambda self: open_watchers(self) and self.dice.has_short_ttls)
     def watch_a_key_disappear(self) -> None:
         watcher = self.dice.choice(open_watchers(self))
         key = self.dice.choice([*filter(watcher.subscription.covers, KEYS)] or KEYS)

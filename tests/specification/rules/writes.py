@@ -119,4 +119,4 @@ class WriteRules(Machine):
         """Wait for a while, often until just after the next expiry."""
         left = [time - self.model.now for time in self.model.deadlines() if time > self.model.now]
         seconds = self.dice.one_of(min(left, default=1.0), min(left, default=1.0), SHORT_TTL_S + 2, 1.5, 120.0)
-        self.settle(seconds if seconds <= self.store.wait_s_max else 0.5)
+        self.settle(seconds if seconds <= self.store.wait_s_max and self.dice.has_short_ttls else 0.05)
