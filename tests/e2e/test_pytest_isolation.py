@@ -217,6 +217,7 @@ def run_project(
 
 
 @pytest.mark.parametrize("pytest_path", SUPPORTED, indirect=True)
+@pytest.mark.extended
 def test_usefixtures_setting_isolates_the_whole_run_and_its_workers(tmp_path: Path, pytest_path: Path) -> None:
     files = {"pytest.ini": "[pytest]\nusefixtures = kvstore_file", "conftest.py": FRAMEWORKS, "test_all.py": WHOLE_RUN}
 

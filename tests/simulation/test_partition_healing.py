@@ -20,6 +20,7 @@ from kvstore.storage.ballot import version_text
 from tests.simulation.runner import run_seed
 from tests.simulation.test_sites import HERE, SETTLED_S, SITES, Site
 from tests.simulation.world import SimulatedWorld
+from tests.support.tiers import extended
 
 THERE = 1
 
@@ -89,7 +90,8 @@ def keys_of(name: object, count: int = 12) -> list[str]:
 
 
 @pytest.mark.parametrize(
-    ("nodes", "minority", "restarts"), [(3, (0,), False), (3, (0,), True), (5, (0,), False), (5, (0, 3), False)]
+    ("nodes", "minority", "restarts"),
+    [(3, (0,), False), (3, (0,), True), extended(5, (0,), False), extended(5, (0, 3), False)],
 )
 @pytest.mark.parametrize("repair_first", [False, True])
 def test_each_write_that_loses_to_the_other_side_is_counted_once(

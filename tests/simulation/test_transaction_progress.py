@@ -53,6 +53,7 @@ def test_batch_of_failed_coordinator_blocks_other_clients_only_briefly(failure: 
     run_seed(0, replace(QUIET, idempotency_keys=1.0), script=script)
 
 
+@pytest.mark.extended
 def test_large_and_small_transactions_on_the_same_keys_all_complete() -> None:
     keys = [b"wide/%d" % number for number in range(60)]
     add = AtomicOperation(AddAction("1"))
@@ -73,6 +74,7 @@ def test_large_and_small_transactions_on_the_same_keys_all_complete() -> None:
     run_seed(0, replace(QUIET, delay_s=0.002, commit_s=0.01), script=script)
 
 
+@pytest.mark.extended
 def test_throughput_of_a_hot_key_holds_under_overload() -> None:
     async def count_completed(world: SimulatedWorld, clients: int) -> int:
         began_s = world.loop.time()

@@ -115,6 +115,7 @@ def test_many_keys_are_written_and_read_in_several_batches(db: Client, key: str,
 
 
 @pytest.mark.quick_on("nodes")
+@pytest.mark.extended
 async def test_get_many_returns_more_than_fits_into_one_response(client: AsyncClient, key: str) -> None:
     size = 1_000_000
     values = {f"{key}{number}": b"%c" % (65 + number) * size for number in range(BATCH_BYTES_MAX // size + 1)}

@@ -84,6 +84,7 @@ async def other_release(etcd: EtcdCluster, db: Client) -> AsyncIterator[OtherRel
         yield proxy
 
 
+@pytest.mark.extended
 async def test_large_reads_work_with_the_4_mib_response_limit_of_early_releases(
     other_release: OtherRelease, db: Client
 ) -> None:

@@ -50,6 +50,7 @@ async def values_of(download: SnapshotDownload) -> dict[str, bytes]:
     return {entry.key.decode(): entry.value for entry in await user_entries(download)}
 
 
+@pytest.mark.extended
 async def test_snapshot_of_several_pages_has_each_live_key_once(single_node: ClusterHarness) -> None:
     keys = [f"k/{number:05}" for number in range(5 * PAGE_KEYS + 50)]
     deleted = keys[3 * PAGE_KEYS + 500 :][:10]
@@ -140,6 +141,7 @@ async def test_snapshot_survives_writes_and_the_loss_of_one_node_but_not_of_a_ma
                     await values_of(download)
 
 
+@pytest.mark.extended
 def test_backup_chain_restores_into_a_cluster_of_another_size(
     cluster3: ClusterHarness, single_node: ClusterHarness, tmp_path: Path
 ) -> None:

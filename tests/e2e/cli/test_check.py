@@ -114,6 +114,7 @@ def test_path_that_is_not_the_data_directory_of_a_stopped_node_is_rejected(
         assert (result.code, message in result.err) == (2, True), result.err
 
 
+@pytest.mark.extended
 def test_check_consults_the_other_replicas_and_its_advice_repairs_the_node(
     cluster3: ClusterHarness, single_node: ClusterHarness
 ) -> None:

@@ -199,6 +199,7 @@ def test_follow_copies_the_changes_that_it_missed_while_paused(cli: Cli, files: 
     assert contents(new) == contents(old)
 
 
+@pytest.mark.extended
 def test_migration_from_a_full_etcd_finishes(cli: Cli, files: tuple[str, str], tmp_path: Path) -> None:
     with EtcdCluster(tmp_path / "etcd", 1, ["--quota-backend-bytes=300000"]) as full:
         with following(cli, full.address, files[1]) as copy:

@@ -32,6 +32,7 @@ def policies(address: str) -> list[str]:
 
 
 @pytest.mark.parametrize("main", quick_first(1, ["file", "node", "etcd"]), indirect=True)
+@pytest.mark.extended
 def test_recommended_copy_back_keeps_policies_and_deletes(cli: Cli, main: Source, standby: str, tmp_path: Path) -> None:
     has_policies = not main.address.startswith("etcd")
     original = (main.address, standby, *MIRROR, *["--policies"] * has_policies)

@@ -68,6 +68,7 @@ def monitored_copy(directory: Path, source: str, target: str) -> Iterator[Monito
     assert contents(target) == contents(source)
 
 
+@pytest.mark.extended
 def test_lag_grows_while_the_target_is_down_or_rejects_a_key(tmp_path: Path) -> None:
     source = f"file:{tmp_path}/source.db"
     write(source, Put("deleted", "1"))

@@ -88,6 +88,7 @@ def test_metrics_show_an_erased_target_as_current_only_once_it_is_full(
         assert contents(target.address) == contents(main.writable)
 
 
+@pytest.mark.extended
 def test_refilled_target_guards_against_a_changed_source_again(
     cli: Cli, main: Source, target: Source, tmp_path: Path
 ) -> None:

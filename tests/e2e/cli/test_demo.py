@@ -101,6 +101,7 @@ def test_demo_confirms_every_claim_within_a_minute_and_cleans_up(demo: Demo) -> 
     assert demo.has_cleaned_up()
 
 
+@pytest.mark.extended
 def test_demo_fails_when_its_nodes_are_killed_from_outside(demo: Demo) -> None:
     demo.start("-o", "json")
     err = io.StringIO()
@@ -125,6 +126,7 @@ def test_demo_fails_when_its_nodes_are_killed_from_outside(demo: Demo) -> None:
     assert demo.has_cleaned_up()
 
 
+@pytest.mark.extended
 def test_interrupted_demo_cleans_up(demo: Demo) -> None:
     demo.start()
     demo.wait_for("4. A node crashes")
@@ -135,6 +137,7 @@ def test_interrupted_demo_cleans_up(demo: Demo) -> None:
     assert demo.has_cleaned_up()
 
 
+@pytest.mark.extended
 def test_keep_option_keeps_the_data_directories(demo: Demo) -> None:
     demo.start("--keep")
     demo.wait_for("2. Each request")

@@ -63,6 +63,7 @@ def test_killed_node_is_restarted_and_a_paused_node_does_not_block_shutdown(dev:
     assert have_exited([node["pid"] for node in after.values()])
 
 
+@pytest.mark.extended
 def test_restart_never_leaves_a_node_down_and_all_nodes_die_when_dev_is_killed(dev: Dev) -> None:
     dev.start("--restart-after", "never")
     pids = [node["pid"] for node in dev.nodes().values()]
@@ -74,6 +75,7 @@ def test_restart_never_leaves_a_node_down_and_all_nodes_die_when_dev_is_killed(d
     wait_until(lambda: have_exited(pids), "the nodes to die")
 
 
+@pytest.mark.extended
 def test_deleted_data_directory_stops_dev_with_a_one_line_error(dev: Dev) -> None:
     dev.start("--restart-after", "200ms", "--nodes", "1")
     assert "One node is ready after" in dev.out.read_text()
@@ -107,6 +109,7 @@ def test_port_in_use_is_reported_and_nothing_is_started(dev: Dev) -> None:
     assert not dev.directory.exists()
 
 
+@pytest.mark.extended
 def test_node_that_cannot_start_stops_all_nodes_and_its_error_is_shown(dev: Dev) -> None:
     dev.directory.mkdir()
     (dev.directory / "n2").mkdir()
@@ -123,6 +126,7 @@ def test_node_that_cannot_start_stops_all_nodes_and_its_error_is_shown(dev: Dev)
         socket.create_connection(("127.0.0.1", dev.base_port), 1)
 
 
+@pytest.mark.extended
 def test_data_directory_keeps_its_node_count_and_zones(dev: Dev) -> None:
     dev.start("--nodes", "2", "--zones", "a,b")
     assert list(dev.nodes()) == ["n1", "n2"]
@@ -135,6 +139,7 @@ def test_data_directory_keeps_its_node_count_and_zones(dev: Dev) -> None:
     assert {member["zone"] for member in dev.cli()("status").json()["members"]} == {"a", "b"}
 
 
+@pytest.mark.extended
 def test_copied_data_directory_runs_as_a_separate_cluster_with_new_cluster_flag(dev: Dev) -> None:
     dev.start()
     assert dev.cli()("put", "k", "old").code == 0

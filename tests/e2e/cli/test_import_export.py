@@ -221,6 +221,7 @@ def test_full_disk_is_reported_and_the_next_export_resumes(
 
 
 @pytest.mark.parametrize("signum", [extended(signal.SIGINT), signal.SIGKILL])
+@pytest.mark.extended
 def test_interrupted_import_and_export_resume(
     cli: Cli, cluster3: ClusterHarness, many_files: Path, tmp_path: Path, prefix: str, signum: signal.Signals
 ) -> None:

@@ -8,6 +8,8 @@ from base64 import b64encode
 from contextlib import closing
 from pathlib import Path
 
+import pytest
+
 from kvstore.cluster.model.snapshot_entries import SnapshotEntry
 from kvstore.tools.backup.file import BackupHeader, BackupWriter
 from tests.support.cli_runner import Cli
@@ -56,6 +58,7 @@ def assert_rejects_data(cluster: ClusterHarness, *names: str) -> None:
         assert call(cluster, name, "GET", "/livez").status == 200
 
 
+@pytest.mark.extended
 def test_every_node_rejects_data_requests_across_restarts_until_the_restore_is_repeated(tmp_path: Path) -> None:
     backup = backup_of_two_keys(tmp_path / "monday")
     other = backup_of_two_keys(tmp_path / "tuesday")

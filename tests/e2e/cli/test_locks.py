@@ -364,6 +364,7 @@ def test_command_dies_when_run_is_killed(cli: Cli, name: str, runs: Runs) -> Non
     wait_until(lambda: not is_running(child), "the command to die")
 
 
+@pytest.mark.extended
 def test_write_under_run_carries_the_fencing_token_and_is_rejected_once_the_lock_is_lost(
     cluster_cli: Cli, name: str, runs: Runs
 ) -> None:
@@ -416,6 +417,7 @@ while [ ! -e {runs.path("go")} ]; do sleep 0.05; done
     run.wait(30)
 
 
+@pytest.mark.extended
 def test_command_is_killed_when_no_node_can_renew_its_lease(tmp_path: Path, runs: Runs) -> None:
     with ClusterHarness(tmp_path / "nodes", nodes=1) as cluster:
         run = runs.start(

@@ -37,6 +37,7 @@ with EtcdCluster(directory) if is_etcd else ClusterHarness(directory, 1, replica
 
 
 @pytest.mark.parametrize("store", ["node", pytest.param("etcd", marks=pytest.mark.extended)])
+@pytest.mark.extended
 def test_clients_reach_localhost_on_an_ipv6_only_machine(tmp_path, store):
     if store == "etcd":
         require_program("etcd")

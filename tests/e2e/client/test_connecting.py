@@ -304,6 +304,7 @@ async def test_etcd_client_passes_over_a_slow_name_and_an_address_that_hangs(tmp
 
 @pytest.mark.parametrize("addresses", [2, pytest.param(1, marks=pytest.mark.extended)])
 @pytest.mark.parametrize("scheme", SCHEMES)
+@pytest.mark.extended
 async def test_calls_reach_distant_nodes(connect, node, scheme, addresses):
     with delaying_relay(node.address, FAR_S) as first, delaying_relay(node.address, FAR_S) as second:
         urls = [relay.url.replace("http", scheme) for relay in (first, second)[:addresses]]

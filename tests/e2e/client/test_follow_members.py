@@ -28,6 +28,7 @@ def wait_for_endpoints(client: kvstore.Client, *urls: str) -> None:
 
 
 @pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
+@pytest.mark.extended
 def test_client_keeps_working_after_its_only_configured_node_is_replaced(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

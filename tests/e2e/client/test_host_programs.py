@@ -98,6 +98,7 @@ def process_tree(command: list[str], **options) -> Iterator[subprocess.Popen]:
 
 
 @pytest.mark.parametrize("host", quick_first(1, HOSTS))
+@pytest.mark.extended
 def test_each_job_runs_once_and_the_host_exits(
     host: str, cluster3: ClusterHarness, ports: PortBlock, tmp_path: Path
 ) -> None:
@@ -147,6 +148,7 @@ with kvstore.connect(sys.argv[1], timeout=30) as client:
 """
 
 
+@pytest.mark.extended
 def test_program_without_leases_starts_no_thread_even_to_fail_over(cluster3: ClusterHarness, tmp_path: Path) -> None:
     by_name = ",".join(cluster3.endpoints).replace("127.0.0.1", "localhost")
     try:

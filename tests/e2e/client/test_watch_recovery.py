@@ -141,6 +141,7 @@ def test_watch_resets_when_a_restored_etcd_reuses_a_version(backend: Backend) ->
             assert (next_events(from_older_release)[0].text, from_older_release.resets) == ("newest", 0)
 
 
+@pytest.mark.extended
 def test_outage_is_reported_to_the_application_and_in_the_log(
     backend: Backend, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -136,6 +136,7 @@ def next_fence(client: Client) -> int:
     return int(grant["fence"])
 
 
+@pytest.mark.extended
 def test_copies_form_a_separate_cluster_with_new_cluster_flag(
     original: ClusterHarness, load: BackgroundLoad, tmp_path: Path
 ) -> None:
@@ -164,6 +165,7 @@ def test_copies_form_a_separate_cluster_with_new_cluster_flag(
         assert client.get(KEYS[0]).body == KEYS[0].encode()
 
 
+@pytest.mark.extended
 def test_single_copy_forms_a_one_node_cluster_with_new_cluster_flag(
     original: ClusterHarness, load: BackgroundLoad, tmp_path: Path
 ) -> None:

@@ -165,6 +165,7 @@ async def test_crash_of_a_node_with_many_waiters_delays_other_waiters_by_less_th
             cluster3.restart(victim)
 
 
+@pytest.mark.extended
 async def test_renewed_lease_survives_a_crash_of_the_lock_manager(cluster3: ClusterHarness) -> None:
     lock = "renewed"
     manager, *others = lock_managers_of(cluster3, lock)

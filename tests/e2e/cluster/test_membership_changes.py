@@ -155,6 +155,7 @@ def test_replace_a_node_change_an_address_and_recover_from_a_lost_majority(tmp_p
         assert read_values(cluster, "n4") == VALUES
 
 
+@pytest.mark.extended
 def test_disk_space_of_moved_partitions_is_freed(tmp_path: Path) -> None:
     """The rows are small, so rows that move share database pages with rows that stay."""
     with ClusterHarness(tmp_path) as cluster:
@@ -210,6 +211,7 @@ def test_commit_is_applied_once_when_its_request_and_then_its_response_are_lost(
     assert (end["state"], end["change"], losses) == ("done", 2, [])
 
 
+@pytest.mark.extended
 def test_commit_recomputes_the_plan_when_a_leaving_member_comes_back(tmp_path: Path) -> None:
     def bring_back() -> None:
         cluster.resume("n3")
@@ -227,6 +229,7 @@ def test_commit_recomputes_the_plan_when_a_leaving_member_comes_back(tmp_path: P
     assert (result.code, "the plan was recomputed" in result.err) == (0, True), result.err
 
 
+@pytest.mark.extended
 def test_dev_restarts_after_one_of_its_nodes_has_left(dev: Dev) -> None:
     dev.start("--nodes", "2")
     run_cluster_commands(dev.cli(), "leave n1", "commit")

@@ -157,6 +157,7 @@ def test_node_with_an_empty_data_directory_recovers_before_it_votes(cluster: Clu
     check_n3_votes(cluster, dataset)
 
 
+@pytest.mark.extended
 def test_node_detects_an_outdated_copy_of_its_data_directory_and_recovers(
     cluster: ClusterHarness, dataset: Dataset, tmp_path: Path
 ) -> None:
@@ -398,6 +399,7 @@ def test_commit_that_hits_a_malformed_page_marks_the_database_for_replacement(
     check_database_is_replaced(cluster, dataset)
 
 
+@pytest.mark.extended
 def test_malformed_page_found_by_the_scrubber_marks_the_database_for_replacement(
     cluster: ClusterHarness, dataset: Dataset
 ) -> None:

@@ -233,6 +233,7 @@ def test_stream_continues_on_a_remaining_member_and_ends_on_a_leaving_member(tmp
         assert list(leaving) == []
 
 
+@pytest.mark.extended
 def test_watch_respects_token_permissions_and_survives_a_restart_and_a_join(tmp_path: Path) -> None:
     (tmp_path / "root").write_text(ROOT_TOKEN)
     with (

@@ -65,6 +65,7 @@ def named(tmp_path: Path) -> Iterator[NamedCluster]:
         yield cluster
 
 
+@pytest.mark.extended
 def test_a_cluster_forms_when_its_names_appear_late_and_resolve_slowly(named: NamedCluster, tmp_path: Path) -> None:
     for name in named.names:
         named.spawn(name)

@@ -158,6 +158,7 @@ def stored(cluster: ProxiedCluster, key: str) -> HttpResponse:
     return until_ok(lambda: call_as_root(cluster, "GET", kv_path(key)))
 
 
+@pytest.mark.extended
 def test_keys_that_are_not_valid_url_paths_are_created_and_deleted(page: Page, cluster: ProxiedCluster) -> None:
     sign_in(page)
     follow(page, "Keys")
@@ -186,6 +187,7 @@ def test_new_key_keeps_the_invisible_characters_of_its_folder(page: Page, cluste
     assert stored(cluster, "two\nlines/a ").body == b"loaded"
 
 
+@pytest.mark.extended
 def test_editing_changes_only_what_the_user_changed(page: Page, cluster: ProxiedCluster) -> None:
     document = b'{"id":12345678901234567890,"price":1.10,"note":"a, \\"b\\": {}","tags":[]}'
     until_ok(lambda: call_as_root(cluster, "PUT", kv_path("edit/json", ttl="1h"), document))
@@ -493,6 +495,7 @@ def test_replica_comparison_is_paginated_and_omits_deleted_keys(cluster: Proxied
     assert found == [(ODD_KEY, "same"), ("app/binary", "same"), ("app/large", "same")]
 
 
+@pytest.mark.extended
 def test_overview_shows_a_slow_node_a_stuck_lock_and_a_stale_replica(page: Page, cluster: ProxiedCluster) -> None:
     put(cluster, "price", b"old")
     cluster.cut(["n3"], ["n1", "n2"])
@@ -542,6 +545,7 @@ def test_overview_names_a_broken_link(page: Page, cluster: ProxiedCluster) -> No
     expect(page.get_by_text("is broken")).to_be_hidden()
 
 
+@pytest.mark.extended
 def test_consistency_page_shows_which_levels_work_during_a_partition(page: Page, cluster: ProxiedCluster) -> None:
     sign_in(page)
     follow(page, "Consistency levels")
@@ -594,6 +598,7 @@ def test_keys_are_shown_with_an_offline_token_at_a_site_that_is_cut_off(
         expect(page.locator("pre")).to_have_text("hello")
 
 
+@pytest.mark.extended
 def test_placement_page_follows_a_join_on_a_cluster_without_tokens(browser: Browser, tmp_path: Path) -> None:
     with ClusterHarness(tmp_path, 1, replicas=1) as cluster, browser.new_page() as page:
         joining = cluster.add()

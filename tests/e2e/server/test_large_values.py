@@ -43,6 +43,7 @@ def peak_mib(node: ClusterHarness) -> int:
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="reads the peak memory from /proc")
+@pytest.mark.extended
 def test_requests_load_only_a_few_large_values_at_a_time(node: ClusterHarness) -> None:
     before = peak_mib(node)
     deletes = [{"op": "delete", "key": key} for key in KEYS[:14]]
@@ -94,5 +95,6 @@ def test_size_limit_counts_value_bytes_and_not_their_json_encoding(node: Cluster
     assert call(node, "GET", f"/v1/kv/{key}").body == value.encode()
 
 
+@pytest.mark.extended
 def test_a_prefix_delete_removes_all_large_values(node: ClusterHarness) -> None:
     assert call(node, "DELETE", "/v1/kv?prefix=large/").json() == {"deleted": len(KEYS)}

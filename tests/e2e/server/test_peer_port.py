@@ -257,6 +257,7 @@ def test_unknown_node_name_is_rejected_despite_the_right_secret(
     wait_logged(cluster, "n9", "not a member")
 
 
+@pytest.mark.extended
 def test_stalled_handshakes_time_out_and_do_not_block_the_node(cluster: ClusterHarness, n1: Client) -> None:
     # The idle connections come first, because a node with too many pending handshakes closes the oldest.
     idle = [RawPeer(cluster.peer_address("n1")) for _ in range(500)]

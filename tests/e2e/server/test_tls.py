@@ -222,6 +222,7 @@ def test_lock_waiter_that_disconnects_leaves_the_queue(node: ClusterHarness) -> 
     wait_until(lambda: metric(node, "lock_waiters") == 0, "the waiter to leave the queue")
 
 
+@pytest.mark.extended
 def test_connection_is_closed_when_its_client_certificate_expires(node: ClusterHarness, ca: Authority) -> None:
     tls = client_context(ca.cert, ca.client("brief", days=5 / 86_400))
     with dial(node.http_address("n1"), tls) as connection:
@@ -245,6 +246,7 @@ def test_invalid_new_certificate_is_logged_and_a_valid_one_is_loaded(node: Clust
     assert node.log("n1").count("is truncated") <= 2  # Each port logs the error once.
 
 
+@pytest.mark.extended
 def test_a_node_joins_by_the_https_address_of_a_member(tmp_path: Path) -> None:
     ca = Authority(tmp_path / "certs")
     with enable_tls(ClusterHarness(tmp_path, 1), ca) as cluster:

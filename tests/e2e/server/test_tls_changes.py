@@ -85,6 +85,7 @@ def test_rolling_switch_to_tls_and_tokens_causes_no_client_errors(tmp_path: Path
             assert exchange(connection, encode_request(f"GET /v1/kv/{KEY}"))[0] == 401
 
 
+@pytest.mark.extended
 def test_ca_rotation_causes_no_client_errors_and_an_expired_certificate_closes_peer_links(tmp_path: Path) -> None:
     old = Authority(tmp_path / "old")
     new = Authority(tmp_path / "new")

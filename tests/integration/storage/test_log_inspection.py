@@ -417,6 +417,7 @@ def test_inspection_supports_other_page_sizes(tmp_path: Path, page_bytes: int) -
     connection.close()
 
 
+@pytest.mark.extended
 def test_corruption_is_detected_across_checksum_blocks(tmp_path: Path, connection: sqlite3.Connection) -> None:
     """The inspection computes checksums for blocks of several hundred frames at a time."""
     for _ in range(4):

@@ -30,6 +30,7 @@ async def test_auto_vacuum_is_enabled_even_if_database_creation_was_interrupted(
     assert run_sql(database, "PRAGMA auto_vacuum") == [(2,)]
 
 
+@pytest.mark.extended
 async def test_queue_that_is_filled_and_drained_reuses_its_pages(tmp_path: Path) -> None:
     engine = await open_engine(tmp_path)
     sizes = []

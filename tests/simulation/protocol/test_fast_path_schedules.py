@@ -83,6 +83,7 @@ def test_schedules_catch_fast_path_mutant(mutant: type[Proposer]) -> None:
     assert not all(is_correct(seed, options, Rules(proposer=mutant)) for seed, options in schedules)
 
 
+@pytest.mark.extended
 def test_unprepared_accept_gets_no_next_promise_on_a_fenced_key() -> None:
     """With such a promise, the next write would see no fencing token, and a former holder's write would succeed."""
     options = replace(PRESETS["fenced, one replica missed the token"], kinds=(10, 80, 10), calls=10, relay=0.02)

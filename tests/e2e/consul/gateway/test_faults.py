@@ -72,6 +72,7 @@ def knows_leader(gateway, path):
     return gateway.get(path).headers["X-Consul-KnownLeader"] == "true"
 
 
+@pytest.mark.extended
 def test_without_a_majority_only_stale_reads_succeed_and_say_so(tmp_path, threads):
     with (
         ClusterHarness(tmp_path, 2, replicas=2) as cluster,

@@ -71,6 +71,7 @@ async def test_hints_and_their_numbering_survive_a_restart() -> None:
     assert hints_on_disk(holder) == []
 
 
+@pytest.mark.extended
 async def test_hint_delivery_is_throttled() -> None:
     """A node that returns after a long outage must not be flooded."""
     count = 3 * IN_FLIGHT
@@ -284,6 +285,7 @@ async def test_hint_stops_being_the_only_copy_once_a_replica_has_it() -> None:
     assert restarted.hints.counts_by_target() == dict.fromkeys(others, 1)
 
 
+@pytest.mark.extended
 async def test_hint_delivery_pauses_while_too_many_writes_are_displaced(monkeypatch: pytest.MonkeyPatch) -> None:
     """Displaced writes use memory, whereas hints use only disk space."""
     monkeypatch.setattr(hints_module, "MERGES_MAX", 3)

@@ -136,6 +136,7 @@ async def test_row_with_a_corrupt_key_triggers_recovery_of_the_whole_node() -> N
     assert records(node) == records(cluster.nodes[0])
 
 
+@pytest.mark.extended
 async def test_node_with_unreadable_pages_stops_serving_until_its_directory_is_replaced() -> None:
     cluster = await filled_cluster()
     node = cluster.nodes[2]

@@ -404,6 +404,7 @@ async def test_two_processes_on_copies_of_one_data_directory_are_detected() -> N
 
 
 @pytest.mark.usefixtures("slow_background_checks")
+@pytest.mark.extended
 async def test_remembered_peers_are_persisted_and_idle_nodes_stop_writing_them() -> None:
     cluster = await form_cluster()
     for number in range(3 * PERSIST_AFTER_COMMITS):

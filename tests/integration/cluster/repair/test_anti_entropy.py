@@ -73,6 +73,7 @@ async def test_equal_replicas_exchange_only_root_hashes_in_one_direction() -> No
     assert totals(cluster, "keys_differed") == 0
 
 
+@pytest.mark.extended
 async def test_comparison_traffic_grows_with_the_differences_not_with_the_keys() -> None:
     """An equal partition costs a few bytes. A differing partition costs 2 KiB, plus one leaf per differing key."""
     keys = [b"user/%07d" % number for number in range(20_000)]
@@ -247,6 +248,7 @@ async def test_records_are_repaired_only_on_the_replicas_of_their_key() -> None:
         assert all(node_id in cluster.topology.replicas_of(key) for key in node.engine.directory.states)
 
 
+@pytest.mark.extended
 async def test_more_differences_than_fit_in_a_reply_or_batch_are_all_repaired(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(comparison, "ROWS_MAX", 3)
     monkeypatch.setattr(comparison, "KEYS_PER_BATCH", 20)
@@ -271,6 +273,7 @@ async def test_next_batch_starts_without_waiting_for_the_next_interval(monkeypat
     await until(partial(all_hold, cluster, records), 1.25 * 30 + 20)
 
 
+@pytest.mark.extended
 async def test_partitions_that_a_full_batch_skipped_are_reported_as_differing(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(comparison, "KEYS_PER_BATCH", 1)
     cluster = await form_with_anti_entropy()
@@ -457,6 +460,7 @@ async def test_replica_with_a_full_disk_sends_records_but_receives_none() -> Non
 # -- Concurrent requests -----------------------------------------------------------------------------------------------
 
 
+@pytest.mark.extended
 async def test_writes_in_flight_are_not_repaired() -> None:
     """Messages are delayed, so the replicas nearly always differ, but never for long."""
     cluster = await form_with_anti_entropy()

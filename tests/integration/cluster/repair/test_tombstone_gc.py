@@ -127,6 +127,7 @@ async def test_tombstone_is_kept_while_an_older_request_could_be_in_flight() -> 
     assert min(gc_watermarks_of(cluster, b"key")) > deletion
 
 
+@pytest.mark.extended
 async def test_promise_without_a_record_is_purged_on_any_replica() -> None:
     """The node that runs GC for the partition finds it in a periodic full pass over the other replicas."""
     cluster = await form_cluster()
@@ -159,6 +160,7 @@ async def test_tombstone_with_a_fence_is_not_purged() -> None:
     assert has_row(cluster, b"key") == [True] * 3
 
 
+@pytest.mark.extended
 async def test_more_tombstones_than_fit_in_one_transaction_are_all_purged(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvstore.cluster.replica.purging.PURGE_KEYS", 256)
     cluster = await form_cluster()

@@ -33,6 +33,7 @@ def test_burst_is_admitted_in_full(clients: int) -> None:
 
 @settings(max_examples=25)
 @given(st.integers(1, 512), st.floats(0.02, 0.7))
+@pytest.mark.extended
 def test_closed_loop_clients_are_not_rejected_below_the_target_latency(clients: int, share: float) -> None:
     """The latency stays well below the target because the controller's estimate is not exact."""
     server = ModelServer(AdmissionController(), rate=clients / (TARGET_S * share))

@@ -235,6 +235,7 @@ async def test_slow_replica_does_not_keep_a_finished_batch_in_memory() -> None:
     assert not vars(rounds[0]).keys() & {"request", "writes"}
 
 
+@pytest.mark.extended
 async def test_callback_that_fails_synchronously_does_not_lose_other_outcomes() -> None:
     """Puts without a quorum get their outcome before begin_writes() returns."""
     cluster = await form_cluster(5, replicas=3)

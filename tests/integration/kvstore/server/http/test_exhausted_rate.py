@@ -35,6 +35,7 @@ async def exhaust(node: HttpNode, token: str) -> None:
         await asyncio.sleep(0.1)
 
 
+@pytest.mark.extended
 async def test_registered_key_is_renewed_while_other_writes_are_rejected(node: HttpNode) -> None:
     token = await create_token(node, "write", rate="1/s")
     async with (

@@ -9,6 +9,8 @@ from html import unescape
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from kvstore.tools.verify.explain.timeline import render_timeline
 from kvstore.tools.verify.history import History
 from kvstore.tools.verify.judge import judge
@@ -127,6 +129,7 @@ def test_buttons_filter_the_operations_and_switch_to_a_time_axis(tmp_path: Path)
     assert result == {"before": 5, "only": 3, "after": 5, "moved": True}
 
 
+@pytest.mark.extended
 def test_page_follows_the_dark_color_scheme(tmp_path: Path) -> None:
     script = "return getComputedStyle(document.body).backgroundColor;"
 

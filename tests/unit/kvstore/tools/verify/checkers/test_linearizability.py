@@ -161,6 +161,7 @@ def test_history_of_correct_appends_is_never_a_violation(seed: int) -> None:
 
 @settings(max_examples=500)
 @given(small_histories())
+@pytest.mark.extended
 def test_explanation_is_a_minimal_violating_history(checked: History) -> None:
     search = Translation(checked.operations).search()
     if search.run(1_000_000):
@@ -337,6 +338,7 @@ def test_every_key_is_checked_and_the_first_few_violations_are_explained() -> No
     assert check_result.undecided == ("a",)
 
 
+@pytest.mark.extended
 def test_remaining_keys_share_a_smaller_budget_after_a_violation(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each of the expensive keys could otherwise use the whole budget."""
     monkeypatch.setattr(registers, "TOTAL_STEPS_AFTER_VIOLATION", 10_000)
@@ -354,6 +356,7 @@ def test_remaining_keys_share_a_smaller_budget_after_a_violation(monkeypatch: py
 
 @settings(max_examples=150)
 @given(st.integers(0, 2**32), st.booleans(), st.sampled_from((2, 3, 1000)), st.integers(20, 120))
+@pytest.mark.extended
 def test_no_segment_of_a_correct_history_is_a_violation(
     seed: int, versions: bool, values: int, operations: int
 ) -> None:
