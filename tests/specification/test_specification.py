@@ -43,6 +43,6 @@ def test_model_imports_nothing_from_the_product() -> None:
         for node in ast.walk(ast.parse(path.read_text())):
             if isinstance(node, ast.Import | ast.ImportFrom):
                 imported |= {node.module} if isinstance(node, ast.ImportFrom) else {name.name for name in node.names}
-    others = {name for name in imported if not name.startswith("tests.specification.model.")}
+    others = {name.partition(".")[0] for name in imported if not name.startswith("tests.specification.model.")}
     assert others
     assert others <= sys.stdlib_module_names
