@@ -6,12 +6,15 @@ from functools import cache
 
 from tests.specification.machine import Machine
 from tests.specification.rules.backups import BackupRules
+from tests.specification.rules.consul import ConsulRules
 from tests.specification.rules.copies import CopyRules
+from tests.specification.rules.django_cache import DjangoRules
 from tests.specification.rules.history import HistoryRules
 from tests.specification.rules.limits import LimitRules
 from tests.specification.rules.listings import ListingRules
 from tests.specification.rules.locks import LockRules
 from tests.specification.rules.outages import RestartRules, SiteRules
+from tests.specification.rules.rate_limits import RateLimitRules
 from tests.specification.rules.registrations import RegistrationRules
 from tests.specification.rules.retries import RetryRules
 from tests.specification.rules.rollbacks import RollbackRules
@@ -28,6 +31,8 @@ AREAS = {
     "copies": (CopyRules, TransferRules),
     "backups": (BackupRules, HistoryRules, LockRules),
     "outages": (SiteRules, WatchRules, ListingRules),
+    "adapters": (DjangoRules, RateLimitRules),
+    "consul": (ConsulRules,),
     "everything": (
         *(RollbackRules, RetryRules, WeakChangeRules, ListingRules, LockRules, WatchRules, RegistrationRules),
         *(TransferRules, BackupRules, RestartRules),

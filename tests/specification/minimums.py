@@ -32,6 +32,8 @@ RESULTS = {
     "resume_watch": {"change during a gap": 10},
     "copy": {"copy into a target with keys": 10},
     "change_at_site": {"change that waits behind another": 5},
+    "consul_pass_lock_on": {"consul lock: lock delay": 5, "consul lock: lock is already held": 5},
+    "consul_blocking_query": {"blocking query that wakes": 5},
     "move_session_to_site": {"session refused at the site": 3},
 }
 """What must occur besides the rules, under the rule that is most likely to produce it."""
@@ -82,4 +84,5 @@ def _rules(store: str) -> dict[str, tuple[Rule, str]]:
     at_site = {name: each for name, each in rules.items() if each[1] == "outages"}
     others = {name: each for name, each in rules.items() if name not in at_site}
     on_file = {name: each for name, each in others.items() if name not in ONLY_ON_NODES}
-    return {"file": on_file, "node": others, "cluster": at_site}.get(store, {})
+    on_node = {name: each for name, each in others.items() if each[1] not in ("adapters", "consul")}
+    return {"file": on_file, "node": on_node, "cluster": at_site}.get(store, {})
