@@ -8,29 +8,30 @@ from tests.specification.comparison import require
 from tests.specification.machine import step
 from tests.specification.model.keys import Operation
 from tests.specification.rules.writes import WriteRules
-from tests.specification.world import KEYS
+from tests.specification.world import KEYS, Dice
 
 BOUNDS = (*[None] * 20, "a/", "a/b/", "a/b", *KEYS)
+
+
+def draw_selection(dice: Dice) -> dict[str, Any]:
+    return dice.options(
+        values=(True, False),
+        start=BOUNDS,
+        end=BOUNDS,
+        after=BOUNDS,
+        reverse=(True, False, False),
+        delimiter=(None, None, None, "/", "/", "/b"),
+        limit=(None, None, None, 1, 2, 3, 5),
+    )
 
 
 class ListingRules(WriteRules):
     def _how(self) -> dict[str, Any]:
         return {"snapshot": True} if self.dice.chance(0.25) else self.level_options(self.dice.level(), "r")
 
-    def _selection(self) -> dict[str, Any]:
-        return self.dice.options(
-            values=(True, False),
-            start=BOUNDS,
-            end=BOUNDS,
-            after=BOUNDS,
-            reverse=(True, False, False),
-            delimiter=(None, None, None, "/", "/", "/b"),
-            limit=(None, None, None, 1, 2, 3, 5),
-        )
-
     @step("Client.list", weight=5)
     def list_keys(self) -> None:
-        prefix, options = self.dice.prefix(), self._selection()
+        prefix, options = self.dice.prefix(), draw_selection(self.dice)
         self.check(lambda: self.model.listing(prefix, **options), self.client.list, prefix, **options, **self._how())
 
     @step("Client.count", weight=2)
@@ -41,7 +42,7 @@ class ListingRules(WriteRules):
     @step("Client.pages")
     def read_pages(self) -> None:
         """Only the asynchronous client has a cursor."""
-        prefix, options, client = self.dice.one_of("", "a"), self._selection(), self.new_client(is_sync=False)
+        prefix, options, client = self.dice.one_of("", "a"), draw_selection(self.dice), self.new_client(is_sync=False)
         pages, entries = self.succeed(client.pages, prefix, **options, **self._how()), []
         while not pages.is_over and not isinstance(entries, Exception):
             page = self.call(pages.next_page)
