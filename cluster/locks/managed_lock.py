@@ -201,6 +201,9 @@ class ManagedLock:
         state = self._lock.state
         if state is None or self._needs_recheck or self._leases.expired_grants(self._lock.key):
             return True
+        first = self.queue.first(self._clock.monotonic_s(), self._manager.unresponsive_nodes())
+        if first is not None and state.grants and first.request.permits != state.permits:
+            return False  # A waiter with another number of permits cannot take a free one until all holders are gone.
         return len(state.grants) < state.permits
 
     async def _grant_next(self) -> bool:
