@@ -18,8 +18,8 @@ SHARES = {
     "etcd": {"keys": 2, "locks": 1, "watches": 1, "copies": 1},
 }
 """How the examples of each store are divided among the areas."""
-SHARES["file"] |= {"adapters": 8, "consul": 3}
-SHARES["node"] |= {"adapters": 1, "consul": 1}
+SHARES["file"] |= {"adapters": 8, "consul": 3, "commands": 4}
+SHARES["node"] |= {"adapters": 1, "consul": 1, "commands": 2, "http": 3}
 FAVOURED_MAX = 4
 """An example favours this many of the rules that are furthest from their minimum."""
 EXTRA_EXAMPLES_MAX = 40

@@ -6,10 +6,12 @@ from functools import cache
 
 from tests.specification.machine import Machine
 from tests.specification.rules.backups import BackupRules
+from tests.specification.rules.commands import CommandRules
 from tests.specification.rules.consul import ConsulRules
 from tests.specification.rules.copies import CopyRules
 from tests.specification.rules.django_cache import DjangoRules
 from tests.specification.rules.history import HistoryRules
+from tests.specification.rules.http import HttpRules
 from tests.specification.rules.limits import LimitRules
 from tests.specification.rules.listings import ListingRules
 from tests.specification.rules.locks import LockRules
@@ -33,6 +35,8 @@ AREAS = {
     "outages": (SiteRules, WatchRules, ListingRules),
     "adapters": (DjangoRules, RateLimitRules),
     "consul": (ConsulRules,),
+    "commands": (CommandRules,),
+    "http": (HttpRules,),
     "everything": (
         *(RollbackRules, RetryRules, WeakChangeRules, ListingRules, LockRules, WatchRules, RegistrationRules),
         *(TransferRules, BackupRules, RestartRules),

@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 from tests.specification.machine import Rule, rules_of
 from tests.specification.machines import AREAS, machine_class
+from tests.specification.rules.commands.formats import FORMATS
 
 RULE_MIN = 8
 CALLER_MIN = 3
@@ -32,6 +33,9 @@ RESULTS = {
     "resume_watch": {"change during a gap": 10},
     "copy": {"copy into a target with keys": 10},
     "change_at_site": {"change that waits behind another": 5},
+    "import_file": {f"import of {name}": 3 for name in FORMATS},
+    "write_request": {"replayed request": 10},
+    "read_request": {"status 304": 5},
     "consul_pass_lock_on": {"consul lock: lock delay": 5, "consul lock: lock is already held": 5},
     "consul_blocking_query": {"blocking query that wakes": 5},
     "move_session_to_site": {"session refused at the site": 3},
@@ -45,6 +49,7 @@ ONLY_ON_NODES = {
     "outlive_token",
     "operation_on_all_replicas",
     "restore_over_keys",
+    "whoami_command",
 }
 
 
@@ -83,6 +88,6 @@ def _rules(store: str) -> dict[str, tuple[Rule, str]]:
             rules.setdefault(name, (rule, area))
     at_site = {name: each for name, each in rules.items() if each[1] == "outages"}
     others = {name: each for name, each in rules.items() if name not in at_site}
-    on_file = {name: each for name, each in others.items() if name not in ONLY_ON_NODES}
-    on_node = {name: each for name, each in others.items() if each[1] not in ("adapters", "consul")}
+    on_file = {name: each for name, each in others.items() if name not in ONLY_ON_NODES and each[1] != "http"}
+    on_node = {name: each for name, each in others.items() if each[1] not in ("adapters", "consul", "commands")}
     return {"file": on_file, "node": on_node, "cluster": at_site}.get(store, {})
