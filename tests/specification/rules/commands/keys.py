@@ -105,6 +105,9 @@ class KeyCommandRules(CommandClient):
     @step(weight=5)
     def txn_command(self) -> None:
         steps = [*map(expressible, self.draw_transaction())]
+        first = next(index for index, each in enumerate(steps) if each.kind != "compare")
+        if self.dice.chance(0.1):  # A fencing token that no lock has issued makes the transaction fail.
+            steps[first] = replace(steps[first], fence=("a/lock", 10**15))
         document = transaction_json(self.dice, steps)
         changes, arguments = [each for each in steps if each.kind != "compare"], []
         for fields, operation in zip(document["operations"], changes, strict=True):
