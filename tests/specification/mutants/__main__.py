@@ -24,10 +24,14 @@ PROCESSES = multiprocessing.get_context("fork")
 
 
 def run_on_store(store: str, results: Any) -> None:
-    with redirect_stdout(output := io.StringIO()):
-        code = import_module("tests.specification.__main__").main([store, f"--examples={EXAMPLES[store]}", "--first"])
-    reasons = [line for line in output.getvalue().splitlines() if line.startswith(("MISMATCH", "Too rare"))]
-    results.put(f"{store}: {reasons[0][:160]}" if code else None)
+    specification = import_module("tests.specification.__main__")
+    try:
+        with redirect_stdout(output := io.StringIO()):
+            specification.main([store, f"--examples={EXAMPLES[store]}", "--first"])
+        reasons = [line for line in output.getvalue().splitlines() if line.startswith(("MISMATCH", "Too rare"))]
+    except Exception as error:
+        reasons = [f"the run failed with {error!r}"]
+    results.put(f"{store}: {reasons[0][:160]}" if reasons else None)
 
 
 def run_on_all_stores(mutant: Mutant, directory: str, verdict: Any) -> None:
