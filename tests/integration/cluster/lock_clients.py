@@ -42,10 +42,11 @@ class LockClient:
     ttl_s: float = 10.0
     connection: Connection = field(default_factory=Connection)
     token: bytes = b""
+    permits: int = 1
 
     async def acquire(self, via: int, lock: str, wait_s: float = 0.0, timeout_s: float = 5.0) -> AcquireOutcome:
         self.token = token_digest(f"{self.name}/{next(_token_numbers)}")
-        request = LockRequest(self.name, self.token, int(self.ttl_s * 1000))
+        request = LockRequest(self.name, self.token, int(self.ttl_s * 1000), permits=self.permits)
         return await self.cluster.nodes[via].locks.acquire(lock, request, wait_s, timeout_s, self.connection)
 
 

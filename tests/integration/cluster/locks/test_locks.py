@@ -7,6 +7,7 @@ from collections.abc import Callable, Collection
 
 import pytest
 
+from kvstore.cluster.locks.managed_lock import RECHECK_S
 from kvstore.cluster.locks.manager import CONFIRM_TIMEOUT_S, SKIP_UNRESPONSIVE_S
 from kvstore.cluster.locks.proxy import LEASE_USED_SHARE_MAX, LockProxy
 from kvstore.cluster.model.locks import lease_tracker
@@ -57,6 +58,20 @@ async def test_lock_is_acquired_and_released_through_any_node() -> None:
         assert released == LockReleased(outcome.fence)
         assert isinstance(await cluster.nodes[via].locks.release("lock", lock_client.token, 5.0), LockNotHeld)
     assert fences == sorted(set(fences))
+
+
+async def test_waiter_with_another_number_of_permits_waits_without_polling() -> None:
+    cluster = await form_cluster()
+    lock = lock_managed_by(cluster, 0)
+    holder = LockClient(cluster, "holder", LONG_TTL_S, permits=2)
+    await holder.acquire(1, lock)
+    confirmations = []
+    cluster.network.add_rule(Delivery.DELIVERED, LockConfirm, on_match=lambda: confirmations.append(1))
+    waiting = asyncio.ensure_future(LockClient(cluster, "other", permits=3).acquire(2, lock, wait_s=30))
+    await asyncio.sleep(2 * RECHECK_S)
+    assert len(confirmations) <= 3
+    await cluster.nodes[1].locks.release(lock, holder.token, 5.0)
+    assert isinstance(await waiting, LockGranted)
 
 
 async def test_waiters_keep_their_order_when_the_lock_manager_dies() -> None:
