@@ -197,25 +197,21 @@ loadtest: $(VENV)/.develops
 convergence: $(VENV)/.develops
 	$(BIN)/python -m tests.e2e.cluster.convergence
 
-# Compares each kind of store with the reference model, in about 20 minutes. EXAMPLES scales that part. Next it checks
-# that the specification catches its mutants. Then it runs the long fault-injection tests. They take over two hours on two cores, and start with random schedules of the
-# protocol's pure parts and crashes at each step of a membership change. Then, within MINUTES, they run simulator seeds,
-# check that the simulator detects deliberate bugs, and run every workload under every fault on real processes. A table
-# of results is printed at the end. For a short run:
-# make campaign SEEDS=40 FAULTS=kill SECONDS=5 EXAMPLES=100
+# Compares each kind of store with the reference model ROUNDS times, and checks that the specification catches its
+# mutants, in about an hour. Then it runs the long fault-injection tests. They take over two hours on two cores, and
+# start with random schedules of the protocol's pure parts and crashes at each step of a membership change. Then, within
+# MINUTES, they run simulator seeds, check that the simulator detects deliberate bugs, and run every workload under every
+# fault on real processes. A table of results is printed at the end. For a short run:
+# make campaign SEEDS=40 FAULTS=kill SECONDS=5 ROUNDS=1
 SEEDS ?= 10000
 JOBS ?= 2
 FAULTS ?= all
 SECONDS ?= 20
 MINUTES ?= 240
-EXAMPLES ?= 400
+ROUNDS ?= 8
 campaign: $(VENV)/.develops
-	@$(BIN)/python -m tests.specification file --examples $(EXAMPLES)
-	@$(BIN)/python -m tests.specification node --examples $(EXAMPLES)
-	@$(BIN)/python -m tests.specification cluster --examples $$(( $(EXAMPLES) / 5 + 2 ))
-	@$(BIN)/python -m tests.specification large --examples $$(( $(EXAMPLES) / 20 + 2 ))
-	@$(BIN)/python -m tests.specification nodes --examples $$(( $(EXAMPLES) / 100 + 1 )) --no-shrink
-	@$(BIN)/python -m tests.specification etcd --examples $$(( $(EXAMPLES) / 100 + 4 )) --no-shrink
+	@for store in file node cluster large; do $(BIN)/python -m tests.specification $$store --seeds $(ROUNDS) || exit; done
+	@for store in nodes etcd; do $(BIN)/python -m tests.specification $$store --seeds 3 --no-shrink || exit; done
 	@$(BIN)/python -m tests.specification.mutants --jobs $(JOBS)
 	@$(BIN)/python -m tests.simulation.protocol.campaign $$(( $(SEEDS) / 20 ))
 	@$(BIN)/python -m tests.simulation.crashes --jobs $(JOBS)

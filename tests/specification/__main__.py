@@ -16,6 +16,7 @@ from tests.specification.examples import Example, Outcome, run, shrink
 from tests.specification.full_run import full_run
 from tests.specification.machines import AREAS
 from tests.specification.minimums import shortfalls
+from tests.specification.quick_runs import EXAMPLES
 from tests.specification.stores.targets import TARGETS
 
 
@@ -23,46 +24,54 @@ def parse_options(arguments: list[str] | None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m tests.specification", description=__doc__)
     parser.add_argument("store", choices=TARGETS)
     parser.add_argument("--area", choices=AREAS, help="use only the rules of this area")
-    parser.add_argument("--favour", action="append", default=[], metavar="RULE", help="with --area, prefer this rule")
-    parser.add_argument("--seed", type=int, default=1)
-    parser.add_argument("--examples", type=int, default=20)
+    parser.add_argument("--seed", type=int, default=1, help="the first seed; `make test` uses 1")
+    parser.add_argument("--seeds", type=int, default=1, help="repeat the run with this many seeds")
+    parser.add_argument("--example", type=int, help="with --area, run only the example with this number")
+    parser.add_argument("--favour", action="append", default=[], metavar="RULE", help="with --example, prefer a rule")
     parser.add_argument("--no-shrink", action="store_true")
     parser.add_argument("--first", action="store_true", help="stop at the first mismatch, and do not shrink it")
     parser.add_argument("--counts", action="store_true", help="print how often each rule and result occurred")
     return parser.parse_args(arguments)
 
 
-def outcomes(options: argparse.Namespace, seen: Counter[str]) -> Iterator[Outcome]:
-    if options.area is None:
-        yield from full_run(options.store, options.seed, options.examples, seen)
-        return
-    for number in range(options.examples):
-        outcome = run(Example(options.store, options.area, options.seed + number, tuple(options.favour)))
+def outcomes(options: argparse.Namespace, area: str, seed: int, seen: Counter[str]) -> Iterator[Outcome]:
+    if options.example is None:
+        yield from full_run(options.store, area, seed, EXAMPLES.get(options.store, {}).get(area, 1), seen)
+    else:
+        outcome = run(Example(options.store, area, options.example, tuple(options.favour)))
         seen.update(outcome.seen)
         yield outcome
 
 
-def main(arguments: list[str] | None = None) -> int:
-    options, seen, kinds = parse_options(arguments), Counter[str](), set()
-    gc.freeze()  # Otherwise the collector scans all imported modules again and again.
-    gc.set_threshold(GC_ALLOCATIONS)
-    structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(logging.ERROR))
-    logging.getLogger("kvstore.client").addHandler(logging.NullHandler())
-    for outcome in outcomes(options, seen):
+def passes(options: argparse.Namespace, area: str, seed: int) -> bool:
+    seen, kinds = Counter[str](), set()
+    for outcome in outcomes(options, area, seed, seen):
         if outcome.mismatch and outcome.mismatch.kind not in kinds:
             kinds.add(outcome.mismatch.kind)
             print(outcome if options.no_shrink or options.first else shrink(outcome), end="\n\n", flush=True)
             if options.first:
-                return 1
+                return False
     for name in sorted(seen) if options.counts else ():
         print(f"{seen[name]:6} {name}")
-    print(f"{options.store}, seed {options.seed}: {seen['steps']} steps, {len(kinds)} kinds of mismatch")
+    print(f"{options.store}, {area}, seed {seed}: {seen['steps']} steps, {len(kinds)} kinds of mismatch", flush=True)
     if seen["undecided examples"]:
         print(f"{seen['undecided examples']} examples ended early, because the model could not judge a step.")
-    too_rare = [] if options.area or kinds else list(shortfalls(options.store, seen))
+    too_rare = [] if options.example is not None or kinds else list(shortfalls(options.store, area, seen))
     for each in too_rare:
         print(f"Too rare: {each.name} occurred {seen[each.name]} times instead of {each.minimum}.")
-    return int(bool(kinds or too_rare))
+    return not (kinds or too_rare)
+
+
+def main(arguments: list[str] | None = None) -> int:
+    options = parse_options(arguments)
+    gc.freeze()  # Otherwise the collector scans all imported modules again and again.
+    gc.set_threshold(GC_ALLOCATIONS)
+    structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(logging.ERROR))
+    logging.getLogger("kvstore.client").addHandler(logging.NullHandler())
+    areas = [options.area] if options.area else EXAMPLES.get(options.store, ["everything"])
+    seeds = range(options.seed, options.seed + options.seeds)
+    results = (passes(options, area, seed) for seed in seeds for area in areas)
+    return int(not all(results if options.first else list(results)))
 
 
 if __name__ == "__main__":

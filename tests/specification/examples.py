@@ -28,8 +28,8 @@ class Example(NamedTuple):
     """The rules that have been too rare so far."""
 
     def __str__(self) -> str:
-        options = [f"--area {self.area}", f"--seed {self.seed}", *(f"--favour {each}" for each in self.favoured)]
-        return f"python -m tests.specification {self.store} --examples 1 {' '.join(options)}"
+        options = [f"--area {self.area}", f"--example {self.seed}", *(f"--favour {each}" for each in self.favoured)]
+        return f"python -m tests.specification {self.store} {' '.join(options)}"
 
 
 @dataclass

@@ -88,6 +88,8 @@ class Machine:
         self.rules = rules_of(type(self))
         self.dice = Dice(seed)
         self.caller = Caller()
+        self.next_keys: list[str] = []
+        """The keys that the next choices give, so that a rule can aim the following steps at a key."""
         self._trace: list[tuple] = []
         self._target = target
         self._had_slow_call = False
@@ -185,10 +187,15 @@ class Machine:
 
     def key(self) -> str:
         """Choose a key. One whose value has expired is likely, because the store may still have that value."""
-        if (expired := self.model.expired_keys()) and self.dice.chance(0.25):
-            self.seen["call that meets an expired value"] += 1
-            return self.dice.choice(sorted(expired))
-        return self.dice.choice(self.favourite_keys if self.dice.chance(0.5) else KEYS)
+        expired = self.model.expired_keys()
+        if self.next_keys:
+            key = self.next_keys.pop()
+        elif expired and self.dice.chance(0.25):
+            key = self.dice.choice(sorted(expired))
+        else:
+            key = self.dice.choice(self.favourite_keys if self.dice.chance(0.5) else KEYS)
+        self.seen["call that meets an expired value"] += key in expired
+        return key
 
     # -- steps -----------------------------------------------------------------------------------------------------
 

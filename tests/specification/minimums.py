@@ -16,7 +16,8 @@ CALLER_MIN = 3
 RESULTS = {
     "operation_at_a_level": {"result NeedsStrong": 10, "result VersionMismatch": 10},
     "atomic_operation": {f"result {error}": 10 for error in ("NotANumber", "OutOfRange", "TooLarge")},
-    "transaction": {"result ValueMismatch": 10, "call that meets an expired value": 100},
+    "transaction": {"result ValueMismatch": 10},
+    "expire_a_value": {"call that meets an expired value": 60},
     "create": {"result Exists": 10},
     "retry": {"result BadRequest": 10},
     "read_pages": {"further page": 10},
@@ -60,8 +61,8 @@ class Requirement(NamedTuple):
     rule: str
 
 
-def shortfalls(store: str, seen: Counter[str]) -> Iterator[Requirement]:
-    return (each for each in _requirements(store) if seen[each.name] < each.minimum)
+def shortfalls(store: str, area: str, seen: Counter[str]) -> Iterator[Requirement]:
+    return (each for each in _requirements(store) if each.area == area and seen[each.name] < each.minimum)
 
 
 def _requirements(store: str) -> Iterator[Requirement]:

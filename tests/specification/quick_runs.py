@@ -1,4 +1,16 @@
-"""The runs of `make test`, which together take about two minutes on two cores. Mutants face the same runs."""
+"""The runs of `make test`, which together take less than three minutes on two cores. Mutants face the same runs."""
 
-EXAMPLES = {"file": 60, "node": 48, "cluster": 10, "large": 3, "etcd": 6}
-"""The number of examples for each store."""
+EXAMPLES = {
+    "file": {
+        **{"keys": 8, "history": 8, "locks": 4, "watches": 4, "copies": 3, "backups": 2, "everything": 2},
+        **{"adapters": 16, "consul": 6, "commands": 10},
+    },
+    "node": {
+        **{"keys": 10, "history": 10, "locks": 5, "watches": 5, "copies": 4, "backups": 4, "everything": 2},
+        **{"adapters": 2, "consul": 2, "commands": 5, "http": 8},
+    },
+    "cluster": {"keys": 2, "outages": 6, "history": 2, "locks": 2, "watches": 1, "everything": 1},
+    "large": {"keys": 2, "everything": 1},
+    "etcd": {"keys": 2, "locks": 1, "watches": 1, "copies": 1},
+}
+"""The least number of examples for each store and area."""

@@ -23,7 +23,7 @@ def run_in_process(*arguments: str) -> None:
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("store", EXAMPLES)
 def test_store_agrees_with_the_model(store: str) -> None:
-    run_in_process("-m", "tests.specification", store, f"--examples={EXAMPLES[store]}", "--no-shrink")
+    run_in_process("-m", "tests.specification", store, "--no-shrink")
 
 
 def test_audit_leaves_an_expired_value_in_the_store() -> None:

@@ -50,6 +50,11 @@ class Copy:
         """Return True if a shorter prefix has a policy in the target, which a copy cannot turn off."""
         return any(prefix != self.prefix and self.prefix.startswith(prefix) for prefix in self.target.state.policies)
 
+    def may_raise_a_limit(self) -> bool:
+        """Return True if the copy may raise a size limit of the target before it writes, which is not modelled."""
+        keys, limit = self.source.live_keys(self.prefix), self.target.state.size_limit
+        return self.has_policies and any(len(self.source.current(key).value) > limit(key) for key in keys)
+
     def has_same_policies(self) -> bool:
         return not self.has_policies or self._source_policies() == self._target_policies()
 
@@ -57,8 +62,6 @@ class Copy:
         """Copy the keys and then the policies. Return the counts of the command's report."""
         values, surplus = self.source.readable(self.prefix), self.surplus_keys()
         results = self.target.batch([self.target.rewriting(values[key]) for key in self.different_keys()])
-        if self.has_policies and not self.has_same_policies() and any(isinstance(each, Refused) for each in results):
-            raise Undecided("the copy raises the target's size limits first, as far as that helps")
         refused = sum(isinstance(result, Refused) for result in results)
         deleted = self.target.batch([Operation("delete", key) for key in surplus if self.deletes])
         if self.has_policies:

@@ -23,8 +23,8 @@ class Mutant(NamedTuple):
     old: str
     """The code to replace, which must occur exactly once in the file."""
     new: str
-    store: str = ""
-    """A store on which the specification catches it. Without one, all stores are tried."""
+    run: str = ""
+    """The store and the area that catch it, such as "node keys". The other runs are tried only if that one fails to."""
 
     def mutated_source(self) -> str:
         source = (ROOT / self.file).read_text("utf-8")

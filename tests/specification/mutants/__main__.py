@@ -23,28 +23,25 @@ TIMEOUT_S = 900
 PROCESSES = multiprocessing.get_context("fork")
 
 
-def run_on_store(store: str, results: Any) -> None:
-    specification = import_module("tests.specification.__main__")
+def mismatch_in(run: str) -> str | None:
+    store, _, area = run.partition(" ")
     try:
         with redirect_stdout(output := io.StringIO()):
-            specification.main([store, f"--examples={EXAMPLES[store]}", "--first"])
-        reasons = [line for line in output.getvalue().splitlines() if line.startswith(("MISMATCH", "Too rare"))]
+            import_module("tests.specification.__main__").main([store, "--first", f"--area={area}"])
+        reasons = [line for line in output.getvalue().splitlines() if line.startswith("MISMATCH")]
     except Exception as error:
         reasons = [f"the run failed with {error!r}"]
-    results.put(f"{store}: {reasons[0][:160]}" if reasons else None)
+    return f"{run}: {reasons[0][:160]}" if reasons else None
 
 
-def run_on_all_stores(mutant: Mutant, directory: str, verdict: Any) -> None:
-    """Run the stores side by side in a new process group, and send the first mismatch, or None."""
+def try_all_runs(mutant: Mutant, directory: str, verdict: Any) -> None:
+    """Send the first mismatch, or None. The caller ends this process and its children as one process group."""
     os.setpgrp()
     os.environ["PYTEST_DEBUG_TEMPROOT"] = directory
     mutant.install()
     import_module("tests.specification.stores.environments").product_modules()
-    import_module("tests.specification.__main__")
-    stores, results = [mutant.store] if mutant.store else list(EXAMPLES), PROCESSES.SimpleQueue()
-    for store in stores:
-        PROCESSES.Process(target=run_on_store, args=(store, results)).start()
-    verdict.send(next(filter(None, (results.get() for _ in stores)), None))
+    runs = [f"{store} {area}" for store, areas in EXAMPLES.items() for area in areas]
+    verdict.send(next(filter(None, map(mismatch_in, sorted(runs, key=lambda run: run != mutant.run))), None))
 
 
 def catch(mutant: Mutant) -> bool:
@@ -52,7 +49,7 @@ def catch(mutant: Mutant) -> bool:
     with tempfile.TemporaryDirectory(
         ignore_cleanup_errors=True, dir="/dev/shm" if Path("/dev/shm").is_dir() else None
     ) as directory:
-        process = PROCESSES.Process(target=run_on_all_stores, args=(mutant, directory, writer))
+        process = PROCESSES.Process(target=try_all_runs, args=(mutant, directory, writer))
         process.start()
         writer.close()
         try:

@@ -5,9 +5,9 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any
 
-from tests.specification.comparison import require
+from tests.specification.comparison import compare, require
 from tests.specification.machine import Subject, step
-from tests.specification.model.copies import Copy
+from tests.specification.model.copies import EXPIRY_ERROR_S, Copy
 from tests.specification.model.keys import Operation
 from tests.specification.model.state import Refused
 from tests.specification.rules.writes import WriteRules
@@ -32,6 +32,7 @@ class CopyRules(WriteRules):
         if self._source is not self.subject or self._standby is None:
             is_node = self.environment.is_virtual and self.dice.chance(0.3)
             self._source, self._standby = self.subject, self.new_subject((Node if is_node else File)(self.environment))
+            self.succeed(self._standby.store.connect().policies)  # This creates the file.
         return self._standby
 
     def _draw_copy(self, **fixed: bool) -> Copy:
@@ -44,7 +45,7 @@ class CopyRules(WriteRules):
         self.settle(quiet_s=COPY_S)
         standby.model.advance(self.model.now)
         copy = Copy(self.model, standby.model, self.dice.prefix(), **options | fixed)
-        return replace(copy, has_policies=False) if copy.inherits_policy() else copy
+        return replace(copy, has_policies=False) if copy.inherits_policy() or copy.may_raise_a_limit() else copy
 
     def _write_to_standby(self) -> None:
         """Write something that differs from the source in one respect only, or anything else."""
@@ -142,14 +143,14 @@ class CopyRules(WriteRules):
         found = self.succeed(self._standby.store.connect().list, values=True)
         copy.target.advance(self.model.now)
         names = ("key", "value", "content_type", "expires_in")
-        self.compare("the standby", [{name: each[name] for name in names} for each in copy.target.listing()], found)
+        expected = [{name: each[name] for name in names} for each in copy.target.listing()]
+        compare("the standby", expected, found, copy.target, EXPIRY_ERROR_S)
         self._drop_standby()
 
     @step(weight=0.5)
     def copy_to_promoted_standby(self) -> None:
         copy, store = self._draw_copy(), self._standby.store
         if self.predict(copy.check_permissions) is None:
-            self._check_standby()  # This creates the file.
             self.command("promote", store.address, "-o", "json", KVSTORE_TOKEN=store.token or "")
             self._run(copy, code=4)
             self._check_standby()

@@ -7,7 +7,7 @@ from typing import Any
 
 import kvstore
 from tests.specification.comparison import require
-from tests.specification.machine import step
+from tests.specification.machine import Caller, step
 from tests.specification.model.keys import Operation
 from tests.specification.model.site import Site
 from tests.specification.model.state import Refused
@@ -42,6 +42,12 @@ class SiteRules(WriteRules):
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
         self.site: Site | None = None
+        self._tokens_at_site: set[str] = set()
+
+    def any_caller(self) -> Caller:
+        """The site cannot verify a token that was created during the outage."""
+        caller = super().any_caller()
+        return caller._replace(token=None) if self.site and caller.token not in self._tokens_at_site else caller
 
     def end(self) -> None:
         if self.site:
@@ -53,6 +59,7 @@ class SiteRules(WriteRules):
 
     @step(when=lambda self: self.store.can_cut_off and not self.site, weight=2, has_caller=False)
     def cut_off_site(self) -> None:
+        self._tokens_at_site = set(self.model.tokens)
         for name in self.model.tokens:  # A node accepts an offline token only if it has seen that token.
             self.call(self.store.connect(self.subject.secrets[name], endpoints=self.store.site_endpoint).exists, "a")
         self.subject.clients.clear()

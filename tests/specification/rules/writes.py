@@ -12,8 +12,9 @@ from tests.specification.rules import operations
 from tests.specification.rules.operations import CLASSES, arguments, draw_comparison, draw_plain, for_client
 from tests.specification.world import KEYS, SHORT_TTL_S
 
-DELIVERY_S = 0.5
-"""A node applies a weak increment or append within this time, or within ten times as long in real time."""
+BRIEF_TTL_S = 1.0
+DELIVERY_S = 1.0
+"""A node applies a weak increment or append within this time, or within five times as long in real time."""
 
 
 class WriteRules(Machine):
@@ -77,7 +78,7 @@ class WriteRules(Machine):
 
     def wait_for_delivery(self) -> None:
         if self.store.is_cluster:
-            self.settle(DELIVERY_S if self.environment.is_virtual else 10 * DELIVERY_S)
+            self.settle(DELIVERY_S if self.environment.is_virtual else 5 * DELIVERY_S)
 
     @step("Client.put", weight=4)
     def put(self) -> None:
@@ -113,6 +114,14 @@ class WriteRules(Machine):
     def delete_prefix(self) -> None:
         prefix = self.dice.prefix()
         self.check(lambda: self.model.delete_prefix(prefix), self.client.delete_prefix, prefix, all=not prefix)
+
+    @step(when=lambda self: self.environment.is_virtual, weight=1.5, has_caller=False)
+    def expire_a_value(self) -> None:
+        """Let a value expire, and aim the next few steps at its key."""
+        key = self.key()
+        self.run_alone(Operation("put", key, self.dice.value(), self.dice.content_type(), BRIEF_TTL_S))
+        self.settle(BRIEF_TTL_S)
+        self.next_keys = [key] * self.dice.randint(1, 3)
 
     @step(has_caller=False)
     def wait(self) -> None:

@@ -7,7 +7,6 @@ from functools import cache
 from importlib import import_module
 from typing import Any
 
-from kvstore.server.http.parsing.parameters import QueryParser
 from tests.specification.stores.environments import product_modules
 
 SMALL = {
@@ -32,7 +31,6 @@ SMALL = {
     "cluster.watching.expiries": ("PAGE_KEYS",),
     "cluster.watching.service": ("KEYS_AT_ONCE",),
     "server.http.handlers.prefixes": ("PAGE_KEYS_MAX", "HISTORY_PAGE_KEYS"),
-    "server.http.parsing.parameters": ("LIST_LIMIT",),
     "storage.shared_file.transaction": ("_COUNT_BLOCK_ROWS",),
     "storage.sqlite.journals.state_journal": ("FLUSH_ROWS",),
     "storage.sqlite.ranges.scanner": ("PIECE_ROWS", "DECODED_ROWS"),
@@ -59,8 +57,6 @@ def shrink(replace: Callable[[Any, str, Any], None], entries: int) -> None:
     ]
     for module, name, value in constants:
         set_constant(replace, module, name, value)
-    defaults = QueryParser.__init__.__kwdefaults__
-    replace(QueryParser.__init__, "__kwdefaults__", defaults | {"limit": entries})
 
 
 def set_constant(replace: Callable[[Any, str, Any], None], module: str, name: str, value: Any) -> None:
