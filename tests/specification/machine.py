@@ -93,6 +93,7 @@ class Machine:
         self._trace: list[tuple] = []
         self._target = target
         self._had_slow_call = False
+        self._may_retry = False
         self._has_short_ttls = True
         self.environment = target.environment_class()
 
@@ -229,6 +230,17 @@ class Machine:
         self.dice = dice
         self.become(caller)
 
+    @property
+    def can_lose_responses(self) -> bool:
+        return self.store.is_cluster and self.environment.is_virtual
+
+    def run_with_lost_response(self, *rules: str) -> None:
+        """Run one of these rules. The node does what the first request asks, but the client has to send it again."""
+        self.environment.loop.loses_next_response = self._may_retry = True
+        self.run_within_step(self.dice.choice(rules))
+        self.seen["lost response"] += not self.environment.loop.loses_next_response
+        self.environment.loop.loses_next_response = self._may_retry = False
+
     def is_late(self) -> bool:
         return self.environment.now() - self.model.now > self.store.tolerance_s
 
@@ -297,6 +309,8 @@ class Machine:
             return refused
 
     def compare(self, what: str, expected: Any, actual: Any) -> None:
+        if self._may_retry and isinstance(expected, Refused) and {"NotAllowed", "LockHeld"} & {*expected.args}:
+            expected = Refused(*expected.args, "OutcomeUnknown")  # It says nothing about the first attempt.
         comparison.compare(what, expected, actual, self.model, self.store.tolerance_s)
 
     def check(self, question: Callable[[], Any], method: Callable[..., Any], *arguments: Any, **options: Any) -> Any:

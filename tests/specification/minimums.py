@@ -20,6 +20,7 @@ RESULTS = {
     "expire_a_value": {"call that meets an expired value": 60},
     "create": {"result Exists": 10},
     "retry": {"result BadRequest": 10},
+    "lose_response_to_a_write": {"lost response": 20},
     "read_pages": {"further page": 10},
     "plan_rollback": {
         **{"plan must say nothing": 100, "plan must say put": 50, "plan must say delete": 25},
@@ -44,6 +45,10 @@ RESULTS = {
 """What must occur besides the rules, under the rule that is most likely to produce it."""
 RESULTS_ON_NODES = {"back_up": {"incremental backup read": 10}, "put": {"result NotAllowed": 100}}
 ONLY_ON_NODES = {
+    "lose_response_to_a_write",
+    "lose_response_to_a_lock_request",
+    "exceed_token_rate",
+    "rotate_backups",
     "create_token",
     "list_tokens",
     "revoke_token",
@@ -87,6 +92,7 @@ def _rules(store: str) -> dict[str, tuple[Rule, str]]:
     for area in AREAS:
         for name, rule in rules_of(machine_class(area)).items():
             rules.setdefault(name, (rule, area))
+    del rules["run_command_under_lock"]  # It needs real time.
     at_site = {name: each for name, each in rules.items() if each[1] == "outages"}
     others = {name: each for name, each in rules.items() if name not in at_site}
     on_file = {name: each for name, each in others.items() if name not in ONLY_ON_NODES and each[1] != "http"}

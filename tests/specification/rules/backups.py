@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 
 from tests.specification.machine import Caller, Subject, step
 from tests.specification.model.copies import Copy
+from tests.specification.model.keys import Operation
 from tests.specification.model.state import Moment, Refused
 from tests.specification.model.store import Model
 from tests.specification.rules.transfers import COMMAND_S
@@ -50,6 +51,24 @@ class BackupRules(WriteRules):
             self.command("copy", self.store.address, path, *options, "-o", "json")
             backup.model.votes.clear()  # The backup of a file has only keys, policies and history.
         self.chain = [*self.chain, backup] if is_incremental else [backup]
+
+    @step(when=lambda self: self.store.is_cluster and self.model.live_keys(), weight=0.5, has_caller=False)
+    def rotate_backups(self) -> None:
+        """A directory keeps its newest backups, the ones that they build on, and files with other names."""
+        (directory := self.environment.new_path()).mkdir()
+        self.command("backup", own := directory / "mine.kvbackup", "-o", "json")
+        keep, is_incremental, written = self.dice.randint(1, 2), self.dice.chance(0.4), []
+        for _ in range(keep + self.dice.randint(1, 2)):
+            self.run_alone(Operation("put", "a", b"%d" % len(written)))
+            self.settle(1.0, quiet_s=COMMAND_S)
+            options = ("--since", directory) * bool(is_incremental and written)
+            self.command("backup", "--to", directory, "--keep", keep, *options, "-o", "json")
+            written += {*directory.iterdir()} - {own, *written}
+        first_kept = len(written) - keep
+        first_kept -= first_kept % keep * is_incremental
+        self.compare("the kept backups", sorted([own, *written[first_kept:]]), sorted(directory.iterdir()))
+        self.chain = [Backup(written[-1], (), deepcopy(self.model), list(self.subject.moments))]
+        self.command("backup", "check", directory, "-o", "json")
 
     def _encryption(self) -> tuple[str, ...]:
         if self.dice.chance(0.7):
@@ -100,6 +119,10 @@ class BackupRules(WriteRules):
     def restore(self) -> None:
         """The steps continue on a restored cluster. The backup of a file is restored only to compare it."""
         backup, home = self._backup(), self.subject
+        if self.dice.chance(0.3):  # A copy of a chain is one full backup with the same contents.
+            merged = self.environment.new_path(".kvbackup")
+            self.command("copy", backup.path, merged, *backup.options, "-o", "json")
+            backup = backup._replace(path=merged)
         self.disconnect()
         backup.model.issued_fences |= self.model.issued_fences
         if home.store.is_cluster:
@@ -108,7 +131,7 @@ class BackupRules(WriteRules):
             self.chain = []
             self._restore(backup)
         else:
-            restored = self.new_subject(Node(self.environment))
+            restored = self.new_subject(self.dice.one_of(Node, File)(self.environment))
             with self.visiting(restored):
                 restored.model, restored.moments = backup.model, backup.moments
                 self._restore(backup)
@@ -119,7 +142,10 @@ class BackupRules(WriteRules):
         self.become(Caller())
         self.model.registrations, self.model.version_lag_s = [], self.store.version_lag_s
         self.settle(quiet_s=2 * COMMAND_S)
-        self.command("restore", backup.path, *backup.options, "-o", "json")
+        if self.store.is_cluster:
+            self.command("restore", backup.path, *backup.options, "-o", "json")
+        else:
+            self.command("copy", backup.path, self.store.address, *backup.options, "-o", "json")
         self.model.restore(self.environment.now())
         self.compare("the restored policies", self.model.policies(), self.call(self.client.policies))
         for name in self.model.votes:

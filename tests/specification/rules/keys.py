@@ -8,6 +8,7 @@ from dataclasses import replace
 from math import inf
 from typing import Any
 
+import kvstore
 from tests.specification.machine import step
 from tests.specification.model.keys import Operation
 from tests.specification.model.state import Refused, require_allowed
@@ -42,18 +43,32 @@ class KeyRules(WriteRules):
         operation = self.dice.one_of(self.operation, self.plain_operation)("get", "get", "put", "delete")
         self.run_alone(operation, self.client_or_session(), self.dice.level())
 
-    @step("Client.get", "Client.put")
+    @step("Client.get", "Client.put", when=lambda self: not self.store.weak_quorum, weight=2)
     def operation_at_the_clients_level(self) -> None:
-        """A client's default level applies to plain reads and writes, and never weakens anything else."""
-        if self.store.weak_quorum:
-            return
-        client, operation = self.new_client(consistency="weak"), self.plain_operation("get", "put", "incr", "append")
-        level = "weak" if operation.kind in ("get", "put") else "strong"
-        method = getattr(client, operation.kind)
-        result = self.check(lambda: self.model.transact([operation], level)[0], method, **arguments(operation))
-        if self.store.is_cluster and hasattr(result, "version") and not isinstance(result, Exception):
-            self.compare("receipt.level", level, result.receipt.level)
+        """The default level of a client or a session applies to plain reads and writes, and weakens nothing else."""
+        default, is_session = self.dice.one_of("weak", "eventual"), self.dice.chance(0.3)
+        client = self.new_client(**{} if is_session else {"consistency": default})
+        caller = self.succeed(client.session, consistency=default) if is_session else client
+        for kind in self.dice.sample([*CLASSES], 4):
+            form = self.dice.one_of("alone", "alone", "txn", "batch" if not is_session else "alone")
+            self._run_at_default_level(caller, self.plain_operation(kind), form, default)
+            self.settle()
         self.succeed(client.close)
+
+    def _run_at_default_level(self, caller: Any, operation: Operation, form: str, default: str) -> None:
+        level = default if operation.kind in ("get", "put", "delete") and form != "txn" else "strong"
+        if form == "txn":
+            results = self.check(lambda: self.model.transact([operation]), caller.txn, [for_client(operation)])
+        elif form == "batch" and operation.kind not in ("touch", "getset"):
+            results = self.check(lambda: self.model.batch([operation], level), caller.batch, [for_client(operation)])
+        elif operation.kind == "touch":
+            results = [self.run_alone(operation, caller)]
+        else:
+            method = getattr(caller, operation.kind)
+            results = [self.check(lambda: self.model.transact([operation], level)[0], method, **arguments(operation))]
+        has_receipt = isinstance(results, list) and isinstance(results[0], kvstore.Value | kvstore.Written)
+        if has_receipt and self.store.is_cluster:
+            self.compare("receipt.level", level, results[0].receipt.level)
 
     @step("Client.get", "Client.put", when=lambda self: self.store.is_cluster)
     def operation_on_all_replicas(self) -> None:
@@ -120,7 +135,16 @@ class KeyRules(WriteRules):
             described = self.model.described(self.read(key))
             return None if name == "newer_than" and known is current.version else described
 
-        self.check(predict, self.client.get, key, **{name: known.text}, **options)
+        self.check(predict, self.client_or_session().get, key, **{name: known.text}, **options)
+
+    @step("Client.get")
+    def read_a_lost_version(self) -> None:
+        """No level returns an older version than the caller demands, even if its session would accept that."""
+        key, caller, options = self.key(), self.client_or_session(), self.level_options(self.dice.level(), "r")
+        if not isinstance(found := self.run_alone(Operation("get", key), caller), kvstore.Value):
+            return
+        later = f"{int(found.version, 16) + 1:0{len(found.version)}x}"
+        self.compare("get", Refused("VersionLost"), self.call(caller.get, key, at_least=later, **options))
 
     @step(*both("put_json"))
     def put_json(self) -> None:
@@ -152,7 +176,8 @@ class KeyRules(WriteRules):
         value = None if expected is not None and self.dice.chance(0.3) else self.dice.value()
         condition = "create" if expected is None else expected
         ttl = self.dice.ttl() if value is not None else None
-        write = Operation("delete" if value is None else "put", key, value, ttl=ttl, condition=condition)
+        content_type = self.dice.content_type() if value is not None else None
+        write = Operation("delete" if value is None else "put", key, value, content_type, ttl, condition=condition)
 
         def predict() -> Any:
             current = expected is not None and self.read(key)
@@ -160,14 +185,16 @@ class KeyRules(WriteRules):
                 raise Refused("VersionMismatch", *([] if self.model.may("write", key) else ["NotAllowed"]))
             return self.model.transact([write])[0]
 
-        self.check(predict, self.client_or_session().compare_and_set, key, expected, value, ttl=ttl)
+        self.check(
+            predict, self.client_or_session().compare_and_set, key, expected, value, ttl=ttl, content_type=content_type
+        )
 
     @step(*both("update"), weight=2)
     def update(self) -> None:
         """The function may decline, or may lose a race against another writer and run again."""
         key, declines, calls = self.key(), self.dice.chance(0.15), []
         options = {"ttl": self.dice.ttl(), "keep_ttl": self.dice.chance(0.5)}
-        keeps_type = self.dice.chance(0.5)
+        keeps_type, content_type = self.dice.chance(0.5), self.dice.content_type()
         is_raced = self.caller.is_sync and self.model.state.size_limit(key) == inf and self.dice.chance(0.4)
 
         def change(old: Any) -> bytes | None:
@@ -181,11 +208,12 @@ class KeyRules(WriteRules):
 
         def predict() -> Any:
             old = self.read(key)
-            content_type = old.content_type if old and keeps_type else None
-            put = Operation("put", key, (old.value if old else b"") + b"1", content_type, **options)
+            new_type = old.content_type if old and keeps_type else content_type
+            put = Operation("put", key, (old.value if old else b"") + b"1", new_type, **options)
             return None if declines else self.model.transact([put])[0]
 
-        result = self.call(self.client_or_session().update, key, change, keep_content_type=keeps_type, **options)
+        types = {"keep_content_type": keeps_type, "content_type": content_type}
+        result = self.call(self.client_or_session().update, key, change, **types, **options)
         self.compare("update", self.predict(predict), result)
 
     @step(when=lambda self: all(self.model.state.size_limit(key) > 2 for key in KEYS))

@@ -37,6 +37,24 @@ def _cases(client: Any, beyond: int) -> dict[str, tuple]:
     }
 
 
+def _invalid_calls(client: Any, key: str) -> list[tuple]:
+    """Return calls whose arguments contradict each other or are malformed. The last item of each is its options."""
+    return [
+        (client.put, key, b"1", {"if_match": "*", "create": True}),
+        (client.put, key, b"1", {"consistency": "quick"}),
+        (client.put, key, b"1", {"w": 0}),
+        (client.put, key, b"1", {"w": 9}),
+        (client.put, key, b"1", {"ttl": 0}),
+        (client.put, key, b"1", {"ttl": -1}),
+        (client.put, key, b"1", {"content_type": "text/plain\r\nX: y"}),
+        (client.get, key, {"at_least": "latest"}),
+        (client.incr, key, {"min": 2, "max": 1}),
+        (client.list, {"snapshot": True, "consistency": "weak"}),
+        (client.session, "not a header", {}),
+        (client.set_policy, key, {"keep_versions": 0}),
+    ]
+
+
 def _is_unobserved(machine: WriteRules) -> bool:
     """Return True if no policy applies to the key outside the model."""
     return "" not in machine.model.state.policies and machine.store.has_history
@@ -54,6 +72,12 @@ class LimitRules(WriteRules):
                 result = self.call(*_cases(client, 0)[name])
                 require(not isinstance(result, Exception), f"a request at the {name} was refused", result)
                 self.succeed(client.delete_prefix, KEY)
+
+    @step(weight=0.7)
+    def call_with_invalid_arguments(self) -> None:
+        refusal = Refused("BadRequest", *(["NotAllowed"] if self.caller.token else []))
+        for method, *given, options in self.dice.sample(_invalid_calls(self.client, self.key()), 6):
+            self.compare(f"{method.__name__} with {options}", refusal, self.call(method, *given, **options))
 
     @step("Client.lock", weight=0.3)
     def lock_beyond_a_limit(self) -> None:

@@ -10,7 +10,9 @@ from tests.specification.model.keys import Operation
 from tests.specification.rules.writes import WriteRules
 from tests.specification.world import KEYS, Dice
 
-BOUNDS = (*[None] * 20, "a/", "a/b/", "a/b", *KEYS)
+BOUNDS = (*[None] * 20, "a/", "a/b/", "a/b", *KEYS, *["0", "b", "ÿ"] * 2)
+"""They include bounds before and after each prefix."""
+READS_PER_STEP = 4
 
 
 def draw_selection(dice: Dice) -> dict[str, Any]:
@@ -31,13 +33,20 @@ class ListingRules(WriteRules):
 
     @step("Client.list", weight=5)
     def list_keys(self) -> None:
-        prefix, options = self.dice.prefix(), draw_selection(self.dice)
+        for _ in range(READS_PER_STEP):
+            self._list(self.dice.prefix(), draw_selection(self.dice))
+            self.settle()
+
+    def _list(self, prefix: str, options: dict[str, Any]) -> None:
         self.check(lambda: self.model.listing(prefix, **options), self.client.list, prefix, **options, **self._how())
 
     @step("Client.count", weight=2)
     def count(self) -> None:
-        prefix = self.dice.prefix()
-        self.check(lambda: len(self.model.readable(prefix)), self.client.count, prefix, **self._how())
+        prefix, progress = self.dice.prefix(), [0]
+        options = self._how() | self.dice.options(progress=(None, progress.append))
+        count = self.check(lambda: len(self.model.readable(prefix)), self.client.count, prefix, **options)
+        if "progress" in options and not isinstance(count, Exception):
+            self.compare("the progress of a count", sorted([*progress[:-1], count]), progress)
 
     @step("Client.pages")
     def read_pages(self) -> None:

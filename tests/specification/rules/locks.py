@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import asyncio
+from copy import deepcopy
 from dataclasses import replace
 from typing import Any, NamedTuple
 
+import kvstore
 from tests.specification.comparison import require
 from tests.specification.machine import step
+from tests.specification.model.keys import Operation
 from tests.specification.model.locks import Holder
 from tests.specification.model.state import Refused
-from tests.specification.rules.operations import CLASSES, arguments
+from tests.specification.rules.operations import CLASSES, arguments, for_client
 from tests.specification.rules.writes import WriteRules
 
 NAMES = ("a/lock", "a/lock/2", "a0", "lock")
@@ -115,13 +118,51 @@ class LockRules(WriteRules):
                     self._run_somehow(self.plain_operation("put", "put", "delete", "getset", "append", key=key))
             self.settle()
         if not self.model.may_be_fenced(key, *earlier[-1]):
+            self._fail_in_a_compound_call(key, earlier[-1])
             self._run_somehow(replace(self.plain_operation(*CLASSES, key=key), fence=earlier[-1]))
 
-    def _run_somehow(self, operation: Any) -> None:
-        if self.dice.chance(0.75):
-            self.run_alone(operation)
-        else:
+    @step("Client.update", when=lambda self: len(self.model.granted_fences) > 1 and self.environment.is_virtual)
+    def overtake_an_update(self) -> None:
+        """A later holder reads the key while an update computes its value, so the update's write must fail."""
+        key, (name, number) = self.key(), self.dice.recent(sorted(self.model.granted_fences, key=lambda each: each[1]))
+        earlier = max({each for each in self.model.granted_fences if each[0] == name} - {(name, number)}, default=None)
+        if not (earlier and earlier[1] < number and self.caller.is_sync) or self.model.may_be_fenced(key, *earlier):
+            return
+        read = Operation("get", key, fence=earlier)
+        if not self.model.may("write", key) or isinstance(self.predict(lambda: self.model.transact([read])), Refused):
+            return
+
+        def overtake(_: Any) -> bytes:
+            with self.as_root() as client:
+                self.run_alone(replace(read, fence=(name, number)), client)
+            return b"1"
+
+        result = self.call(self.client.update, key, overtake, fence=kvstore.Fence(*earlier))
+        self.compare("an update that was overtaken", Refused("Fenced"), result)
+
+    def _run_somehow(self, operation: Operation) -> None:
+        form = self.dice.one_of("alone", "alone", "alone", "txn", "batch", "session")
+        if form == "txn":
             self.run_transaction([operation])
+        elif form == "batch" and operation.kind not in ("touch", "getset"):
+            self.check(lambda: self.model.batch([operation]), self.client.batch, [for_client(operation)])
+        else:
+            self.run_alone(operation, self.succeed(self.client.session) if form == "session" else None)
+
+    def _fail_in_a_compound_call(self, key: str, fence: tuple[str, int]) -> None:
+        """The methods that are built from other calls pass the fencing token on."""
+        expected = self.predict(lambda: deepcopy(self.model).transact([Operation("get", key, fence=fence)]))
+        if not (isinstance(expected, Refused) and expected.args == ("Fenced",) and self.model.may("write", key)):
+            return
+        client, current = self.dice.one_of(self.client, self.succeed(self.client.session)), self.model.current(key)
+        method, *given = self.dice.one_of(
+            (client.compare_and_set, current and current.value, b"1"),
+            (client.update, lambda _: b"1"),
+            (client.get_and_touch, 100.0),
+            (client.get_json,),
+            (client.put_json, 1),
+        )
+        self.compare(method.__name__, Refused("Fenced"), self.call(method, key, *given, fence=kvstore.Fence(*fence)))
 
     @step("Lock.release", "Election.resign", when=holds_any, weight=3, has_caller=False)
     def release(self) -> None:
@@ -132,6 +173,10 @@ class LockRules(WriteRules):
         self.held.remove(held)
         self.check(lambda: self.model.release(held.name, held.fence), _release_method(held.holder))
         self.compare("check", Refused("LockLost"), self.call(held.holder.check))
+
+    @step(when=lambda self: self.can_lose_responses, weight=1.5, has_caller=False)
+    def lose_response_to_a_lock_request(self) -> None:
+        self.run_with_lost_response("acquire", "campaign", "release", "vote")
 
     @step(when=holds_any)
     def break_lock(self) -> None:
@@ -219,6 +264,22 @@ class LockRules(WriteRules):
         require(waited_s <= SHORT_TTL_S + 1 or not self.environment.is_virtual, "a lease lasted too long", waited_s)
         self.model.release(name, first.fence)
         self.held.append(self._granted(name, successor, holder))
+
+    @step(when=lambda self: not self.environment.is_virtual, weight=2)
+    def run_command_under_lock(self) -> None:
+        """`kvstore lock run` passes on the fencing token and the exit code, and then releases the lock."""
+        name, code, path = self._name(), self.dice.one_of(0, 0, 42), self.environment.new_path()
+        script = f'echo "$KVSTORE_LOCK=$KVSTORE_FENCE" > "$0"; exit {code}'
+        refused = self.predict(lambda: self.model.check_acquire(name, 1))
+        expected = code if refused is None else 7 if "NotAllowed" in refused.args else 4
+        self.command("lock", "run", name, "--", "sh", "-c", script, path, code=expected)
+        require(path.exists() == (refused is None), "a command ran without its lock, or not at all")
+        if refused is None:
+            shown, fence = path.read_text().split("=")
+            is_granted = shown == name and self.model.grant(name, Holder("", 0), 1, int(fence))
+            require(is_granted, "a command got a wrong fencing token", (shown, fence))
+            self.model.release(name, int(fence))
+            self.check(lambda: None, self.client.lock_info, name)
 
     @step("Client.lock_info", "Client.locks", weight=2)
     def show_locks(self) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from dataclasses import replace
+from datetime import timedelta
 from typing import Any
 
 import kvstore
@@ -103,6 +104,16 @@ def arguments(operation: Operation) -> dict[str, Any]:
         | fence
         | if_match(operation.condition)
     )
+
+
+def in_other_types(dice: Dice, given: dict[str, Any]) -> dict[str, Any]:
+    """Return the same arguments, with a TTL and a value in any of the types that the client accepts."""
+    if ttl := given.get("ttl"):
+        given = given | {"ttl": dice.one_of(ttl, ttl, timedelta(seconds=ttl), f"{ttl:g}s", f"{1000 * ttl:.0f}ms")}
+    if (value := given.get("value")) is not None:
+        is_text = given["content_type"] and value.isascii()  # Without a content type, text would get its own.
+        given = given | {"value": dice.one_of(value, value, bytearray(value), value.decode() if is_text else value)}
+    return given
 
 
 def for_client(operation: Operation) -> Any:

@@ -1,4 +1,4 @@
-"""The rules for idempotency keys."""
+"""The rules for idempotency keys, and for the retries of the client."""
 
 from __future__ import annotations
 
@@ -47,6 +47,14 @@ class RetryRules(KeyRules):
             changed += [replace(last, condition=None if last.condition else "exists")]
             request = request._replace(content=[*others, self.dice.choice(changed)])
         self._call_once(idempotency_key, request)
+
+    @step(when=lambda self: self.can_lose_responses, weight=3, has_caller=False)
+    def lose_response_to_a_write(self) -> None:
+        """The client retries by itself, and the write is applied once."""
+        self.run_with_lost_response(
+            *("put", "delete", "atomic_operation", "atomic_operation", "transaction", "create", "compare_and_set"),
+            *("update", "put_many", "delete_prefix", "call_with_idempotency_key", "get_and_touch"),
+        )
 
     def _call_once(self, idempotency_key: str, request: Request) -> None:
         model, client, (kind, content) = self.model, self.client, request

@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import kvstore
 from tests.specification.comparison import require
 from tests.specification.machine import Caller, Machine, step
 from tests.specification.model.state import Refused
+from tests.specification.world import KEYS
 
 PERMISSIONS = ("read", "write", "lock", "admin")
 PREFIXES = ("", "", "a", "a/", "a/", "a/b/")
 REVOCATION_S = 5.0
 """Every node rejects a revoked token within this time."""
 LIFETIME_S = 2
+RATE_PER_S = 3
 
 
 def has_tokens(machine: Machine) -> bool:
@@ -76,6 +79,25 @@ class TokenRules(Machine):
             self.become(Caller(name))
             self.check(lambda: self.model.current("a/b/2") is not None, self.client.exists, "a/b/2")
             self._check_rejected(name, LIFETIME_S + 1)
+
+    @step(when=lambda self: has_tokens(self) and self.environment.is_virtual, weight=0.2, has_caller=False)
+    def exceed_token_rate(self) -> None:
+        """An idle token may send one second's requests at once. A client then waits, if its timeout allows."""
+        name = self._create({("read", "")}, f"--rate={RATE_PER_S}/s")
+        self.become(self.any_caller()._replace(token=name))
+        client = self.new_client(endpoints=self.store.endpoints[0], routing=False)
+        del self.model.tokens[name]
+        self.become(Caller())
+        self.settle(quiet_s=3)
+        for _ in range(RATE_PER_S - (operations := self.dice.randint(1, RATE_PER_S))):
+            self.succeed(client.exists, "a")
+        self.succeed(self.dice.one_of(client.batch, client.txn), [kvstore.Get(key) for key in KEYS[:operations]])
+        self.compare("a call beyond the rate", Refused("Overloaded"), self.call(client.exists, "a", timeout=0.1))
+        self.succeed(client.exists, "a")
+        waited_s = self.environment.now() - self.model.now
+        require(0.99 / RATE_PER_S <= waited_s <= 2, "a call beyond the rate waited for a wrong time", waited_s)
+        self.succeed(client.close)
+        self.command("token", "revoke", name, "-o", "json")
 
     def _check_rejected(self, name: str, after_s: float) -> None:
         self.become(self.any_caller()._replace(token=name))

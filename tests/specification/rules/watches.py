@@ -88,6 +88,20 @@ class WatchRules(WriteRules):
             require(not subscription.owed(), "the initial events lack a key", subscription.owed())
             watcher.last_id = ""
 
+    @step("Watch.initial_events", weight=1.5)
+    def read_initial_events(self) -> None:
+        for key in self.dice.sample(KEYS[:2] + KEYS, 3):
+            is_exact, is_snapshot = self.dice.chance(0.6), self.dice.chance(0.3)
+            name = key if is_exact else self.dice.prefix()
+            if self.model.may("read", name):
+                watch = self._start(**{"key" if is_exact else "prefix": name}, initial=True, snapshot=is_snapshot)
+                keys = [each for each in self.model.readable(name) if each == name or not is_exact]
+                expected = [{"key": each, "kind": "put", "version": self.model.current(each).version} for each in keys]
+                events = sorted(self.succeed(watch.initial_events), key=lambda event: event.key)
+                self.compare("the initial events", expected, events)
+                self.succeed(watch.close)
+                self.settle()
+
     def _start(self, **options: Any) -> Any:
         watch = self.call(self.client.watch, **options)
         if self.caller.is_sync or isinstance(watch, Exception):

@@ -52,7 +52,8 @@ class WriteRules(Machine):
         options = self.level_options(level, "w" if operation.writes else "r") if level else {}
         if operation.kind in ("incr", "append"):
             options.pop("w", None)
-        actual = self.call(getattr(client or self.client, operation.kind), **arguments(operation), **options)
+        method = getattr(client or self.client, operation.kind)
+        actual = self.call(method, **operations.in_other_types(self.dice, arguments(operation)), **options)
         if operation.kind == "touch" and actual is False:  # Outside a transaction, a missing key is no error.
             is_expected = isinstance(expected, Refused) and "NotFound" in expected.args
             require(is_expected, "touch did not find the key", expected)
@@ -112,8 +113,15 @@ class WriteRules(Machine):
 
     @step("Client.delete_prefix", weight=0.5)
     def delete_prefix(self) -> None:
-        prefix = self.dice.prefix()
-        self.check(lambda: self.model.delete_prefix(prefix), self.client.delete_prefix, prefix, all=not prefix)
+        prefix, progress = self.dice.prefix(), [0]
+        options = {"all": not prefix} | self.dice.options(progress=(None, progress.append))
+        if not prefix and self.dice.chance(0.3):
+            self.compare(
+                "deleting all keys by accident", Refused("BadRequest"), self.call(self.client.delete_prefix, "")
+            )
+        count = self.check(lambda: self.model.delete_prefix(prefix), self.client.delete_prefix, prefix, **options)
+        if "progress" in options and not isinstance(count, Exception):
+            self.compare("the progress of a prefix delete", sorted([*progress[:-1], count]), progress)
 
     @step(when=lambda self: self.environment.is_virtual, weight=1.5, has_caller=False)
     def expire_a_value(self) -> None:

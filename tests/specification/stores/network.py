@@ -1,10 +1,11 @@
-"""Maps each TCP port to a Unix socket, which unlike TCP delivers as soon as it sends, and can cut off a node."""
+"""Maps each TCP port to a Unix socket, which unlike TCP delivers as soon as it sends, and injects faults."""
 
 from __future__ import annotations
 
 import asyncio
 import os
 import socket
+from asyncio.selector_events import _SelectorSocketTransport
 from collections.abc import Callable
 from contextlib import suppress
 from contextvars import ContextVar
@@ -18,12 +19,15 @@ from tests.support.virtual_time import VirtualTimeLoop
 HOST = "127.0.0.1"
 PEER_PORT: ContextVar[int | None] = ContextVar("peer_port", default=None)
 """Identifies the node that the running code belongs to. A node's tasks inherit it from its start."""
+_WRITE = _SelectorSocketTransport.write
 
 
 class VirtualNetworkLoop(VirtualTimeLoop):
     def __init__(self, directory: Path) -> None:
         super().__init__()
         self._directory = directory
+        self.loses_next_response = False
+        """If true, the next HTTP response is not sent, and its connection breaks."""
         self._cut_off: int | None = None
         self._peer_links: WeakKeyDictionary[socket.socket, tuple[int, int]] = WeakKeyDictionary()
 
@@ -34,6 +38,13 @@ class VirtualNetworkLoop(VirtualTimeLoop):
             if peer_port in ports:
                 with suppress(OSError):
                     sock.shutdown(socket.SHUT_RDWR)
+
+    def write_or_lose(self, transport: asyncio.Transport, data: bytes) -> None:
+        if self.loses_next_response and bytes(data[:7]) == b"HTTP/1.":
+            self.loses_next_response = False
+            transport.abort()
+        else:
+            _WRITE(transport, data)
 
     def run_in_executor(self, executor: Any, func: Callable[..., Any], *args: Any) -> asyncio.Future[Any]:
         future = self.create_future()
@@ -69,6 +80,7 @@ class VirtualNetworkLoop(VirtualTimeLoop):
 
 def socket_replacements(loop: VirtualNetworkLoop) -> list[tuple[Any, str, Any]]:
     return [
+        (_SelectorSocketTransport, "write", lambda transport, data: loop.write_or_lose(transport, data)),  # noqa: PLW0108
         (socket.socket, "setsockopt", _set_option),
         (socket.socket, "getsockname", _tcp_address(socket.SocketType.getsockname)),
         (socket.socket, "getpeername", _tcp_address(socket.SocketType.getpeername)),

@@ -16,6 +16,7 @@ from tests.specification.world import KEYS
 
 AWKWARD_TEXT = 'é, "b";\tc # d\n=e '.encode()
 """Every text format must quote or escape some of these characters."""
+SPECIAL_CHARACTERS = '##== ,;:!%&|é\t\n"\\$'
 IMAGE = "a/b/logo.png"
 FILES = ("a/1", "a/2", "a/b/2", "a/b/3", "a0", KEYS[-1], IMAGE)
 PATTERNS = ("2", "2/", "b", "b/", "a/b", "a/b/", "b/2", "a/*3", "*.png", "a?")
@@ -23,7 +24,8 @@ PATTERNS = ("2", "2/", "b", "b/", "a/b", "a/b/", "b/2", "a/*3", "*.png", "a?")
 
 class ImportRules(CommandClient):
     def _draw_record(self, form: Format, prefix: str, key: str, *, is_plain: bool) -> Record:
-        value, features = self.dice.one_of(self.dice.value(), self.dice.value(), AWKWARD_TEXT), form.features
+        mixture = f"x{''.join(self.dice.choices(SPECIAL_CHARACTERS, k=self.dice.randint(1, 2)))}y".encode()
+        value, features = self.dice.one_of(self.dice.value(), mixture, mixture, AWKWARD_TEXT), form.features
         content_type = self.dice.content_type() if "content_type" in features and not is_plain else None
         ttl = self.dice.ttl() if "ttl" in features and not is_plain else None
         if "binary" not in features and not value.isascii():
@@ -50,7 +52,7 @@ class ImportRules(CommandClient):
     @step(weight=9)
     def import_file(self) -> None:
         self.settle(quiet_s=COMMAND_S)
-        name = self.dice.choice([*FORMATS, "jsonl", "csv", "csv"])
+        name = self.dice.choice([*FORMATS, "jsonl", "csv", "csv", "env"])
         form, prefix = FORMATS[name], "" if name == "env" else self.dice.one_of("", "a", "a/")
         keys = [key for key in KEYS if re.fullmatch(prefix + form.key_pattern, key)]
         writable = [key for key in keys if self.model.may("write", key)]
