@@ -27,6 +27,8 @@ from tests.specification.world import KEYS, Dice
 TOKEN_SHARE = 0.35
 SYNC_SHARE = 0.5
 WAITING_METHODS = ("next", "acquire")
+UNRECORDED_ERRORS = {"NotAllowed", "TooLarge", "LockHeld", "BadRequest"}
+"""As the response to a retry, these say nothing about the first attempt."""
 EXIT_CODES = {"NotAllowed": 7, "NotFound": 3, "BadRequest": 2, "ConditionFailed": 4}
 """The exit code of a command for each class of error."""
 
@@ -309,8 +311,8 @@ class Machine:
             return refused
 
     def compare(self, what: str, expected: Any, actual: Any) -> None:
-        if self._may_retry and isinstance(expected, Refused) and {"NotAllowed", "LockHeld"} & {*expected.args}:
-            expected = Refused(*expected.args, "OutcomeUnknown")  # It says nothing about the first attempt.
+        if self._may_retry and isinstance(expected, Refused) and UNRECORDED_ERRORS & {*expected.args}:
+            expected = Refused(*expected.args, "OutcomeUnknown")
         comparison.compare(what, expected, actual, self.model, self.store.tolerance_s)
 
     def check(self, question: Callable[[], Any], method: Callable[..., Any], *arguments: Any, **options: Any) -> Any:

@@ -73,6 +73,7 @@ class Rollbacks(History):
 
     def apply_step(self, key: str, action: str, to: Moment) -> None:
         """Apply a "put" or "delete" step of a plan."""
+        was_within_limits = to.index >= self.histories[key].lost_before
         self.transact([self.rewriting(self.value_to_restore(key, to)) if action == "put" else Operation("delete", key)])
-        if self.state.history_policy(key):
+        if self.state.history_policy(key) and was_within_limits:
             self.histories[key].restored = to.time, self.state.values.get(key)
