@@ -23,7 +23,7 @@ from tests.specification.stores.targets import TARGETS
 def parse_options(arguments: list[str] | None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m tests.specification", description=__doc__)
     parser.add_argument("store", choices=TARGETS)
-    parser.add_argument("--area", choices=AREAS, help="use only the rules of this area")
+    parser.add_argument("--area", choices=AREAS, action="append", help="use only the rules of this area")
     parser.add_argument("--seed", type=int, default=1, help="the first seed; `make test` uses 1")
     parser.add_argument("--seeds", type=int, default=1, help="repeat the run with this many seeds")
     parser.add_argument("--example", type=int, help="with --area, run only the example with this number")
@@ -68,7 +68,7 @@ def main(arguments: list[str] | None = None) -> int:
     gc.set_threshold(GC_ALLOCATIONS)
     structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(logging.ERROR))
     logging.getLogger("kvstore.client").addHandler(logging.NullHandler())
-    areas = [options.area] if options.area else EXAMPLES.get(options.store, ["everything"])
+    areas = options.area or EXAMPLES.get(options.store, ["everything"])
     seeds = range(options.seed, options.seed + options.seeds)
     results = (passes(options, area, seed) for seed in seeds for area in areas)
     return int(not all(results if options.first else list(results)))

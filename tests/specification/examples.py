@@ -16,7 +16,8 @@ from tests.specification.model.state import Undecided
 from tests.specification.stores.targets import TARGETS
 
 STEPS = 80
-FAVOURED_WEIGHT = 4
+FAVOURED_SHARE = 0.12
+"""The weight of a favoured rule, relative to that of all rules."""
 TRANSCRIPT_LINES = 40
 
 
@@ -72,7 +73,7 @@ def _draw_steps(machine: Machine, example: Example) -> Iterator[Step]:
     """Choose among the rules that apply. Each example favours other rules, as in swarm testing."""
     random = Random(example.seed)
     weights = {name: rule.weight * random.choice((0.3, 1, 1, 3)) for name, rule in machine.rules.items()}
-    weights |= dict.fromkeys(example.favoured, FAVOURED_WEIGHT)
+    weights |= dict.fromkeys(example.favoured, FAVOURED_SHARE * sum(weights.values()))
     for _ in range(STEPS):
         names = [name for name, rule in machine.rules.items() if rule.when(machine)]
         yield Step(random.choices(names, [weights[name] for name in names])[0], random.getrandbits(32))

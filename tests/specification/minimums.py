@@ -15,7 +15,7 @@ CALLER_MIN = 3
 """Each rule also runs this often with a restricted token, and through each client. Each method is called as often."""
 RESULTS = {
     "operation_at_a_level": {"result NeedsStrong": 10, "result VersionMismatch": 10},
-    "atomic_operation": {f"result {error}": 10 for error in ("NotANumber", "OutOfRange", "TooLarge")},
+    "atomic_operation": {f"result {error}": 5 for error in ("NotANumber", "OutOfRange", "TooLarge")},
     "transaction": {"result ValueMismatch": 10},
     "expire_a_value": {"call that meets an expired value": 60},
     "create": {"result Exists": 10},

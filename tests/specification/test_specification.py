@@ -13,6 +13,9 @@ from tests.specification import mutants
 from tests.specification.quick_runs import EXAMPLES
 from tests.support.repository import ROOT
 
+PARTS = {"file": 2, "node": 3}
+"""The areas of these stores are divided among several tests, which can run side by side."""
+
 
 def run_in_process(*arguments: str) -> None:
     """Virtual time replaces the clocks of the whole process."""
@@ -21,9 +24,12 @@ def run_in_process(*arguments: str) -> None:
 
 
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize("store", EXAMPLES)
-def test_store_agrees_with_the_model(store: str) -> None:
-    run_in_process("-m", "tests.specification", store, "--no-shrink")
+@pytest.mark.parametrize(
+    ("store", "part"), [(store, part) for store in EXAMPLES for part in range(PARTS.get(store, 1))]
+)
+def test_store_agrees_with_the_model(store: str, part: int) -> None:
+    areas = [*EXAMPLES[store]][part :: PARTS.get(store, 1)]
+    run_in_process("-m", "tests.specification", store, *(f"--area={area}" for area in areas), "--no-shrink")
 
 
 def test_audit_leaves_an_expired_value_in_the_store() -> None:

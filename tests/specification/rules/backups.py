@@ -29,7 +29,7 @@ class BackupRules(WriteRules):
         self.chain: list[Backup] = []
         """A full backup, and the incremental ones that build on it."""
 
-    @step(when=lambda self: self.store.has_history, weight=2)
+    @step(when=lambda self: self.store.has_history, weight=4)
     def back_up(self) -> None:
         path = self.environment.new_path(".kvbackup")
         if not self.model.may_all("read", ""):
@@ -51,6 +51,8 @@ class BackupRules(WriteRules):
             self.command("copy", self.store.address, path, *options, "-o", "json")
             backup.model.votes.clear()  # The backup of a file has only keys, policies and history.
         self.chain = [*self.chain, backup] if is_incremental else [backup]
+        if is_incremental and self.dice.chance(0.5):
+            self.copy_from_backup()
 
     @step(when=lambda self: self.store.is_cluster and self.model.live_keys(), weight=0.5, has_caller=False)
     def rotate_backups(self) -> None:
@@ -84,7 +86,7 @@ class BackupRules(WriteRules):
 
     @step(when=lambda self: self.chain, has_caller=False)
     def copy_from_backup(self) -> None:
-        backup, prefix = self._backup(), self.dice.one_of("a", "a/", "a/b/")
+        backup, prefix = self._backup(), self.dice.one_of("a", "a", "a/", "a/b/")
         backup.model.registrations, backup.model.caller = [], None
         self.settle(quiet_s=COMMAND_S)
         backup.model.advance(self.model.now)

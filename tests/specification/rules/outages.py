@@ -113,17 +113,24 @@ class SiteRules(WriteRules):
     def need_quorum_at_site(self) -> None:
         """Nothing falls back to a weaker level."""
         key, client = self.key(), self._site_client()
-        method, *arguments, options = self.dice.one_of(
+        calls = (
             (client.get, key, {}),
             (client.get, key, {"consistency": "weak", "r": 2}),
             (client.put, key, b"1", {}),
+            (client.put, key, b"1", {"consistency": "weak", "w": 2}),
+            (client.delete, key, {"consistency": "weak", "w": "all"}),
+            (client.list, {"consistency": "weak", "r": 2}),
+            (client.vote, key, "x", {}),
             (client.incr, key, {}),
             (client.count, {}),
             (client.txn, [kvstore.Get(key)], {}),
         )
-        result = self.call(method, *arguments, **options, timeout=TIMEOUT_S)
         refusal = Refused("Unavailable", "ReadFailed", *(["NotAllowed"] if self.caller.token else []))
-        self.compare(f"{method.__name__} without a quorum", refusal, result)
+        if self.model.state.history_policy(key):
+            refusal = Refused(*refusal.args, "BadRequest")
+        for method, *given, options in self.dice.sample(calls, 3):
+            result = self.call(method, *given, **options, timeout=TIMEOUT_S)
+            self.compare(f"{method.__name__} without a quorum", refusal, result)
 
     @step("Session.get", when=is_cut_off, weight=2)
     def move_session_to_site(self) -> None:

@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 from tests.specification.machine import step
 from tests.specification.model.keys import Operation
 from tests.specification.rules.keys import KeyRules
-from tests.specification.rules.operations import arguments, for_client
+from tests.specification.rules.operations import FIELDS, arguments, for_client
 
 
 class Request(NamedTuple):
@@ -34,19 +34,17 @@ class RetryRules(KeyRules):
 
     @step("Client.txn", when=lambda self: self.model.first_calls, weight=3)
     def retry(self) -> None:
-        """Repeat a call, perhaps with another token, or with one difference, which makes it another call."""
+        """Repeat a call, perhaps with another token, and then with each difference that makes it another call."""
         if not (calls := self.model.repeatable_calls()):
             return
         idempotency_key, request = self.dice.recent(calls)
-        if request.kind != "delete_prefix" and self.dice.chance(0.3):
-            *others, last = request.content
-            changed = [replace(last, key="a0" if last.key == "a" else "a")]
-            changed += [replace(last, value=b"0" if last.value else b"1")] * (last.value is not None)
-            changed += [replace(last, ttl=50.0)] * (last.kind != "delete")
-            changed += [replace(last, by=7)] * (last.kind == "incr")
-            changed += [replace(last, condition=None if last.condition else "exists")]
-            request = request._replace(content=[*others, self.dice.choice(changed)])
         self._call_once(idempotency_key, request)
+        if request.kind != "delete_prefix" and self.dice.chance(0.5):
+            *others, last = request.content
+            for changed in _variations(last):
+                self.settle()
+                if (idempotency_key, request) in self.model.repeatable_calls():
+                    self._call_once(idempotency_key, request._replace(content=[*others, changed]))
 
     @step(when=lambda self: self.can_lose_responses, weight=3, has_caller=False)
     def lose_response_to_a_write(self) -> None:
@@ -77,3 +75,12 @@ class RetryRules(KeyRules):
             changes = [for_client(each) for each in content if each.kind != "compare"]
             comparisons = [for_client(each) for each in content if each.kind == "compare"]
             self.check(predict, client.txn, changes, comparisons, **options)
+
+
+def _variations(operation: Operation) -> list[Operation]:
+    """Return the operations that differ from this one in one argument."""
+    others = {"key": "a0" if operation.key == "a" else "a", "condition": None if operation.condition else "exists"}
+    others |= {"value": b"0" if operation.value else b"1", "content_type": "text/css", "ttl": 50.0}
+    others |= {"by": 7, "min": -(10**6), "max": 10**6}
+    names = {"key", "condition", *FIELDS[operation.kind]}
+    return [replace(operation, **{name: value}) for name, value in others.items() if name in names]

@@ -53,6 +53,12 @@ class TokenRules(Machine):
     @step(when=has_tokens, weight=0.3)
     def create_token(self) -> None:
         self._create(self._draw_grants())
+        admins = [name for name, grants in self.model.tokens.items() if any(each == "admin" for each, _ in grants)]
+        if admins:  # It is refused each permission that reaches beyond its own prefixes.
+            self.become(Caller(self.dice.choice(admins)))
+            for prefix in sorted({*PREFIXES}):
+                if not self._may_manage(grants := {(self.dice.choice(PERMISSIONS), prefix)}):
+                    self._create(grants)
 
     @step(when=has_tokens, weight=0.3)
     def list_tokens(self) -> None:

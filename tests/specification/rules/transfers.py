@@ -52,9 +52,14 @@ class TransferRules(WriteRules):
             expected = [change.value, change.content_type, change.expires_at]
             self.compare("an exported key", expected, [value, record.get("content_type", BYTES), expires_at])
 
-    @step(when=lambda self: self.export and self.export.values)
+    @step()
     def import_keys(self) -> None:
         """An import overwrites keys like any other write, and leaves out the values that have expired since."""
+        if not (self.export and self.export.values):
+            self.run_within_step("export_keys")
+            self.run_within_step("put_many")
+        if not (self.export and self.export.values):
+            return
         self.settle(quiet_s=COMMAND_S)
         path, prefix, values = self.export
         live = [change for change in values.values() if change.is_live(self.model.now)]

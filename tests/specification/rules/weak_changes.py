@@ -42,8 +42,8 @@ class WeakChangeRules(KeyRules):
 
     @step("Client.incr", "Client.append", weight=0.5)
     def weak_change_with_a_guard(self) -> None:
-        guard = self.dice.one_of({"min": 0}, {"max": 1_000}, {"condition": "exists"})
-        self.run_alone(Operation("incr", self.key(), **guard), level=self._level())
+        for guard in ({"min": 0}, {"max": 1_000}, {"condition": "exists"}):
+            self.run_alone(Operation("incr", self.key(), **guard), level=self._level())
         self.run_alone(Operation("append", self.key(), b"1", condition="absent"), level=self._level())
 
     @step("Session.incr", "Session.append", when=lambda self: not self.store.weak_quorum)

@@ -106,7 +106,7 @@ def _csv(dice: Dice, records: list[Record], now: float) -> Source:
 def _env(dice: Dice, records: list[Record], _now: float) -> Source:
     def line(record: Record) -> str:
         text = record.value.decode()
-        forms = [json.dumps(text, ensure_ascii=False), f"'{text}'"]
+        forms = [json.dumps(text, ensure_ascii=False), *[f"'{text}'"] * (not text.endswith("\\"))]
         forms += [text, text, f"{text} # a comment"] * bool(re.fullmatch(r"\w[\w#=,:!%]*|\w+ \w+", text))
         return f"{dice.one_of('', 'export ')}{record.key}={dice.choice(forms)}\n"
 

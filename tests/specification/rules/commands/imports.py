@@ -17,6 +17,7 @@ from tests.specification.world import KEYS
 AWKWARD_TEXT = 'é, "b";\tc # d\n=e '.encode()
 """Every text format must quote or escape some of these characters."""
 SPECIAL_CHARACTERS = '##== ,;:!%&|é\t\n"\\$'
+LAST_CHARACTERS = 'yyy \\\\"#'
 IMAGE = "a/b/logo.png"
 FILES = ("a/1", "a/2", "a/b/2", "a/b/3", "a0", KEYS[-1], IMAGE)
 PATTERNS = ("2", "2/", "b", "b/", "a/b", "a/b/", "b/2", "a/*3", "*.png", "a?")
@@ -24,7 +25,7 @@ PATTERNS = ("2", "2/", "b", "b/", "a/b", "a/b/", "b/2", "a/*3", "*.png", "a?")
 
 class ImportRules(CommandClient):
     def _draw_record(self, form: Format, prefix: str, key: str, *, is_plain: bool) -> Record:
-        mixture = f"x{''.join(self.dice.choices(SPECIAL_CHARACTERS, k=self.dice.randint(1, 2)))}y".encode()
+        mixture = f"x{self.dice.choice(SPECIAL_CHARACTERS)}y{self.dice.choice(LAST_CHARACTERS)}".encode()
         value, features = self.dice.one_of(self.dice.value(), mixture, mixture, AWKWARD_TEXT), form.features
         content_type = self.dice.content_type() if "content_type" in features and not is_plain else None
         ttl = self.dice.ttl() if "ttl" in features and not is_plain else None
