@@ -15,6 +15,7 @@ from tests.support.repository import ROOT
 
 PARTS = {"file": 2, "node": 3}
 """The areas of these stores are divided among several tests, which can run side by side."""
+RUNS = [(store, part) for store in EXAMPLES for part in range(PARTS.get(store, 1))]
 
 
 def run_in_process(*arguments: str) -> None:
@@ -24,9 +25,7 @@ def run_in_process(*arguments: str) -> None:
 
 
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize(
-    ("store", "part"), [(store, part) for store in EXAMPLES for part in range(PARTS.get(store, 1))]
-)
+@pytest.mark.parametrize(("store", "part"), RUNS)
 def test_store_agrees_with_the_model(store: str, part: int) -> None:
     areas = [*EXAMPLES[store]][part :: PARTS.get(store, 1)]
     run_in_process("-m", "tests.specification", store, *(f"--area={area}" for area in areas), "--no-shrink")
