@@ -7,7 +7,7 @@ from typing import Any
 
 from tests.specification.comparison import compare, require
 from tests.specification.machine import Subject, step
-from tests.specification.model.copies import EXPIRY_ERROR_S, Copy
+from tests.specification.model.copies import EXPIRY_ERROR_S, SAME_EXPIRY_S, Copy
 from tests.specification.model.keys import Operation
 from tests.specification.model.state import Refused
 from tests.specification.rules.writes import WriteRules
@@ -32,6 +32,7 @@ class CopyRules(WriteRules):
         if self._source is not self.subject or self._standby is None:
             is_node = self.environment.is_virtual and self.dice.chance(0.3)
             self._source, self._standby = self.subject, self.new_subject((Node if is_node else File)(self.environment))
+            self._standby.store.tolerance_s = max(self.store.tolerance_s, EXPIRY_ERROR_S)
             self.succeed(self._standby.store.connect().policies)  # This creates the file.
         return self._standby
 
@@ -144,7 +145,7 @@ class CopyRules(WriteRules):
         copy.target.advance(self.model.now)
         names = ("key", "value", "content_type", "expires_in")
         expected = [{name: each[name] for name in names} for each in copy.target.listing()]
-        compare("the standby", expected, found, copy.target, EXPIRY_ERROR_S)
+        compare("the standby", expected, found, copy.target, SAME_EXPIRY_S)
         self._drop_standby()
 
     @step(weight=0.5)
