@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 
 from tests.specification.comparison import require
 from tests.specification.machine import step
+from tests.specification.model.keys import Operation
 from tests.specification.model.state import BYTES, Change, Refused
 from tests.specification.rules.writes import WriteRules
 
@@ -78,4 +79,9 @@ class TransferRules(WriteRules):
             live = [change for change in live if change.is_live(self.model.now)]
         self.model.batch([*map(self.model.rewriting, live)])
         self.command(*command)
-        self.export = None  # Each export and import rounds the expiry times, and the errors would add up.
+        self.export = None
+        self.settle()
+        self.audit()
+        with self.as_root():  # Each export and import rounds the expiry times, and the errors would add up.
+            for key in (change.version.key for change in live if change.expires_at):
+                self.run_alone(Operation("touch", key, ttl=100.0))
