@@ -44,6 +44,11 @@ RESULTS = {
 }
 """What must occur besides the rules, under the rule that is most likely to produce it."""
 RESULTS_ON_NODES = {"back_up": {"incremental backup read": 10}, "put": {"result NotAllowed": 100}}
+ON_ETCD = {
+    "locks": ("return_as_stale_holder", "queue_for_lock", "run_command_under_lock"),
+    "watches": ("resume_watch", "watch_a_key_disappear"),
+}
+"""etcd is too slow for all minimums. These rules reach code that no other store runs."""
 ONLY_ON_NODES = {
     "lose_response_to_a_write",
     "lose_response_to_a_lock_request",
@@ -71,6 +76,8 @@ def shortfalls(store: str, area: str, seen: Counter[str]) -> Iterator[Requiremen
 
 
 def _requirements(store: str) -> Iterator[Requirement]:
+    for area, names in ON_ETCD.items() if store == "etcd" else ():
+        yield from (Requirement(f"rule {name}", CALLER_MIN, area, name) for name in names)
     for name, (rule, area) in _rules(store).items():
         results = RESULTS.get(name, {}) | (RESULTS_ON_NODES.get(name, {}) if store == "node" else {})
         yield from (Requirement(result, minimum, area, name) for result, minimum in results.items())

@@ -11,6 +11,6 @@ EXAMPLES = {
     },
     "cluster": {"keys": 2, "outages": 6, "history": 2, "locks": 2, "watches": 1, "everything": 1},
     "large": {"keys": 2, "everything": 1},
-    "etcd": {"keys": 2, "locks": 1, "watches": 1, "copies": 1},
+    "etcd": {"keys": 3, "locks": 2, "watches": 2, "copies": 1},
 }
 """The least number of examples for each store and area."""

@@ -8,8 +8,10 @@ from typing import Any, TypeVar
 
 T = TypeVar("T")
 
-KEYS = ("a", "a/1", "a/2", "a/b/2", "a/b/3", "a/c/", "a0", "ç é%2F?#")
-"""In byte order. "a0" is the first key after the prefix "a/", and a permission for "a" does not cover it."""
+KEYS = ("a", "a/1", "a/2", "a/b/2", "a/b/3", "a/c/", "a0", "ç é%2F?#a/b.json")
+"""In byte order. "a0" is the first key after the prefix "a/", and a permission for "a" does not cover it.
+
+The last key needs escaping, has another prefix in its middle, and looks like a file name."""
 PREFIXES = ("", "", "a", "a/", "a/", "a/b/", "ç")
 NUMBERS = (b"0", b"1", b"99", b"-1")
 """An increment can make each of the last two longer or shorter."""

@@ -112,9 +112,10 @@ class HistoryRules(WriteRules):
         self.check(lambda: self.model.erase_history(key), self.client.erase_history, key)
         self.check_history(key)
 
-    @step("Client.erase_prefix_history", when=had_policy, weight=0.3)
+    @step("Client.erase_prefix_history", when=had_policy, weight=0.5)
     def erase_prefix_history(self) -> None:
         prefix = self.dice.prefix()
+        self.run_within_step("put_many")
         self.check(lambda: self.model.erase_prefix_history(prefix), self.client.erase_prefix_history, prefix)
 
     @step("Client.prefix_history", when=had_policy, weight=2)

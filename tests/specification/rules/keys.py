@@ -7,8 +7,10 @@ import json
 from dataclasses import replace
 from math import inf
 from typing import Any
+from unittest.mock import patch
 
 import kvstore
+from kvstore.server.http.handlers import batch_run
 from tests.specification.machine import step
 from tests.specification.model.keys import Operation
 from tests.specification.model.state import Refused, require_allowed
@@ -46,9 +48,10 @@ class KeyRules(WriteRules):
     @step("Client.get", "Client.put", when=lambda self: not self.store.weak_quorum, weight=2)
     def operation_at_the_clients_level(self) -> None:
         """The default level of a client or a session applies to plain reads and writes, and weakens nothing else."""
-        default, is_session = self.dice.one_of("weak", "eventual"), self.dice.chance(0.3)
-        client = self.new_client(**{} if is_session else {"consistency": default})
-        caller = self.succeed(client.session, consistency=default) if is_session else client
+        default, is_session = self.dice.one_of("weak", "eventual"), self.dice.chance(0.4)
+        of_client, of_session = self.dice.one_of((None, default), (default, None), ("strong", default))
+        client = self.new_client(consistency=of_client if is_session else default)
+        caller = self.succeed(client.session, consistency=of_session) if is_session else client
         for kind in self.dice.sample([*CLASSES], 4):
             form = self.dice.one_of("alone", "alone", "txn", "batch" if not is_session else "alone")
             self._run_at_default_level(caller, self.plain_operation(kind), form, default)
@@ -265,9 +268,12 @@ class KeyRules(WriteRules):
 
     @step("Client.get_many")
     def get_many(self) -> None:
+        """The values may need several responses."""
         keys = self.dice.choices(KEYS, k=self.dice.randint(1, 9))
         wanted = self.predict(lambda: [key for key in dict.fromkeys(keys) if self.read(key)])
-        found = self.call(self.client.get_many, keys, **self.level_options(self.dice.level(), "r"))
+        largest = max((len(self.model.current(key).value) for key in self.model.live_keys()), default=0)
+        with patch.object(batch_run, "RESPONSE_BYTES_MAX", largest * self.dice.one_of(1, 2, len(keys)) + 1):
+            found = self.call(self.client.get_many, keys, **self.level_options(self.dice.level(), "r"))
         self.compare("get_many", wanted, found if isinstance(found, Exception) else [*found])
         if not isinstance(found, Exception):
             self.compare("get_many", [self.model.described(self.read(key)) for key in found], [*found.values()])

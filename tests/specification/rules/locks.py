@@ -17,6 +17,10 @@ from tests.specification.rules.operations import CLASSES, arguments, for_client
 from tests.specification.rules.writes import WriteRules
 
 NAMES = ("a/lock", "a/lock/2", "a0", "lock")
+IDLE_NAMES = ("a/idle", "idle")
+"""No step leaves these locks held."""
+OWNERS = ("ada", "ada", "bob", "é")
+"""Holders may have the same name."""
 TTLS_S = (9.0, 12.0)
 SHORT_TTL_S = 2.0
 """The shortest lease that every backend supports."""
@@ -58,7 +62,7 @@ class LockRules(WriteRules):
         return Held(name, fence, lock)
 
     def _lock(self, name: str, client: Any = None, **options: Any) -> tuple[Any, Holder]:
-        holder = Holder(f"owner-{self.dice.getrandbits(16)}", options.pop("ttl", self.dice.choice(TTLS_S)))
+        holder = Holder(self.dice.choice(OWNERS), options.pop("ttl", self.dice.choice(TTLS_S)))
         options = {"wait": 0, "owner": holder.owner, "ttl": holder.ttl} | options
         return self.succeed((client or self.client).lock, name, **options), holder
 
@@ -74,7 +78,7 @@ class LockRules(WriteRules):
 
     @step("Client.election", "Election.campaign", "Election.leader", "Election.renew", "Election.check", weight=2)
     def campaign(self) -> None:
-        name, holder = self._name(), Holder(f"candidate-{self.dice.getrandbits(16)}", self.dice.choice(TTLS_S))
+        name, holder = self._name(), Holder(self.dice.choice(OWNERS), self.dice.choice(TTLS_S))
         election = self.succeed(self.client.election, name, ttl=holder.ttl, wait=0, candidate=holder.owner)
         if self.check(lambda: self.model.check_acquire(name, 1), election.campaign) is None:
             self.held.append(self._granted(name, election, holder))
@@ -104,12 +108,23 @@ class LockRules(WriteRules):
             fenced, method = replace(operation, fence=(held.name, held.fence)), getattr(self.client, operation.kind)
             self.check(lambda: self.model.transact([fenced])[0], method, **arguments(operation), fence=held.holder)
 
-    @step("Client.put", when=lambda self: len(self.model.granted_fences) > 1, weight=3)
+    def _two_grants(self) -> tuple[str, int, int]:
+        """Acquire and release a lock twice, and return its name and both fencing tokens."""
+        name, fences = self.dice.choice(IDLE_NAMES), []
+        with self.as_root():
+            for _ in range(2):
+                lock, holder = self._lock(name)
+                self.succeed(lock.acquire)
+                self.held.append(held := self._granted(name, lock, holder))
+                self._release(held)
+                fences.append(held.fence)
+        self.settle()
+        return name, *fences
+
+    @step("Client.put", weight=3)
     def return_as_stale_holder(self) -> None:
         """A key remembers a fencing token whatever happens to its value, and rejects the earlier holders."""
-        key, (name, number) = self.key(), self.dice.recent(sorted(self.model.granted_fences, key=lambda each: each[1]))
-        if not (earlier := sorted(each for each in self.model.granted_fences if each[0] == name and each[1] < number)):
-            return
+        key, (name, earlier, number) = self.key(), self._two_grants()
         if not self.model.may_be_fenced(key, name, number):
             with self.as_root():
                 self._run_somehow(replace(self.plain_operation("get", "put", "delete", key=key), fence=(name, number)))
@@ -117,18 +132,17 @@ class LockRules(WriteRules):
                     self.settle()
                     self._run_somehow(self.plain_operation("put", "put", "delete", "getset", "append", key=key))
             self.settle()
-        if not self.model.may_be_fenced(key, *earlier[-1]):
-            self._fail_in_a_compound_call(key, earlier[-1])
-            self._run_somehow(replace(self.plain_operation(*CLASSES, key=key), fence=earlier[-1]))
+        if not self.model.may_be_fenced(key, name, earlier):
+            self._fail_in_a_compound_call(key, (name, earlier))
+            self._run_somehow(replace(self.plain_operation(*CLASSES, key=key), fence=(name, earlier)))
 
-    @step("Client.update", when=lambda self: len(self.model.granted_fences) > 1 and self.environment.is_virtual)
+    @step("Client.update", when=lambda self: self.environment.is_virtual)
     def overtake_an_update(self) -> None:
         """A later holder reads the key while an update computes its value, so the update's write must fail."""
-        key, (name, number) = self.key(), self.dice.recent(sorted(self.model.granted_fences, key=lambda each: each[1]))
-        earlier = max({each for each in self.model.granted_fences if each[0] == name} - {(name, number)}, default=None)
-        if not (earlier and earlier[1] < number and self.caller.is_sync) or self.model.may_be_fenced(key, *earlier):
+        if not self.caller.is_sync:  # The function of an asynchronous update cannot wait for another call.
             return
-        read = Operation("get", key, fence=earlier)
+        key, (name, earlier, number) = self.key(), self._two_grants()
+        read = Operation("get", key, fence=(name, earlier))
         if not self.model.may("write", key) or isinstance(self.predict(lambda: self.model.transact([read])), Refused):
             return
 
@@ -137,7 +151,7 @@ class LockRules(WriteRules):
                 self.run_alone(replace(read, fence=(name, number)), client)
             return b"1"
 
-        result = self.call(self.client.update, key, overtake, fence=kvstore.Fence(*earlier))
+        result = self.call(self.client.update, key, overtake, fence=kvstore.Fence(name, earlier))
         self.compare("an update that was overtaken", Refused("Fenced"), result)
 
     def _run_somehow(self, operation: Operation) -> None:

@@ -27,6 +27,7 @@ class RetryRules(KeyRules):
             Request("txn", [single]),
             Request("txn", [single]),
             Request("txn", [*transaction, single]),
+            Request("txn", [Operation("compare", single.key, condition=self.dice.value()), single]),
             Request("batch", batch),
             Request("delete_prefix", self.dice.one_of("a/b/", "ç")),
         )
@@ -40,11 +41,14 @@ class RetryRules(KeyRules):
         idempotency_key, request = self.dice.recent(calls)
         self._call_once(idempotency_key, request)
         if request.kind != "delete_prefix" and self.dice.chance(0.5):
-            *others, last = request.content
-            for changed in _variations(last):
+            steps = request.content
+            changes = [(index, changed) for index, each in enumerate(steps) for changed in _variations(each)]
+            for index, changed in self.dice.some(changes, 8, 8):
                 self.settle()
                 if (idempotency_key, request) in self.model.repeatable_calls():
-                    self._call_once(idempotency_key, request._replace(content=[*others, changed]))
+                    self._call_once(
+                        idempotency_key, request._replace(content=[*steps[:index], changed, *steps[index + 1 :]])
+                    )
 
     @step(when=lambda self: self.can_lose_responses, weight=3, has_caller=False)
     def lose_response_to_a_write(self) -> None:
@@ -53,6 +57,10 @@ class RetryRules(KeyRules):
             *("put", "delete", "atomic_operation", "atomic_operation", "transaction", "create", "compare_and_set"),
             *("update", "put_many", "delete_prefix", "call_with_idempotency_key", "get_and_touch"),
         )
+
+    def _may_be_weak(self, operation: Operation) -> bool:
+        is_plain = replace(operation, condition=None, min=None, max=None, keep_ttl=False) == operation
+        return is_plain and operation.kind != "getset" and not self.model.state.history_policy(operation.key)
 
     def _call_once(self, idempotency_key: str, request: Request) -> None:
         model, client, (kind, content) = self.model, self.client, request
@@ -70,6 +78,8 @@ class RetryRules(KeyRules):
             self.check(predict, client.batch, [*map(for_client, content)], **options)
         elif len(content) == 1 and self.dice.chance(0.7):
             operation: Operation = content[0]
+            if self._may_be_weak(operation):  # The idempotency key makes the call strong.
+                options |= self.dice.options(consistency=(None, "weak", "eventual"))
             self.check(lambda: predict()[0], getattr(client, operation.kind), **arguments(operation), **options)
         else:
             changes = [for_client(each) for each in content if each.kind != "compare"]
@@ -79,6 +89,8 @@ class RetryRules(KeyRules):
 
 def _variations(operation: Operation) -> list[Operation]:
     """Return the operations that differ from this one in one argument."""
+    if operation.kind == "compare":
+        return [replace(operation, condition=b"other")]
     others = {"key": "a0" if operation.key == "a" else "a", "condition": None if operation.condition else "exists"}
     others |= {"value": b"0" if operation.value else b"1", "content_type": "text/css", "ttl": 50.0}
     others |= {"by": 7, "min": -(10**6), "max": 10**6}

@@ -10,6 +10,7 @@ from tests.specification.world import KEYS
 
 PERMISSIONS = ("read", "write", "lock", "admin")
 PREFIXES = ("", "", "a", "a/", "a/", "a/b/")
+SEPARATE_PREFIXES = ("a/1", "a/b/", "a0")
 REVOCATION_S = 5.0
 """Every node rejects a revoked token within this time."""
 LIFETIME_S = 2
@@ -28,6 +29,7 @@ class TokenRules(Machine):
                 self._create({(permission, "") for permission in PERMISSIONS if permission != lacking})
             prefix = self.dice.choice(PREFIXES[2:])
             self._create({(permission, prefix) for permission in PERMISSIONS})
+            self._create({(permission, each) for permission in PERMISSIONS[:2] for each in SEPARATE_PREFIXES})
             self._create(self._draw_grants())
 
     def _draw_grants(self) -> set[tuple[str, str]]:

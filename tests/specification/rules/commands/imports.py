@@ -91,7 +91,7 @@ class ImportRules(CommandClient):
             value = value if len(value) <= self.model.state.size_limit(key) else b"1"
             (directory / name).parent.mkdir(parents=True, exist_ok=True)
             (directory / name).write_bytes(value)
-            wanted = (value, "image/png" if key == IMAGE else BYTES, None)
+            wanted = (value, {IMAGE: "image/png", KEYS[-1]: JSON}.get(key, BYTES), None)
             is_stored = current and (current.value, current.content_type, current.expires_at) == wanted
             if not (is_dry or is_stored or any(is_excluded(name, pattern) for pattern in patterns)):
                 self.model.transact([Operation("put", key, *wanted)])
