@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 
 from tests.specification.model.keys import Operation
 from tests.specification.model.listings import Listings
-from tests.specification.model.state import Commit, Refused, Undecided
+from tests.specification.model.state import Commit, Event, Refused, Undecided
 
 
 class WaitingChange(NamedTuple):
@@ -72,6 +72,8 @@ class Site:
                 continue
             if change is None or not change.is_live(majority.now):
                 majority.transact([Operation("delete", key)])
+                if change is not None and change.value is not None:  # A watch may still report the expired value.
+                    majority.events[key] += [Event(kind, change, majority.now) for kind in ("put", "expire")]
             else:
                 is_touched = (
                     key in majority.state.values and majority.state.values[key].commit.time > change.commit.time
