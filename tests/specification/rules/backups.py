@@ -40,6 +40,8 @@ class BackupRules(WriteRules):
         is_incremental = self.store.is_cluster and self.chain and self.dice.chance(0.8)
         for _ in range(self.dice.randint(1, 3) if is_incremental else 0):
             self.run_within_step(self.dice.one_of("put", "delete", "delete", "atomic_operation"))
+        if is_incremental and (keys := self.model.live_keys()) and self.dice.chance(0.5):
+            self.run_alone(Operation("delete", self.dice.one_of(keys[0], keys[-1], keys[-1])))
         self.settle(quiet_s=COMMAND_S)
         options = self.chain[-1].options if is_incremental else self._encryption()
         backup = Backup(path, options, deepcopy(self.model), list(self.subject.moments))

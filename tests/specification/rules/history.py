@@ -11,6 +11,7 @@ import kvstore
 from kvstore.cli.common.terminal.progress import showing_client_log
 from tests.specification.comparison import require
 from tests.specification.machine import as_datetime, step
+from tests.specification.model.keys import Operation
 from tests.specification.model.state import Change, Moment, Policy, Refused
 from tests.specification.rules.writes import WriteRules
 from tests.specification.world import KEYS
@@ -54,7 +55,13 @@ class HistoryRules(WriteRules):
 
     @step("Client.update_policy", when=has_history, weight=0.7)
     def update_policy(self) -> None:
-        prefix, given = self.dice.prefix(), dict(self.dice.some(vars(self.draw_policy()).items(), 0, 2))
+        prefix = self.dice.choice([*self.model.state.policies, self.dice.prefix()])
+        self._update_policy(prefix, dict(self.dice.some(vars(self.draw_policy()).items(), 0, 2)))
+        if settings := [name for name, each in vars(self.model.state.policies.get(prefix, Policy())).items() if each]:
+            self.settle()
+            self._update_policy(prefix, {self.dice.choice(settings): None})
+
+    def _update_policy(self, prefix: str, given: dict[str, Any]) -> None:
         self.check(lambda: self.model.update_policy(prefix, **given), self.client.update_policy, prefix, **given)
 
     @step("Client.remove_policy", when=had_policy, weight=0.5)
@@ -114,8 +121,11 @@ class HistoryRules(WriteRules):
 
     @step("Client.erase_prefix_history", when=had_policy, weight=0.5)
     def erase_prefix_history(self) -> None:
-        prefix = self.dice.prefix()
-        self.run_within_step("put_many")
+        prefix = min(self.dice.prefix(), self.dice.prefix(), key=len)
+        with self.as_root():
+            for key in self.dice.sample(KEYS, 5):
+                self.run_alone(Operation("put", key, b"1"))
+                self.settle()
         self.check(lambda: self.model.erase_prefix_history(prefix), self.client.erase_prefix_history, prefix)
 
     @step("Client.prefix_history", when=had_policy, weight=2)

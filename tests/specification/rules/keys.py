@@ -266,13 +266,13 @@ class KeyRules(WriteRules):
         options = self.level_options(level, "r") | self.level_options(level, "w")
         self.check(lambda: self.model.batch(batch, level), self.client.batch, [*map(for_client, batch)], **options)
 
-    @step("Client.get_many")
+    @step("Client.get_many", weight=1.5)
     def get_many(self) -> None:
         """The values may need several responses."""
-        keys = self.dice.choices(KEYS, k=self.dice.randint(1, 9))
+        keys = self.dice.choices(KEYS, k=self.dice.randint(1, 12))
         wanted = self.predict(lambda: [key for key in dict.fromkeys(keys) if self.read(key)])
-        largest = max((len(self.model.current(key).value) for key in self.model.live_keys()), default=0)
-        with patch.object(batch_run, "RESPONSE_BYTES_MAX", largest * self.dice.one_of(1, 2, len(keys)) + 1):
+        largest = max((len(self.model.current(key).value) for key in {*self.model.live_keys()} & {*keys}), default=0)
+        with patch.object(batch_run, "RESPONSE_BYTES_MAX", largest * self.dice.one_of(1, 1, len(keys))):
             found = self.call(self.client.get_many, keys, **self.level_options(self.dice.level(), "r"))
         self.compare("get_many", wanted, found if isinstance(found, Exception) else [*found])
         if not isinstance(found, Exception):

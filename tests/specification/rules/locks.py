@@ -75,6 +75,7 @@ class LockRules(WriteRules):
         if self.check(lambda: self.model.check_acquire(name, permits), lock.acquire) is None:
             self.held.append(self._granted(name, lock, holder, permits))
             self.check(lambda: None, self.dice.one_of(lock.renew, lock.check))
+            self.check(lambda: self.model.lock_info(name), self.client.lock_info, name)
 
     @step("Client.election", "Election.campaign", "Election.leader", "Election.renew", "Election.check", weight=2)
     def campaign(self) -> None:
@@ -84,6 +85,7 @@ class LockRules(WriteRules):
             self.held.append(self._granted(name, election, holder))
             self.compare("the election", {"term": self.held[-1].fence, "is_leader": True}, election)
             self.check(lambda: None, self.dice.one_of(election.renew, election.check))
+            self.check(lambda: self.model.lock_info(name), self.client.lock_info, name)
         if self.model.locks[name].permits == 1:
             self.check(lambda: self.model.leader(name), election.leader)
 
@@ -211,6 +213,8 @@ class LockRules(WriteRules):
             "renew", Refused("LockLost"), self.call(self.dice.one_of(held.holder.renew, _release_method(held.holder)))
         )
         require(not held.holder.is_held, "a holder has not noticed that its lock was broken", held)
+        if not self.model.may_be_fenced(key := self.key(), held.name, raised):
+            self.run_alone(Operation("get", key, fence=(held.name, raised)))
 
     @step("Lock.acquire", when=holds_any)
     def wait_in_vain(self) -> None:
@@ -299,7 +303,9 @@ class LockRules(WriteRules):
     def show_locks(self) -> None:
         name, prefix = self._name(), self.dice.one_of("", "", "a", "a/", "a/lock/", "l")
         self.check(lambda: self.model.lock_info(name), self.client.lock_info, name)
-        self.check(lambda: self.model.held_locks(prefix), self.client.locks, prefix)
+        for token in [None, *sorted(self.model.tokens)]:
+            self.become(self.caller._replace(token=token))
+            self.check(lambda: self.model.held_locks(prefix), self.client.locks, prefix)
 
     @step("Client.vote", "Client.vote_result")
     def vote(self) -> None:

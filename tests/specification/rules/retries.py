@@ -50,6 +50,16 @@ class RetryRules(KeyRules):
                         idempotency_key, request._replace(content=[*steps[:index], changed, *steps[index + 1 :]])
                     )
 
+    @step("Client.incr", "Client.append")
+    def repeat_a_weak_change(self) -> None:
+        change = self.plain_operation("incr", "append")
+        if self._may_be_weak(change) and self.model.may_run(change):
+            name, request = f"request-{self.dice.getrandbits(32)}", Request("txn", [change])
+            expected = self.predict(lambda: self.model.once(name, request, lambda: self.model.transact([change]))[0])
+            method, options = getattr(self.client, change.kind), {"idempotency_key": name, "consistency": "weak"}
+            for _ in range(2):
+                self.compare(change.kind, expected, self.call(method, **arguments(change), **options))
+
     @step(when=lambda self: self.can_lose_responses, weight=3, has_caller=False)
     def lose_response_to_a_write(self) -> None:
         """The client retries by itself, and the write is applied once."""

@@ -16,12 +16,13 @@ CANDIDATE_MOMENTS = 4
 
 
 class RollbackRules(HistoryRules):
-    @step("Client.rollback", when=had_policy, weight=2)
+    @step("Client.rollback", when=had_policy, weight=3)
     def roll_back_key(self) -> None:
-        key = self.key()
+        key = max(self.key(), self.key(), key=lambda key: len(self.model.entries(key)))
         if versions := [each for each in self.model.versions.get(key, ()) if each.text]:
-            version = self.dice.recent(versions)
-            condition = draw_condition(self.dice, self.model, key) if self.dice.chance(0.4) else None
+            deletes = [each.version for each in self.model.entries(key) if each.value is None and each.version.text]
+            version = self.dice.recent(deletes if deletes and self.dice.chance(0.5) else versions)
+            condition = draw_condition(self.dice, self.model, key) if self.dice.chance(0.6) else None
             self.check(
                 lambda: self.model.rollback(key, version, condition),
                 self.client.rollback,

@@ -17,7 +17,7 @@ from tests.specification.world import KEYS
 AWKWARD_TEXT = 'é, "b";\tc # d\n=e '.encode()
 """Every text format must quote or escape some of these characters."""
 SPECIAL_CHARACTERS = '##== ,;:!%&|é\t\n"\\$'
-LAST_CHARACTERS = 'yyy \\\\"#'
+LAST_CHARACTERS = 'yy \\\\\\"#'
 IMAGE = "a/b/logo.png"
 FILES = ("a/1", "a/2", "a/b/2", "a/b/3", "a0", KEYS[-1], IMAGE)
 PATTERNS = ("2", "2/", "b", "b/", "a/b", "a/b/", "b/2", "a/*3", "*.png", "a?")
@@ -53,7 +53,7 @@ class ImportRules(CommandClient):
     @step(weight=9)
     def import_file(self) -> None:
         self.settle(quiet_s=COMMAND_S)
-        name = self.dice.choice([*FORMATS, "jsonl", "csv", "csv", "env"])
+        name = self.dice.choice([*FORMATS, "jsonl", "csv", "csv", "env", "properties"])
         form, prefix = FORMATS[name], "" if name == "env" else self.dice.one_of("", "a", "a/")
         keys = [key for key in KEYS if re.fullmatch(prefix + form.key_pattern, key)]
         writable = [key for key in keys if self.model.may("write", key)]

@@ -154,7 +154,12 @@ class KeyRequestRules(HttpClient):
 
     @step(weight=5)
     def transaction_request(self) -> None:
-        steps = [*map(expressible, self.draw_transaction())]
+        key = self.key()
+        for condition in ("exists", "absent"):
+            self._check_transaction([Operation("compare", key, condition=condition), Operation("get", key)])
+        self._check_transaction([*map(expressible, self.draw_transaction())])
+
+    def _check_transaction(self, steps: list[Operation]) -> None:
         changes = [each for each in steps if each.kind != "compare"]
         expected = self.predict(lambda: {"results": [*map(self._result_fields, changes, self.model.transact(steps))]})
         request = json_request("POST", "/v1/txn", documents.transaction_json(self.dice, steps))
