@@ -37,6 +37,9 @@ class BackupRules(WriteRules):
             return
         if self.caller.token and not (self.model.may_all("lock", "") and self.model.may_all("admin", "")):
             return
+        if not self.model.votes:
+            with self.as_root() as client:
+                self.check(lambda: self.model.vote("a0", "x", 0), client.vote, "a0", "x", 0)
         is_incremental = self.store.is_cluster and self.chain and self.dice.chance(0.8)
         for _ in range(self.dice.randint(1, 3) if is_incremental else 0):
             self.run_within_step(self.dice.one_of("put", "delete", "delete", "atomic_operation"))
@@ -88,7 +91,11 @@ class BackupRules(WriteRules):
 
     @step(when=lambda self: self.chain, has_caller=False)
     def copy_from_backup(self) -> None:
-        backup, prefix = self._backup(), self.dice.one_of("a", "a", "a/", "a/b/")
+        backup = self._backup()
+        for prefix in (self.dice.one_of("a", "a", "a/", "a/b/"), "ç"):
+            self._copy_from(backup, prefix)
+
+    def _copy_from(self, backup: Backup, prefix: str) -> None:
         backup.model.registrations, backup.model.caller = [], None
         self.settle(quiet_s=COMMAND_S)
         backup.model.advance(self.model.now)
