@@ -14,6 +14,7 @@ from tests.specification.model.store import Model
 from tests.specification.rules.transfers import COMMAND_S
 from tests.specification.rules.writes import WriteRules
 from tests.specification.stores.targets import File, Node
+from tests.specification.world import KEYS
 
 
 class Backup(NamedTuple):
@@ -43,8 +44,6 @@ class BackupRules(WriteRules):
         is_incremental = self.store.is_cluster and self.chain and self.dice.chance(0.8)
         for _ in range(self.dice.randint(1, 3) if is_incremental else 0):
             self.run_within_step(self.dice.one_of("put", "delete", "delete", "atomic_operation"))
-        if is_incremental and (keys := self.model.live_keys()) and self.dice.chance(0.5):
-            self.run_alone(Operation("delete", self.dice.one_of(keys[0], keys[-1], keys[-1])))
         self.settle(quiet_s=COMMAND_S)
         options = self.chain[-1].options if is_incremental else self._encryption()
         backup = Backup(path, options, deepcopy(self.model), list(self.subject.moments))
@@ -76,6 +75,20 @@ class BackupRules(WriteRules):
         self.compare("the kept backups", sorted([own, *written[first_kept:]]), sorted(directory.iterdir()))
         self.chain = [Backup(written[-1], (), deepcopy(self.model), list(self.subject.moments))]
         self.command("backup", "check", directory, "-o", "json")
+
+    @step(when=lambda self: self.environment.is_virtual, weight=0.3, has_caller=False)
+    def back_up_only_keys(self) -> None:
+        """Without locks, votes and history, a deleted key can be the first or the last entry of a backup."""
+        full, incremental = (self.environment.new_path(".kvbackup") for _ in range(2))
+        with self.visiting(source := self.new_subject(Node(self.environment))):
+            for key in (keys := sorted(self.dice.some(KEYS[:-1], 1, 4))):
+                self.run_alone(Operation("put", key, b"1"))
+            self.command("backup", full, "-o", "json")
+            for key in self.dice.one_of(keys, keys[:1], keys[-1:], keys[-2:]):
+                self.run_alone(Operation("delete", key))
+            self.command("backup", incremental, "--since", full, "-o", "json")
+            self._copy_from(Backup(incremental, (), deepcopy(self.model), []), "a")
+        source.store.close()
 
     def _encryption(self) -> tuple[str, ...]:
         if self.dice.chance(0.7):
