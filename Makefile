@@ -198,7 +198,7 @@ convergence: $(VENV)/.develops
 	$(BIN)/python -m tests.e2e.cluster.convergence
 
 # Compares each kind of store with the reference model ROUNDS times, and checks that the specification catches its
-# mutants, in about an hour. Then it runs the long fault-injection tests. They take over two hours on two cores, and
+# mutants, in about half an hour. Then it runs the long fault-injection tests. They take over two hours on two cores, and
 # start with random schedules of the protocol's pure parts and crashes at each step of a membership change. Then, within
 # MINUTES, they run simulator seeds, check that the simulator detects deliberate bugs, and run every workload under every
 # fault on real processes. A table of results is printed at the end. For a short run:

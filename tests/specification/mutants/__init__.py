@@ -24,7 +24,7 @@ class Mutant(NamedTuple):
     """The code to replace, which must occur exactly once in the file."""
     new: str
     run: str = ""
-    """The store and the area that catch it, such as "node keys". The other runs are tried only if that one fails to."""
+    """The store and the area to try first, such as "node keys"."""
 
     def mutated_source(self) -> str:
         source = (ROOT / self.file).read_text("utf-8")
