@@ -73,7 +73,8 @@ class Site:
             if change is None or not change.is_live(majority.now):
                 majority.transact([Operation("delete", key)])
                 if change is not None and change.value is not None:  # A watch may still report the expired value.
-                    majority.events[key] += [Event(kind, change, majority.now) for kind in ("put", "expire")]
+                    events = [Event(kind, change, majority.now) for kind in ("put", "expire")]
+                    majority.events[key] = [*majority.events.get(key, ()), *events]
             else:
                 is_touched = (
                     key in majority.state.values and majority.state.values[key].commit.time > change.commit.time
