@@ -102,6 +102,8 @@ def _variations(operation: Operation) -> list[Operation]:
     if operation.kind == "compare":
         return [replace(operation, condition=b"other")]
     others = {"key": "a0" if operation.key == "a" else "a", "condition": None if operation.condition else "exists"}
+    if operation.kind == "get":
+        return [replace(operation, key=key) for key in (others["key"], "a/2" if operation.key == "a/1" else "a/1")]
     others |= {"value": b"0" if operation.value else b"1", "content_type": "text/css", "ttl": 50.0}
     others |= {"by": 7, "min": -(10**6), "max": 10**6}
     names = {"key", "condition", *FIELDS[operation.kind]}
