@@ -180,7 +180,7 @@ class SourceGuard:
             await self.check()
 
     async def record_progress(self, *, is_filling: bool) -> None:
-        """Record whether the target still lacks keys. A target that is filled anew may have lost the whole record."""
+        """Record whether the target still lacks keys. When a copy starts over, the whole record is written again."""
         async with self._lock:
             if is_filling:
                 self._records.use_store_again()
