@@ -8,6 +8,7 @@ through `router` (routing.py) and, for listings, `lister`. Requests from other n
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from functools import cached_property
 from typing import Literal, NamedTuple
 
@@ -87,8 +88,15 @@ class ClusterNode(NodeComponents):
 
     def is_majority_visible(self) -> bool:
         """Return True if at least one partition has a majority of replicas that seem writable from this node."""
+        return self._has_majority(self.peer_health.is_writable)
+
+    def is_majority_reachable(self) -> bool:
+        """Return True if at least one partition has a majority of replicas that are up, whether healthy or not."""
+        return self._has_majority(self.transport.is_alive)
+
+    def _has_majority(self, is_counted: Callable[[int], bool]) -> bool:
         topology = self.topology()
-        alive = {member.node_id for member in topology.members if self.peer_health.is_writable(member.node_id)}
+        alive = set(filter(is_counted, topology.by_node_id))
         partitions = zip(topology.replica_ids, topology.votes, strict=True)
         return any(votes(alive.intersection(node_ids)) >= topology.majority for node_ids, votes in partitions)
 

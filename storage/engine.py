@@ -13,6 +13,7 @@ from typing import Protocol
 
 import msgspec
 
+from kvstore.storage.disk_usage import DiskUsage
 from kvstore.storage.ranges import RangeBlock, RangeQuery
 from kvstore.storage.record import Hint, Record, ReplicaState
 from kvstore.storage.scan_entry import ScanEntry as ScanEntry  # noqa: PLC0414 - the interface exports its types
@@ -421,6 +422,9 @@ class StorageEngine(Protocol):
 
     def free_bytes(self) -> tuple[int, int]:
         """Return the bytes available to this user and the total bytes of the data directory's disk."""
+
+    def disk_usage(self) -> DiskUsage:
+        """Measure the files in the data directory. Files that cannot be read are left out."""
 
     def log_bytes(self) -> int:
         """Return the size of the write-ahead log, which grows while another program holds a read transaction."""

@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass
 from functools import partial
 
 from kvstore.cluster.coordination.driver import ProtocolContext
 from kvstore.cluster.link.transport import broadcast, send_request
-from kvstore.cluster.membership.health import NodeHealth
+from kvstore.cluster.membership.health import HealthFlag, NodeHealth
 from kvstore.cluster.membership.topology import Topology
+from kvstore.cluster.membership.unhealthy_members import describe_unhealthy
 from kvstore.cluster.protocol.messages.replication import Change, ChangeOutcome, PeerRequest, PeerResult
 from kvstore.cluster.replica.hash_trees import HashTrees
 from kvstore.cluster.replica.replica import Replica
@@ -57,6 +58,16 @@ class NodeServices:
 
     def down_members(self, topology: Topology) -> list[int]:
         return [node_id for node_id in topology.by_node_id if not self.context.transport.is_alive(node_id)]
+
+    def describe_unhealthy(self, node_ids: Collection[int]) -> str:
+        """Say why each of these members cannot accept writes. Return "" unless one of them is up but unhealthy."""
+        topology = self.topology()
+        flags = self.context.peer_health.flags | {self.node_id: self.health.flags}
+        down = set(self.down_members(topology)).intersection(node_ids)
+        up = sorted(topology.by_node_id.keys() & set(node_ids) - down)
+        return describe_unhealthy(
+            ((topology.name_of(node_id), flags.get(node_id, HealthFlag(0))) for node_id in up), topology.names(down)
+        )
 
     def are_all_members_up(self) -> bool:
         return not self.down_members(self.topology())

@@ -38,7 +38,7 @@ FLAG_DESCRIPTIONS = {
     HealthFlag.RECOVERING: "recovering: it has lost state and is restoring it from other replicas",
     HealthFlag.BAD_CLOCK: "clock skew: its wall clock is off",
     HealthFlag.UNVERIFIED: "just started: its peers have not yet confirmed that it has lost no state",
-    HealthFlag.STUCK: "read-only: its database cannot be written at the moment",
+    HealthFlag.STUCK: "read-only: another program has locked its database, or its disk is completely full",
     HealthFlag.LEAVING: "it is stopping",
 }
 """A fixed description of each health flag. It is shown for peers, because heartbeats carry flags but no reasons."""

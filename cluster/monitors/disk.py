@@ -15,8 +15,10 @@ from functools import partial
 import structlog
 
 from kvstore.cluster.coordination.services import NodeServices
-from kvstore.cluster.membership.health import HealthFlag
+from kvstore.cluster.membership.health import READ_BLOCKING_FLAGS, HealthFlag
+from kvstore.cluster.monitors.disk_advice import advise, describe_shortage
 from kvstore.cluster.runtime.tasks import call_safely
+from kvstore.storage.disk_usage import DiskUsage
 from kvstore.storage.engine import CommitFailed, OutOfDiskSpace, StorageError, WriteLocked
 
 INTERVAL_S = 0.25
@@ -42,6 +44,8 @@ RESUME_FACTOR = 1.25
 
 The margin keeps a node at the limit from switching back and forth.
 """
+USAGE_INTERVAL_S = 1.0
+"""The shortest time between two measurements of the data directory, which take several system calls."""
 
 STEP_BYTES = 1 << 20
 """How much unused database space is returned to the file system at a time: 256 pages, which take a few milliseconds."""
@@ -66,6 +70,11 @@ LOCKED = (
 log = structlog.get_logger()
 
 
+def reserve_for(total_bytes: int, reserve_bytes: int = RESERVE_BYTES) -> int:
+    """Return how much space a node keeps free on a disk of the given size."""
+    return min(reserve_bytes, int(total_bytes * RESERVE_FRACTION_MAX))
+
+
 class DiskMonitor:
     """Sets and clears this node's READ_ONLY and STUCK health flags according to the state of its disk."""
 
@@ -82,6 +91,11 @@ class DiskMonitor:
         self._committed = 0
         self.free_bytes = 0
         """The free disk space at the last check."""
+        self._now_s = services.context.clock.monotonic_s
+        self._measured_s: float | None = None
+        self.usage = DiskUsage()
+        """The files in the data directory. This is kept up to date only while the disk is full or files are set aside.
+        """
 
     @property
     def is_read_only(self) -> bool:
@@ -99,6 +113,13 @@ class DiskMonitor:
         self._check_commits()
         self._check_wal()
         self._check_free_space()
+        if self._measured_s is None or self.usage.set_aside:  # Files are set aside only before the node starts.
+            self._measure_usage()
+
+    def _measure_usage(self) -> None:
+        if self._measured_s is None or self._now_s() >= self._measured_s + USAGE_INTERVAL_S:
+            self._measured_s = self._now_s()
+            self.usage = self._engine.disk_usage()
 
     def _check_commits(self) -> None:
         held_up_by = self._commits.blocked_by
@@ -107,9 +128,10 @@ class DiskMonitor:
             if was_stuck:
                 self._health.clear_flag(HealthFlag.STUCK)
                 log.warning("the database can be written again")
-        elif not was_stuck:
-            reason = LOCKED if isinstance(held_up_by, WriteLocked) else "Disk full: there is no space even for a delete"
-            self._health.set_flag(HealthFlag.STUCK, reason)
+            return
+        # For a full disk, _check_free_space() replaces the reason with one that has the amounts and the advice.
+        self._health.set_flag(HealthFlag.STUCK, LOCKED if isinstance(held_up_by, WriteLocked) else str(held_up_by))
+        if not was_stuck:
             log.error("cannot write to the database; this node is read-only", error=str(held_up_by))
 
     def _check_wal(self) -> None:
@@ -138,10 +160,11 @@ class DiskMonitor:
                 self._logged_error = message
                 log.error(message)
             return
-        reserve = min(self.reserve_bytes, int(total * RESERVE_FRACTION_MAX))
+        reserve = reserve_for(total, self.reserve_bytes)
         needed = reserve * RESUME_FACTOR if self.is_read_only else reserve
         self._is_nearly_full = self.free_bytes < reserve * NEARLY_FULL_FACTOR
-        if self.free_bytes >= needed and not isinstance(self._commits.blocked_by, OutOfDiskSpace):
+        is_out_of_space = isinstance(self._commits.blocked_by, OutOfDiskSpace)
+        if self.free_bytes >= needed and not is_out_of_space:
             if self.is_read_only:
                 self._health.clear_flag(HealthFlag.READ_ONLY)
                 log.warning("disk space is available again; this node accepts writes", free_bytes=self.free_bytes)
@@ -149,19 +172,26 @@ class DiskMonitor:
             return
         self._reclaimer.start()
         was_read_only = self.is_read_only
-        self._health.set_flag(
-            HealthFlag.READ_ONLY,
-            f"Disk full: this node has {_mebibytes(self.free_bytes)} free and needs a reserve of "
-            f"{_mebibytes(reserve)}. It serves reads and deletes, but no other writes. Delete keys or free disk "
-            "space, and writes resume automatically",
-        )
+        reason = self._describe_full_disk(total, reserve * RESUME_FACTOR)
+        self._health.set_flag(HealthFlag.READ_ONLY, reason)
+        if is_out_of_space:
+            self._health.set_flag(HealthFlag.STUCK, reason)
         if not was_read_only:
             event = "disk full: this node is read-only until space is freed"
-            log.error(event, free_bytes=self.free_bytes, reserve_bytes=reserve)
+            log.error(event, free_bytes=self.free_bytes, reserve_bytes=reserve, reason=reason)
 
-
-def _mebibytes(count: int) -> str:
-    return f"{count / (1 << 20):.1f} MiB"
+    def _describe_full_disk(self, total_bytes: int, resume_bytes: float) -> str:
+        self._measure_usage()
+        can_delete = not self._health.flags & (HealthFlag.RECOVERING | HealthFlag.STUCK)
+        advice = advise(
+            self.usage,
+            used_bytes=total_bytes - self.free_bytes,
+            missing_bytes=resume_bytes - self.free_bytes,
+            can_delete=can_delete,
+            is_log_held=self._large_wal_checks >= LARGE_WAL_CHECKS,
+        )
+        serves = " It serves reads and deletes." if can_delete and not self._health.flags & READ_BLOCKING_FLAGS else ""
+        return f"{describe_shortage(self.free_bytes, resume_bytes)}.{serves} {advice}. No restart is needed"
 
 
 class SpaceReclaimer:

@@ -177,6 +177,12 @@ class TopologyRegister:
                 f"Timeout: {problem}. The outcome is unknown: the command may have taken effect, or may still do so. "
                 "Check with `kvstore cluster plan`"
             )
+        is_reachable = sum(map(self._services.context.transport.is_alive, node_ids)) >= majority(len(node_ids))
+        if is_reachable and (causes := self._services.describe_unhealthy(node_ids)):
+            raise ChangeUnavailable(
+                f"Quorum unavailable: a majority of the members is reachable, but too few are healthy ({causes}). "
+                "Nothing was changed. See `kvstore status`"
+            )
         raise ChangeUnavailable(
             f"Quorum unavailable: {problem}. Nothing was changed. Restart the members that are down. If they or their "
             "data directories are gone permanently, see `kvstore cluster recover`"

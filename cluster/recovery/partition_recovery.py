@@ -331,5 +331,7 @@ class PartitionRecovery:
     def _require_quorum(self, partition: int, others: tuple[int, ...], replied: Collection[int], what: str) -> None:
         """Raise _RecoveryBlocked unless enough of the other replicas have sent `what`."""
         if not self._rounds.quorum_check(partition)(replied):
-            missing = self._services.topology().names(set(others).difference(replied))
-            raise _RecoveryBlocked(f"Waiting for {what} from {', '.join(missing)}")
+            missing = set(others).difference(replied)
+            names = ", ".join(self._services.topology().names(missing))
+            causes = self._services.describe_unhealthy(missing)
+            raise _RecoveryBlocked(f"Waiting for {what} from {names}" + (f" ({causes})" if causes else ""))

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 
 import msgspec
@@ -108,9 +109,12 @@ class Quarantine:
         It is unknown what those pages held, and further writes to the database may fail.
         """
         self._ignored_rows.add(_UNREADABLE)
-        advice = "move the data directory away and restart this node with an empty one"
+        advice = "move the data directory to another disk and restart this node with an empty one"
         if self._services.topology().n > 1 and mark_database_corrupt(self._services.engine, reason):
             advice = "restart this node, and it will set the corrupt database aside and recover from the other replicas"
+            with suppress(OSError):
+                if self._services.engine.free_bytes()[0] < self._services.engine.disk_usage().database_bytes:
+                    advice += ". The disk has no room for both, so the node will then ask you to move the corrupt one"
         await self._recovery.start_lock.acquire()  # never released, because this database cannot be recovered into
         self._on_state_lost(f"{reason}; {advice}")
 

@@ -45,7 +45,7 @@ LAST_EVENTS_MAX = 50_000
 """The number of keys for which the event feed remembers the last event, in order to drop duplicates."""
 IDLE_S = 5.0
 """How long the event feed keeps running after its last subscriber has left."""
-NO_QUORUM = "this node cannot reach a majority of the replicas of every key, or they run a release without watches"
+NO_QUORUM = "too few replicas of some keys are reachable and healthy, or they run a release without watches"
 Votes = dict[int, ChangeLogEntry]
 """The change log entries in which replicas reported the same write (one ballot of one key), by node id."""
 

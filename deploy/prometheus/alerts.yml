@@ -18,8 +18,8 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "Cluster unavailable: no node is ready"
-          description: No node that Prometheus can reach is both healthy and connected to a majority. Strong requests and locks fail.
-          action: Run `kvstore status`, and restart the nodes that are down with their existing data directories.
+          description: Too many nodes are down, cut off or unhealthy, for example because their disks are full. Strong writes fail, and reads and locks may fail too.
+          action: Run `kvstore status`, which gives the cause for each node. If nodes are down, restart them with their existing data directories.
 
       - alert: KvstoreNodeNotReady
         expr: kvstore_ready == 0
@@ -27,7 +27,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Node not ready: {{ $labels.instance }} is running but fails its readiness check"
-          description: The node cannot reach a majority, is unhealthy, or is not a member of the cluster. The other nodes take over its work.
+          description: The node is unhealthy, is not a member of the cluster, or has too few healthy peers. Any nodes that are ready take over its work.
           action: Read the reasons in `kvstore status` or at the node's /readyz.
 
       - alert: KvstorePeerUnheard
@@ -134,7 +134,7 @@ groups:
         annotations:
           summary: "Disk full or nearly full on {{ $labels.instance }}"
           description: A node with a full disk accepts only reads and deletes. No data is lost.
-          action: Free some disk space, enlarge the disk, or delete keys. The node resumes writes automatically.
+          action: Free some disk space or enlarge the disk. If it is already full, `kvstore status` says what takes the space. The node resumes writes automatically.
 
       - alert: KvstoreDiskFillsSoon
         expr: predict_linear(kvstore_disk_free_bytes[1h], 12 * 3600) < 0
@@ -144,6 +144,15 @@ groups:
           summary: "Disk filling up: the disk of {{ $labels.instance }} will be full within 12 hours"
           description: The estimate is based on the growth during the last hour. The other replicas are probably growing as fast.
           action: Find out what is writing so much data. Enlarge the disks, or add nodes.
+
+      - alert: KvstoreCorruptFilesKept
+        expr: kvstore_set_aside_bytes > 0
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: "Corrupt files kept: they take {{ $value | humanize1024 }}B on the disk of {{ $labels.instance }}"
+          description: The node has replaced a corrupt database. It never deletes the old files, which may hold the only copy of some weak writes.
+          action: Test the disk, and then move or delete the files as described in docs/guides/troubleshooting.md#files-that-were-set-aside.
 
       - alert: KvstoreClockIsOff
         expr: kvstore_clock_refused == 1
@@ -161,7 +170,7 @@ groups:
         annotations:
           summary: "Data missing: {{ $labels.instance }} has not recovered its corrupt or lost data"
           description: Some keys have one replica fewer than they should.
-          action: Make sure that all other replicas are running, and test this node's disk.
+          action: Run `kvstore status`, which shows what the recovery is waiting for, and test this node's disk.
 
       - alert: KvstoreReplicasDiffer
         expr: kvstore_partitions_differing > 0
@@ -178,8 +187,8 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Unreplicated writes: {{ $labels.instance }} may hold the only copy of some writes"
-          description: The node stores these writes for replicas that are down or cut off. The writes are lost if this node's data directory is lost.
-          action: Restart the replicas that are down, and keep this node's data directory until they are back.
+          description: The node stores these writes for replicas that are down, cut off or unhealthy. The writes are lost if this node's data directory is lost.
+          action: Run `kvstore status` to see which replicas are missing and why. Keep this node's data directory until they are back.
 
       - alert: KvstoreChangesDropped
         expr: >-

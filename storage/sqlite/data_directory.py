@@ -11,10 +11,13 @@ import contextlib
 import errno
 import mmap
 import os
+import re
+import stat
 from itertools import count
 from pathlib import Path
 from struct import Struct
 
+from kvstore.storage.disk_usage import DiskUsage
 from kvstore.storage.engine import DataDirectoryLocked
 from kvstore.storage.fsync import sync_directory, sync_parent_directories
 from kvstore.storage.sqlite.log_inspection import find_log_corruption, log_bytes
@@ -36,6 +39,8 @@ cluster.
 
 STATE_FILE_NAMES = (DATABASE_NAME, LOG_NAME, LOG_INDEX_NAME, LOG_TRUNCATED_MARKER, CORRUPT_MARKER)
 """The files that hold a node's state. A data directory without them is treated as new."""
+_SET_ASIDE_NAME = re.compile(rf"(({'|'.join(map(re.escape, STATE_FILE_NAMES))})\.)?damaged-\d+|{RESERVE_NAME}\.damaged")
+"""Matches the names that corrupt files get from `set_aside`, and from the commands that `kvstore check` prints."""
 
 _PAGE_COUNTS = Struct("=II")
 _PAGE_COUNTS_OFFSET = 16
@@ -140,7 +145,7 @@ class DataDirectory:
             if self.corruption_reason is None:
                 with contextlib.suppress(OSError):  # The disk may be full.
                     self.mark_corrupt("an attempt to rename and replace the database was interrupted")
-            number = next(n for n in count(1) if not (self.path / f"{DATABASE_NAME}.damaged-{n}").exists())
+            number = next(n for n in count(1) if not any(self.path.glob(f"*.damaged-{n}")))
             for name in STATE_FILE_NAMES:
                 if (self.path / name).exists():
                     (self.path / name).rename(self.path / f"{name}.damaged-{number}")
@@ -190,6 +195,14 @@ class DataDirectory:
         disk = os.statvfs(self.path)
         return disk.f_bavail * disk.f_frsize, disk.f_blocks * disk.f_frsize
 
+    def disk_usage(self) -> DiskUsage:
+        """Measure the database and the files that were set aside. Files that cannot be read are left out."""
+        set_aside: dict[Path, int] = {}
+        with contextlib.suppress(OSError):
+            paths = (path for path in self.path.absolute().iterdir() if _SET_ASIDE_NAME.fullmatch(path.name))
+            set_aside = {path: _size_of(path) for path in paths}
+        return DiskUsage(_size_of(self.database) + _size_of(self.log), set_aside)
+
     def trim_log_file(self) -> None:
         """Truncate the write-ahead log file after its last commit, for when another program's read blocks a checkpoint.
 
@@ -215,6 +228,15 @@ class DataDirectory:
         if self._lock is not None:
             os.close(self._lock)
             self._lock = None
+
+
+def _size_of(path: Path) -> int:
+    """Return the size of a file, or of the files in a directory. A link to another disk counts as nearly empty."""
+    try:
+        status = path.lstat()
+        return sum(map(_size_of, path.iterdir())) if stat.S_ISDIR(status.st_mode) else status.st_size
+    except OSError:
+        return 0
 
 
 def _make_private(path: Path) -> None:

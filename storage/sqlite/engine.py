@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import TypeVar
 
 from kvstore.storage.ballot import NONE
+from kvstore.storage.disk_usage import DiskUsage
 from kvstore.storage.engine import (
     LOG_TRUNCATED_METADATA,
     OUTBOX_METADATA,
@@ -380,6 +381,9 @@ class SqliteEngine:
     def free_bytes(self) -> tuple[int, int]:
         """Return the available and the total bytes of the disk that holds the data directory."""
         return self._directory.free_bytes()
+
+    def disk_usage(self) -> DiskUsage:
+        return self._directory.disk_usage()
 
     def log_bytes(self) -> int:
         """Return the number of bytes in use in the write-ahead log."""

@@ -256,8 +256,8 @@ def repair_rows(connection: sqlite3.Connection, rowids: Sequence[int], count_com
         connection.rollback()
         raise RepairFailed(
             f"Repair failed: corrupt records cannot be removed ({error}). Nothing was changed. Other corrupt rows may "
-            "be blocking the repair. If the next scrub finds none, move this data directory away and start with an "
-            "empty one."
+            "be blocking the repair. If the next scrub finds none, move this data directory to another disk and start "
+            "with an empty one."
         ) from error
     connection.execute("COMMIT")
     return bool(corrupt)

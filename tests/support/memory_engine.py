@@ -14,6 +14,7 @@ from dataclasses import dataclass, field
 from types import MappingProxyType
 
 from kvstore.storage.ballot import NONE
+from kvstore.storage.disk_usage import DiskUsage
 from kvstore.storage.engine import (
     LOG_TRUNCATED_METADATA,
     OUTBOX_METADATA,
@@ -371,6 +372,10 @@ class MemoryEngine:
 
     def free_bytes(self) -> tuple[int, int]:
         return self.directory.bytes_free, self.directory.bytes_total
+
+    def disk_usage(self) -> DiskUsage:
+        """Report that the database takes all the used space."""
+        return DiskUsage(self.directory.bytes_total - self.directory.bytes_free)
 
     def log_bytes(self) -> int:
         """Return 0, because there is no write-ahead log."""

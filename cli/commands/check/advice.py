@@ -14,9 +14,11 @@ from typing import Literal, NamedTuple
 from kvstore.api.addresses import without_user
 from kvstore.cli.commands.check.diagnosis import Diagnosis
 from kvstore.cli.commands.check.other_replicas import OtherReplicas
+from kvstore.cluster.monitors.disk import RESUME_FACTOR, reserve_for
 from kvstore.cluster.recovery import quarantine, scrubber
+from kvstore.storage.disk_usage import mebibytes
 from kvstore.storage.sqlite.checking.findings import StoragePart
-from kvstore.storage.sqlite.data_directory import RESERVE_NAME, STATE_FILE_NAMES
+from kvstore.storage.sqlite.data_directory import RESERVE_NAME, STATE_FILE_NAMES, DataDirectory
 
 IN_PLACE_REPAIRS_MAX = 100
 """The most corrupt keys for which `kvstore check` advises letting the node repair them one by one.
@@ -159,6 +161,18 @@ def _move_files_steps(data_dir: Path) -> Iterator[RemedyStep]:
         command = f"(cd {shlex.quote(str(data_dir.absolute()))} && mkdir {target} && mv {names} {target}/)"
         yield RemedyStep(
             "Move the corrupt files away, and keep them until you are sure that no data is missing:", command
+        )
+    directory = DataDirectory(data_dir)
+    usage = directory.disk_usage()
+    free_bytes, total_bytes = directory.free_bytes()
+    needed_bytes = usage.database_bytes + RESUME_FACTOR * reserve_for(total_bytes)
+    if names and free_bytes < needed_bytes:
+        paths = shlex.join(map(str, [data_dir.absolute() / target, *sorted(usage.set_aside)]))
+        yield RemedyStep(
+            f"Make room: the disk has {mebibytes(free_bytes)} free, and the new database needs about "
+            f"{mebibytes(needed_bytes)}. The corrupt files take "
+            f"{mebibytes(usage.database_bytes + usage.set_aside_bytes)}, so move them to a directory on another disk "
+            f"with `mv {paths} DIRECTORY`, or enlarge this disk."
         )
 
 

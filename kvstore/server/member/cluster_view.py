@@ -144,6 +144,10 @@ class ClusterView:
             for node_id in self.topology.by_node_id
         )
 
+    def describe_unhealthy(self) -> str:
+        """Say why members cannot accept writes. Return "" unless a member is up but unhealthy."""
+        return self._cluster.services.describe_unhealthy(self.topology.by_node_id)
+
     def _member_view(self, node_id: int) -> MemberView:
         member = self.topology.by_node_id[node_id]
         identity = (
@@ -182,7 +186,7 @@ class ClusterView:
         """Return the reasons why this node is unhealthy. If there are any, also include why its peers reject it."""
         if (not_serving := self._not_serving_reason()) is not None:
             return [not_serving]
-        reasons = list(self._cluster.health.reasons)
+        reasons = list(dict.fromkeys(self._cluster.health.reasons))
         if reasons:
             rejections = self._transport.rejections()
             reasons += [f"rejected by {', '.join(names)}: {reason}" for reason, names in rejections.items()]
@@ -257,5 +261,11 @@ class ClusterView:
         if not missing and self._cluster.first_balance.is_pending:
             reasons.append("the new cluster is arranging its replicas in groups")
         if not self._cluster.is_majority_visible():
-            reasons.append("quorum unavailable: this node cannot reach a majority of the replicas of any partition")
+            reasons.append(self._no_majority_reason())
         return reasons
+
+    def _no_majority_reason(self) -> str:
+        if not self._cluster.is_majority_reachable():
+            return "quorum unavailable: this node cannot reach a majority of the replicas of any partition"
+        causes = self.describe_unhealthy()
+        return f"too few healthy replicas: a majority is reachable, but cannot accept writes ({causes})"

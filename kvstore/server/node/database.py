@@ -13,12 +13,21 @@ from kvstore.cluster.recovery.quarantine import mark_database_corrupt
 from kvstore.cluster.recovery.startup_check import RECOVERY
 from kvstore.server.config.node_config import NodeConfig
 from kvstore.server.stats.disk_timing import CommitTimer, TimedEngine
-from kvstore.storage.engine import CommitFailed, CommitHitCorruption, DataDirectoryCorrupt, StorageBatch
+from kvstore.storage.engine import (
+    CommitFailed,
+    CommitHitCorruption,
+    DataDirectoryCorrupt,
+    DataDirectoryUnusable,
+    StorageBatch,
+    StorageError,
+)
 from kvstore.storage.group_commit import GroupCommit
 from kvstore.storage.sqlite.engine import SqliteEngine
 
 EXIT_FAILED = 1
 """The exit code of a node that cannot start, or that stops because a commit failed."""
+STARTUP_BYTES = 1 << 20
+"""A new database and its log fit into this much disk space. With less, a full disk explains a failure to open them."""
 log = structlog.get_logger()
 
 
@@ -45,13 +54,27 @@ class NodeDatabase:
         Raises StorageError if the data directory cannot be used.
         """
         try:
+            await self._open_or_replace()
+        except (StorageError, OSError) as error:
+            usage = self.engine.disk_usage()
+            if usage.set_aside and self.engine.free_bytes()[0] < STARTUP_BYTES:
+                raise DataDirectoryUnusable(
+                    f"Disk full: there is no space to open the database. {usage.describe_set_aside()}. Then start the "
+                    f"node again. The error was: {error}"
+                ) from error
+            raise
+        if (usage := self.engine.disk_usage()).set_aside:
+            log.warning("the data directory holds corrupt files that were set aside", advice=usage.describe_set_aside())
+        if (reason := self.engine.legacy_indexes_reason) is not None:
+            log.warning("cannot upgrade the database's indexes; writes are slower until a restart can", reason=reason)
+
+    async def _open_or_replace(self) -> None:
+        try:
             await self.engine.open()
         except DataDirectoryCorrupt as corruption:
             if not self._has_other_replicas:
                 raise
             await self._replace_corrupt_database(corruption)
-        if (reason := self.engine.legacy_indexes_reason) is not None:
-            log.warning("cannot upgrade the database's indexes; writes are slower until a restart can", reason=reason)
 
     async def close(self) -> None:
         """Commit the queued writes and close the database. This is safe to call after `open` has failed."""

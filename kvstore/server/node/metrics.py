@@ -133,6 +133,11 @@ def kvstore_disk_full(node: NodeParts) -> float:
     return int(node.cluster.disk_monitor.is_read_only)
 
 
+@gauge("The size of the corrupt files that were set aside in the data directory, which only an operator removes.")
+def kvstore_set_aside_bytes(node: NodeParts) -> float:
+    return node.cluster.disk_monitor.usage.set_aside_bytes
+
+
 # -- undelivered weak writes -------------------------------------------------------------------------------------------
 
 
@@ -315,7 +320,7 @@ def kvstore_tombstones_purged(node: NodeParts) -> float:
 # -- readiness and peers -----------------------------------------------------------------------------------------------
 
 
-@gauge("1 if this node is ready, which means that it is healthy and can reach a majority, otherwise 0.")
+@gauge("1 if this node is ready, which means that it and a majority are healthy and connected, otherwise 0.")
 def kvstore_ready(node: NodeParts) -> float:
     return int(not node.view.not_ready_reasons())
 

@@ -48,8 +48,8 @@ def verify_after_log_truncation(connection: sqlite3.Connection, truncation_reaso
         result = str(error)
     raise DataDirectoryCorrupt(
         f"Corrupt database: {truncation_reason}. The rest of the log is inconsistent with the database ({result}). "
-        "Move this data directory away and start with an empty one; the node then recovers its data from the other "
-        "nodes."
+        "Move this data directory to another disk and start with an empty one; the node then recovers its data from "
+        "the other nodes."
     )
 
 

@@ -204,3 +204,16 @@ def test_writes_acknowledged_with_a_wrong_clock_stay_readable_and_can_be_overwri
         for client in clients.values():
             client.close()
         cluster.close()
+
+
+@pytest.mark.extended
+def test_wrong_clocks_are_not_reported_as_a_lost_quorum(cluster3: SkewedCluster, clients: dict[str, Client]) -> None:
+    wait_all_healthy(clients)
+    cluster3.set_clock_offset("n2", 60_000)
+    cluster3.set_clock_offset("n3", -60_000)
+    wait_until(lambda: "n3: wrong clock" in unready_reasons(clients["n1"]), "n1 to name the wrong clocks")
+    assert "cannot reach" not in unready_reasons(clients["n1"])
+    assert "wrong clock" in clients["n1"].put("key", b"x", timeout="1s").json()["detail"]
+    for name in ("n2", "n3"):
+        cluster3.set_clock_offset(name, 0)
+    wait_all_healthy(clients)

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import errno
 import os
+import re
 import resource
+import shlex
 import signal
 import subprocess
 from collections.abc import Iterator
@@ -232,6 +234,54 @@ def test_disk_that_fills_up_during_a_commit_loses_no_acknowledged_write(
         for client in clients.values():
             check_strong(client, history)
         wait_replicas_equal(clients["n2"], history.key)
+
+
+def removal_command(message: str) -> list[str]:
+    found = re.search(r"`(rm .*?)`", message)
+    assert found, message
+    return shlex.split(found[1])
+
+
+@pytest.mark.extended
+def test_recovery_without_room_names_the_corrupt_files_and_continues_when_they_are_removed(
+    cluster: SmallDiskCluster, clients: dict[str, Client]
+) -> None:
+    n1, n2 = clients["n1"], clients["n2"]
+    value = os.urandom(256 << 10)
+    for number in range(32):
+        until_ok(lambda number=number: n2.put(f"large/{number}", value, w=3, timeout=TIMEOUT))
+    assert cluster.terminate("n1") == 0
+    with (cluster.data("n1") / "kvstore.db").open("r+b") as database:
+        database.write(bytes(4096))
+    cluster.fill(leave=5 << 20)
+    steps = Cli([cluster.url("n2")])("check", str(cluster.data("n1")), "--output", "json").json()["steps"]
+    assert any(f"`mv {cluster.data('n1')}/damaged-1 DIRECTORY`" in step["do"] for step in steps)
+    cluster.spawn("n1")
+    wait_until(lambda: is_up(n1) and "Disk full" in unready_reasons(n1), "n1 to run out of space")
+    reasons = unready_reasons(n1)
+    assert "Delete keys" not in reasons
+    assert metric(n1, "kvstore_set_aside_bytes") > 32 * len(value)
+    subprocess.run(removal_command(reasons), check=True)
+    wait_until(lambda: not unready_reasons(n1), "n1 to recover")
+    wait_until(lambda: metric(n1, "kvstore_set_aside_bytes") == 0, "n1 to notice that the files are gone")
+    assert until_ok(lambda: n1.get("large/0", r=3, timeout=TIMEOUT)).body == value
+
+
+@pytest.mark.extended
+def test_node_without_room_for_a_new_database_names_the_corrupt_files(cluster: SmallDiskCluster) -> None:
+    assert cluster.terminate("n1") == 0
+    with (cluster.data("n1") / "kvstore.db").open("r+b") as database:
+        database.write(bytes(4096))
+    (cluster.data("n1") / "reserve").rename(cluster.data("n1") / "reserve.damaged")
+    cluster.fill(leave=0)
+    cluster.spawn("n1")
+    assert cluster.exit_code("n1") == EXIT_FAILED
+    last = cluster.log("n1").splitlines()[-1]
+    assert "cannot start: Disk full" in last
+    subprocess.run(removal_command(last), check=True)
+    assert not list(cluster.data("n1").glob("*damaged*"))
+    cluster.free_space()
+    cluster.restart("n1")
 
 
 # -- I/O errors ----------------------------------------------------------------------------------------------

@@ -37,6 +37,7 @@ SERIES = {
     "kvstore_stalled_seconds_total{}": ("0+1", "0+30", "ProcessStarved"),
     "kvstore_disk_full{}": ("0+0", "1+0", "DiskFills"),
     "kvstore_disk_free_bytes{}": ("5e10-1e6", "5e10-1e8", "DiskFillsSoon"),
+    "kvstore_set_aside_bytes{}": ("1e6 1e6 0+0", "1e6+0", "CorruptFilesKept"),
     "kvstore_clock_refused{}": ("0+0", "1+0", "ClockIsOff"),
     "kvstore_quarantined_records{}": ("1 1 0+0", "1+0", "DataMissing"),
     "kvstore_partitions_differing{}": ("1 1 0+0", "1+0", "ReplicasDiffer"),

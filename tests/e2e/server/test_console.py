@@ -462,6 +462,24 @@ def test_only_administrators_see_requests_and_rejections_by_token(page: Page, cl
     expect(cells).to_have_text(["noisy", "2/s", re.compile(r"^[1-9]"), re.compile(r"^[1-9]")])
 
 
+def test_unhealthy_majority_is_not_shown_as_a_lost_quorum(page: Page) -> None:
+    def describe(state: str, unfit: list[str]) -> str:
+        members = [{"name": "n1", "state": "self", "unfit": []}]
+        members += [{"name": name, "state": state, "unfit": unfit} for name in ("n2", "n3")]
+        script = """async (members) => {
+            const { text } = await (await import('/ui/availability.js')).availability({ members, node: 'n1' });
+            return (await import('/ui/dom.js')).p(text).textContent;
+        }"""
+        return page.evaluate(script, members)
+
+    sign_in(page)
+    expect(page.get_by_text("may fail")).to_be_visible()  # The end of a sign-in cancels the requests in progress.
+    full = describe("alive", ["read-only: its disk is full"])
+    assert "n2 is up but unhealthy: read-only: its disk is full" in full
+    assert "quorum" not in full
+    assert "have no quorum" in describe("down", [])
+
+
 def test_failure_tolerance_follows_the_placement_of_partitions(page: Page) -> None:
     def assess(available: str, *partitions: str) -> list[Any]:
         """Assess partitions that are written as one letter for each replica, with `>` before the future replicas."""

@@ -47,7 +47,7 @@ HOW_TO_AUTHENTICATE = (
     "Send `Authorization: Bearer TOKEN`, or use Basic authentication with the token as the password. "
     "Create a token with `kvstore token create`."
 )
-TOKENS_UNCONFIRMED = "this node cannot verify tokens, because it cannot reach a majority of the nodes that store them"
+TOKENS_UNCONFIRMED = "this node cannot verify tokens, because too few of the nodes that store them are up and healthy"
 CREATE_OFFLINE = "A token that is created with `--offline` keeps working for weak and eventual requests."
 OFFLINE_TIME_OVER = "The `--offline` time of this token has passed since the node last read the tokens."
 OFFLINE_IS_WEAK_ONLY = "Until then, this `--offline` token works here only for weak and eventual requests."
@@ -310,7 +310,7 @@ class AccessControl:
         return Problem(
             "quorum-unavailable",
             f"Quorum unavailable: {TOKENS_UNCONFIRMED}. Nothing was done. "
-            f"Try a node that reaches a majority, or wait until this one does. {advice}",
+            f"Try another node, or wait until this one is ready. {advice}",
         )
 
     def _invalid_token(self, context: AuthContext, metric_reason: str, explanation: str) -> InvalidToken:

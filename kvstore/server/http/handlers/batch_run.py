@@ -52,7 +52,13 @@ from kvstore.server.http.parsing.parameters import QueryParams
 from kvstore.server.http.pipeline.context import RequestContext
 from kvstore.server.http.pipeline.service import HttpService
 from kvstore.server.http.responses.failures import failure_problem, key_problem
-from kvstore.server.http.responses.problems import Problem, ProblemField, overloaded, problem_document
+from kvstore.server.http.responses.problems import (
+    Problem,
+    ProblemField,
+    adjust_for_unhealthy_members,
+    overloaded,
+    problem_document,
+)
 from kvstore.storage.ballot import version_text
 
 RESPONSE_BYTES_MAX = BATCH_BYTES_MAX
@@ -408,6 +414,7 @@ class BatchRun:
             is_read = isinstance(request, ReadRequest)
             problem = error if isinstance(error, Problem) else self._internal_error(request, error, is_read)
             error.__traceback__ = None  # avoids a reference cycle that would keep all results in memory
+            problem = adjust_for_unhealthy_members(problem, self._service.view)
             default_outcome: Outcome = "none" if is_read else "not-applied"
             return {"key": request.key.decode(), **problem_document(problem, default_outcome, self._request_id)}
 

@@ -114,7 +114,7 @@ def _snapshot_errors() -> Iterator[None]:
     except TooFewReplicas as error:
         detail = (
             f"Quorum unavailable: a snapshot needs a majority of every key's replicas ({error}). "
-            "Retry when those nodes are back."
+            "Retry when those nodes are up and healthy."
         )
         raise Problem("quorum-unavailable", detail) from None
 
@@ -153,7 +153,7 @@ async def accept_partial(context: RequestContext) -> Response:
         return json_response({"accepted": await context.service.cluster.for_snapshots().restorer.accept_partial()})
     except (TooFewReplicas, NotChanged):
         raise Problem(
-            "quorum-unavailable", "Quorum unavailable: too few members are up. Nothing was changed."
+            "quorum-unavailable", "Quorum unavailable: too few members are up and healthy. Nothing was changed."
         ) from None
     except RegisterError:
         detail = "Timeout: too few members replied in time. The restore may have been ended. It is safe to retry."

@@ -9,7 +9,12 @@ from kvstore.api.paths import BATCH, LISTING, TOKENS
 from kvstore.cluster.model.keys import escape_key
 from kvstore.server.auth.tokens import redact_secrets
 from kvstore.server.http.request_types import AnyRequest
-from kvstore.server.http.responses.problems import Problem, adjust_for_membership_change, problem_response
+from kvstore.server.http.responses.problems import (
+    Problem,
+    adjust_for_membership_change,
+    adjust_for_unhealthy_members,
+    problem_response,
+)
 from kvstore.server.http.responses.receipts import rejection_receipt
 from kvstore.server.http.responses.response import Response
 from kvstore.server.member.cluster_view import ClusterView
@@ -28,7 +33,7 @@ def render_problem(
     problem: Problem, view: ClusterView, method: str, path: str, request_id: str, level: str = ""
 ) -> Response:
     """Convert an error to an HTTP response, and add a KV-Receipt header if the request's path always gets one."""
-    problem = adjust_for_membership_change(problem, view)
+    problem = adjust_for_membership_change(adjust_for_unhealthy_members(problem, view), view)
     if not problem.receipt_header and path.startswith(PATHS_WITH_RECEIPT):
         problem.receipt_header = rejection_receipt(view, level)
     return problem_response(problem, method, request_id)

@@ -102,16 +102,18 @@ def register_errors(verb: str, unknown_advice: str = READ_BEFORE_RETRY) -> Itera
 
 def _unavailable_problem(outcome: requests.ReplicasUnavailable, verb: str, no_change: Outcome) -> Problem:
     needed, got, reason = outcome.needed, outcome.got, outcome.reason
+    replicas = f"{got} of {_required_replicas(needed)}"
     if reason:
         detail = f"this node cannot serve the request now ({reason}). Nothing was {verb}. Try another node."
     else:
         detail = (
-            f"{got} of {_required_replicas(needed)} could be reached in time. Nothing was {verb}. "
+            f"{replicas} could be reached in time. Nothing was {verb}. "
             "Try another node, or wait until more nodes are up."
         )
     problem = Problem("quorum-unavailable", f"Quorum unavailable: {detail}", outcome=no_change, needed=needed, got=got)
     if not reason:
         problem.if_overloaded = overloaded(f"Overloaded: {TOO_BUSY}. Nothing was {verb}. Try again later.")
+        problem.detail_if_unhealthy = f"Quorum unavailable: {replicas} could serve the request. Nothing was {verb}."
     return problem
 
 

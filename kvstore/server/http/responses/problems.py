@@ -63,6 +63,8 @@ class Problem(KvstoreError):
         """The value of the KV-Receipt header of the response. It is empty if no replica was contacted."""
         self.if_overloaded: Problem | None = None
         """The error to report instead if no member is down, so that the replicas were only too slow."""
+        self.detail_if_unhealthy = ""
+        """The message to use instead if members are up but unhealthy. It is empty if `detail` fits that case too."""
 
     @classmethod
     def from_error(cls, error: KvstoreError) -> Problem:
@@ -82,6 +84,14 @@ def adjust_for_membership_change(problem: Problem, view: ClusterView) -> Problem
             " Partitions are being rebalanced, so requests need both the old and the new replicas. See `kvstore "
             "cluster progress`, and run `kvstore cluster abort` if the nodes that it waits for do not come back."
         )
+    return problem
+
+
+def adjust_for_unhealthy_members(problem: Problem, view: ClusterView) -> Problem:
+    """Name the members that are up but unhealthy in an error about too few replicas, so that they do not seem down."""
+    if problem.code in ("quorum-unavailable", "timeout", "outcome-unknown") and (causes := view.describe_unhealthy()):
+        detail = problem.detail_if_unhealthy or problem.detail
+        problem.detail = f"{detail} Some members are up but unhealthy ({causes}). See `kvstore status`."
     return problem
 
 
@@ -139,6 +149,7 @@ def warn_of_earlier_attempt(error: KvstoreError, *, is_unknown: bool = True) -> 
     """
     problem = Problem.from_error(error)
     problem.if_overloaded = None  # Its message would lack the warning.
+    problem.detail_if_unhealthy = ""
     problem.detail += " An earlier attempt of this request may have been applied."
     if is_unknown:
         problem.explicit_outcome = "unknown"

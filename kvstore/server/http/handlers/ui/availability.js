@@ -6,8 +6,10 @@ import { count, number } from "./format.js";
 
 const NAMES_MAX = 8;
 
+const isReachable = ({ state }) => state !== "down" && state !== "suspect";
+
 /** Return true if a member cannot take part in a strong write, because it is unreachable or unhealthy. */
-const isUnavailable = ({ state, unfit }) => state === "down" || state === "suspect" || unfit.length > 0;
+const isUnavailable = (member) => !isReachable(member) || member.unfit.length > 0;
 
 /**
  * Compare the partitions of /v1/cluster/homes with the names of the available nodes.
@@ -34,7 +36,7 @@ export async function availability({ members, node, restore_unfinished: isRestor
   if (isRestoring) return { tone: "bad", text: p("The cluster serves no keys, because a restore is unfinished.") };
   const available = new Set(members.filter((member) => !isUnavailable(member)).map(({ name }) => name));
   const { spare, critical, withoutQuorum } = assess(partitions, available);
-  if (withoutQuorum) return { tone: "bad", text: outage(withoutQuorum, partitions.length, node) };
+  if (withoutQuorum) return { tone: "bad", text: outage(withoutQuorum, partitions, members, node) };
   const isDegraded = available.size < members.length;
   const nodes = (amount) => count(amount, isDegraded ? "more node" : "node");
   const names = critical.length > NAMES_MAX ? `${critical.length} of the nodes` : critical.join(", ");
@@ -45,14 +47,21 @@ export async function availability({ members, node, restore_unfinished: isRestor
   return { tone: isDegraded ? "warn" : "good", text: p(verdict, tolerance) };
 }
 
-function outage(lost, total, node) {
+function outage(lost, partitions, members, node) {
+  const total = partitions.length;
   const keys = lost === total ? "all keys" : `about ${number((100 * lost) / total)}% of the keys`;
+  const reachable = members.filter(isReachable);
+  const isCutOff = assess(partitions, new Set(reachable.map(({ name }) => name))).withoutQuorum > 0;
+  const problem = isCutOff ? "no quorum" : "too few healthy replicas, although a majority is reachable";
+  const unhealthy = reachable.filter(({ unfit }) => unfit.length).slice(0, NAMES_MAX);
   return [
-    p(h("b", {}, `Strong writes fail for ${keys}.`), ` ${lost} of ${count(total, "partition")} have no quorum.`),
-    note(
-      "Strong reads also need a majority of a key's replicas, but weak requests need only one. ",
-      `This is the view from ${node}. If the network is split, other nodes may still have a quorum.`,
-    ),
+    p(h("b", {}, `Strong writes fail for ${keys}.`), ` ${lost} of ${count(total, "partition")} have ${problem}.`),
+    ...unhealthy.map(({ name, unfit }) => p(`${name} is up but unhealthy: ${unfit.join("; ")}.`)),
+    isCutOff &&
+      note(
+        "Strong reads also need a majority of a key's replicas, but weak requests need only one. ",
+        `This is the view from ${node}. If the network is split, other nodes may still have a quorum.`,
+      ),
   ];
 }
 

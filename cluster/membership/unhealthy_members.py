@@ -1,0 +1,37 @@
+"""Tells members that are up but reject writes from members that cannot be reached, because the remedies differ."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Collection, Iterable
+
+from kvstore.cluster.membership.health import WRITE_BLOCKING_FLAGS, HealthFlag
+
+NAMES_MAX = 5
+"""The most members that a message names for one cause, so that errors stay short in a large cluster."""
+_CAUSES = {
+    HealthFlag.READ_ONLY: "full disk",
+    HealthFlag.RECOVERING: "recovering lost data",
+    HealthFlag.BAD_CLOCK: "wrong clock",
+    HealthFlag.UNVERIFIED: "just started",
+    HealthFlag.STUCK: "locked database",
+    HealthFlag.LEAVING: "stopping",
+}
+
+
+def describe_unhealthy(up: Iterable[tuple[str, HealthFlag]], down: Collection[str]) -> str:
+    """Return a text such as "n1, n2: full disk; n3: unreachable", or "" if all members that are up accept writes."""
+    names_by_cause: defaultdict[str, list[str]] = defaultdict(list)
+    for name, flags in up:
+        # A completely full disk sets STUCK too.
+        shown = flags & ~HealthFlag.STUCK if flags & HealthFlag.READ_ONLY else flags
+        for flag in shown & WRITE_BLOCKING_FLAGS:
+            names_by_cause[_CAUSES.get(flag, "unhealthy")].append(name)
+    if names_by_cause and down:
+        names_by_cause["unreachable"] = list(down)
+    return "; ".join(f"{_list(names)}: {cause}" for cause, names in names_by_cause.items())
+
+
+def _list(names: list[str]) -> str:
+    more = f" and {len(names) - NAMES_MAX} more" if len(names) > NAMES_MAX else ""
+    return ", ".join(sorted(names)[:NAMES_MAX]) + more
