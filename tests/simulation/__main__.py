@@ -1,13 +1,17 @@
-"""Replays one seed and prints every event of the run: `python -m tests.simulation SEED`."""
+"""Replays one seed and prints every event of the run: `python -m tests.simulation SEED [--liveness]`."""
 
 from __future__ import annotations
 
-import sys
+import argparse
 
+from tests.simulation.liveness.shapes import draw_liveness_options
 from tests.simulation.options import draw_options
 from tests.simulation.runner import run_seed
 
-seed = int(sys.argv[1])
-print(f"seed {seed}: {draw_options(seed).describe()}")
-report = run_seed(seed, verbose=True)
-print(report)
+parser = argparse.ArgumentParser(prog="python -m tests.simulation", description=__doc__)
+parser.add_argument("seed", type=int)
+parser.add_argument("--liveness", action="store_true", help="require progress beside a lasting fault")
+arguments = parser.parse_args()
+options = (draw_liveness_options if arguments.liveness else draw_options)(arguments.seed)
+print(f"seed {arguments.seed}: {options.describe()}")
+print(run_seed(arguments.seed, options, verbose=True))

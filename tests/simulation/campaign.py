@@ -1,4 +1,4 @@
-"""Runs many seeds: `python -m tests.simulation.campaign --seeds 10000 [--jobs 2] [--first 0]`.
+"""Runs many seeds: `python -m tests.simulation.campaign --seeds 10000 [--jobs 2] [--first 0] [--liveness]`.
 
 The command shows a progress bar, and prints a table at the end. Each failing seed is printed with its violation and the
 command that replays it. The exit code is 9 if any seed failed, as for `kvstore verify`.
@@ -10,18 +10,22 @@ import argparse
 import sys
 import traceback
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from multiprocessing import get_context
 from time import perf_counter
 
 from tests.simulation.history import Violation
-from tests.simulation.options import draw_options
+from tests.simulation.liveness.probes import NoProgress
+from tests.simulation.liveness.shapes import SHAPES, draw_liveness_options
+from tests.simulation.options import SimulationOptions, draw_options
 from tests.simulation.runner import SeedReport, run_seed
 
 VIOLATION_EXIT_CODE = 9
 BAR_WIDTH = 30
 SHOWN_MAX = 20
+DrawOptions = Callable[[int], SimulationOptions]
 
 
 @dataclass
@@ -31,16 +35,21 @@ class SeedResult:
     seed: int
     report: SeedReport | None
     failure: str = ""
+    group: str = ""
+    """The shape and the failed operation of a liveness run."""
 
 
-def try_seed(seed: int) -> SeedResult:
+def try_seed(seed: int, draw: DrawOptions = draw_options) -> SeedResult:
     """Run one seed, and return any exception as a failure."""
+    options = draw(seed)
     try:
-        return SeedResult(seed, run_seed(seed))
+        return SeedResult(seed, run_seed(seed, options))
     except Violation as violation:
-        return SeedResult(seed, None, f"{violation}\n" + "\n".join(violation.__notes__))
+        failure = f"{violation}\n" + "\n".join(violation.__notes__)
+        operation = violation.operation if isinstance(violation, NoProgress) else "another violation"
     except Exception as error:
-        return SeedResult(seed, None, f"The simulator failed: {error!r}\n{traceback.format_exc()}")
+        failure, operation = f"The simulator failed: {error!r}\n{traceback.format_exc()}", "the simulator failed"
+    return SeedResult(seed, None, failure, options.liveness_shape and f"{options.liveness_shape}, {operation}")
 
 
 @dataclass
@@ -72,7 +81,7 @@ class Totals:
         self.healed_s = max(self.healed_s, report.healed_s)
         self.outcomes.update(report.outcomes)
         self.event_counts.update(report.event_counts)
-        self.with_feature.update(features(result.seed))
+        self.with_feature.update(features(report.options))
 
     def table(self) -> str:
         """Return the statistics as a Markdown table."""
@@ -81,6 +90,7 @@ class Totals:
             ("violated", f"{len(self.failures):,}"),
             ("simulated time", f"{self.simulated_s / 3600:,.1f} h"),
             ("simulated seconds per second of one core", f"{self.simulated_s / max(self.cpu_s, 0.001):,.0f}"),
+            ("processor time of a seed that passes", f"{self.cpu_s / max(self.seeds - len(self.failures), 1):.2f} s"),
             ("operations", f"{self.operations:,}"),
             ("  of which " + ", ".join(f"{name} {count:,}" for name, count in sorted(self.outcomes.items())), ""),
             ("frames delivered", f"{self.frames:,}"),
@@ -91,10 +101,10 @@ class Totals:
         return "\n".join(["| | |", "|---|---|", *(f"| {name.strip()} | {value} |" for name, value in rows)])
 
 
-def features(seed: int) -> list[str]:
+def features(options: SimulationOptions) -> list[str]:
     """Return the names of the optional features that the seed's options turn on."""
-    options = draw_options(seed)
     features_on = {
+        f"the shape {options.liveness_shape!r}": options.liveness_shape,
         "five nodes": options.nodes == 5,
         "membership changes": options.operators,
         "two operators at once": options.operators > 1,
@@ -116,17 +126,17 @@ def features(seed: int) -> list[str]:
     return [name for name, is_on in features_on.items() if is_on]
 
 
-def run_seeds(seeds: range, jobs: int) -> Iterator[SeedResult]:
+def run_seeds(seeds: Sequence[int], jobs: int, draw: DrawOptions = draw_options) -> Iterator[SeedResult]:
     """Run the seeds in `jobs` processes. The processes are replaced regularly, because some runs leak megabytes."""
     with get_context("spawn").Pool(jobs, maxtasksperchild=25) as pool:
-        yield from pool.imap_unordered(try_seed, seeds, chunksize=4)
+        yield from pool.imap_unordered(partial(try_seed, draw=draw), seeds, chunksize=4)
 
 
-def run_campaign(first: int, seeds: int, jobs: int) -> Totals:
+def run_campaign(numbers: Sequence[int], jobs: int, draw: DrawOptions) -> Totals:
     """Run the seeds with a progress bar on stderr, and return their totals."""
-    totals = Totals()
+    totals, seeds = Totals(), len(numbers)
     began_s = perf_counter()
-    for result in run_seeds(range(first, first + seeds), jobs):
+    for result in run_seeds(numbers, jobs, draw):
         totals.add(result)
         if result.failure:
             _clear_progress()
@@ -161,11 +171,18 @@ def main() -> int:
     parser.add_argument("--seeds", type=int, default=1_000, help="number of seeds (default: 1000)")
     parser.add_argument("--first", type=int, default=0, help="first seed (default: 0)")
     parser.add_argument("--jobs", type=int, default=1, help="number of parallel processes (default: 1)")
+    parser.add_argument("--liveness", action="store_true", help="require progress beside a lasting fault")
+    parser.add_argument("--shape", action="append", choices=SHAPES, help="run only the liveness seeds of this shape")
     arguments = parser.parse_args()
-    totals = run_campaign(arguments.first, arguments.seeds, arguments.jobs)
+    draw = draw_liveness_options if arguments.liveness or arguments.shape else draw_options
+    seeds = range(arguments.first, arguments.first + arguments.seeds)
+    chosen = [seed for seed in seeds if not arguments.shape or draw(seed).liveness_shape in arguments.shape]
+    totals = run_campaign(chosen, arguments.jobs, draw)
     print(totals.table())
     if totals.failures:
         print(f"\nFailing seeds: {', '.join(str(result.seed) for result in totals.failures)}")
+        for group in sorted({result.group for result in totals.failures if result.group}):
+            print(f"  {group}: {sorted(result.seed for result in totals.failures if result.group == group)}")
         return VIOLATION_EXIT_CODE
     return 0
 

@@ -1,8 +1,9 @@
 """Mutation tests that prove that the simulator can find bugs.
 
 Each mutant removes one rule from the product with a small patch, and has the options under which the resulting bug
-shows soonest. Seeds are tried in order until one reports a violation. `python -m tests.simulation.faults` runs all
-mutants, or only those named as arguments. The replacement functions are in mutant_patches.py.
+shows soonest. For a rule that only ensures progress, `draw_liveness_options(seed, shape)` gives such options. Seeds are
+tried in order until one reports a violation. `python -m tests.simulation.faults` runs all mutants, or only those named
+as arguments. The replacement functions are in mutant_patches.py.
 """
 
 from __future__ import annotations

@@ -8,11 +8,12 @@ directory, which may be intact, empty or an older copy.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Sequence
 from contextlib import suppress
 from copy import deepcopy
+from math import inf
 from random import Random
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 from kvstore.cluster.link.handshake import PROTOCOL_VERSION, HandshakeRejected, NodeIdentity
 from kvstore.cluster.link.local_node import LocalNode
@@ -69,11 +70,52 @@ class SimulatedClock:
         return self._began_s + self._loop.time() * self._rate
 
 
+class DiskFault(NamedTuple):
+    """A delay of every commit, and possibly of every read. It is infinite if the disk hangs."""
+
+    delay_s: float
+    includes_reads: bool
+    ended: asyncio.Future[None]
+
+    async def wait(self) -> None:
+        await asyncio.wait([self.ended], timeout=None if self.delay_s == inf else self.delay_s)
+
+
+def _delayed_by_faults(read: Callable[..., Any]) -> Callable[..., Any]:
+    async def delayed(disk: SimulatedDisk, *arguments: Any, **keywords: Any) -> Any:
+        result = await read(disk, *arguments, **keywords)
+        if (fault := disk.read_fault) is not None:
+            await fault.wait()
+        return result
+
+    return delayed
+
+
 class SimulatedDisk(MemoryEngine):
-    """An in-memory storage engine that reports each commit to its machine."""
+    """An in-memory storage engine that reports each commit to its machine, and suffers from its disk's fault."""
 
     machine: Machine | None = None
     """None for the disk of a clone, whose writes do not concern the cluster."""
+
+    load = _delayed_by_faults(MemoryEngine.load)
+    describe = _delayed_by_faults(MemoryEngine.describe)
+    scan = _delayed_by_faults(MemoryEngine.scan)
+    read_range = _delayed_by_faults(MemoryEngine.read_range)
+    displaced_writes = _delayed_by_faults(MemoryEngine.displaced_writes)
+    keys = _delayed_by_faults(MemoryEngine.keys)
+    large_keys = _delayed_by_faults(MemoryEngine.large_keys)
+    rows = _delayed_by_faults(MemoryEngine.rows)
+    estimate_size = _delayed_by_faults(MemoryEngine.estimate_size)
+    hints = _delayed_by_faults(MemoryEngine.hints)
+    scrub = _delayed_by_faults(MemoryEngine.scrub)
+
+    @property
+    def read_fault(self) -> DiskFault | None:
+        fault = self.machine.disk_fault if self.machine is not None else None
+        return fault if fault is not None and fault.includes_reads else None
+
+    def try_load(self, keys: Sequence[bytes]) -> Any:
+        return super().try_load(keys) if self.read_fault is None else None
 
     async def _commit(self, batch: StorageBatch, previous: asyncio.Task[None] | None) -> None:
         await super()._commit(batch, previous)
@@ -240,6 +282,7 @@ class Machine:
         """Increases whenever the data directory is replaced."""
         self.process: NodeProcess | None = None
         self.commit_s = options.commit_s
+        self.disk_fault: DiskFault | None = None
         self.external_context = Lifetime("the world", network.loop).context
         self.state_losses_s: list[float] = []
         """The times at which the node lost some or all of its stored state."""
@@ -252,6 +295,7 @@ class Machine:
         members = ",".join(f"{each.name}={each.peer}@{each.zone}".rstrip("@") for each in self.first_topology.members)
         flags = {"name": self.name, "cluster_name": CLUSTER_NAME, "data": self.name, "peer": peers[self.host]}
         flags |= {"http": f"{ADDRESS}:{FIRST_PORT - 1}", "partitions": str(self.first_topology.partitions)}
+        flags["replicas"] = str(self.options.replicas)
         return load_config(flags | ({"join": ",".join(peers)} if self.joins else {"members": members}), {})
 
     def new_directory(self) -> MemoryDirectory:
@@ -290,6 +334,19 @@ class Machine:
 
     async def _commit_delay(self) -> None:
         await asyncio.sleep(self.commit_s * (0.5 + self.random.random()))
+        if self.disk_fault is not None:
+            await self.disk_fault.wait()
+
+    def slow_down_disk(self, delay_s: float, *, includes_reads: bool) -> None:
+        """Delay the disk's operations until repair_disk() is called. This replaces any earlier delay."""
+        self.repair_disk()
+        self.disk_fault = DiskFault(delay_s, includes_reads, self.network.loop.create_future())
+
+    def repair_disk(self) -> None:
+        """End the disk's delay, and let the operations that are waiting finish."""
+        if self.disk_fault is not None:
+            self.disk_fault.ended.set_result(None)
+            self.disk_fault = None
 
     def note_commit(self, batch: StorageBatch) -> None:
         """Report that a storage transaction of the current process is durable."""

@@ -110,6 +110,8 @@ class SimulatedLink:
     is_cut: bool = False
     is_local: bool = False
     """True if both nodes are at the same site."""
+    distance_s: float = 0.0
+    """A delay that is not a fault, and therefore remains when the network is healed."""
     slow_s: float = 0.0
     """An extra delay for every frame, while the link is slow."""
     last_arrival_s: float = 0.0
@@ -225,7 +227,8 @@ class SimulatedNetwork:
         """Draw the delay of the next frame on the link."""
         conditions = self.conditions
         random = self.random.random
-        delay_s = (LOCAL_DELAY_S if link.is_local else conditions.delay_s) * (1.0 + random() / 2) + link.slow_s
+        least_s = (LOCAL_DELAY_S if link.is_local else conditions.delay_s) + link.distance_s
+        delay_s = least_s * (1.0 + random() / 2) + link.slow_s
         if conditions.tail and random() < conditions.tail:
             delay_s += random() * conditions.tail_s
         return delay_s

@@ -19,6 +19,7 @@ class SimulationOptions:
     """
 
     nodes: int = 3
+    replicas: int = 3
     sites: int = 0
     """The number of zones, to which the nodes belong in turn. Links within a zone have a delay of LOCAL_DELAY_S."""
     partitions: int = 4
@@ -64,6 +65,8 @@ class SimulationOptions:
     """Clients that increment and append at the weak level (see outbox_clients.py)."""
     partition_client: str = ""
     """With "progress" or "later write", the run has that client of partitions.py."""
+    liveness_shape: str = ""
+    """If set, the run is in the liveness mode, with this one of the shapes in liveness/shapes.py."""
     backups: float = 0.0
     """The share of a transaction client's steps that take a backup."""
     snapshot_listings: float = 0.0
@@ -87,6 +90,8 @@ class SimulationOptions:
     disconnects: float = 0.0
     duplication: float = 0.0
     reordering: bool = False
+    distance_s: float = 0.0
+    """In the liveness mode, the largest one-way delay that distance adds to a link."""
     network_splits_rate: float = 0.0
     """How often the network is partitioned."""
     slow_links_rate: float = 0.0

@@ -135,5 +135,6 @@ async def _no_http_peers(*_: object) -> list[Any]:
 
 def _reproduction_hint(seed: int, options: SimulationOptions, trace: Trace) -> str:
     """Return the seed's options, the command that replays it, and the hash of its trace."""
-    replay = f"to replay with all events: python -m tests.simulation {seed}"
+    mode = " --liveness" if options.liveness_shape else ""
+    replay = f"to replay with all events: python -m tests.simulation {seed}{mode}"
     return f"seed {seed}: {options.describe()}\n{replay}\ntrace {trace.digest}"

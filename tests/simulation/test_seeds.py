@@ -39,5 +39,5 @@ def test_seeds_of_the_suite_cover_every_option() -> None:
     drawn = [draw_options(seed) for seed in range(SEEDS)]
     default = SimulationOptions()
     for name in SimulationOptions.__dataclass_fields__:
-        if name not in ("value_bytes", "catches_up", "sites"):
+        if name not in ("value_bytes", "catches_up", "replicas", "sites", "liveness_shape", "distance_s"):
             assert any(getattr(options, name) != getattr(default, name) for options in drawn), name

@@ -41,6 +41,7 @@ from tests.simulation.epoch_history import EpochHistory
 from tests.simulation.fault_injector import FaultInjector
 from tests.simulation.history import OperationHistory, Violation
 from tests.simulation.history_clients import HistoryClient
+from tests.simulation.liveness.scenario import RUN_S_MAX, LivenessScenario
 from tests.simulation.lock_clients import LockClient, VoteClient
 from tests.simulation.loop import SimulationLoop, current_lifetime
 from tests.simulation.machine import CLUSTER_NAME, PLENTY_BYTES, Machine
@@ -94,7 +95,7 @@ class SimulatedWorld:
         random = Random(f"world of {self.seed}")
         addresses = {f"n{host}": (ADDRESS, FIRST_PORT + host) for host in range(options.nodes)}
         zones = {name: f"site{host % options.sites}" for host, name in enumerate(addresses) if options.sites}
-        first_topology = initial_topology(CLUSTER_NAME, addresses, zones, 3, options.partitions)
+        first_topology = initial_topology(CLUSTER_NAME, addresses, zones, options.replicas, options.partitions)
         self.epochs = EpochHistory(first_topology)
         conditions = LinkConditions(
             options.delay_s,
@@ -132,6 +133,9 @@ class SimulatedWorld:
         if options.partition_client:
             client = partitions.CLIENTS[options.partition_client](self, "partition", random.getrandbits(64))
             self.script = lambda _: client.run()
+        if options.liveness_shape:
+            scenario = LivenessScenario(self)
+            self.script = lambda _: scenario.run()
 
     @property
     def topology(self) -> Topology:
@@ -277,7 +281,7 @@ class SimulatedWorld:
         """Wait for all jobs and raise the first failure. The loop cancels the remaining jobs when it shuts down."""
         tasks = [asyncio.ensure_future(job) for job in jobs]
         waiting: set[asyncio.Future[None]] = set(tasks)
-        ends_s = self.load_ends_s + LIVENESS_S
+        ends_s = self.load_ends_s + LIVENESS_S + (RUN_S_MAX if self.options.liveness_shape else 0.0)
         while waiting:
             done, waiting = await asyncio.wait(
                 waiting, timeout=ends_s - self.loop.time(), return_when=asyncio.FIRST_EXCEPTION
@@ -306,6 +310,7 @@ class SimulatedWorld:
         for machine in self.machines:
             machine.clock.skew_ms = machine.base_skew_ms
             machine.commit_s = 0.0005
+            machine.repair_disk()
             machine.stays_dead = False
             machine.directory.bytes_free = PLENTY_BYTES
             if machine.process is None:

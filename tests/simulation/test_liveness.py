@@ -1,0 +1,50 @@
+"""Runs a few seeds of the liveness mode. `make campaign` runs many more."""
+
+from __future__ import annotations
+
+from unittest.mock import patch
+
+import pytest
+
+from kvstore.cluster.membership.health import PeerHealth
+from tests.simulation.liveness.probes import NoProgress
+from tests.simulation.liveness.shapes import DISTANT, EQUALLY_SLOW, RECOVERY, draw_liveness_options
+from tests.simulation.runner import run_seed
+from tests.support.tiers import quick_first
+
+PASSING = (
+    ("paused process", 22),
+    ("dead process", 23),
+    ("full disk", 20),
+    ("isolated node", 9),
+    ("some broken links", 11),
+    (RECOVERY, 13),
+    (EQUALLY_SLOW, 14),
+    (DISTANT, 15),
+)
+
+
+@pytest.mark.parametrize("case", quick_first(1, PASSING), ids=lambda case: case[0])
+def test_majority_serves(case) -> None:
+    shape, seed = case
+    report = run_seed(seed, draw_liveness_options(seed, shape))
+    assert report.outcomes["ok"] > 50
+
+
+def test_mode_notices_a_paused_node_that_stays_primary() -> None:
+    all_replicas = patch.object(PeerHealth, "writable", lambda self, node_ids, needs_space=True: list(node_ids))
+    with all_replicas, pytest.raises(NoProgress):
+        run_seed(22, draw_liveness_options(22, "paused process"))
+
+
+def test_control_notices_a_primary_that_moves() -> None:
+    options = draw_liveness_options(15, DISTANT)
+    last_replica = patch.object(PeerHealth, "primary_of", lambda self, node_ids: node_ids[-1])
+    with last_replica, pytest.raises(NoProgress, match="choice of the primary"):
+        run_seed(15, options)
+
+
+@pytest.mark.extended
+def test_seed_gives_the_same_trace_twice() -> None:
+    options = draw_liveness_options(24)
+    assert run_seed(24, options).digest == run_seed(24, options).digest
