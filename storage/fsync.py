@@ -7,6 +7,8 @@ import sys
 from contextlib import suppress
 from pathlib import Path
 
+from kvstore.storage.disk_faults import wait_for_disk
+
 
 def sync_directory(path: Path) -> None:
     """Fsync a directory, so that files created, renamed or removed in it stay so after a crash. Raises OSError."""
@@ -14,6 +16,7 @@ def sync_directory(path: Path) -> None:
         return
     descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
     try:
+        wait_for_disk()
         os.fsync(descriptor)
         if sys.platform == "darwin":  # On macOS, fsync leaves this and all earlier writes in the drive's cache
             import fcntl  # noqa: PLC0415 - Windows does not have it

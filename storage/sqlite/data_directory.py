@@ -17,6 +17,7 @@ from itertools import count
 from pathlib import Path
 from struct import Struct
 
+from kvstore.storage.disk_faults import wait_for_disk
 from kvstore.storage.disk_usage import DiskUsage
 from kvstore.storage.engine import DataDirectoryLocked
 from kvstore.storage.fsync import sync_directory, sync_parent_directories
@@ -128,6 +129,7 @@ class DataDirectory:
         descriptor = os.open(self.path / name, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, _PRIVATE_FILE)
         try:
             os.write(descriptor, text.encode())
+            wait_for_disk()
             os.fsync(descriptor)
         finally:
             os.close(descriptor)

@@ -12,6 +12,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Self
 
+from kvstore.storage.disk_faults import DiskControl
 from tests.support.forked import ForkedProcess
 from tests.support.ports import BLOCK, PortBlock
 from tests.support.readiness import unready_reason
@@ -69,7 +70,8 @@ class ClusterHarness:
     """A cluster of real node processes named n1, n2 and so on. Use it in a `with` block, or call start() and close().
 
     `flags` and `environment` apply to every node. `node_flags` and `node_environment` apply to single nodes, by node
-    name. A test may change all four before it restarts a node.
+    name. A test may change all four before it restarts a node. With `disk_faults`, `disks[name]` can make a
+    node's disk hang, slow or well again.
     """
 
     def __init__(
@@ -82,6 +84,7 @@ class ClusterHarness:
         flags: Sequence[str] = (),
         node_flags: Mapping[str, Sequence[str]] | None = None,
         environment: Mapping[str, str] | None = None,
+        disk_faults: bool = False,
     ) -> None:
         self.directory = directory
         self.names = [f"n{number}" for number in range(1, nodes + 1)]
@@ -92,6 +95,8 @@ class ClusterHarness:
         self.node_environment: dict[str, dict[str, str]] = {}
         self.tls: ssl.SSLContext | None = None
         """The TLS context for requests to the nodes, or None if the nodes serve plain HTTP."""
+        self.disks: dict[str, DiskControl] = {}
+        self._has_disk_faults = disk_faults
         self._replicas = replicas
         self._zones = dict(zip(self.names, zones, strict=True)) if zones else {}
         self._ports = PortBlock()
@@ -166,6 +171,8 @@ class ClusterHarness:
         """Start one node without waiting for it to become ready."""
         self.data(name).mkdir(parents=True, exist_ok=True)
         environment = clean_environment(**self.environment, **self.node_environment.get(name, {}))
+        if self._has_disk_faults:
+            environment |= self.disks.setdefault(name, DiskControl(self.directory / f"{name}.disk")).environment
         with open(os.devnull, "rb") as devnull, self._log(name).open("ab") as log:
             self._processes[name] = ForkedProcess(["serve", *self._arguments(name)], environment, devnull, log, log)
 

@@ -39,7 +39,8 @@ CONCURRENCY_MAX = 200
 SEED_MAX = 2**32
 FAULTS = (
     "kill, pause, restart, wipe, partition (isolate, halves, bridge, one-way), slow, lossy, duplicate, reorder, "
-    "clock (clock-jump, clock-drift), disk (disk-full, disk-fails), members (join, leave, replace), all, none"
+    "clock (clock-jump, clock-drift), disk (disk-full, disk-fails, hung-disk, slow-disk), "
+    "members (join, leave, replace), all, none"
 )
 """The fault names and groups from kvstore/tools/verify/faults/schedule.py, as shown in `--help`."""
 FILE_PATH = click.Path(dir_okay=False, path_type=Path)

@@ -43,6 +43,7 @@ from kvstore.server.node.prerequisites import ListenAddresses
 from kvstore.server.stats.disk_timing import CommitTimer
 from kvstore.server.stats.node_stats import NodeStats
 from kvstore.server.tls.files import HTTP, PEER, files_by_port
+from kvstore.storage import disk_faults
 from kvstore.storage.file_birth_time import file_birth_time
 from kvstore.storage.sqlite.data_directory import DATABASE_NAME
 
@@ -79,6 +80,7 @@ class Node:
         self._addresses = addresses
         self._admitted_to = admitted_to
         self._clock = _create_clock()
+        _enable_disk_faults_if_asked()
         self._random = SystemRandom()  # It generates nonces and boot ids, so it must be unpredictable.
         self._tasks = Tasks()
         self._recorder = WaitRecorder()
@@ -274,6 +276,12 @@ def _create_clock() -> Clock:
     """Return the system clock, or a skewed clock if a test has set the environment variable that TEST_CLOCK names."""
     file = os.environ.get(TEST_CLOCK)
     return SkewedClock(Path(file)) if file else SystemClock()
+
+
+def _enable_disk_faults_if_asked() -> None:
+    if file := os.environ.get(disk_faults.TEST_DISK):
+        log.warning("disk faults are being injected for a test; unset KVSTORE_TEST_DISK in production", file=file)
+        disk_faults.enable(Path(file))
 
 
 def _start_tls(config: NodeConfig, tasks: Tasks) -> dict[str, PortTls]:

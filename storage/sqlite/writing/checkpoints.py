@@ -6,6 +6,7 @@ import os
 import sqlite3
 from contextlib import suppress
 
+from kvstore.storage.disk_faults import wait_for_disk
 from kvstore.storage.engine import RetryableWriteError
 from kvstore.storage.sqlite import schema
 from kvstore.storage.sqlite.data_directory import DataDirectory
@@ -79,6 +80,7 @@ class Checkpointer:
             and self._directory.log.exists()
             and self._directory.log.stat().st_size <= BYTES_MIN
         )
+        wait_for_disk()
         mode = "RESTART" if keeps_file_size else "TRUNCATE"
         connection.execute(f"PRAGMA busy_timeout = {schema.READERS_WAIT_MS}").fetchall()
         try:

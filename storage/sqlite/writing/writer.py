@@ -15,6 +15,7 @@ from itertools import chain
 
 from msgspec.structs import replace
 
+from kvstore.storage.disk_faults import wait_for_disk
 from kvstore.storage.engine import (
     LOG_TRUNCATED_METADATA,
     CommitFailed,
@@ -201,6 +202,7 @@ class SqliteWriter:
     def repair_rows(self, rows: Sequence[int]) -> int:
         """Remove corrupt rows as described in StorageEngine.repair_rows, and return the database's commit count."""
         with self._fail_on_error() as connection:
+            wait_for_disk()
             with rollback_on_error(connection):
                 was_repaired = repair_rows(connection, rows, self._count_commit(self.commit_sequence + 1))
             if was_repaired:
@@ -212,6 +214,7 @@ class SqliteWriter:
         """Close the database and unlock the data directory. Safe to call twice, or after a failed commit."""
         try:
             if self._connection is not None:
+                wait_for_disk()
                 self._connection.close()  # SQLite runs a checkpoint when the last connection closes.
                 self._directory.release_log_index()
                 self._reserve.refill()  # Take the space of the log and its index before another program does.
@@ -270,6 +273,7 @@ class SqliteWriter:
 
     def _run_transaction(self, connection: sqlite3.Connection, transaction: Callable[[], object]) -> None:
         """Run a transaction, and retry it on a full disk while space can be freed. Raises RetryableWriteError."""
+        wait_for_disk()
         was_full = False
         try:
             while True:

@@ -38,6 +38,12 @@ def test_run_with_a_killed_node_is_valid(tmp_path: Path) -> None:
 
 
 @pytest.mark.extended
+def test_run_with_a_hung_and_a_slow_disk_is_valid(tmp_path: Path) -> None:
+    faults = valid_run(tmp_path, "6s", "hung-disk,slow-disk")["faults"]
+    assert {fault["fault"] for fault in faults if "disk sync" in fault["seen"]} == {"hung-disk", "slow-disk"}
+
+
+@pytest.mark.extended
 @pytest.mark.alone
 def test_run_with_faults_is_valid_and_every_fault_takes_effect(tmp_path: Path) -> None:
     report = valid_run(tmp_path, "30s", FAULTS)

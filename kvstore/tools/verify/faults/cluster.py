@@ -18,6 +18,7 @@ from kvstore.api.paths import CLUSTER
 from kvstore.backends.cluster.nodes import Nodes, Request
 from kvstore.backends.credentials import NO_CREDENTIALS, Credentials
 from kvstore.errors import KvstoreError
+from kvstore.storage.disk_faults import DiskControl
 from kvstore.tools.local.cluster import ClusterFailed, LocalCluster, free_layout, plain_environment
 from kvstore.tools.local.node_process import NodePlan
 from kvstore.tools.verify.faults.links import LinkProxies, ProxyAddresses, proxy_addresses
@@ -65,6 +66,7 @@ class FaultyCluster(LocalCluster):
         """Called with the name of a stopped node whose data a fault is about to erase or abandon."""
         self._directory = directory
         self.small_disk = small_disk
+        self.disks = {name: DiskControl(directory / f"{name}.disk") for name in layout.names()}
         addresses = proxy_addresses(layout)
         self.links = LinkProxies(addresses, rng)
         environment = plain_environment() | ({"KVSTORE_ROOT_TOKEN_FILE": root.token_file} if root.token_file else {})
@@ -84,14 +86,16 @@ class FaultyCluster(LocalCluster):
     def _instrument(self, plan: NodePlan, addresses: ProxyAddresses) -> NodePlan:
         """Return a node's start command and environment, changed so that faults can be injected into the node.
 
-        The node listens behind a proxy and uses an adjustable clock. If its data directory is on the small file system
-        that the disk-full fault fills, it also runs in that file system's namespace.
+        The node listens behind a proxy, and its clock and the speed of its disk are adjustable. If its data directory
+        is on the small file system that the disk-full fault fills, it also runs in that file system's namespace.
         """
         command = [*plan.command, "--peer-listen", str(addresses.listen)]
         if self.small_disk is not None and self.small_disk.directory == plan.directory:
             command = self.small_disk.wrap_command(command)
         clock = {TEST_CLOCK: str(self._clock_file(plan.name))}
-        return replace(plan, command=command, environment={**plan.environment, **clock})
+        return replace(
+            plan, command=command, environment={**plan.environment, **clock, **self.disks[plan.name].environment}
+        )
 
     @asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
@@ -150,6 +154,7 @@ class FaultyCluster(LocalCluster):
             self.small_disk.empty()
         for name in self.names:
             self.set_clock_offset(name, 0)
+            self.disks[name].heal()
             self.processes[name].send_signal(signal.SIGCONT)
         await self.start()
 

@@ -29,6 +29,8 @@ class Fault(ABC):
     """The duration beyond which the fault has no additional effect."""
     loses_a_disk = False
     """True if the fault destroys a node's data. Three replicas cannot tolerate two such faults at the same time."""
+    counts_all_clients = False
+    """True if the operations of all clients are counted, although the fault targets particular nodes."""
     _victim: str
     """The name of the affected node, for faults that affect exactly one node."""
 
@@ -41,7 +43,8 @@ class Fault(ABC):
     failed_operations = 0
     """The number of operations that failed or had an unknown outcome while the fault was active.
 
-    If the fault targets particular nodes, only clients that send all their requests to one of those nodes are counted.
+    If the fault targets particular nodes, only clients that send all their requests to one of those nodes are counted,
+    unless `counts_all_clients` is set.
     """
     slow_operations = 0
     """The number of unusually slow operations while the fault was active, counted like `failed_operations`."""

@@ -22,6 +22,8 @@ FILE_BYTES_MAX = 16 << 10
 
 The node's database and log are larger than this from the start, so its next write fails.
 """
+SYNC_DELAYS_MS = (50, 100, 250)
+"""The delays that a slow disk may add to each sync. They are typical of a throttled network volume."""
 JUMPS_MS = (2_000, -2_000, 4_000, 30_000, -30_000, 3_600_000, -3_600_000)
 """The amounts by which an injected fault may make a node's clock jump.
 
@@ -185,6 +187,53 @@ class DiskErrorFault(Fault):
         if (pid := self._cluster.processes[self._victim].pid) is not None:
             _, hard = resource.prlimit(pid, resource.RLIMIT_FSIZE)
             resource.prlimit(pid, resource.RLIMIT_FSIZE, (hard if size is None else size, hard))
+
+
+class HungDiskFault(Fault):
+    """Blocks a node's disk syncs, as a detached network volume does. The node keeps running and replies to peers."""
+
+    name = "hung-disk"
+    min_duration_s = 2.5
+    counts_all_clients = True  # The other nodes may keep forwarding writes to this one.
+
+    def plan(self) -> str:
+        return f"the disk of {self._pick_victim()} hangs"
+
+    async def begin(self) -> None:
+        self._disk = self._cluster.disks[self._victim]
+        self._syncs_before = self._disk.hung_syncs
+        self._disk.hang()
+
+    async def observe(self) -> str | None:
+        return f"{self._victim} was stuck in a disk sync" if self._disk.hung_syncs > self._syncs_before else None
+
+    async def end(self) -> None:
+        self._disk.resume()
+
+
+class SlowDiskFault(Fault):
+    """Delays each of a node's disk syncs."""
+
+    name = "slow-disk"
+    min_duration_s = 1.5
+    counts_all_clients = True
+
+    def plan(self) -> str:
+        victim = self._pick_victim()
+        self._delay_ms = self._rng.choice(SYNC_DELAYS_MS)
+        return f"the disk of {victim} takes {self._delay_ms} ms longer to sync"
+
+    async def begin(self) -> None:
+        self._disk = self._cluster.disks[self._victim]
+        self._syncs_before = self._disk.slow_syncs
+        self._disk.slow(self._delay_ms / 1000)
+
+    async def observe(self) -> str | None:
+        count = self._disk.slow_syncs - self._syncs_before
+        return f"{count} of the disk syncs of {self._victim} had to wait" if count else None
+
+    async def end(self) -> None:
+        self._disk.slow(0)
 
 
 class ClockJumpFault(Fault):

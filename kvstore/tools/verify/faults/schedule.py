@@ -4,7 +4,7 @@ Three sequences of faults, called lanes, run concurrently:
 
 1. Outages of nodes and network partitions. The cluster recovers from each before the next begins, because three nodes
    tolerate only one failure.
-2. Degraded links and clocks.
+2. Degraded links, clocks and disks.
 3. Membership changes.
 
 Within a lane, every fault runs once before any fault runs again, as far as time allows. Each kind of membership change
@@ -38,6 +38,7 @@ OUTAGES: tuple[type[Fault], ...] = (
     nodes.WipeFault,
     nodes.DiskFullFault,
     nodes.DiskErrorFault,
+    nodes.HungDiskFault,
 )
 DEGRADATIONS: tuple[type[Fault], ...] = (
     network.SlowLinksFault,
@@ -46,6 +47,7 @@ DEGRADATIONS: tuple[type[Fault], ...] = (
     network.ReorderFault,
     nodes.ClockJumpFault,
     nodes.ClockDriftFault,
+    nodes.SlowDiskFault,
 )
 MEMBERSHIP_CHANGES: tuple[type[Fault], ...] = (members.JoinFault, members.LeaveFault, members.ReplaceFault)
 KINDS = {kind.name: kind for kind in (*OUTAGES, *DEGRADATIONS, *MEMBERSHIP_CHANGES)}
@@ -53,7 +55,7 @@ KINDS = {kind.name: kind for kind in (*OUTAGES, *DEGRADATIONS, *MEMBERSHIP_CHANG
 GROUPS = {
     "partition": ("isolate", "halves", "bridge", "one-way"),
     "clock": ("clock-jump", "clock-drift"),
-    "disk": ("disk-full", "disk-fails"),
+    "disk": ("disk-full", "disk-fails", "hung-disk", "slow-disk"),
     "members": ("join", "leave", "replace"),
     "all": tuple(KINDS),
     "none": (),
@@ -133,7 +135,7 @@ class FaultSchedule:
                 for timing in timings
                 if timing.start_s < fault.end_s
                 and timing.end_s > fault.begin_s
-                and (not fault.victims or timing.node in fault.victims)
+                and (fault.counts_all_clients or not fault.victims or timing.node in fault.victims)
             ]
             fault.failed_operations = sum(timing.outcome in {Outcome.FAIL, Outcome.UNKNOWN} for timing in overlapping)
             fault.slow_operations = sum(timing.end_s - timing.start_s > limit_s for timing in overlapping)
