@@ -2,21 +2,34 @@
 
 Keys are escaped before they are logged, so that a key cannot forge a log line. Values, tokens and secrets are never
 logged.
+
+Stderr may be a pipe that nobody reads, or a file on a disk that is full or hangs. Logging therefore neither blocks nor
+raises: a thread writes the lines, and those that cannot be written are counted and reported later.
 """
 
 from __future__ import annotations
 
+import atexit
+import io
 import logging
+import os
+import select
 import sys
+from collections.abc import Callable
 from contextlib import suppress
+from typing import Any, TextIO, cast
 
 import structlog
 
 from kvstore.server.config.node_config import NodeConfig
+from kvstore.server.line_queue import LineQueue
+
+FLUSH_TIMEOUT_S = 1.0
+"""How long an exiting process waits for its last log lines to be written."""
 
 
 def configure(config: NodeConfig) -> None:
-    """Configure structlog for this process, and send the logs of third-party libraries to the same output."""
+    """Configure structlog for this process, and send the logs of libraries and all of `sys.stderr` the same way."""
     level = logging.getLevelNamesMapping()[config.log_level.upper()]
     shared: list[structlog.typing.Processor] = [
         structlog.contextvars.merge_contextvars,
@@ -25,35 +38,87 @@ def configure(config: NodeConfig) -> None:
         structlog.processors.format_exc_info,
     ]
     renderer = _renderer(config.log_format)
+
+    def render_loss(lines: int) -> str:
+        event: Any = {"event": "log lines were lost because stderr could not be written", "lines": lines}
+        for processor in (*shared, renderer):
+            event = processor(None, "warning", event)
+        return f"{event}\n"
+
+    structlog.contextvars.bind_contextvars(node=config.name)
+    sys.stderr = cast(TextIO, QueuedStderr(sys.stderr, render_loss))
+    atexit.register(flush)
     structlog.configure(
         processors=[*shared, renderer],
         wrapper_class=structlog.make_filtering_bound_logger(level),
-        logger_factory=structlog.PrintLoggerFactory(LossyStderr()),  # type: ignore[arg-type]  # It needs only write and flush.
+        logger_factory=structlog.WriteLoggerFactory(sys.stderr),
         cache_logger_on_first_use=True,
     )
-    structlog.contextvars.bind_contextvars(node=config.name)
-    handler = logging.StreamHandler(LossyStderr())
+    handler = logging.StreamHandler(sys.stderr)
     handler.setFormatter(structlog.stdlib.ProcessorFormatter(processor=renderer, foreign_pre_chain=shared))
     logging.basicConfig(handlers=[handler], level=max(level, logging.WARNING), force=True)
 
 
-class LossyStderr:
-    """A stream that writes log lines to stderr and drops any line that cannot be written.
+def flush() -> None:
+    """Block until the queued log lines are written, for at most FLUSH_TIMEOUT_S."""
+    if isinstance(sys.stderr, QueuedStderr):
+        sys.stderr.queue.flush(FLUSH_TIMEOUT_S)
 
-    Stderr may be a file on the disk that is full or failing, or a pipe whose reader has exited. A logging error must
-    not interrupt the code that logs. For example, a node whose commit has failed must still reach its exit call.
+
+def lost_lines() -> int:
+    """Return the number of log lines that this process could not write."""
+    return sys.stderr.queue.dropped_lines + sys.stderr.failed_lines if isinstance(sys.stderr, QueuedStderr) else 0
+
+
+class QueuedStderr(io.TextIOBase):
+    """A replacement for `sys.stderr` whose `write` and `flush` return at once.
+
+    Its thread writes to the file descriptor, because Python cannot exit while a thread is blocked in a buffered stream.
     """
 
+    def __init__(self, stderr: TextIO, render_loss: Callable[[int], str]) -> None:
+        """`render_loss` returns the log line that reports a number of lost lines."""
+        self._file = stderr.fileno()
+        self._encoding = stderr.encoding
+        self._render_loss = render_loss
+        self._unreported_lines = 0
+        self._has_partial_line = False
+        self.failed_lines = 0
+        """The number of lines that were lost to I/O errors."""
+        self.queue = LineQueue("write the log", self._write_lines)
+
     def write(self, text: str) -> int:
-        """Write text to stderr, ignoring I/O errors."""
-        with suppress(OSError):
-            sys.stderr.write(text)
+        self.queue.put(text.encode(self._encoding, "backslashreplace"))
         return len(text)
 
-    def flush(self) -> None:
-        """Flush stderr, ignoring I/O errors."""
+    def fileno(self) -> int:
+        return self._file
+
+    def _write_lines(self, lines: bytes, dropped_after: int) -> None:
+        self._report_loss()
+        failed = self._write_all(lines).count(b"\n")
+        self.failed_lines += failed
+        self._unreported_lines += failed + dropped_after
+        self._report_loss()
+
+    def _report_loss(self) -> None:
+        if self._unreported_lines:
+            report = b"\n" * self._has_partial_line + self._render_loss(self._unreported_lines).encode()
+            if not self._write_all(report):
+                self._unreported_lines = 0
+
+    def _write_all(self, data: bytes) -> bytes:
+        """Write to stderr, and return the part that an error has left unwritten."""
         with suppress(OSError):
-            sys.stderr.flush()
+            while data:
+                try:
+                    count = os.write(self._file, data)
+                except BlockingIOError:  # Another process that shares the pipe has made it non-blocking.
+                    select.select([], [self._file], [])
+                else:
+                    self._has_partial_line = data[count - 1 : count] != b"\n"
+                    data = data[count:]
+        return data
 
 
 def _renderer(log_format: str) -> structlog.typing.Processor:

@@ -24,6 +24,7 @@ from kvstore.server.auth import tokens
 from kvstore.server.auth.permissions import ALL_PERMISSIONS, PermissionSet
 from kvstore.server.auth.saved_tokens import SavedTokens, TokenSaver
 from kvstore.server.auth.tokens import TableVersion, TokenRecord, TokenStore
+from kvstore.server.file_probe import FileProbe
 
 VALID_FOR_S = 4.0
 """How long a node trusts its cached table of access tokens, counted from when it started to read the table. A revoked
@@ -96,7 +97,8 @@ class Keyring:
         self._valid_until_ms = 0
         self._waiters: list[asyncio.Future[bool]] = []
         self._refresh_requested = asyncio.Event()
-        self._read_root()
+        self._root_probe = FileProbe(self._read_root, "read the root token")
+        self._set_root(self._read_root())
 
     def find(self, secret: str) -> Caller | None:
         """Return the identity and permissions that belong to an access token, or None if the token is not in the cache.
@@ -162,7 +164,7 @@ class Keyring:
             waiters = self._waiters
             self._waiters = []
             self._refresh_requested.clear()
-            self._read_root()
+            await self._reload_root()
             succeeded = await self._refresh()
             for waiter in waiters:
                 set_result_once(waiter, succeeded)
@@ -225,13 +227,21 @@ class Keyring:
             self._store.cluster_id, self._version, self._offline_tokens, self._read_ms, self._wall_ms(), age_ms
         )
 
-    def _read_root(self) -> None:
+    async def _reload_root(self) -> None:
         try:
-            digest = tokens.digest_of(read_token(self._root_file))
-            problem = ""
+            self._set_root(await self._root_probe.read())
+        except TimeoutError as error:
+            self._set_root(error)
+
+    def _read_root(self) -> bytes | Exception:
+        """Return the digest of the root token, or the error that prevented reading it."""
+        try:
+            return tokens.digest_of(read_token(self._root_file))
         except (OSError, ValueError) as error:
-            digest = self._root_digest
-            problem = str(error)
+            return error.with_traceback(None)
+
+    def _set_root(self, found: bytes | Exception) -> None:
+        digest, problem = (found, "") if isinstance(found, bytes) else (self._root_digest, str(found))
         if problem not in ("", self._root_error):
             log.warning("cannot load the root token file; the previous root token stays valid", reason=problem)
         if digest != self._root_digest:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import os
 import sys
 
 import structlog
@@ -12,6 +11,7 @@ from kvstore.cluster.link.span_recorder import WaitRecorder
 from kvstore.cluster.recovery.quarantine import mark_database_corrupt
 from kvstore.cluster.recovery.startup_check import RECOVERY
 from kvstore.server.config.node_config import NodeConfig
+from kvstore.server.node.exits import exit_now, exit_within
 from kvstore.server.stats.disk_timing import CommitTimer, TimedEngine
 from kvstore.storage.engine import (
     CommitFailed,
@@ -24,8 +24,6 @@ from kvstore.storage.engine import (
 from kvstore.storage.group_commit import GroupCommit
 from kvstore.storage.sqlite.engine import SqliteEngine
 
-EXIT_FAILED = 1
-"""The exit code of a node that cannot start, or that stops because a commit failed."""
 STARTUP_BYTES = 1 << 20
 """A new database and its log fit into this much disk space. With less, a full disk explains a failure to open them."""
 log = structlog.get_logger()
@@ -111,10 +109,11 @@ class NodeDatabase:
         The writes may or may not be on disk, so the state in memory can no longer be trusted.
         """
         try:
+            exit_within()  # Marking the database as corrupt can block on the disk.
             log.error("commit failed; this node is exiting without acknowledging the affected writes", error=str(error))
             message = str(error)
             if isinstance(error, CommitHitCorruption) and self.mark_corrupt(f"a commit failed: {error.__cause__}"):
                 message += ". At its next start, the node moves this database aside and recovers from other replicas"
             print(f"kvstore: {message}", file=sys.stderr, flush=True)
         finally:  # Exit even if logging fails. The log may be on the disk that has just failed.
-            os._exit(EXIT_FAILED)
+            exit_now()

@@ -11,6 +11,7 @@ from functools import partial
 from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
 from kvstore.cluster.node import ClusterNode
+from kvstore.server import logs
 from kvstore.server.member.cluster_view import ClusterView
 from kvstore.server.metrics import Metrics, MetricValue, ValuesByLabel
 from kvstore.server.stats.node_stats import NodeStats
@@ -361,3 +362,8 @@ def kvstore_tls_certificate_expiry_timestamp_seconds(node: NodeParts) -> ValuesB
 @counter("The number of TLS handshakes that either side rejected, by port and reason.", "port", "reason")
 def kvstore_tls_handshakes_failed(node: NodeParts) -> ValuesByLabel:
     return {(port, reason): count for port, tls in node.tls.items() for reason, count in tls.failures.items()}
+
+
+@counter("Log lines that could not be written to stderr")
+def kvstore_log_lines_lost(node: NodeParts) -> float:
+    return logs.lost_lines()

@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import dataclasses
 import os
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from functools import partial
 from pathlib import Path
 from random import SystemRandom
@@ -132,11 +132,11 @@ class Node:
         await self._http.start(tls.get(HTTP), self._addresses.http)
         log.info("serving", http=str(config.http), peer=str(config.peer), epoch=topology.epoch, data=str(config.data))
 
-    async def stop(self) -> None:
+    async def stop(self, on_drained: Callable[[], None] = lambda: None) -> None:
         """Shut the node down gracefully. This is also safe to call after a failed start.
 
         The node reports that it is not ready, finishes its HTTP requests, hands its primary role to other replicas,
-        and then closes its peer connections and its database.
+        and then closes its peer connections and its database. It calls `on_drained` when only local work is left.
         """
         self._is_draining = True
         timeout_s = self._config.drain_timeout_s
@@ -147,6 +147,7 @@ class Node:
             await self._cluster.drain(timeout_s)
         if hasattr(self, "_transport"):
             await self._transport.stop()
+        on_drained()
         await self._tasks.cancel_all()
         await self.database.close()
 

@@ -6,17 +6,18 @@ import asyncio
 import ctypes
 import gc
 import os
-import signal
 import sys
+from concurrent.futures import Future
 from typing import Any
 
 import structlog
 
-from kvstore.cluster.runtime.tasks import Tasks, set_result_once
+from kvstore.cluster.runtime.tasks import Tasks
 from kvstore.server.config.node_config import ConfigError, NodeConfig
 from kvstore.server.http.file_limits import raise_open_file_limit
+from kvstore.server.http.server import NOTICE_SHARE
 from kvstore.server.logs import configure
-from kvstore.server.node.database import EXIT_FAILED
+from kvstore.server.node.exits import CLOSE_TIMEOUT_S, EXIT_FAILED, exit_within, watch_stop_signals
 from kvstore.server.node.node import Node
 from kvstore.server.node.prerequisites import wait_for_prerequisites
 from kvstore.storage.engine import CorruptPages, StorageError
@@ -36,6 +37,7 @@ log = structlog.get_logger()
 
 def run(config: NodeConfig) -> int:
     """Run a node in this process until it stops, and return the exit code. Uses uvloop if it is installed."""
+    stop_signal = watch_stop_signals(config.name, (1 + NOTICE_SHARE) * config.drain_timeout_s + CLOSE_TIMEOUT_S)
     configure(config)
     # Objects that exist at this point live as long as the process. Serving requests creates no reference cycles, so the
     # default of one collection for every 700 objects would waste time.
@@ -46,9 +48,9 @@ def run(config: NodeConfig) -> int:
     try:
         import uvloop  # noqa: PLC0415 - uvloop is not available on every platform
     except ImportError:
-        return asyncio.run(serve(config))
+        return asyncio.run(serve(config, stop_signal))
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-        return runner.run(serve(config))
+        return runner.run(serve(config, stop_signal))
 
 
 def _tune_allocator() -> None:
@@ -65,12 +67,9 @@ def _tune_allocator() -> None:
         mallopt(_M_TRIM_THRESHOLD, TRIM_THRESHOLD_BYTES)
 
 
-async def serve(config: NodeConfig) -> int:
-    """Run a node until the process receives SIGTERM or SIGINT, and return the exit code."""
-    loop = asyncio.get_running_loop()
-    stop: asyncio.Future[Any] = loop.create_future()
-    for signal_number in (signal.SIGTERM, signal.SIGINT):
-        loop.add_signal_handler(signal_number, set_result_once, stop, None)
+async def serve(config: NodeConfig, stop_signal: Future[None]) -> int:
+    """Run a node until `stop_signal` completes, and return the exit code."""
+    stop: asyncio.Future[Any] = asyncio.wrap_future(stop_signal)
     prerequisites = Tasks().spawn(wait_for_prerequisites(config), "wait for the clock and DNS")
     await asyncio.wait([stop, prerequisites], return_when=asyncio.FIRST_COMPLETED)
     if prerequisites.cancel():
@@ -98,9 +97,9 @@ async def serve(config: NodeConfig) -> int:
             await node.start()
     except (StorageError, ConfigError, OSError) as error:
         print(f"kvstore: {config.name} cannot start: {error}", file=sys.stderr)
-        await node.stop()
+        await node.stop(on_drained=exit_within)
         return EXIT_FAILED
     log.info("stopping")
-    await node.stop()
+    await node.stop(on_drained=exit_within)
     log.info("stopped")
     return 0

@@ -8,8 +8,10 @@ from time import monotonic
 from typing import TypeVar
 
 from kvstore.cluster.link.span_recorder import COMMIT, LOAD, RecordedWait, WaitRecorder, join_keys
+from kvstore.server.file_probe import FileProbe
 from kvstore.server.metrics import Metrics
 from kvstore.server.stats.windows import DurationSamples
+from kvstore.storage.disk_usage import DiskUsage
 from kvstore.storage.engine import CorruptState, ScanPage, StorageBatch
 from kvstore.storage.ranges import RangeBlock, RangeQuery
 from kvstore.storage.record import ReplicaState
@@ -47,6 +49,19 @@ class TimedEngine(SqliteEngine):
         super().__init__(directory, on_failure=on_failure)
         self._recorder = recorder
         self._commit_wait: RecordedWait | None = None
+        self._free_space = FileProbe(super().free_bytes, "measure the free disk space")
+        self._usage = FileProbe(super().disk_usage, "measure the database files")
+
+    def free_bytes(self) -> tuple[int, int]:
+        """Return the available and the total bytes of the disk. Raises TimeoutError if it does not respond."""
+        return self._free_space.read_blocking()
+
+    def disk_usage(self) -> DiskUsage:
+        """Measure the files in the data directory. A disk that does not respond appears to be empty."""
+        try:
+            return self._usage.read_blocking()
+        except TimeoutError:
+            return DiskUsage()
 
     async def write(self, batch: StorageBatch) -> None:
         """Commit a batch of writes and record how long it takes, including retries if the database is blocked."""

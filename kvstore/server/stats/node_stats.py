@@ -16,6 +16,7 @@ from typing import NamedTuple
 
 from kvstore.cluster.model.stats import LatencyStats, StatsSample
 from kvstore.cluster.node import ClusterNode
+from kvstore.server.file_probe import FileProbe
 from kvstore.server.metrics import VERSION, LatencySeries, Metrics, SeriesKey
 from kvstore.server.stats import windows
 from kvstore.server.stats.disk_timing import CommitTimer
@@ -54,7 +55,7 @@ class NodeStats:
         now_s = cluster.context.clock.monotonic_s
         self._now_s = now_s
         self._started_s = now_s()
-        self._data_directory = data_directory
+        self._data_size = FileProbe(lambda: _size_of_files(data_directory), "measure the data directory")
         self._traffic = RecentTraffic()
         self._lags = DurationSamples(now_s)
         self._stalls = DurationSamples(now_s)
@@ -104,6 +105,10 @@ class NodeStats:
         """
         if not with_traffic:
             await self._probe_disk()
+        try:
+            data_bytes = await self._data_size.read()
+        except OSError:
+            data_bytes = None
         first = self._snapshots[0]
         last = self._snapshot_counters()
         self._record_traffic(last)
@@ -123,7 +128,7 @@ class NodeStats:
             history=self._traffic.intervals() if with_traffic else [],
             version=VERSION,
             uptime_s=int(last.at_s - self._started_s),
-            data_bytes=_size_of_files(self._data_directory),
+            data_bytes=data_bytes,
         )
 
     async def _probe_disk(self) -> None:
@@ -153,9 +158,5 @@ class NodeStats:
         return _CounterSnapshot(self._now_s(), time.process_time(), self._metrics.requests())
 
 
-def _size_of_files(directory: Path) -> int | None:
-    """Return the total size of the files in a directory, or None if it cannot be read."""
-    try:
-        return sum(file.stat().st_size for file in directory.iterdir() if file.is_file())
-    except OSError:
-        return None
+def _size_of_files(directory: Path) -> int:
+    return sum(file.stat().st_size for file in directory.iterdir() if file.is_file())

@@ -18,6 +18,7 @@ from cryptography import x509
 
 from kvstore.cluster.link.tls import TlsLayer
 from kvstore.cluster.link.tls_failures import EXPIRED, UNKNOWN_CA, TlsFailure
+from kvstore.cluster.runtime.workers import in_daemon_thread
 from kvstore.server.tls.credentials import load, node_certificate_problem
 from kvstore.server.tls.files import TlsFiles
 from kvstore.tls import pem
@@ -168,12 +169,13 @@ class PortTls:
         valid.
         """
         before = self._last_contents
-        self._last_contents = await asyncio.to_thread(self._read_files)
+        self._last_contents = await asyncio.wrap_future(in_daemon_thread(self._read_files, "read the TLS files"))
         if self._last_contents != before:
             self._reload_error = ""
         elif self._last_contents != self._loaded_contents:
             try:
-                self._credentials = await asyncio.to_thread(load, self._files)
+                loading = in_daemon_thread(lambda: load(self._files), "load the TLS files")
+                self._credentials = await asyncio.wrap_future(loading)
                 self._loaded_contents = self._last_contents
                 log.info("certificates were reloaded", port=self._port, expires=self.expires.isoformat())
             except ValueError as error:

@@ -42,6 +42,32 @@ def test_log_write_failure_does_not_stop_the_process() -> None:
     assert result.stdout == b"finished\n"
 
 
+FLOOD = """
+for number in range(3000):
+    log.info("flood", number=number, padding="x" * 1000)
+print(logs.lost_lines(), flush=True)
+input()
+"""
+
+
+@pytest.mark.parametrize("setup", ["", "import os; os.set_blocking(2, False)"], ids=["blocking", "non-blocking"])
+def test_lines_that_an_unread_pipe_cannot_take_are_dropped_and_reported_in_place(setup: str) -> None:
+    command = [sys.executable, "-c", setup + SCRIPT.format(level="info", log_format="json") + FLOOD]
+    pipe = subprocess.PIPE
+    with subprocess.Popen(command, stdin=pipe, stdout=pipe, stderr=pipe, text=True) as process:
+        lost = int(process.stdout.readline())
+        _, log = process.communicate("\n")
+    expected = reported = 0
+    for event in map(json.loads, log.splitlines()[3:]):
+        assert event["node"] == "n1"
+        if event["event"] == "flood":
+            assert event["number"] == expected
+        expected += event.get("lines", 1)
+        reported += event.get("lines", 0)
+    assert expected == 3000
+    assert reported == lost > 0
+
+
 def run_script(level: str, log_format: str) -> subprocess.CompletedProcess[str]:
     command = [sys.executable, "-c", SCRIPT.format(level=level, log_format=log_format)]
     return subprocess.run(command, capture_output=True, text=True, check=True)
