@@ -13,6 +13,7 @@ from kvstore.api.paths import PROGRESS
 from kvstore.cli.common.admin.client import AdminClient, DiscoveredNodes, NodeStatus, all_failed_error
 from kvstore.cli.common.admin.membership_progress import describe_change, is_in_progress
 from kvstore.cli.common.admin.overview import ClusterOverview, ConvergenceOverview, MemberOverview
+from kvstore.cli.common.admin.token_expiry import expiry_warnings, fetch_visible_tokens
 from kvstore.cli.common.connect import with_nodes
 from kvstore.cli.common.global_options import CliOptions
 from kvstore.cli.common.options import common_options
@@ -40,14 +41,14 @@ def status_command(options: CliOptions) -> None:
 
     Each member is queried directly. Warnings go to stderr. They report unreachable nodes, broken links, nodes that are
     waiting to join, a membership change in progress, mixed versions, nodes that do not require a token while others do,
-    replicas that share a machine, and tombstones that cannot be purged.
+    replicas that share a machine, tokens that need renewal, and tombstones that cannot be purged.
     """
-    discovered, change = with_nodes(options, _fetch_status)
+    discovered, change, tokens = with_nodes(options, _fetch_status)
     statuses = discovered.statuses
     newest = max(statuses, key=_recency).overview
     members = {status.overview.node: status for status in statuses if status.overview.is_member_according_to(newest)}
     candidates = {node["name"]: node for status in members.values() for node in status.overview.candidates}
-    for warning in _warnings(discovered, newest, candidates):
+    for warning in (*_warnings(discovered, newest, candidates), *expiry_warnings(tokens)):
         note(warning)
     # A node knows only the links of the members that it reaches, so the longest list is the most complete one.
     reports: list[list[dict[str, Any]]] = [status.overview.raw.get("broken_links", []) for status in members.values()]
@@ -71,17 +72,19 @@ def status_command(options: CliOptions) -> None:
     )
 
 
-async def _fetch_status(nodes: Nodes) -> tuple[DiscoveredNodes, ChangeProgress | None]:
-    """Query all members, and fetch the membership change in progress, if any. Raises KvstoreError if none responds."""
+async def _fetch_status(nodes: Nodes) -> tuple[DiscoveredNodes, ChangeProgress | None, list[dict[str, Any]]]:
+    """Query all members, and fetch any membership change and the tokens. Raises KvstoreError if none responds."""
     discovered = await AdminClient(nodes).discover()
     if not discovered.statuses:
         raise all_failed_error(discovered.failures)
     newest = max(discovered.statuses, key=_recency)
+    ready = [each for each in discovered.statuses if each.not_ready_reason is None and each.overview.authentication]
+    tokens = await fetch_visible_tokens(nodes, max(ready, key=_protocol_of).address) if ready else []
     if newest.overview.epoch > 1:
         with suppress(KvstoreError):
             change = msgspec.convert(await nodes.get_json(PROGRESS, only=newest.address), ChangeProgress)
-            return discovered, change if is_in_progress(change) else None
-    return discovered, None
+            return discovered, change if is_in_progress(change) else None, tokens
+    return discovered, None, tokens
 
 
 def _recency(status: NodeStatus) -> tuple[int, bool, bool]:
@@ -92,6 +95,10 @@ def _recency(status: NodeStatus) -> tuple[int, bool, bool]:
     """
     overview = status.overview
     return overview.epoch, overview.is_member, overview.supports_membership_changes
+
+
+def _protocol_of(status: NodeStatus) -> int:
+    return next((member.protocol or 0 for member in status.overview.members if member.name == status.overview.node), 0)
 
 
 def _warnings(discovered: DiscoveredNodes, newest: ClusterOverview, candidates: Mapping[str, Row]) -> Iterator[str]:

@@ -1,16 +1,16 @@
-"""The `token` commands, which create, list and revoke access tokens.
+"""The `token` commands, which create, list, renew and revoke access tokens.
 
-A token is shown only once, when it is created. The cluster stores only the token's hash.
+A secret is shown only once, when its token is created or rotated. The cluster stores only the secret's hash.
 """
 
 from __future__ import annotations
 
 import json
 import os
-import re
 import sys
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
+from http import HTTPStatus
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TextIO
 from urllib.parse import quote
@@ -19,6 +19,7 @@ import click
 
 from kvstore.api.durations import duration_text, parse_seconds
 from kvstore.api.paths import TOKENS, WHOAMI
+from kvstore.cli.common.admin.token_expiry import expiry_warnings, in_whole_seconds
 from kvstore.cli.common.connect import with_nodes
 from kvstore.cli.common.errors import CommandFailed, ExitCode
 from kvstore.cli.common.global_options import CliOptions
@@ -33,7 +34,7 @@ from kvstore.cli.common.options import (
 )
 from kvstore.cli.common.signals import track_change
 from kvstore.cli.common.terminal.output import escape_unprintable, note, show_fields, show_rows, wants_json
-from kvstore.errors import OutcomeUnknown
+from kvstore.errors import KvstoreError, NotApplied, OutcomeUnknown, Unsupported
 from kvstore.server.auth.permissions import PermissionGrant
 from kvstore.server.auth.rates import parse_rate, rate_text
 from kvstore.tools.errors import describe_error
@@ -65,6 +66,15 @@ def _parse_lifetime(text: str) -> float | None:
         ) from None
 
 
+def _lifetime_text(text: str) -> str:
+    seconds = _parse_lifetime(text)
+    return "never" if seconds is None else duration_text(seconds)
+
+
+def _grace_text(text: str) -> str:
+    return duration_text(parse_seconds(text))
+
+
 def _parse_name(text: str) -> str:
     """Validate the name of an access token, and reject a secret token that was given instead of its name.
 
@@ -75,10 +85,31 @@ def _parse_name(text: str) -> str:
     return str(KEY.convert(text, None, None))
 
 
+def _secret_options(command: Callable[..., None]) -> Callable[..., None]:
+    """Add the options of a command that prints a new secret."""
+    out = option(
+        "--out",
+        type=NewPath(path_type=Path),
+        metavar="FILE",
+        help="Write the token to this new file, which only you can read.",
+    )
+    output = output_option(
+        "With json, print all fields of the token. Otherwise only the token is printed, even to a pipe."
+    )
+    return out(connection_options(output(command)))
+
+
+_new_lifetime_option = option(
+    "--expires",
+    type=ParsedType("duration", _lifetime_text),
+    help="Lifetime of the token from now on, such as 90d or never. [default: keep its expiry time]",
+)
+
+
 @click.group("token")
 @common_options
 def token_command() -> None:
-    """Create, list and revoke access tokens.
+    """Create, list, extend, rotate and revoke access tokens.
 
     Managing tokens requires a token with the admin permission. To create the first token, use the root token: pass the
     nodes' --root-token-file to --token-file.
@@ -112,14 +143,7 @@ def token_command() -> None:
     help="Limit the token's requests per second at each node, such as 500/s. Each operation of a batch counts as a "
     "request. [default: no limit]",
 )
-@option(
-    "--out",
-    type=NewPath(path_type=Path),
-    metavar="FILE",
-    help="Write the token to this new file, which only you can read.",
-)
-@connection_options
-@output_option("With json, print all fields of the token. Otherwise only the token is printed, even to a pipe.")
+@_secret_options
 @click.pass_obj
 def create_command(
     options: CliOptions, /, name: str, allow: tuple[PermissionGrant, ...], out: Path | None, **limits: float | None
@@ -130,47 +154,101 @@ def create_command(
     """
     request_body: dict[str, object] = {"name": name, "allow": list(map(str, allow))}
     request_body |= {field: _LIMIT_FORMATS[field](limit) for field, limit in limits.items() if limit is not None}
+    shown = escape_unprintable(name)
+    if_lost = f"If `kvstore token list` shows {shown}, its secret is lost: revoke the token and create it again."
+    _issue_secret(options, "creating the token", TOKENS, request_body, out, if_lost)
+
+
+@token_command.command("extend")
+@click.argument("name", type=ParsedType("name", _parse_name))
+@_new_lifetime_option
+@option(
+    "--grace",
+    type=ParsedType("duration", _grace_text),
+    help="Let the old secrets that a rotation left keep working for this long from now on. 0 ends them.",
+)
+@common_options
+@click.pass_obj
+def extend_command(options: CliOptions, /, name: str, **durations: str | None) -> None:
+    """Change when the token called NAME expires.
+
+    The token keeps its secret, so applications need no change. A token that has expired works again.
+    """
+    if not any(durations.values()):
+        raise click.UsageError("Missing option: pass --expires, such as --expires 90d, or --grace.")
+    extended = _send_change(options, "extending the token", "PATCH", _path_of(name), durations)
+    show_fields(_format_token(extended, options), options.output)
+
+
+@token_command.command("rotate")
+@click.argument("name", type=ParsedType("name", _parse_name))
+@option(
+    "--grace",
+    type=ParsedType("duration", _grace_text),
+    default="1d",
+    show_default=True,
+    help="Let the replaced secret keep working for this long. 0 ends it and all earlier secrets, as after a leak.",
+)
+@_new_lifetime_option
+@_secret_options
+@click.pass_obj
+def rotate_command(options: CliOptions, /, name: str, out: Path | None, **durations: str | None) -> None:
+    """Give the token called NAME a new secret and print it.
+
+    The token keeps its name, permissions and limits. Give the new secret to the applications within the grace period.
+    If the new secret is lost, rotate again: that does not shorten the grace period of an earlier secret.
+    """
+    if_lost = "The grace period of the old secret may have begun, and the new secret is lost: rotate the token again."
+    _issue_secret(options, "rotating the token", _path_of(name), durations, out, if_lost)
+
+
+def _issue_secret(
+    options: CliOptions, description: str, path: str, request_body: Token, out: Path | None, if_lost: str
+) -> None:
+    """Send a request whose response has a new secret, and print or save it. `if_lost` is the advice if that fails."""
+
+    def send() -> dict[str, Any]:
+        try:
+            return _send_change(options, description, "POST", path, request_body)
+        except OutcomeUnknown as error:
+            raise CommandFailed(f"{describe_error(error)} {if_lost}", ExitCode.UNKNOWN) from error
+
     out = None if str(out) == "-" else out
     if out is None:
-        created = _create_token(options, request_body)
+        token = send()
     else:
-        with _new_file(out) as file:
-            created = _create_token(options, request_body)
-            print(created.pop("token"), file=file)
+        with _new_file(out, if_lost) as file:
+            token = send()
+            print(token.pop("token"), file=file)
     if options.output == "json":
-        show_fields(created, options.output)
+        show_fields(token, options.output)
     elif out is None:
-        print(created["token"])
+        print(token["token"])
     sys.stdout.flush()
-    validity = f"until {created['expires_at']}" if created["expires_at"] else "until it is revoked"
+    validity = f"until {token['expires_at']}" if token["expires_at"] else "until it is revoked"
     location = "Save it now, because it is not shown again" if out is None else f"Its only copy is in {out}"
-    if created.get("offline"):
-        validity += f", with an offline time of {created['offline']}"
-    if created.get("rate"):
-        validity += f", with a rate limit of {created['rate']} at each node"
-    permissions = ", ".join(created["allow"]) or "none (see --allow)"
-    note(f"The token {created['name']} is valid {validity}. Permissions: {permissions}. {location}.")
-
-
-def _create_token(options: CliOptions, request_body: Token) -> dict[str, Any]:
-    try:
-        return _send_change(options, "creating the token", "POST", TOKENS, json.dumps(request_body).encode())
-    except OutcomeUnknown as error:
-        shown = escape_unprintable(request_body["name"])
-        advice = f"If `kvstore token list` shows {shown}, its secret is lost: revoke the token and create it again."
-        raise CommandFailed(f"{describe_error(error)} {advice}", ExitCode.UNKNOWN) from error
+    if token.get("offline"):
+        validity += f", with an offline time of {token['offline']}"
+    if token.get("rate"):
+        validity += f", with a rate limit of {token['rate']} at each node"
+    permissions = ", ".join(token["allow"]) or "none (see --allow)"
+    note(f"The token {token['name']} is valid {validity}. Permissions: {permissions}. {location}.")
+    if ends := token.get("old_secrets_expire_at"):
+        note(f"Replace the old secret in every application before {in_whole_seconds(min(ends))}.")
+    for warning in expiry_warnings([token]):
+        note(warning)
 
 
 @contextmanager
-def _new_file(path: Path) -> Iterator[TextIO]:
-    """Create a private file for a new access token, and remove the file again if the `with` block fails.
+def _new_file(path: Path, if_lost: str) -> Iterator[TextIO]:
+    """Create a private file for a new secret, and remove the file again if the `with` block fails.
 
-    The file is created before the token, because the token would be lost if creating the file failed afterwards.
+    The file is created before the secret, because the secret would be lost if creating the file failed afterwards.
     """
     try:
         descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
     except OSError as error:
-        message = f"Cannot create {path} ({error.strerror}). No token was created. Pass a new file to --out."
+        message = f"Cannot create {path} ({error.strerror}). No token was created or changed. Pass a new file to --out."
         raise CommandFailed(message, ExitCode.USAGE) from None
     try:
         with open(descriptor, "w") as file:
@@ -178,11 +256,7 @@ def _new_file(path: Path) -> Iterator[TextIO]:
     except BaseException as error:
         path.unlink(missing_ok=True)
         if isinstance(error, OSError):
-            message = (
-                f"Cannot write {path} ({error.strerror}). The token was created, but its secret is lost. "
-                "Revoke the token and create it again."
-            )
-            raise CommandFailed(message) from None
+            raise CommandFailed(f"Cannot write {path} ({error.strerror}). {if_lost}") from None
         raise
 
 
@@ -193,7 +267,10 @@ def list_command(options: CliOptions) -> None:
     """List the tokens with their permissions, expiry times, offline times and rate limits."""
     tokens = with_nodes(options, lambda nodes: nodes.get_json(TOKENS, timeout_s=TIMEOUT_S))["tokens"]
     columns = ("name", "allow", "expires_at", "expired", "created_by", "offline", "rate")
-    show_rows("tokens", [_format_token(token, options) for token in tokens], columns, options.output)
+    rare_columns = ["grace_until"] if any(token.get("old_secrets_expire_at") for token in tokens) else []
+    for warning in expiry_warnings(tokens):
+        note(warning)
+    show_rows("tokens", [_format_token(token, options) for token in tokens], (*columns, *rare_columns), options.output)
 
 
 @token_command.command("revoke")
@@ -201,12 +278,12 @@ def list_command(options: CliOptions) -> None:
 @common_options
 @click.pass_obj
 def revoke_command(options: CliOptions, *, name: str) -> None:
-    """Revoke the token called NAME.
+    """Revoke the token called NAME, with all its secrets.
 
     Every node rejects the token within 5 seconds, but a node that is cut off can accept an offline token until its
     offline time is over. The exit code is 3 if there is no such token.
     """
-    revoked = _send_change(options, "revoking the token", "DELETE", f"{TOKENS}/{quote(name, safe='')}")
+    revoked = _send_change(options, "revoking the token", "DELETE", _path_of(name))
     show_fields({"name": revoked["name"], "revoked": True}, options.output)
 
 
@@ -221,27 +298,52 @@ def whoami_command(options: CliOptions) -> None:
     show_fields(_format_token(token, options), options.output)
 
 
-def _send_change(options: CliOptions, description: str, method: str, path: str, body: bytes = b"") -> dict[str, Any]:
-    """Send a request that creates or revokes an access token, and return the JSON response.
+def _path_of(name: str) -> str:
+    return f"{TOKENS}/{quote(name, safe='')}"
+
+
+def _send_change(
+    options: CliOptions, description: str, method: str, path: str, fields: Token | None = None
+) -> dict[str, Any]:
+    """Send a request that changes the access tokens, and return the JSON response.
 
     `description` names the action for the message that is printed if the command is interrupted.
     """
     from kvstore.backends.cluster.encoding.responses import decode_response  # noqa: PLC0415 - `--help` must not load the client
     from kvstore.backends.cluster.nodes import Request  # noqa: PLC0415
+    from kvstore.backends.cluster.older_nodes import OLDER_MEMBER, send_skipping_older_nodes  # noqa: PLC0415
 
     async def work(nodes: Nodes) -> dict[str, Any]:
-        headers = {"Content-Type": "application/json"} if body else {}
-        request = Request(method, path, {}, headers, body, is_timed=False)
-        response = await track_change(description, nodes.send(request, TIMEOUT_S))
+        headers = {"Content-Type": "application/json"} if fields else {}
+        body = json.dumps(fields).encode() if fields else b""
+        request = Request(method, path, {}, headers, body, is_timed=False, lasting_code=OLDER_MEMBER)
+        try:
+            sending = send_skipping_older_nodes(nodes, request, TIMEOUT_S, _is_from_older_node)
+            response = await track_change(description, sending)
+        except NotApplied as error:
+            if not _is_from_older_node(error):
+                raise
+            detail = (
+                "Unsupported feature: a node runs an older release, which cannot extend or rotate a token. "
+                "Nothing was changed. Upgrade all nodes, or create a token with another name."
+            )
+            raise Unsupported(detail, status=error.status, feature="token renewal") from error
         return decode_response(response, lambda received: dict(received.json()), is_read=False)
 
     return with_nodes(options, work)
+
+
+def _is_from_older_node(error: KvstoreError) -> bool:
+    return error.status == HTTPStatus.METHOD_NOT_ALLOWED
 
 
 def _format_token(token: Token, options: CliOptions) -> Token:
     """Return an access token's fields for printing: unchanged for JSON, and shortened for a table."""
     if wants_json(options.output):
         return token
-    expires_at = re.sub(r"\.\d+", "", token["expires_at"] or "never")
-    limits = {field: token.get(field) or "-" for field in ("offline", "rate")}  # Older nodes do not send these fields.
-    return {**token, "allow": " ".join(token["allow"]) or "-", "expires_at": expires_at, **limits}
+    shown = {**token, "allow": " ".join(token["allow"]) or "-"}
+    shown["expires_at"] = in_whole_seconds(token["expires_at"] or "never")
+    shown |= {field: token.get(field) or "-" for field in ("offline", "rate")}  # Older nodes do not send these fields.
+    if (ends := shown.pop("old_secrets_expire_at", None)) is not None:
+        shown["grace_until"] = " ".join(map(in_whole_seconds, ends)) or "-"
+    return shown

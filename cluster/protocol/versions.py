@@ -40,4 +40,6 @@ PARTITION_PROTOCOL = 16
 hash trees with short checksums and long ranges of leaves."""
 BATCH_PROTOCOL = 16
 """The protocol version from which a primary can add the new value to an intent, as a batch of transactions needs."""
-LATEST_PROTOCOL = PARTITION_PROTOCOL
+TOKEN_ROTATION_PROTOCOL = 17
+"""The protocol version from which nodes revoke all secrets of an access token together. The version adds no message."""
+LATEST_PROTOCOL = TOKEN_ROTATION_PROTOCOL

@@ -225,6 +225,23 @@ groups:
           description: After the certificate expires, clients or peers will refuse to connect.
           action: Replace the certificate files as described in docs/guides/encryption.md#renew-certificates. No restart is needed.
 
+      - alert: KvstoreTokenExpires
+        expr: max by (job, token) (kvstore_token_needs_renewal) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "Token expiring: the access token {{ $labels.token }} expires soon or has just expired"
+          description: After the token expires, every request that uses it fails with status 401.
+          action: Extend or rotate the token as described in docs/design/security.md#renew-a-token, or revoke it if it is no longer needed.
+
+      - alert: KvstoreOldSecretInUse
+        expr: sum by (job, token) (increase(kvstore_token_old_secret_uses_total[15m])) > 0
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: "Old secret in use: a client still sends a replaced secret of the access token {{ $labels.token }}"
+          description: After the grace period, which `kvstore token list` shows, its requests fail with status 401.
+          action: Give the new secret to every client. If you need more time, run `kvstore token extend NAME --grace 1d`.
+
       # A restarted node reports 0, so the rule uses the highest value of the last 26 hours. A cluster that has never
       # had a backup gets 26 hours for its first.
       - alert: KvstoreBackupIsOld

@@ -20,6 +20,7 @@ from tests.specification.rules.rate_limits import RateLimitRules
 from tests.specification.rules.registrations import RegistrationRules
 from tests.specification.rules.retries import RetryRules
 from tests.specification.rules.rollbacks import RollbackRules
+from tests.specification.rules.token_renewals import TokenRenewalRules
 from tests.specification.rules.tokens import TokenRules
 from tests.specification.rules.transfers import TransferRules
 from tests.specification.rules.watches import WatchRules
@@ -37,6 +38,7 @@ AREAS = {
     "consul": (ConsulRules,),
     "commands": (CommandRules,),
     "http": (HttpRules,),
+    "tokens": (TokenRenewalRules,),
     "everything": (
         *(RollbackRules, RetryRules, WeakChangeRules, ListingRules, LockRules, WatchRules, RegistrationRules),
         *(TransferRules, BackupRules, RestartRules),

@@ -58,6 +58,7 @@ ONLY_ON_NODES = {
     "list_tokens",
     "revoke_token",
     "outlive_token",
+    "renew_token",
     "operation_on_all_replicas",
     "restore_over_keys",
     "whoami_command",

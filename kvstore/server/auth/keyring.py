@@ -21,9 +21,10 @@ import structlog
 from kvstore.api.text_files import read_token
 from kvstore.cluster.runtime.tasks import set_result_once
 from kvstore.server.auth import tokens
+from kvstore.server.auth.expiry import ExpiryLog
 from kvstore.server.auth.permissions import ALL_PERMISSIONS, PermissionSet
 from kvstore.server.auth.saved_tokens import SavedTokens, TokenSaver
-from kvstore.server.auth.tokens import TableVersion, TokenRecord, TokenStore
+from kvstore.server.auth.tokens import TableVersion, Token, TokenRecord, TokenStore
 from kvstore.server.file_probe import FileProbe
 
 VALID_FOR_S = 4.0
@@ -52,6 +53,8 @@ class Caller(NamedTuple):
     expires_ms: int | None = None
     offline_ms: int | None = None
     rate_per_s: int | None = None
+    has_old_secret: bool = False
+    """True if a rotation has replaced the caller's secret. `expires_ms` is then the end of its grace period."""
 
 
 AUTH_DISABLED = Caller(None, ALL_PERMISSIONS)
@@ -88,6 +91,8 @@ class Keyring:
         self._revoked: set[bytes] = set()
         """The digests of the tokens whose revocation only a weak read has shown."""
         self._rows: list[TokenRecord] = []
+        self.tokens: list[Token] = []
+        self._expiry_log = ExpiryLog()
         self._by_digest: dict[bytes, Caller] = {}
         self.callers_by_header: dict[str, Caller] = {}
         """Maps Authorization headers to their callers, so that a known access token is not hashed again. The cache is
@@ -111,6 +116,10 @@ class Keyring:
     def rates_by_name(self) -> dict[str, int | None]:
         """Return the rate limit of every token in the cache, including the root token."""
         return {tokens.ROOT: None} | {row.name: row.rate_per_s for row in self._rows}
+
+    def record_of(self, name: str | None) -> TokenRecord | None:
+        """Return the row of a token's current secret."""
+        return next((token.current for token in self.tokens if token.current.name == name), None)
 
     def is_fresh(self, now_ms: int) -> bool:
         """Return True if the cached table of access tokens can still be trusted.
@@ -199,6 +208,7 @@ class Keyring:
         self._read_ms = started_ms
         self._valid_until_s = started_s + VALID_FOR_S
         self._valid_until_ms = started_ms + int(VALID_FOR_S * 1000)
+        self._expiry_log.check(self.tokens, started_ms)
         return True
 
     async def _apply_revocations(self) -> None:
@@ -214,9 +224,13 @@ class Keyring:
 
     def _set_tokens(self, rows: list[TokenRecord]) -> None:
         self._rows = rows
+        self.tokens = list(tokens.by_name(rows).values())
         self._by_digest = {
-            row.digest: Caller(row.name, PermissionSet(row.grants), row.expires_ms, row.offline_ms, row.rate_per_s)
-            for row in rows
+            row.digest: Caller(
+                row.name, PermissionSet(row.grants), row.expires_ms, row.offline_ms, row.rate_per_s, row in token.old
+            )
+            for token in self.tokens
+            for row in token.rows
         }
         self._offline_tokens = [row for row in rows if row.offline_ms]
         self.callers_by_header.clear()

@@ -2,20 +2,23 @@
 
 Only the SHA-256 digest of each token is stored. A token consists of 256 random bits, so a slow password hash would not
 add security.
+
+The table has one row for each secret. The first row with a name is the token's current secret, and the others are old
+secrets, which expire at the end of their grace periods. Older releases therefore accept all of them.
 """
 
 from __future__ import annotations
 
 import re
 import secrets
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from hashlib import sha256
 from typing import NamedTuple, Protocol
 
 import msgspec
 
 from kvstore.cluster.model.locks.register import Register
-from kvstore.errors import Exists, TooLarge
+from kvstore.errors import Exists, KvstoreError, TooLarge
 from kvstore.server.auth.permissions import PermissionGrant
 
 TABLE_BYTES_MAX = 512 << 10
@@ -29,7 +32,7 @@ ROOT = "root"
 
 
 class TokenRecord(msgspec.Struct, frozen=True):
-    """The stored form of one access token. Times are Unix milliseconds."""
+    """The stored form of one secret of an access token. Times are Unix milliseconds."""
 
     name: str
     digest: bytes
@@ -44,9 +47,27 @@ class TokenRecord(msgspec.Struct, frozen=True):
     """
     rate_per_s: int | None = None
     """The most requests per second that each node serves for this token. Older releases ignore and drop it too."""
+    lifetime_ms: int | None = None
+    """The time from the last renewal until `expires_ms`, or None if the token was not renewed. It only decides when the
+    expiry warning begins. Older releases ignore and drop it too.
+    """
 
     def is_expired(self, now_ms: int) -> bool:
         return self.expires_ms is not None and self.expires_ms <= now_ms
+
+
+class Token(NamedTuple):
+    """An access token with all its secrets."""
+
+    current: TokenRecord
+    old: tuple[TokenRecord, ...] = ()
+
+    @property
+    def rows(self) -> tuple[TokenRecord, ...]:
+        return self.current, *self.old
+
+    def without_ended_secrets(self, now_ms: int) -> Token:
+        return Token(self.current, tuple(row for row in self.old if not row.is_expired(now_ms)))
 
 
 class TableVersion(NamedTuple):
@@ -96,6 +117,32 @@ def decode(table: bytes | None) -> list[TokenRecord]:
     return msgspec.msgpack.decode(table, type=list[TokenRecord]) if table else []
 
 
+def by_name(rows: Iterable[TokenRecord]) -> dict[str, Token]:
+    """Combine the rows of the token table into tokens."""
+    found: dict[str, Token] = {}
+    for row in rows:
+        if (token := found.get(row.name)) is None:
+            found[row.name] = Token(row)
+        elif row.digest != token.current.digest:
+            found[row.name] = Token(token.current, (*token.old, row))
+    return found
+
+
+def encode(tokens: Iterable[Token], now_ms: int) -> bytes:
+    """Encode the token table, without the old secrets whose grace periods have ended."""
+    rows: list[TokenRecord] = []
+    for token in tokens:
+        kept = token.without_ended_secrets(now_ms)
+        # An older release revokes the first row with a name, but restores the last. Both must be the current secret.
+        rows += (*kept.rows, kept.current) if kept.old else kept.rows
+    return msgspec.msgpack.encode(rows)
+
+
+async def read(register: Register, timeout_s: float) -> dict[str, Token]:
+    """Return all tokens by name. Raises RegisterError if the token table cannot be read."""
+    return by_name(decode(await register.read(timeout_s)))
+
+
 async def add(register: Register, token: TokenRecord, timeout_s: float) -> None:
     """Add a token to the token table.
 
@@ -105,10 +152,10 @@ async def add(register: Register, token: TokenRecord, timeout_s: float) -> None:
         RegisterError: The table could not be updated, or the outcome is unknown.
     """
 
-    def with_token(table: bytes | None, _: int) -> bytes | None:
-        rows = decode(table)
-        new_table = msgspec.msgpack.encode([*rows, token])
-        return None if len(new_table) > TABLE_BYTES_MAX or any(row.name == token.name for row in rows) else new_table
+    def with_token(table: bytes | None, now_ms: int) -> bytes | None:
+        existing = by_name(decode(table))
+        new_table = encode([*existing.values(), Token(token)], now_ms)
+        return None if len(new_table) > TABLE_BYTES_MAX or token.name in existing else new_table
 
     rows = decode((await register.change(with_token, timeout_s)).value)
     if any(row.digest == token.digest for row in rows):
@@ -116,13 +163,10 @@ async def add(register: Register, token: TokenRecord, timeout_s: float) -> None:
     if any(row.name == token.name for row in rows):
         detail = (
             f"A token named {token.name} already exists. No token was created. "
-            "Choose another name, or revoke the existing token."
+            "Choose another name, or extend, rotate or revoke the existing token."
         )
         raise Exists(detail, code="token-exists")
-    raise TooLarge(
-        "Too many tokens: the token table is full. No token was created. Revoke unused tokens first.",
-        limit=TABLE_BYTES_MAX,
-    )
+    raise _table_full("No token was created")
 
 
 async def add_missing(register: Register, incoming: list[TokenRecord], timeout_s: float) -> None:
@@ -131,26 +175,59 @@ async def add_missing(register: Register, incoming: list[TokenRecord], timeout_s
     Raises RegisterError if the update fails.
     """
 
-    def merged(table: bytes | None, _: int) -> bytes:
-        return msgspec.msgpack.encode(list({row.name: row for row in (*incoming, *decode(table))}.values()))
+    def merged(table: bytes | None, now_ms: int) -> bytes:
+        return encode((by_name(incoming) | by_name(decode(table))).values(), now_ms)
 
     await register.change(merged, timeout_s)
 
 
-async def remove(register: Register, matches: Callable[[TokenRecord], bool], timeout_s: float) -> TokenRecord | None:
-    """Remove the first token for which `matches` is true, and return it. Return None if no token matches.
+async def update(register: Register, name: str, change: Callable[[Token | None], Token], timeout_s: float) -> Token:
+    """Replace the token that has this name with the result of `change`, and return that result.
 
-    Raises RegisterError if the token table cannot be read or updated.
+    `change` may be called several times. It gets None if there is no such token, and raises KvstoreError to refuse.
+
+    Raises:
+        TooLarge: The table has no room for another secret.
+        RegisterError: The table could not be updated, or the outcome is unknown.
     """
-    token = next(filter(matches, decode(await register.read(timeout_s))), None)
-    if token is None:
-        return None
 
-    def without_token(table: bytes | None, _: int) -> bytes | None:
-        rows = decode(table)
-        # Only digests are compared, because an older release may have dropped a field since the table was read.
-        kept = [row for row in rows if row.digest != token.digest]
-        return msgspec.msgpack.encode(kept) if len(kept) < len(rows) else None
+    def changed(table: bytes | None, now_ms: int) -> bytes:
+        existing = by_name(decode(table))
+        before = existing.get(name)
+        after = change(before)
+        new_table = encode((existing | {name: after}).values(), now_ms)
+        if len(new_table) > TABLE_BYTES_MAX and before is not None and len(after.old) > len(before.old):
+            raise _table_full("Nothing was changed")
+        return new_table
+
+    refusals: list[KvstoreError] = []
+
+    def changed_unless_refused(table: bytes | None, now_ms: int) -> bytes | None:
+        try:
+            return changed(table, now_ms)
+        except KvstoreError as error:  # The refusal counts only once the register has confirmed this table.
+            refusals.append(error)
+            return None
+
+    result = await register.change(changed_unless_refused, timeout_s)
+    if not result.is_new:
+        raise refusals[-1]
+    return by_name(decode(result.value))[name]
+
+
+async def remove(register: Register, token: TokenRecord, timeout_s: float) -> None:
+    """Remove a token with all its secrets. Raises RegisterError if the token table cannot be updated."""
+
+    def without_token(table: bytes | None, now_ms: int) -> bytes | None:
+        existing = by_name(decode(table))
+        found = existing.pop(token.name, None)
+        # A token that was rotated since it was read is still the same one, but a new token with its name is not.
+        is_same = found and (found.current.created_ms, found.current.grants) == (token.created_ms, token.grants)
+        return encode(existing.values(), now_ms) if is_same else None
 
     await register.change(without_token, timeout_s)
-    return token
+
+
+def _table_full(outcome: str) -> TooLarge:
+    detail = f"Too many tokens: the token table is full. {outcome}. Revoke unused tokens first."
+    return TooLarge(detail, limit=TABLE_BYTES_MAX)

@@ -257,6 +257,8 @@ def _add_admin_routes(routes: _Routes) -> None:
     add("POST", paths.ACCEPT_PARTIAL, snapshots.accept_partial, ADMIN, NODE, check=_optional_body)
     add("GET", paths.TOKENS, tokens.list_all, ADMIN_SOME, NODE, "token")
     add("POST", paths.TOKENS, tokens.create, ADMIN_SOME, NODE, "token", _json_body)
+    add("PATCH", ONE_TOKEN, tokens.extend, ADMIN_SOME, NODE, "token", _json_body)
+    add("POST", ONE_TOKEN, tokens.rotate, ADMIN_SOME, NODE, "token", _json_body)
     add("DELETE", ONE_TOKEN, tokens.revoke, ADMIN_SOME, VITAL, "token")
     add("GET", paths.WHOAMI, tokens.whoami, ANY_TOKEN, NODE)
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from kvstore.server.auth.expiry import Expiry, most_urgent
 from kvstore.server.http.admission.rate_limits import TokenUsage
 from kvstore.server.http.connections.listener import HttpListener
 from kvstore.server.http.handlers.watch import WatchStreams
@@ -80,3 +81,30 @@ def register_security_metrics(service: HttpService) -> None:
     metrics.counter("kvstore_auth_failures", "Requests that failed a token or permission check", failures, ("reason",))
     help_text = "Audit log lines that could not be written"
     metrics.counter("kvstore_audit_lines_lost", help_text, lambda: audit.lost_lines if audit else 0)
+    _register_token_renewal_metrics(service)
+
+
+def _register_token_renewal_metrics(service: HttpService) -> None:
+    access = service.access
+
+    def by_token(value: Callable[[Expiry], float]) -> ValuesByLabel:
+        now_ms = service.wall_ms()
+        if access is None or not access.keyring.is_fresh(now_ms):  # A cut-off node may have missed a renewal.
+            return {}
+        return {(expiry.name,): value(expiry) for expiry in most_urgent(access.keyring.tokens, now_ms)}
+
+    def expiry_times() -> ValuesByLabel:
+        return by_token(lambda expiry: expiry.expires_ms / 1000)
+
+    def renewals_needed() -> ValuesByLabel:
+        return by_token(lambda expiry: int(expiry.needs_renewal))
+
+    def old_secret_uses() -> ValuesByLabel:
+        return {} if access is None else {(str(name),): count for name, count in access.old_secret_uses().items()}
+
+    help_text = "The Unix time at which an access token expires"
+    service.metrics.gauge("kvstore_token_expiry_timestamp_seconds", help_text, expiry_times, ("token",))
+    help_text = "1 if an access token expires soon or has just expired"
+    service.metrics.gauge("kvstore_token_needs_renewal", help_text, renewals_needed, ("token",))
+    help_text = "Accepted uses of a secret that a rotation has replaced"
+    service.metrics.counter("kvstore_token_old_secret_uses", help_text, old_secret_uses, ("token",))

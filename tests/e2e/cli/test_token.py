@@ -81,7 +81,10 @@ def test_rate_is_shown_by_list_and_whoami(cli: Cli) -> None:
 def test_revoke_rejects_a_token_in_place_of_its_name(cli: Cli) -> None:
     token = cli("token", "create", "lasting", "--expires=never", "--out=-").out.decode().strip()
     identity = {"name": "lasting", "allow": [], "expires_at": None, "offline": None, "rate": None}
-    assert cli("token", "whoami", KVSTORE_TOKEN=token).json() == identity
+    assert cli("token", "whoami", KVSTORE_TOKEN=token).json() == identity | {
+        "old_secret": False,
+        "needs_renewal": False,
+    }
     rejected = cli("token", "revoke", token)
     assert (rejected.code, "whoami" in rejected.err, token in rejected.err) == (ExitCode.USAGE, True, False)
 

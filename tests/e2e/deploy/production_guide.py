@@ -17,7 +17,8 @@ ADDRESSES = ("10.0.0.1", "10.0.0.2", "10.0.0.3")
 FIRST_STEPS = ("The command line", "The root token")
 APPLICATION = "A token for each application"
 RESTORE = "Restore a backup"
-ON_MACHINES = ("Three machines", "Install", "Start", APPLICATION, "Monitoring", "Backups", "Renew the certificates")
+RENEWALS = ("Renew the certificates", "Renew the tokens")
+ON_MACHINES = ("Three machines", "Install", "Start", APPLICATION, "Monitoring", "Backups", *RENEWALS)
 COMPOSE = "A production setup"
 BLOCKS = {
     section.partition("\n")[0]: re.findall(r"^```\w*\n(.*?)^```", section, re.MULTILINE | re.DOTALL)

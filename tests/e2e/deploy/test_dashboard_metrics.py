@@ -13,7 +13,9 @@ from tests.support.cluster_harness import ClusterHarness, wait_until
 from tests.support.deployment_files import alert_queries, dashboard_queries
 from tests.support.http_client import Client
 from tests.support.tls_cluster import tls_flags
+from tests.support.tokens import ROOT_TOKEN, call_with_token
 
+AS_ROOT = {"Authorization": f"Bearer {ROOT_TOKEN}"}
 PROMETHEUS_LABELS = {"instance", "job"}
 """Labels that Prometheus itself adds."""
 
@@ -21,7 +23,7 @@ PROMETHEUS_LABELS = {"instance", "job"}
 def missing_series(client: Client) -> set[str]:
     """Return the metrics and labels that a query uses and the node does not export."""
     exported: dict[str, set[str]] = defaultdict(set, up=set())
-    for family in text_string_to_metric_families(client.call("GET", "/metrics").body.decode()):
+    for family in text_string_to_metric_families(client.call("GET", "/metrics", headers=AS_ROOT).body.decode()):
         for sample in family.samples:
             exported[sample.name] |= sample.labels.keys()
     missing = set()
@@ -36,12 +38,16 @@ def missing_series(client: Client) -> set[str]:
 def test_node_exports_every_metric_and_label_that_panels_and_alerts_use(tmp_path: Path) -> None:
     ca = Authority(tmp_path)
     flags = {name: tls_flags(ca.node(name), ca.cert) for name in ("n1", "n2", "n3")}
+    (tmp_path / "root").write_text(ROOT_TOKEN)
+    common = ["--allow-plaintext", "--root-token-file", str(tmp_path / "root")]
     with (
-        ClusterHarness(tmp_path, flags=["--allow-plaintext"], node_flags=flags) as cluster,
+        ClusterHarness(tmp_path, flags=common, node_flags=flags) as cluster,
         closing(Client(cluster.http_address("n1"))) as client,
     ):
-        client.put("k", b"v")
-        client.call("POST", "/v1/locks/l", b'{"owner": "o", "ttl": "10s"}', {"Content-Type": "application/json"})
+        client.call("PUT", "/v1/kv/k", b"v", AS_ROOT)
+        call_with_token(cluster, "n1", ROOT_TOKEN, "POST", "/v1/locks/l", owner="o", ttl="10s")
+        call_with_token(cluster, "n1", ROOT_TOKEN, "POST", "/v1/tokens", name="app", expires="90d")
+        call_with_token(cluster, "n1", ROOT_TOKEN, "POST", "/v1/tokens/app", grace="1d")
         try:
             wait_until(lambda: not missing_series(client), "the metrics that need a heartbeat")
         finally:

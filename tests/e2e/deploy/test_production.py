@@ -23,8 +23,9 @@ import yaml
 
 import kvstore
 from tests.e2e.deploy.production_guide import ADDRESSES, BLOCKS, COMPOSE, FIRST_STEPS, ON_MACHINES, RESTORE, Shell
-from tests.support.cluster_harness import clean_environment
+from tests.support.cluster_harness import clean_environment, wait_until
 from tests.support.ports import BLOCK, PortBlock
+from tests.support.repository import ROOT
 
 HOSTS = ("127.0.0.1", "127.0.0.2", "127.0.0.3")
 INSTALL_STEPS = ("The command line", "Install")
@@ -69,6 +70,7 @@ def test_guide_yields_an_authenticated_monitored_and_backed_up_cluster(shell: Sh
     shell.follow(PROXY)
     proxy = tmp_path / HOSTS[0] / "etc/haproxy/kvstore/proxy.pem"
     ssl.create_default_context(ssl.Purpose.CLIENT_AUTH).load_cert_chain(proxy, f"{proxy}.key")
+    check_lost_root_token(shell)
     assert not [file for file in tmp_path.glob("*/*.token") if file.read_text().strip() in shell.transcript]
 
 
@@ -101,6 +103,19 @@ def test_machines_grow_to_four_nodes_restart_and_are_replaced_under_load(shell: 
     assert Counter(member["peer"].partition(":")[0] for member in members) == {f"127.0.0.{n}": 4 for n in (1, 2, 4)}
     assert SHARED not in shell("kvstore status")
     assert SHARED in shell("kvstore cluster replicas 5; kvstore cluster plan")
+
+
+def check_lost_root_token(shell: Shell) -> None:
+    """Replace the root token as the troubleshooting guide says."""
+    section = (ROOT / "docs/guides/troubleshooting.md").read_text().partition("## The root token is lost")[2]
+    *replacement, check = re.findall(r"^\$ (.*)", section.partition("\n## ")[0], re.MULTILINE)
+    shell("mv $KEYS/root.token $KEYS/lost.token")
+    shell("\n".join(replacement))
+    wait_until(
+        lambda: shell(f"{check} -o table 2>&1 || true").count(" yes") == len(HOSTS), "all nodes to load the file"
+    )
+    assert shell.exit_code("kvstore --token-file $KEYS/lost.token token list") == 7
+    assert shell("kvstore --token-file $KEYS/app.token get app/greeting").endswith("hello")
 
 
 def check_monitoring(directory: Path) -> None:

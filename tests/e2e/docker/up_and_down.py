@@ -184,7 +184,8 @@ def test_prometheus_scrapes_every_node_and_every_dashboard_query_returns_data(
         return sorted(target["labels"]["instance"] for target in targets if target["health"] == "up")
 
     wait_until(lambda: up() == list(NODES), "Prometheus to reach all nodes")
-    for query in dashboard_queries():
+    # This cluster has neither tokens nor certificates.
+    for query in (query for query in dashboard_queries() if "_expiry_" not in query.expression):
         wait_until(lambda query=query: run_query(prometheus, query), f"data for {query.expression}", 90.0, 0.5)  # type: ignore[misc]
 
 

@@ -140,6 +140,20 @@ def test_limited_token_sees_only_its_keys_as_escaped_text_until_it_is_revoked(
     expect(page.get_by_label("Token")).to_be_visible()
 
 
+@pytest.mark.extended
+def test_overview_names_a_token_that_needs_renewal(page: Page, cluster: ProxiedCluster) -> None:
+    create_token(cluster, "ageing", expires="90d")
+
+    def two_months_later(route) -> None:
+        tokens = route.fetch().json()["tokens"]
+        route.fulfill(json={"tokens": [token | {"needs_renewal": token["name"] == "ageing"} for token in tokens]})
+
+    page.route(re.compile("/v1/tokens"), two_months_later)
+    sign_in(page)
+    expect(card(page, "1 token to renew")).to_contain_text("ageing expires at")
+    page.unroute_all(behavior="wait")
+
+
 def open_key(page: Page, key: str) -> None:
     page.goto("/ui#key?" + urlencode({"key": key}))
     expect(page.get_by_role("heading", name=key, exact=True)).to_be_visible()

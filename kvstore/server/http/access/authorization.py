@@ -163,6 +163,7 @@ class AccessControl:
         self._open_scopes = [Scope.ANYBODY, *(scope for scope, setting in settings.items() if setting == "open")]
         self.failures = dict.fromkeys(("missing", "wrong", "expired", "unconfirmed", "forbidden"), 0)
         """The number of rejected requests for each `reason` label of the metric kvstore_auth_failures."""
+        self._old_secret_uses: dict[str | None, int] = {}
 
     def check(self, context: AuthContext, route: ProtectedRoute, rest_of_path: str) -> None:
         """Set `context.caller`, and check that the caller may use the route.
@@ -260,9 +261,20 @@ class AccessControl:
                 context.is_offline = True
                 now_ms = self.keyring.latest_time_ms(now_ms)
             if caller.expires_ms is not None and caller.expires_ms <= now_ms:
-                explanation = f"the token {caller.name} expired at {rfc3339(caller.expires_ms)}"
+                subject = "this old secret of the token" if caller.has_old_secret else "the token"
+                explanation = f"{subject} {caller.name} expired at {rfc3339(caller.expires_ms)}"
                 raise self._invalid_token(context, "expired", explanation)
+            if caller.has_old_secret:
+                if caller.name not in self._old_secret_uses:
+                    self._old_secret_uses = {**self.old_secret_uses(), caller.name: 0}
+                self._old_secret_uses[caller.name] += 1
         return caller
+
+    def old_secret_uses(self) -> dict[str | None, int]:
+        """Return how often this node has accepted an old secret, for each token that is in a grace period."""
+        now_ms = self._wall_ms()
+        names = [token.current.name for token in self.keyring.tokens if token.without_ended_secrets(now_ms).old]
+        return {name: self._old_secret_uses.get(name, 0) for name in names}
 
     def _needs_no_majority(self, context: AuthContext, route: ProtectedRoute) -> bool:
         """Return True if an offline token is enough for this request."""

@@ -6,6 +6,7 @@ These routes also work while authentication is off, so that tokens can be handed
 from __future__ import annotations
 
 import re
+from collections.abc import Callable
 from math import inf
 from typing import Annotated
 
@@ -16,12 +17,13 @@ from kvstore.api.error_mapping import rfc3339
 from kvstore.api.limits import TTL_S_MAX
 from kvstore.api.validation import invalid_parameter
 from kvstore.cluster.model.keys import TOKENS_KEY
-from kvstore.cluster.protocol.versions import POLICY_PROTOCOL
-from kvstore.server.auth import tokens
+from kvstore.cluster.protocol.versions import POLICY_PROTOCOL, TOKEN_ROTATION_PROTOCOL
+from kvstore.server.auth import renewal, tokens
+from kvstore.server.auth.expiry import needs_renewal
 from kvstore.server.auth.keyring import Caller
 from kvstore.server.auth.permissions import Permission, PermissionGrant
 from kvstore.server.auth.rates import RATE_PATTERN, parse_rate, rate_text
-from kvstore.server.auth.tokens import TokenRecord
+from kvstore.server.auth.tokens import Token, TokenRecord
 from kvstore.server.http.parsing.json_bodies import decode_strictly, documented
 from kvstore.server.http.parsing.parameters import duration_ms, parse_field
 from kvstore.server.http.pipeline.context import RequestContext
@@ -36,9 +38,13 @@ request for each permitted prefix.
 """
 CREATE_UNKNOWN = "The token may have been created, but its secret was not returned. Revoke it and create it again."
 REVOKE_UNKNOWN = "The token may still be valid. Revoke it again until that succeeds or the token is not found."
+EXTEND_UNKNOWN = "The token may have been extended. Extend it again."
+ROTATE_UNKNOWN = "The token may have been rotated, which starts the grace period of its old secret. Rotate it again."
+NEVER = "never"
 _DURATION_RULES = {
-    "expires": "the token lifetime must be above 0 and at most ten years; omit it for a token that never expires",
+    "expires": "the token lifetime must be above 0 and at most ten years",
     "offline": "the offline time must be above 0 and at most ten years; omit it for a token that needs a majority",
+    "grace": "the grace period must be at most ten years",
 }
 _NAME = re.compile("[A-Za-z0-9][A-Za-z0-9._@-]{0,62}")
 _ADMIN_OF_ALL = PermissionGrant(Permission.ADMIN, "")
@@ -84,10 +90,47 @@ class NewTokenBody(Struct, forbid_unknown_fields=True):
     ] = None
 
 
+_NewLifetime = Annotated[
+    str | None,
+    documented(
+        "The lifetime from now on, such as `90d`, or `never`. By default the expiry time does not change.",
+        override={"anyOf": [{"use": "token lifetime"}, {"const": NEVER}, {"type": "null"}]},
+    ),
+]
+_GRACE_SCHEMAS = [{"use": "token lifetime"}, {"const": "0s"}]
+
+
+class ExtendTokenBody(Struct, forbid_unknown_fields=True):
+    """The body of PATCH /v1/tokens/{name}."""
+
+    expires: _NewLifetime = None
+    grace: Annotated[
+        str | None,
+        documented(
+            "For how long from now on the old secrets that still work keep working. `0s` ends them.",
+            override={"anyOf": [*_GRACE_SCHEMAS, {"type": "null"}]},
+        ),
+    ] = None
+
+
+class RotateTokenBody(Struct, forbid_unknown_fields=True):
+    """The body of POST /v1/tokens/{name}."""
+
+    grace: Annotated[
+        str,
+        documented(
+            "For how long the replaced secret keeps working. Earlier secrets keep their own grace periods, "
+            "but `0s` ends them all.",
+            override={"anyOf": _GRACE_SCHEMAS},
+        ),
+    ] = "1d"
+    expires: _NewLifetime = None
+
+
 async def create(context: RequestContext) -> Response:
     """Handle POST /v1/tokens: create an access token.
 
-    This is the only response that ever contains the token's secret.
+    This is the only response that ever contains this secret.
     """
     new = await context.read_json(BODY_BYTES_MAX, lambda body: decode_strictly(body, NewTokenBody))
     name = _validate_name(new.name)
@@ -102,32 +145,92 @@ async def create(context: RequestContext) -> Response:
     if access is not None and (unmanaged := _first_unmanaged_grant(caller, grants)) is not None:
         raise access.permission_denied(caller, PermissionGrant(Permission.ADMIN, unmanaged.prefix))
     if access is not None and (excess := _beyond_own_limits(caller, offline_ms, rate_per_s)):
-        problem = access.permission_denied(caller, _ADMIN_OF_ALL)
-        problem.detail = (
-            f"Permission denied: the token {caller.name} cannot grant {excess}. No token was created. "
-            "Use a token that was created with `--allow admin`, or the root token."
-        )
-        raise problem
+        raise _cannot_grant(context, excess, "No token was created")
     if rate_per_s:
         _require_rate_support(context)
     secret = tokens.new_secret()
     now_ms = context.service.wall_ms()
     requested_ms = None if new.expires is None else now_ms + _limited_duration_ms("expires", new.expires)
-    expires_ms = min(filter(None, (caller.expires_ms, requested_ms)), default=None)
+    expires_ms = renewal.earliest(caller.expires_ms, requested_ms)
     token = TokenRecord(name, tokens.digest_of(secret), grants, now_ms, caller.name, expires_ms, offline_ms, rate_per_s)
     with register_errors("changed", CREATE_UNKNOWN):
         await tokens.add(context.service.cluster.register(TOKENS_KEY), token, context.params.timeout_s)
-    return json_response(_describe_token(token, now_ms) | {"token": secret}, 201)
+    return json_response(_describe_token(Token(token), now_ms) | {"token": secret}, 201)
 
 
 async def list_all(context: RequestContext) -> Response:
     """Handle GET /v1/tokens: list the access tokens that the caller has permission to create."""
     with register_errors("read", ""):
-        rows = tokens.decode(await context.service.cluster.register(TOKENS_KEY).read(context.params.timeout_s))
+        found = await tokens.read(context.service.cluster.register(TOKENS_KEY), context.params.timeout_s)
     now_ms = context.service.wall_ms()
-    rows.sort(key=lambda row: row.name)
-    managed = [_describe_token(row, now_ms) for row in rows if not _first_unmanaged_grant(context.caller, row.grants)]
-    return json_response({"tokens": managed})
+    managed = [found[name] for name in sorted(found) if _manages(context.caller, found[name])]
+    return json_response({"tokens": [_describe_token(token, now_ms) for token in managed]})
+
+
+async def extend(context: RequestContext) -> Response:
+    """Handle PATCH /v1/tokens/{name}: change when an access token expires, or when its old secrets do."""
+    body = await context.read_json(BODY_BYTES_MAX, lambda body: decode_strictly(body, ExtendTokenBody))
+    grace_ms = None if body.grace is None else _limited_duration_ms("grace", body.grace, ms_min=0)
+
+    def change(token: Token, now_ms: int, _had_expired: bool) -> Token:
+        return token if grace_ms is None else renewal.with_grace(token, now_ms + grace_ms)
+
+    return json_response(await _renew(context, body, change, EXTEND_UNKNOWN))
+
+
+async def rotate(context: RequestContext) -> Response:
+    """Handle POST /v1/tokens/{name}: give an access token a new secret, which only this response contains."""
+    body = await context.read_json(BODY_BYTES_MAX, lambda body: decode_strictly(body, RotateTokenBody))
+    if grace_ms := _limited_duration_ms("grace", body.grace, ms_min=0):
+        _require_rotation_support(context)
+    secret = tokens.new_secret()
+
+    def change(token: Token, now_ms: int, had_expired: bool) -> Token:
+        if token.current.is_expired(now_ms):
+            raise invalid_parameter("expires", "the token has expired, so it needs a new lifetime, such as 90d")
+        return renewal.with_secret(token, tokens.digest_of(secret), 0 if had_expired else grace_ms, now_ms)
+
+    return json_response(await _renew(context, body, change, ROTATE_UNKNOWN) | {"token": secret})
+
+
+async def _renew(
+    context: RequestContext,
+    body: ExtendTokenBody | RotateTokenBody,
+    change: Callable[[Token, int, bool], Token],
+    unknown_advice: str,
+) -> dict[str, object]:
+    """Apply the body's lifetime and then `change` to the token in the path, and describe the result.
+
+    `change` also gets the time, and whether the token had expired before it got the new lifetime.
+    """
+    name = _validate_name(context.name)
+    service, caller = context.service, context.caller
+    now_ms = service.wall_ms()
+    expires_ms = None if body.expires in (None, NEVER) else now_ms + _limited_duration_ms("expires", str(body.expires))
+    context.audit_entries = [{field: text for field in ("expires", "grace") if (text := getattr(body, field))}]
+
+    def renewed(token: Token | None) -> Token:
+        if token is None or not _manages(caller, token):
+            raise _not_found()
+        had_expired = token.current.is_expired(now_ms)
+        token = token.without_ended_secrets(now_ms)
+        if body.expires is not None:
+            token = renewal.with_expiry(token, expires_ms, now_ms)
+        current = token.current
+        # A new token would get a shorter lifetime instead, but an application already depends on this one.
+        if caller.expires_ms is not None and (current.expires_ms or inf) > caller.expires_ms:
+            excess = f"a later expiry time than its own ({rfc3339(caller.expires_ms)})"
+        else:
+            excess = _beyond_own_limits(caller, current.offline_ms, current.rate_per_s)
+        if excess:
+            raise _cannot_grant(context, excess, "Nothing was changed")
+        return change(token, now_ms, had_expired).without_ended_secrets(now_ms)
+
+    with register_errors("changed", unknown_advice):
+        token = await tokens.update(service.cluster.register(TOKENS_KEY), name, renewed, context.params.timeout_s)
+    if service.access is not None:
+        await service.access.keyring.request_refresh()
+    return _describe_token(token, now_ms)
 
 
 async def revoke(context: RequestContext) -> Response:
@@ -137,21 +240,20 @@ async def revoke(context: RequestContext) -> Response:
     await context.read_body(0)
     with register_errors("changed", REVOKE_UNKNOWN):
         register = service.cluster.register(TOKENS_KEY)
-        revoked = await tokens.remove(
-            register,
-            lambda row: row.name == name and not _first_unmanaged_grant(context.caller, row.grants),
-            context.params.timeout_s,
-        )
-    if revoked is None:
-        raise Problem("not-found", "Token not found. Run `kvstore token list` to see the tokens you can manage.")
+        token = (await tokens.read(register, context.params.timeout_s)).get(name)
+        if token is None or not _manages(context.caller, token):
+            raise _not_found()
+        await tokens.remove(register, token.current, context.params.timeout_s)
     if service.access is not None:
         await service.access.keyring.request_refresh()
-    return json_response(_describe_token(revoked, service.wall_ms()))
+    return json_response(_describe_token(token, service.wall_ms()))
 
 
 async def whoami(context: RequestContext) -> Response:
     """Handle GET /v1/whoami: respond with the name, permissions, expiry and limits of the caller's token."""
     caller = context.caller
+    access = context.service.access
+    record = None if access is None else access.keyring.record_of(caller.name)
     return json_response(
         {
             "name": caller.name,
@@ -159,6 +261,8 @@ async def whoami(context: RequestContext) -> Response:
             "expires_at": caller.expires_ms and rfc3339(caller.expires_ms),
             "offline": _duration_text(caller.offline_ms),
             "rate": rate_text(caller.rate_per_s),
+            "old_secret": caller.has_old_secret,
+            "needs_renewal": record is not None and needs_renewal(record, context.service.wall_ms()),
         }
     )
 
@@ -191,6 +295,32 @@ def _beyond_own_limits(caller: Caller, offline_ms: int | None, rate_per_s: int |
     return ""
 
 
+def _cannot_grant(context: RequestContext, excess: str, outcome: str) -> Problem:
+    """Return the 403 error for a token that would be less restricted than the caller's."""
+    assert context.service.access is not None  # Without authentication, a caller has no restrictions.
+    problem = context.service.access.permission_denied(context.caller, _ADMIN_OF_ALL)
+    problem.detail = (
+        f"Permission denied: the token {context.caller.name} cannot grant {excess}. {outcome}. "
+        "Use the root token, or a token that was created with `--allow admin` and does not expire."
+    )
+    return problem
+
+
+def _not_found() -> Problem:
+    return Problem("not-found", "Token not found. Run `kvstore token list` to see the tokens you can manage.")
+
+
+def _require_rotation_support(context: RequestContext) -> None:
+    """Raise Problem if a member would revoke only one secret of a token that has several."""
+    view = context.service.view
+    if older := view.older_members(view.topology.by_node_id.keys(), TOKEN_ROTATION_PROTOCOL):
+        detail = (
+            "Not supported yet: a grace period needs a newer release on every member, including "
+            f"{', '.join(view.topology.names(older))}. Nothing was changed. Finish the upgrade, or extend the token."
+        )
+        raise Problem("not-yet-supported", detail)
+
+
 def _require_rate_support(context: RequestContext) -> None:
     """Raise Problem if a member might ignore a rate limit, and erase it when it next changes the token table."""
     if older := [member.name for member in context.service.view.members if (member.protocol or 0) < POLICY_PROTOCOL]:
@@ -199,6 +329,10 @@ def _require_rate_support(context: RequestContext) -> None:
             "older release or none. No token was created. Upgrade or start these members."
         )
         raise Problem("not-yet-supported", detail)
+
+
+def _manages(caller: Caller, token: Token) -> bool:
+    return _first_unmanaged_grant(caller, token.current.grants) is None
 
 
 def _first_unmanaged_grant(caller: Caller, grants: tuple[PermissionGrant, ...]) -> PermissionGrant | None:
@@ -223,10 +357,10 @@ def _validate_name(name: str) -> str:
     return name
 
 
-def _limited_duration_ms(field: str, text: str) -> int:
-    """Parse the field `expires` or `offline`."""
+def _limited_duration_ms(field: str, text: str, *, ms_min: int = 1) -> int:
+    """Parse the field `expires`, `offline` or `grace`."""
     milliseconds = duration_ms(field, text)
-    if not 0 < milliseconds <= TTL_S_MAX * 1000:
+    if not ms_min <= milliseconds <= TTL_S_MAX * 1000:
         raise invalid_parameter(field, _DURATION_RULES[field])
     return milliseconds
 
@@ -235,14 +369,17 @@ def _duration_text(ms: int | None) -> str | None:
     return None if ms is None else shortest_duration_text(ms / 1000)
 
 
-def _describe_token(token: TokenRecord, now_ms: int) -> dict[str, object]:
+def _describe_token(token: Token, now_ms: int) -> dict[str, object]:
+    current, old = token.without_ended_secrets(now_ms)
     return {
-        "name": token.name,
-        "allow": list(map(str, token.grants)),
-        "created_at": rfc3339(token.created_ms),
-        "created_by": token.created_by,
-        "expires_at": token.expires_ms and rfc3339(token.expires_ms),
-        "expired": token.is_expired(now_ms),
-        "offline": _duration_text(token.offline_ms),
-        "rate": rate_text(token.rate_per_s),
+        "name": current.name,
+        "allow": list(map(str, current.grants)),
+        "created_at": rfc3339(current.created_ms),
+        "created_by": current.created_by,
+        "expires_at": current.expires_ms and rfc3339(current.expires_ms),
+        "expired": current.is_expired(now_ms),
+        "needs_renewal": needs_renewal(current, now_ms),
+        "offline": _duration_text(current.offline_ms),
+        "rate": rate_text(current.rate_per_s),
+        "old_secrets_expire_at": [row.expires_ms and rfc3339(row.expires_ms) for row in old],
     }

@@ -22,7 +22,7 @@ from kvstore.server.http.handlers.batch_parsing import RawBatchBody
 from kvstore.server.http.handlers.copies import MarkBody, SourceRecordBody
 from kvstore.server.http.handlers.history import PolicyBody, PolicyUpdateBody
 from kvstore.server.http.handlers.snapshots import SnapshotPageBody
-from kvstore.server.http.handlers.tokens import NewTokenBody
+from kvstore.server.http.handlers.tokens import ExtendTokenBody, NewTokenBody, RotateTokenBody
 from kvstore.server.http.parsing.lock_bodies import AcquireBody, BreakBody, CampaignBody, ProposalBody, RenewBody
 
 BODY_TYPES: dict[str, Any] = {
@@ -50,6 +50,8 @@ BODY_TYPES: dict[str, Any] = {
     "RestorePart": RestorePart,
     "SnapshotEntry": SnapshotEntry,
     "NewToken": NewTokenBody,
+    "TokenExtension": ExtendTokenBody,
+    "TokenRotation": RotateTokenBody,
     "NewPolicy": PolicyBody,
     "PolicyUpdate": PolicyUpdateBody,
     "CopyMark": MarkBody,

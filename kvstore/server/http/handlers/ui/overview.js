@@ -8,6 +8,7 @@ import { live } from "./live.js";
 import { lockFindings } from "./locks.js";
 import { memberFindings, memberTable } from "./members.js";
 import { ReplicaScan } from "./replica-scan.js";
+import { tokenFindings } from "./tokens.js";
 
 /** This page stays open for hours, so each refresh spends only a short time on comparing replicas. */
 const SCAN_STEP_MS = 300;
@@ -20,6 +21,7 @@ export function overviewPage(_, caller) {
       live("Locks", lockFindings),
       live("Replicas", () => replicaFindings(scan)),
     ),
+    live("Tokens", () => tokenFindings(caller)),
     live("Membership change", () => changeInProgress(caller)),
     heading("Last 15 minutes"),
     live("History", trafficCharts),

@@ -1,0 +1,46 @@
+"""Warns about access tokens that expire soon or have just expired."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from typing import TYPE_CHECKING, Any
+
+from kvstore.api.paths import TOKENS, WHOAMI
+from kvstore.errors import KvstoreError
+
+if TYPE_CHECKING:
+    from kvstore.backends.cluster.nodes import Nodes
+
+WARNINGS_MAX = 10
+"""More warnings than this would push the rest of a command's output off the screen."""
+TIMEOUT_S = 2.0
+"""Listing the tokens needs a quorum, and `kvstore status` must stay quick in a cluster that has none."""
+
+
+async def fetch_visible_tokens(nodes: Nodes, address: str) -> list[dict[str, Any]]:
+    """Return the tokens that the caller manages, or else its own. The list is empty if the node does not tell."""
+    try:
+        own = await nodes.get_json(WHOAMI, only=address, timeout_s=TIMEOUT_S)
+        if not any(grant.startswith("admin:") for grant in own["allow"]):
+            return [own]
+        return list((await nodes.get_json(TOKENS, only=address, timeout_s=TIMEOUT_S))["tokens"])
+    except KvstoreError:
+        return []
+
+
+def expiry_warnings(tokens: Sequence[Mapping[str, Any]]) -> Iterator[str]:
+    due = sorted((token for token in tokens if token.get("needs_renewal")), key=lambda token: token["expires_at"])
+    for token in due[:WARNINGS_MAX]:
+        name = token["name"]
+        problem, verb = ("expired", "expired") if token.get("expired") else ("expiring", "expires")
+        yield (
+            f"Token {problem}: {name} {verb} at {in_whole_seconds(token['expires_at'])}. Run "
+            f"`kvstore token extend {name} --expires DURATION`, or rotate or revoke the token."
+        )
+    if len(due) > WARNINGS_MAX:
+        yield f"{len(due)} tokens need renewal in all. `kvstore token list` shows when each expires."
+
+
+def in_whole_seconds(time: str) -> str:
+    return re.sub(r"\.\d+", "", time)

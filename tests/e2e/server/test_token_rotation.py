@@ -1,0 +1,102 @@
+"""Tests that rotating an access token locks out no application, across restarts, upgrades and rollbacks."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+import kvstore
+from tests.e2e.cluster.mixed_cluster import MixedCluster, unpack_release
+from tests.support.cli_runner import Cli
+from tests.support.cluster_harness import ClusterHarness, wait_until
+from tests.support.consul_gateway import GatewayProcess
+from tests.support.tokens import ROOT_TOKEN, call_with_token
+
+AS_ROOT = {"KVSTORE_TOKEN": ROOT_TOKEN}
+WEAK_READ_PATH = "/v1/kv/none?consistency=weak"
+
+
+@pytest.fixture
+def flags(tmp_path: Path) -> list[str]:
+    (tmp_path / "root").write_text(ROOT_TOKEN)
+    return ["--root-token-file", str(tmp_path / "root")]
+
+
+def token_command(cluster: ClusterHarness, *arguments: str) -> str:
+    result = Cli(cluster.endpoints, AS_ROOT)("token", *arguments)
+    assert result.code == 0, result.err
+    return result.out.decode().strip()
+
+
+def statuses(cluster: ClusterHarness, *secrets: str, nodes: tuple[str, ...] = ()) -> set[int]:
+    names = nodes or cluster.names
+    return {call_with_token(cluster, name, each, "GET", WEAK_READ_PATH).status for name in names for each in secrets}
+
+
+def test_running_client_and_gateway_switch_to_the_new_secret_and_keep_their_locks(tmp_path: Path, flags) -> None:
+    file, new_file = tmp_path / "app.token", tmp_path / "app.token.new"
+    with ClusterHarness(tmp_path, 1, replicas=1, flags=flags) as cluster:
+        token_command(cluster, "create", "app", "--allow=read", "--allow=write", "--allow=lock", f"--out={file}")
+        old = file.read_text().strip()
+        with (
+            kvstore.connect(cluster.endpoints, token_file=file, timeout=30) as client,
+            GatewayProcess(cluster.endpoints, f"--token-file={file}") as gateway,
+            client.lock("job", ttl=600) as lock,
+        ):
+            session = gateway.new_session(TTL="600s")
+            assert gateway.put(f"kv/leader?acquire={session}", b"a")
+            token_command(cluster, "rotate", "app", f"--out={new_file}")
+            client.put("k", "with the old secret")
+            new_file.replace(file)
+            token_command(cluster, "extend", "app", "--grace=0")
+
+            assert statuses(cluster, old) == {401}
+            client.put("k", "with the new secret")
+            lock.renew()
+            gateway.put(f"session/renew/{session}")
+            assert gateway.entry("leader")["Session"] == session
+
+
+@pytest.mark.extended
+def test_node_that_restarts_without_a_majority_accepts_both_secrets_of_an_offline_token(tmp_path: Path, flags) -> None:
+    with ClusterHarness(tmp_path, flags=flags) as cluster:
+        secrets = [token_command(cluster, "create", "till", "--allow=read", "--offline=1h")]
+        secrets.append(token_command(cluster, "rotate", "till"))
+        assert statuses(cluster, *secrets) == {404}
+        assert cluster.terminate("n3") == 0
+        cluster.kill("n1", "n2")
+        cluster.spawn("n3")
+        wait_until(lambda: "HTTP server is listening" in cluster.log("n3").rpartition("stopped")[2], "n3 to listen")
+        wait_until(lambda: statuses(cluster, *secrets, nodes=("n3",)) == {404}, "n3 to accept both secrets")
+
+
+@pytest.mark.extended
+def test_upgrade_and_rollback_lock_out_no_secret(tmp_path: Path, flags) -> None:
+    with MixedCluster(tmp_path, unpack_release("f5cd2a7", tmp_path), "kvstore", flags) as cluster:
+        cli = Cli(cluster.endpoints, AS_ROOT)
+
+        def switch(*names: str) -> None:
+            for name in names:
+                assert cluster.terminate(name) == 0
+                cluster.old ^= {name}
+                cluster.restart(name)
+            cluster.wait_ready()
+
+        first = token_command(cluster, "create", "app", "--allow=read", "--expires=1h")
+        assert "Unsupported feature" in cli("token", "extend", "app", "--expires=90d").err
+        switch("n3")
+        assert "Not supported yet" in Cli([cluster.url("n3")], AS_ROOT)("token", "rotate", "app").err
+        token_command(cluster, "extend", "app", "--expires=never")
+        wait_until(lambda: not call_with_token(cluster, "n1", first, "GET", "/v1/whoami").json()["expires_at"], "n1")
+
+        switch("n1", "n2")
+        secrets = [first, *(token_command(cluster, "rotate", "app") for _ in range(2))]
+        switch(*cluster.names)
+        token_command(cluster, "create", "other")  # The older release rewrites the table.
+        assert statuses(cluster, *secrets) == {404}
+        token_command(cluster, "revoke", "app")
+        wait_until(lambda: statuses(cluster, secrets[-1]) == {401}, "the older release to revoke the newest secret")
+        switch(*cluster.names)
+        token_command(cluster, "revoke", "app")
+        wait_until(lambda: statuses(cluster, *secrets) == {401}, "all secrets to be revoked")

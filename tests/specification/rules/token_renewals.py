@@ -1,0 +1,67 @@
+"""The rules for extending and rotating an access token."""
+
+from __future__ import annotations
+
+from math import inf
+
+from tests.specification.comparison import require
+from tests.specification.machine import step
+from tests.specification.model.secrets import Secrets
+from tests.specification.model.state import Refused
+from tests.specification.rules.tokens import TokenRules, has_tokens
+
+GRANTS = {("read", "a/b/")}
+CACHE_S = 1.0
+"""Every connected node has read a change of the tokens after this time."""
+
+
+class TokenRenewalRules(TokenRules):
+    @step(when=lambda self: has_tokens(self) and self.environment.is_virtual, weight=1)
+    def renew_token(self) -> None:
+        """Change a token a few times, and try each of its secrets after every change."""
+        with self.as_root():
+            name = self._create(GRANTS, "--expires=6s")
+        del self.model.tokens[name]
+        secrets = Secrets(self.subject.secrets.pop(name), self.environment.now() + 6)
+        if not self._may_manage(GRANTS):
+            action = self.dice.one_of("extend", "rotate")
+            self.command("token", action, name, "--expires=1h", code=Refused("NotAllowed", "NotFound"))
+        with self.as_root():
+            for _ in range(self.dice.randint(2, 4)):
+                self._change(name, secrets)
+                self._try_secrets(name, secrets, CACHE_S + self.dice.one_of(0, 0, 3))
+            self.command("token", "revoke", name, "-o", "json")
+            secrets.revoke()
+            self._try_secrets(name, secrets, CACHE_S)
+
+    def _change(self, name: str, secrets: Secrets) -> None:
+        self._wait_until_clear(secrets, 0)
+        now = self.environment.now()
+        lifetime_s = self.dice.one_of(None, None, 3, 20, inf)
+        grace_s = self.dice.one_of(0, 3, 3, 10, 10)
+        options = [f"--expires={'never' if lifetime_s == inf else lifetime_s}"] if lifetime_s else []
+        if self.dice.chance(0.35):
+            grace_s = None if lifetime_s and self.dice.chance(0.7) else grace_s
+            self.command("token", "extend", name, *options, *([] if grace_s is None else [f"--grace={grace_s}"]))
+            secrets.extend(now, lifetime_s, grace_s)
+        elif secrets.current not in secrets.valid(now) and not lifetime_s:
+            self.command("token", "rotate", name, code=Refused("BadRequest"))
+        else:
+            rotated = self.command("token", "rotate", name, *options, f"--grace={grace_s}", "-o", "json")
+            secrets.rotate(now, rotated.json["token"], lifetime_s, grace_s)
+
+    def _try_secrets(self, name: str, secrets: Secrets, after_s: float) -> None:
+        self._wait_until_clear(secrets, after_s)
+        for secret in secrets.ends:
+            is_valid = secret in secrets.valid(self.environment.now())
+            code = 0 if is_valid else Refused("NotAllowed")
+            result = self.command("token", "whoami", "-o", "json", code=code, KVSTORE_TOKEN=secret)
+            if is_valid:
+                identity = result.json["name"], result.json["allow"], result.json["offline"]
+                require(identity == (name, ["read:a/b/"], "1h"), "a secret has a wrong identity", identity)
+
+    def _wait_until_clear(self, secrets: Secrets, wait_s: float) -> None:
+        """Wait, and then go on waiting until no secret is about to end or has just ended."""
+        self.settle(wait_s)
+        while any(abs(end - self.environment.now()) < 0.5 for end in secrets.ends.values()):
+            self.settle(0.5)
