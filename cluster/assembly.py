@@ -41,6 +41,7 @@ from kvstore.cluster.membership.health import NodeHealth
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.monitors.clock_skew import ClockSkewMonitor
 from kvstore.cluster.monitors.disk import RESERVE_BYTES, DiskMonitor
+from kvstore.cluster.monitors.sickness import SicknessMonitor
 from kvstore.cluster.rebalancing.admin import MembershipAdmin
 from kvstore.cluster.rebalancing.first_balance import FirstBalance
 from kvstore.cluster.rebalancing.rebalancer import Rebalancer
@@ -96,6 +97,8 @@ class NodeComponents(ABC):
     tasks: Tasks
     recorder: WaitRecorder = field(default_factory=WaitRecorder)
     """Collects the trace spans of the transport and the storage engine, if they record any."""
+    cpu_s: Callable[[], float] = lambda: 0.0
+    """Returns the CPU time that the process has used."""
     directory_identity: str = ""
     """A string that differs between a data directory and any copy of that directory."""
     data_directory: str | None = None
@@ -125,6 +128,7 @@ class NodeComponents(ABC):
         self._build_coordinator()
         self.disk_monitor = DiskMonitor(self.services, self.disk_reserve_bytes)
         self.clock_monitor = ClockSkewMonitor(self.services, self.clock_offset_max_s)
+        self.sickness_monitor = SicknessMonitor(self.services, self.cpu_s, self._change_sickness)
         self.transactions = TransactionService(
             self.services, self.coordinator, self.primary.intent_waiters, self.fast_path.unprepared
         )
@@ -228,6 +232,7 @@ class NodeComponents(ABC):
             services,
             self.state_loss,
             self.clock_monitor,
+            self.sickness_monitor,
             self.restore_status,
             self.relays.links,
             self.weak_writes.minority_writes,
@@ -294,8 +299,25 @@ class NodeComponents(ABC):
     def _send_heartbeats(self) -> None:
         self.heartbeats.send_to_all()
 
+    async def _change_sickness(self, apply_verdict: Callable[[], None]) -> None:
+        """Hand over the primary role if this node has fallen sick, or take it back if the node is well again."""
+
+        def announce() -> None:
+            apply_verdict()
+            self.disk_monitor.check_commits()
+            self.heartbeats.send_to_all()
+
+        if not self.peer_health.own_sickness:
+            await self.primary_handoff.step_aside(announce)
+            return
+        announce()
+        if not self.peer_health.own_sickness:
+            self._take_back_primary_role()
+
     def _on_healthy(self) -> None:
-        """Take the primary role back from the nodes that replaced this node while it was unhealthy."""
+        self._take_back_primary_role()
+        self.rebalancer.restart_cleanup()  # A recovery may have fetched rows of partitions that have since moved away.
+
+    def _take_back_primary_role(self) -> None:
         self.fast_path.discard_prepared()
         self.primary_handoff.take_over(range(self.trees.partitions), self.topology().by_node_id)
-        self.rebalancer.restart_cleanup()  # A recovery may have fetched rows of partitions that have since moved away.

@@ -1,9 +1,10 @@
 """Sends and receives the heartbeats that every member exchanges with every other member several times a second.
 
 A heartbeat and its reply carry the node's health flags (membership/health.py), its wall clock (monitors/clock_skew.py),
-the progress of its data directory, from which peers detect state loss (recovery/state_loss.py), and whether a restore
-is unfinished (snapshots/restore_status.py). A reply also reports the node's missing links (membership/links.py), and
-its weak writes that no majority has yet (coordination/writing/minority_writes.py).
+its delays (monitors/sickness.py), the progress of its data directory, from which peers detect state loss
+(recovery/state_loss.py), and whether a restore is unfinished (snapshots/restore_status.py). A reply also reports the
+node's missing links (membership/links.py), and its weak writes that no majority has yet
+(coordination/writing/minority_writes.py).
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ from kvstore.cluster.membership.failure_detector import HEARTBEAT_INTERVAL_S, ha
 from kvstore.cluster.membership.health import HealthFlag
 from kvstore.cluster.membership.links import LinkReports
 from kvstore.cluster.monitors.clock_skew import ClockSkewMonitor
+from kvstore.cluster.monitors.sickness import SicknessMonitor
 from kvstore.cluster.protocol.messages.heartbeats import Heartbeat, HeartbeatReply
 from kvstore.cluster.protocol.messages.replication import PeerResult, Respond
 from kvstore.cluster.protocol.prepared import BallotExpiry
@@ -49,6 +51,7 @@ class Heartbeats:
     services: NodeServices
     state_loss: StateLossDetector
     clock_monitor: ClockSkewMonitor
+    sickness_monitor: SicknessMonitor
     restore: RestoreStatus
     links: LinkReports
     minority_writes: MinorityWrites
@@ -115,6 +118,7 @@ class Heartbeats:
         state_loss = self.state_loss
         self._peer_health.last_heartbeat_s[heartbeat.node_id] = self._clock.monotonic_s()
         self._reported_flags[heartbeat.node_id] = heartbeat.health_flags
+        self._peer_health.note_delays(heartbeat.node_id, heartbeat.delays)
         self._update_peer(heartbeat.node_id, heartbeat.protocol)
         self.restore.merge(heartbeat.restore_state)
         self._ballots.catch_up(heartbeat.expired_until_ms)
@@ -133,6 +137,7 @@ class Heartbeats:
             self._ballots.floor_ms,
             self.minority_writes.longest_wait_ms(),
             self.links.missing_at(self.services.node_id),
+            self.sickness_monitor.delays(),
         )
         respond(token, reply)
 
@@ -140,11 +145,13 @@ class Heartbeats:
         if isinstance(reply, HeartbeatReply):
             round_trip_s = self._clock.monotonic_s() - sent_s
             self.on_round_trip(node_id, round_trip_s)
-            self._peer_health.distances.record(node_id, round_trip_s)
+            if node_id not in self._peer_health.sick:  # A starved peer is late, but not distant.
+                self._peer_health.distances.record(node_id, round_trip_s)
             self.clock_monitor.record_sample(node_id, reply.wall_ms, sent_s)
             # A heartbeat that the peer has since sent on the other connection may have newer health flags.
             if self._peer_health.last_heartbeat_s.get(node_id, -inf) <= sent_s:
                 self._reported_flags[node_id] = reply.health_flags
+                self._peer_health.note_delays(node_id, reply.delays)
             self._update_peer(node_id, reply.protocol)
             self.restore.merge(reply.restore_state)
             self._ballots.catch_up(reply.expired_until_ms)
@@ -169,6 +176,7 @@ class Heartbeats:
             LATEST_PROTOCOL,
             self.restore.state,
             self._ballots.floor_ms,
+            self.sickness_monitor.delays(),
         )
 
     @property

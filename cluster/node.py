@@ -20,6 +20,7 @@ from kvstore.cluster.coordination.reading.range_comparison import slices_of_dige
 from kvstore.cluster.dispatch import Handler, RequestDispatcher
 from kvstore.cluster.link.transport import TIMED_OUT, ask_live_nodes
 from kvstore.cluster.membership.links import BrokenLink
+from kvstore.cluster.membership.sickness import SICKNESS_DESCRIPTIONS, Sickness
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.protocol.messages.repair import PartitionRepaired, RepairPartition
 from kvstore.cluster.protocol.messages.replication import PeerResult, ReadRecord, RecordReply, Unhealthy
@@ -61,6 +62,7 @@ class ClusterNode(NodeComponents):
     async def start(self) -> None:
         """Start the node's background tasks, such as heartbeats, hinted handoff and anti-entropy."""
         self.tasks.spawn(self.disk_monitor.run(), "monitor the disk")
+        self.tasks.spawn(self.sickness_monitor.run(), "measure the delays of the disk and the process")
         self.tasks.spawn(self.replica.states.cache.key_filter.fill(self.engine), "fill the key filter")
         self.tasks.spawn(self.replica.states.cache.large_values.fill(self.engine), "find the large values")
         self.tasks.spawn(self.superseded_writes.outages.run(), "record the outages of peers")
@@ -197,6 +199,12 @@ class ClusterNode(NodeComponents):
         oldest_s = max(store.oldest_age_s(now_ms) for store in stores)
         waiting = len(self.hints) + len(self.displaced_writes) + self.outbox.store.requests
         return UndeliveredWrites(waiting, oldest_s, self.superseded_writes.count)
+
+    def own_problems(self) -> list[str]:
+        """Return the reasons why this node is unhealthy or sick. A hung disk has a health flag of its own."""
+        sickness = self.peer_health.own_sickness
+        is_only_slow = sickness in (Sickness.SLOW_DISK, Sickness.STARVED)
+        return [*self.health.reasons, *([SICKNESS_DESCRIPTIONS[sickness]] if is_only_slow else [])]
 
     def broken_links(self) -> list[BrokenLink]:
         """Return the broken links of this node and of the members that it reaches."""

@@ -39,9 +39,9 @@ _CLUSTER_FIELDS = ("cluster_name", "cluster_id", "epoch", "n", "partitions", "mo
 def status_command(options: CliOptions) -> None:
     """Show the members of the cluster and their state.
 
-    Each member is queried directly. Warnings go to stderr. They report unreachable nodes, broken links, nodes that are
-    waiting to join, a membership change in progress, mixed versions, nodes that do not require a token while others do,
-    replicas that share a machine, tokens that need renewal, and tombstones that cannot be purged.
+    Each member is queried directly. Warnings go to stderr. They report unreachable nodes, sick members, broken links,
+    nodes that are waiting to join, a membership change in progress, mixed versions, nodes that do not require a token
+    while others do, replicas that share a machine, tokens that need renewal, and tombstones that cannot be purged.
     """
     discovered, change, tokens = with_nodes(options, _fetch_status)
     statuses = discovered.statuses
@@ -106,6 +106,7 @@ def _warnings(discovered: DiscoveredNodes, newest: ClusterOverview, candidates: 
     for failure in discovered.failures:
         problem = "denied access" if failure.is_permission_denied else "is unreachable"
         yield f"{failure.address} {problem}: {failure.reason}"
+    yield from _sickness_warnings(discovered.statuses)
     yield from purge_warnings(discovered.statuses)
     for name, node in candidates.items():
         yield f"{name} ({node['peer']}) is waiting to join the cluster. To admit it, run: kvstore cluster join {name}"
@@ -115,6 +116,14 @@ def _warnings(discovered: DiscoveredNodes, newest: ClusterOverview, candidates: 
     yield from mixed_version_warnings(newest.members)
     yield from _mixed_auth_warnings(discovered)
     yield from _machine_warnings(newest)
+
+
+def _sickness_warnings(statuses: Sequence[NodeStatus]) -> Iterator[str]:
+    """Yield a warning for each member that any node reports as sick, because the member itself may not respond."""
+    members = (member for status in statuses for member in status.overview.raw["members"])
+    sick = {member["name"]: member["sickness"]["description"] for member in members if member.get("sickness")}
+    for name, description in sick.items():
+        yield f"{name} is sick and has stepped aside as primary ({description})"
 
 
 def _machine_warnings(overview: ClusterOverview) -> list[str]:

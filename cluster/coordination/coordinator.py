@@ -159,7 +159,9 @@ class Coordinator:
             self._hooks.on_finished(running)
 
     def _is_writable_replica(self, request: WriteRequest) -> bool:
-        return self._own_id in self._context.peer_health.writable(self._topology().replicas_of(request.key))
+        peer_health = self._context.peer_health
+        is_writable = self._own_id in peer_health.writable(self._topology().replicas_of(request.key))
+        return is_writable and not peer_health.own_sickness
 
     def _check_request(self, request: WriteRequest) -> NoDiskSpace | ReplicasUnavailable | None:
         """A history is written outside a transaction only to make it smaller, which frees space."""

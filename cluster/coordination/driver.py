@@ -234,10 +234,17 @@ class ProtocolDriver(HasDeadline):
             self.advance(round_.replies)
 
     def _waits_in_vain(self, round_: _Round) -> bool:
-        """Return True if a replica has refused and the missing ones seem to be down. A new attempt is faster."""
-        missing = set(round_.step.node_ids or self._node_ids).difference(node_id for node_id, _ in round_.replies)
+        """Return True if a replica has refused and the missing ones are sick or down. A new attempt is faster."""
         is_refused = any(type(reply) is Refused for _, reply in round_.replies)
+        missing = self._missing(round_).difference(self._context.peer_health.sick)
         return is_refused and all(map(self._context.transport.is_quiet, missing))
+
+    def is_only_sick_missing(self, round_: _Round) -> bool:
+        sick = self._context.peer_health.sick
+        return bool(sick) and self._missing(round_) <= sick.keys()
+
+    def _missing(self, round_: _Round) -> set[int]:
+        return set(round_.step.node_ids or self._node_ids).difference(node_id for node_id, _ in round_.replies)
 
     def _send(self, step: SendRequest) -> None:
         context = self._context
@@ -299,6 +306,6 @@ class _Round:
                 self.driver.slow_after_s = float("-inf")
             return
         waits = self.step.linger if result is VoteResult.ACHIEVED else self.step.wait_for_all
-        if waits and self.quorum.outstanding:
+        if waits and self.quorum.outstanding and not self.driver.is_only_sick_missing(self):
             return
         self.driver.advance(self.replies)

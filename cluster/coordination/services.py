@@ -10,6 +10,7 @@ from functools import partial
 from kvstore.cluster.coordination.driver import ProtocolContext
 from kvstore.cluster.link.transport import broadcast, send_request
 from kvstore.cluster.membership.health import HealthFlag, NodeHealth
+from kvstore.cluster.membership.sickness import Sickness
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.membership.unhealthy_members import describe_unhealthy
 from kvstore.cluster.protocol.messages.replication import Change, ChangeOutcome, PeerRequest, PeerResult
@@ -23,6 +24,7 @@ from kvstore.storage.group_commit import GroupCommit
 
 PROTOCOL_WAIT_S = 0.5
 """How long a request waits for live members to report their protocol versions, for example just after startup."""
+DISK_TOO_SLOW = "this node's disk did not finish a commit before the request's timeout"
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,6 +90,18 @@ class NodeServices:
         self.context.ballots.when_durable(durable.set)
         await durable.wait()
 
+    def reason_not_to_wait_for_disk(self, deadline_s: float) -> str | None:
+        """Return why a write that has not started must stop waiting for this node's disk, or None if it may wait."""
+        if self.context.peer_health.own_sickness is Sickness.HUNG_DISK:
+            return self.health.reason_for(HealthFlag.STUCK)
+        return DISK_TOO_SLOW if self.context.clock.monotonic_s() >= deadline_s else None
+
+    def is_replaced_as_primary(self, key: bytes) -> bool:
+        """Return True if this node is sick, and another replica is therefore the key's primary."""
+        peer_health = self.context.peer_health
+        is_sick = bool(peer_health.own_sickness)
+        return is_sick and peer_health.primary_of(self.topology().replicas_of(key)) not in (None, self.node_id)
+
     def can_serve(self, node_id: int, protocol: int) -> bool:
         """Return True if the node seems alive and has reported at least this protocol version."""
         context = self.context
@@ -114,8 +128,10 @@ class NodeServices:
         needed = needed or self.topology().majority
         return await await_callback(partial(self.context.submit, key, change, needed, deadline_s))
 
-    def remoteness(self, node_id: int) -> tuple[int, bool]:
-        """Return a sort key that puts near nodes first, and among those, the nodes of this node's zone."""
+    def remoteness(self, node_id: int) -> tuple[int, int, bool]:
+        """Return a sort key that puts near nodes first, and among those, this node's zone. Sick members come last."""
+        peer_health = self.context.peer_health
         members = self.topology().by_node_id
         own, other = members.get(self.node_id), members.get(node_id)
-        return self.context.peer_health.distances.rank(node_id), not (own and other and own.zone == other.zone)
+        is_own_zone = own and other and own.zone == other.zone
+        return peer_health.sickness_of(node_id), peer_health.distances.rank(node_id), not is_own_zone

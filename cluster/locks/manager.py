@@ -214,7 +214,8 @@ class LockManager:
 
     def _collect_waiters(self, partition: int, collected: asyncio.Future[None]) -> None:
         transport = self._context.transport
-        pending = {member.node_id for member in self._topology().members if transport.is_alive(member.node_id)}
+        asked = [member.node_id for member in self._topology().members if transport.is_alive(member.node_id)]
+        pending = set(asked).difference(self._context.peer_health.sick)
 
         def on_reply(node_id: int, reply: PeerResult) -> None:
             if isinstance(reply, CollectWaitersReply):
@@ -224,7 +225,7 @@ class LockManager:
             if not pending:
                 set_result_once(collected, None)
 
-        for node_id in list(pending):
+        for node_id in asked:
             transport.send(node_id, CollectWaiters(partition), on_reply)
 
     async def confirm(self, waiting: WaiterEntry) -> bool | None:

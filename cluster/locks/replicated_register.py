@@ -103,7 +103,11 @@ class ReplicatedRegister:
         """
         deadline_s = self._context.clock.monotonic_s() + timeout_s
         if self._registers.is_primary_of_key(self.key):
-            return await self._compute(function, deadline_s)
+            try:
+                return await self._compute(function, deadline_s)
+            except NotChanged:
+                if not self._registers.services.is_replaced_as_primary(self.key):
+                    raise
         while (left_s := deadline_s - self._context.clock.monotonic_s()) > 0:
             try:
                 record = await self._registers.keys.read(self.key, left_s)

@@ -2,14 +2,18 @@
 
 An unhealthy node rejects requests itself, and only that rejection matters for safety. Peers use the flags to avoid
 sending requests that it would reject. As with liveness, no acknowledged write depends on what the peers know.
+
+A sick member (sickness.py) is only slow. It rejects nothing, and comes last in every choice of nodes.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence, Set
+from collections.abc import Callable, Collection, Container, Iterable, Sequence, Set
 from enum import IntFlag
 
 from kvstore.cluster.membership.distances import Distances
+from kvstore.cluster.membership.sickness import Sickness
+from kvstore.cluster.protocol.messages.heartbeats import Delays
 from kvstore.cluster.protocol.versions import LATEST_PROTOCOL, REBALANCING_PROTOCOL, REQUEST_LOG_PROTOCOL
 
 
@@ -27,7 +31,7 @@ class HealthFlag(IntFlag):
     STUCK = 16
     """The node serves reads but cannot write to its database at all.
 
-    Either another program holds a write lock on the database, or the disk has no space even for a delete.
+    Another program holds a write lock on the database, the disk has no space even for a delete, or the disk hangs.
     """
     LEAVING = 32
     """The node is shutting down, so peers should send it no new work. It still votes on work in progress."""
@@ -122,6 +126,10 @@ class PeerHealth:
         self._unwritable: set[int] = set()
         self.flags: dict[int, HealthFlag] = {}
         """The most recent health flags of each peer, by node id."""
+        self.delays: dict[int, Delays | None] = {}
+        """The most recent delays of each peer, by node id. A peer of an older release reports None."""
+        self.sick: dict[int, Sickness] = {}
+        """The members that are sick, which may include this node."""
         self.protocols = {own_id: LATEST_PROTOCOL}
         """The highest protocol version that each node has reported, by node id."""
         self.last_heartbeat_s: dict[int, float] = {}
@@ -176,6 +184,39 @@ class PeerHealth:
         (self._unreadable.add if reported & READ_BLOCKING_FLAGS else self._unreadable.discard)(node_id)
         (self._unwritable.add if reported & WRITE_BLOCKING_FLAGS else self._unwritable.discard)(node_id)
 
+    def note_delays(self, node_id: int, delays: Delays | None) -> None:
+        """Record the delays from a peer's heartbeat. A cause that only a later release knows counts as starvation."""
+        self.delays[node_id] = delays
+        cause = 0 if delays is None else delays.sickness
+        self.note_sickness(node_id, Sickness(cause) if 0 <= cause <= max(Sickness) else Sickness.STARVED)
+
+    def note_sickness(self, node_id: int, sickness: Sickness) -> None:
+        if sickness:
+            self.sick[node_id] = sickness
+        else:
+            self.sick.pop(node_id, None)
+
+    def forget_departed(self, members: Container[int]) -> None:
+        """Forget the delays and the sickness of nodes that have left the cluster."""
+        for node_id in [node_id for node_id in self.delays if node_id not in members]:
+            del self.delays[node_id]
+            self.sick.pop(node_id, None)
+
+    def sickness_of(self, node_id: int) -> Sickness:
+        return self.sick.get(node_id, Sickness.NONE)
+
+    @property
+    def own_sickness(self) -> Sickness:
+        return self.sickness_of(self._own_id)
+
+    def should_clients_leave(self, members: Collection[int]) -> bool:
+        """Return True if this node is sick, and most live members are better. So a majority always stays in service."""
+        if not (own := self.own_sickness):
+            return False
+        others = (node_id for node_id in members if self.is_writable(node_id))
+        better = sum((self.sickness_of(node_id), node_id) < (own, self._own_id) for node_id in others)
+        return 2 * better > sum(map(self._is_alive, members))
+
     def is_readable(self, node_id: int) -> bool:
         """Return True if the node appears to be alive and has no health flag that blocks reads."""
         if node_id == self._own_id:
@@ -198,8 +239,9 @@ class PeerHealth:
         return not self._own.flags & HealthFlag.BAD_CLOCK
 
     def readable(self, node_ids: Iterable[int]) -> list[int]:
-        """Return the given nodes that can serve reads, in their original order."""
-        return [node_id for node_id in node_ids if self.is_readable(node_id)]
+        """Return the given nodes that can serve reads, in their original order but with sick members last."""
+        found = [node_id for node_id in node_ids if self.is_readable(node_id)]
+        return sorted(found, key=self.sickness_of) if self.sick else found
 
     def unverified(self, node_ids: Iterable[int]) -> list[int]:
         """Return the given nodes that may serve weak reads although no majority has verified them since a restart."""
@@ -216,16 +258,18 @@ class PeerHealth:
         return bool(self._unwritable or self._own.flags)
 
     def writable(self, node_ids: Sequence[int], needs_space: bool = True) -> list[int]:
-        """Return the given nodes that can serve writes, in their original order.
+        """Return the given nodes that can serve writes, in their original order but with sick members last.
 
         If the write needs no disk space, as with a delete, nodes with a full disk are included too. They come last, so
         that the first node, which acts as the primary, is the same as for other writes.
         """
-        if not (self._unwritable or self._own.flags or self.is_unreachable):
+        if not (self._unwritable or self._own.flags or self.is_unreachable or self.sick):
             own_id = self._own_id
             is_alive = self._is_alive
             return [node_id for node_id in node_ids if node_id == own_id or is_alive(node_id)]
         found = [node_id for node_id in node_ids if self.is_writable(node_id)]
+        if self.sick:
+            found.sort(key=self.sickness_of)
         if self.is_unreachable:
             found.sort(key=self._own_id.__eq__)
         if not needs_space and len(found) < len(node_ids):

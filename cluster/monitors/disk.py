@@ -16,6 +16,7 @@ import structlog
 
 from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.membership.health import READ_BLOCKING_FLAGS, HealthFlag
+from kvstore.cluster.membership.sickness import Sickness
 from kvstore.cluster.monitors.disk_advice import advise, describe_shortage
 from kvstore.cluster.runtime.tasks import call_safely
 from kvstore.storage.disk_usage import DiskUsage
@@ -67,6 +68,10 @@ LOCKED = (
     "Database locked: another program holds a write lock on this node's database, for example a transaction in a "
     "sqlite3 shell or in DB Browser. The node serves reads, and resumes writes as soon as the lock is released"
 )
+HUNG = (
+    "Disk hung: a commit to this node's disk does not finish. The node serves reads, and resumes writes when the disk "
+    "responds again. Check the disk and the kernel log"
+)
 log = structlog.get_logger()
 
 
@@ -82,6 +87,7 @@ class DiskMonitor:
         self._engine = services.engine
         self._commits = services.commits
         self._health = services.health
+        self._peer_health = services.context.peer_health
         self._reclaimer = SpaceReclaimer(services, NEARLY_FULL_INTERVAL_S, URGENT_STEP_BYTES)
         self._is_nearly_full = False
         self.reserve_bytes = reserve_bytes
@@ -110,7 +116,7 @@ class DiskMonitor:
 
     def check(self) -> None:
         """Check for blocked commits, a large write-ahead log and low disk space, and update the health flags."""
-        self._check_commits()
+        self.check_commits()
         self._check_wal()
         self._check_free_space()
         if self._measured_s is None or self.usage.set_aside:  # Files are set aside only before the node starts.
@@ -121,10 +127,12 @@ class DiskMonitor:
             self._measured_s = self._now_s()
             self.usage = self._engine.disk_usage()
 
-    def _check_commits(self) -> None:
+    def check_commits(self) -> None:
         held_up_by = self._commits.blocked_by
         was_stuck = bool(self._health.flags & HealthFlag.STUCK)
-        if held_up_by is None:
+        if held_up_by is None and self._peer_health.own_sickness is Sickness.HUNG_DISK:
+            self._health.set_flag(HealthFlag.STUCK, HUNG)
+        elif held_up_by is None:
             if was_stuck:
                 self._health.clear_flag(HealthFlag.STUCK)
                 log.warning("the database can be written again")

@@ -154,6 +154,11 @@ class BallotClock:
             self._request_ceiling(last_ms)
         return last_ms < self._ceiling_ms
 
+    def check_next_durable(self) -> bool:
+        """Do what check_durable() does, but for a ballot that is generated now."""
+        self._last = max(self._last, ((self.now_ms() - EPOCH_MS) << COUNTER_BITS) - 1)
+        return self.check_durable()
+
     def when_durable(self, callback: Callable[[], None]) -> None:
         """Call `callback` once the ballots generated so far may be sent to other nodes.
 

@@ -216,6 +216,7 @@ class SnapshotListings:
         began_s = self._now_s()  # A member may first have to finish its current period and the gap.
         end_s = min(began_s + (2 + GAP_SHARE - DRAIN_SHARE) * length_s, listing.deadline_s)
         awaited = {node for node in members if node == self._services.node_id or not transport.is_quiet(node)}
+        awaited.difference_update(self._context.peer_health.sick)
         requests = dict.fromkeys(members, hold)
         try:
             replies = await broadcast(transport, requests, end_s - self._now_s(), is_enough=awaited.issubset)

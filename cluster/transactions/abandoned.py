@@ -8,6 +8,7 @@ from math import inf
 
 from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.coordination.writing.intent_waiters import IntentWaitQueue
+from kvstore.cluster.membership.sickness import Sickness
 from kvstore.cluster.model.changes import READ_BACK
 from kvstore.cluster.model.intents import (
     TXN_RECORD_PREFIX,
@@ -101,6 +102,8 @@ class AbandonedTransactions:
         node_id = attempt.node_id
         peer_health = self._context.peer_health
         if peer_health.protocols.get(node_id, 0) < TRANSACTION_PROTOCOL:
+            return False
+        if peer_health.sickness_of(node_id) is Sickness.HUNG_DISK:
             return False
         if not self._context.transport.is_alive(
             node_id

@@ -83,7 +83,8 @@ class LogTailer:
         wanted_s = self._poll_now()
         while self.complete_until_s < wanted_s:
             await self._advanced.wait()
-        others = [self._logs[node_id] for node_id in self._requester.reachable(self._logs)]
+        sick = self._requester.services.context.peer_health.sick
+        others = [self._logs[node_id] for node_id in self._requester.reachable(self._logs) if node_id not in sick]
         with suppress(TimeoutError):
             async with asyncio.timeout(STRAGGLER_S):
                 while any(log.until_s < wanted_s or log.since_s > self.complete_until_s for log in others):

@@ -48,6 +48,16 @@ groups:
           description: Both nodes are up. Requests between them take longer, and depend on another member that relays them.
           action: Run `kvstore status`, and check the routes and firewalls between the peer ports of the two nodes.
 
+      # The window keeps the alert pending while a member falls sick again and again.
+      - alert: KvstoreMemberSick
+        expr: max by (job, member, cause) (max_over_time(kvstore_member_sick[1m])) == 1
+        for: 3m
+        labels: {severity: warning}
+        annotations:
+          summary: "Sick member: {{ $labels.member }} has stepped aside as primary ({{ $labels.cause }})"
+          description: Its disk or its process is much slower than those of the other members, which have taken over its work. If one of them fails, requests wait for this member.
+          action: For a slow or hung disk, read the kernel log and check what else uses the disk. For a starved process, look for a CPU limit, swapping, or another busy program.
+
       - alert: KvstoreRequestsFail
         expr: |
           sum by (job, instance) (rate(kvstore_requests_total{level!="",status=~"5.."}[2m]))

@@ -19,6 +19,7 @@ from kvstore.cluster.coordination.expiry import is_expired, needs_read_back, new
 from kvstore.cluster.coordination.reading.digest_reads import DigestReads
 from kvstore.cluster.coordination.reading.read_repair import repair_replicas
 from kvstore.cluster.coordination.services import NodeServices
+from kvstore.cluster.membership.sickness import Sickness
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.model.changes import Merge
 from kvstore.cluster.model.consistency import Level, adjusted_quorum_size
@@ -62,6 +63,7 @@ class KeyReader:
         self._replica = services.replica
         self._topology = services.topology
         self._is_readable = services.context.peer_health.is_readable
+        self._sick = services.context.peer_health.sick
         self._rotation = 0
         self._digest_reads = DigestReads(services.context)
         self._reading_back: set[bytes] = set()
@@ -99,7 +101,7 @@ class KeyReader:
         one_is_enough = request.level is not Level.STRONG and request.needed == 1
         if one_is_enough and own_id in node_ids and votes((own_id,)) and self._is_readable(own_id):
             state = self._replica.peek_committed(request.key)
-            if state is not None:
+            if state is not None and self._sick.get(own_id) is not Sickness.HUNG_DISK:  # A hung disk misses all writes.
                 names = (topology.by_node_id[own_id].name,)
                 self.finish_weak_read(request, state.record, names, request.timeout_s, on_outcome)
                 return
@@ -217,7 +219,7 @@ class KeyReader:
             self.context.submit(key, change, majority, deadline_s, lambda _: self._reading_back.discard(key))
 
     def _preferred_replicas(self, node_ids: tuple[int, ...]) -> tuple[int, ...]:
-        """Return the readable replicas, nearest first. Those at the same distance take turns, to share the load."""
+        """Return the readable replicas, nearest first and sick ones last. Equal ones take turns, to share the load."""
         own_id = self.own_id
         is_readable = self._is_readable
         others = [node_id for node_id in node_ids if node_id != own_id and is_readable(node_id)]
@@ -225,9 +227,12 @@ class KeyReader:
             self._rotation += 1
             offset = self._rotation % len(others)
             others = others[offset:] + others[:offset]
-            if self._distances.far or own_id not in node_ids:
+            if self._distances.far or self._sick or own_id not in node_ids:
                 others.sort(key=self._remoteness)
-        return (own_id, *others) if own_id in node_ids and is_readable(own_id) else tuple(others)
+        if not (own_id in node_ids and is_readable(own_id)):
+            return tuple(others)
+        has_bad_disk = self._sick.get(own_id) in (Sickness.SLOW_DISK, Sickness.HUNG_DISK)
+        return (*others, own_id) if has_bad_disk else (own_id, *others)
 
 
 @dataclass(slots=True, eq=False)

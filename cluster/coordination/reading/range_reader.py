@@ -231,6 +231,8 @@ class RangeReader:
         return sorted(node_ids, key=lambda node: (self._is_avoided(node), rank(node), node < self._own_id, node))
 
     def _is_avoided(self, node_id: int) -> bool:
+        if node_id in self._context.peer_health.sick:
+            return True
         return node_id in self._avoided_until_s and self._now_s() < self._avoided_until_s[node_id]
 
     async def _read_by_digest(self, ask: Ask, query: RangeQuery, quorums: Quorums) -> MergedBlock | None:

@@ -50,7 +50,7 @@ class ValueSizes:
             keys_by_replicas[topology.replicas_of(key)].append(key)
         for replicas, group in keys_by_replicas.items():
             node_ids = peer_health.readable(replicas)
-            node_ids.sort(key=lambda node_id: (node_id != services.node_id, peer_health.distances.rank(node_id)))
+            node_ids.sort(key=lambda node_id: (services.remoteness(node_id), node_id != services.node_id))
             for rank, node_id in enumerate(node_ids):
                 (first if rank < count else spare)[node_id].extend(group)
         pending = {self._queue(node_id, group, timeout_s): group for node_id, group in first.items()}

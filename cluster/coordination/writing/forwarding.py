@@ -3,7 +3,8 @@
 Each write has exactly one proposer. A put that may have reached a node is never sent again, to that node or another,
 because a paused primary could wake up and apply it a second time. A write moves on to the next replica only if the
 first certainly did not take it, or if applying it twice has no effect. The coordinator stops waiting for a primary as
-soon as that node seems to be down. A retry-safe write moves on sooner, once the primary has missed one heartbeat.
+soon as that node seems to be down or its disk hangs. A retry-safe write moves on sooner, once the primary has missed
+one heartbeat.
 
 The primary rejects a write, without starting it, if the write's deadline has passed or cannot be met. By the deadline
 the coordinator has reported an unknown outcome, and applying the write later would surprise the client.
@@ -23,6 +24,7 @@ from kvstore.cluster.coordination.early_replies import choose_witness, with_witn
 from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.coordination.writing.joint_confirmation import confirms_with
 from kvstore.cluster.coordination.writing.primary import Primary
+from kvstore.cluster.membership.sickness import Sickness
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.model.changes import Compute, Merge, PutChange, ReadBack
 from kvstore.cluster.model.intents import CommitOrAbort, TransactionStep, WriteIntent, blocks_other_writes
@@ -105,11 +107,13 @@ class ForwardedWrites(HasDeadline):
         self._report_unknown(self._finish())
 
     def on_slow_replicas(self) -> None:
-        """Stop waiting if the primary seems to be down. A primary that is only slow is still awaited."""
+        """Stop waiting if the primary seems to be down or its disk hangs. One that is only slow is still awaited."""
         transport = self._context.transport
         # One check is not enough: after a stall of this node, the primary's messages may not have been read yet.
         was_quiet, self._was_quiet = self._was_quiet, transport.is_quiet(self._primary)
-        if not transport.is_alive(self._primary) or (was_quiet and self._was_quiet and self._may_fail_over()):
+        is_hung = self._context.peer_health.sickness_of(self._primary) is Sickness.HUNG_DISK
+        is_lost = is_hung or not transport.is_alive(self._primary)
+        if is_lost or (was_quiet and self._was_quiet and self._may_fail_over()):
             self._on_primary_lost()
 
     def _may_fail_over(self) -> bool:

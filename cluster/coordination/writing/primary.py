@@ -89,6 +89,7 @@ class Primary:
         self.prepared = rules.prepared
         self._topology = topology = services.topology
         self._hooks = services.hooks
+        self._services = services
         self.rules = rules
         self._clock_offset_max_ms = int(services.clock_offset_max_s * 1000)
         self._now_s = context.clock.monotonic_s
@@ -96,7 +97,7 @@ class Primary:
         """The queue of waiting writes for each key that is being written. The value is None until a second write has to
         wait.
         """
-        self._tick_batch = TickBatch(context, topology, self._propose, in_any_order=True)
+        self._tick_batch = TickBatch(context, topology, self._propose, self._may_wait_for_disk, in_any_order=True)
         self._cas_queues = CasQueues(context, partial(self.submit, from_cas_queue=True))
         self.intent_waiters = IntentWaitQueues(context, self._requeue)
         self.rejected = 0
@@ -181,10 +182,19 @@ class Primary:
 
     # -- rounds that several keys share ------------------------------------------------------------------------------
 
+    def _may_wait_for_disk(self, write: PendingWrite) -> bool:
+        if self._hooks.may_propose is not None and not self._hooks.may_propose(write):
+            return False
+        is_replaced = type(write.change) is Compute and self._services.is_replaced_as_primary(write.key)
+        if (reason := self._services.reason_not_to_wait_for_disk(write.deadline_s)) is None and not is_replaced:
+            return True
+        self.finish(write, ReplicasUnavailable(write.batch.needed, 0, (), reason or ""))
+        return False
+
     def _propose(self, writes: list[PendingWrite], alive: list[int], topology: Topology) -> None:
         """Start writes that have the same replicas, each with as few Paxos round trips as is safe."""
         available = topology.votes_of(writes[0].key)(alive)
-        if available < topology.n:
+        if available < topology.n or self.context.peer_health.sick:
             self.rules.note_other_proposer()
         if startable := self._startable(writes):
             self._propose_each(startable, alive, available, topology)

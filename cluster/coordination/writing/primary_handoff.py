@@ -2,8 +2,8 @@
 
 Two proposers on one key never lose a write, but the proposer that is overtaken cannot tell whether its write was
 applied. That cannot be avoided when a node crashes. It can be avoided when both nodes are running: during a shutdown,
-when a node returns, or after partitions have moved. The new primary then holds back its writes briefly while the old
-primary finishes its proposals, and the old primary redirects any writes that still reach it.
+when a node falls sick or returns, or after partitions have moved. One of the two then holds back its writes briefly
+while the old primary finishes its proposals, and the old primary redirects any writes that still reach it.
 
 The handoff only prevents unknown outcomes and is not needed for safety, so every wait in it is short.
 """
@@ -105,7 +105,9 @@ class PrimaryHandoff:
         """Reply to a new primary once this node has no running proposal for that node's keys, or after HOLD_S."""
 
         def is_drained() -> bool:
-            is_known = self._context.peer_health.is_writable(request.node_id, needs_space=False)
+            peer_health = self._context.peer_health
+            is_well = request.node_id not in peer_health.sick
+            is_known = is_well and peer_health.is_writable(request.node_id, needs_space=False)
             return is_known and all(self._primary_of(key) != request.node_id for key in self._active_keys())
 
         self._start_redirecting()
@@ -114,11 +116,19 @@ class PrimaryHandoff:
 
     async def step_down(self, announce: Callable[[], None]) -> None:
         """Give up the primary role at shutdown: finish running writes, call `announce`, and redirect the others."""
-        all_partitions = range(self._topology().partitions)
+
+        def announce_for_good() -> None:
+            self._has_stepped_down = True
+            announce()
+
         self._is_stepping_down = True
+        await self.step_aside(announce_for_good)
+
+    async def step_aside(self, announce: Callable[[], None]) -> None:
+        """Finish running writes, call `announce`, which must change the primaries, and redirect the other writes."""
+        all_partitions = range(self._topology().partitions)
         self._hold(all_partitions)
         await poll_until(lambda: not self._active_keys(), HOLD_S, POLL_S)
-        self._has_stepped_down = True
         announce()
         self._release_hold(all_partitions)
 
@@ -153,7 +163,8 @@ class PrimaryHandoff:
         """Return True if this node may propose the write now. Otherwise hold the write back or redirect it."""
         now_s = self._now_s()
         key = write.key
-        is_redirecting = self._has_stepped_down or now_s < self._redirect_until_s
+        is_sick = bool(self._context.peer_health.own_sickness)
+        is_redirecting = self._has_stepped_down or is_sick or now_s < self._redirect_until_s
         is_local_only = isinstance(write.change, Compute)  # A Compute holds a function, which cannot be sent.
         may_redirect = is_redirecting and write.batch.redirects < REDIRECTS_MAX and not is_local_only
         if may_redirect and self._primary_of(key) not in (None, self._own_id):

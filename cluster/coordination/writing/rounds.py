@@ -53,16 +53,24 @@ Accepts = dict[PendingWrite, Accept]
 
 
 @dataclass(eq=False, repr=False)
-class TickBatch:
-    """Collects the writes of one event loop iteration, and then starts them in arrival order, grouped by replicas."""
+class TickBatch(HasDeadline):
+    """Collects the writes of one event loop iteration, and then starts them in arrival order, grouped by replicas.
+
+    If the upper bound of this node's ballots must first be raised on disk, the writes wait for that here. They have not
+    started, so they can still go to another node or fail as not applied if the disk hangs.
+    """
 
     context: ProtocolContext
     topology: Callable[[], Topology]
     start: Callable[[list[PendingWrite], list[int], Topology], None]
     """Is called for each group with its writes, the replicas that seem able to take them, and the topology."""
+    may_wait: Callable[[PendingWrite], bool]
+    """Is called repeatedly for a write that waits for the disk. It returns False if it has disposed of the write."""
     in_any_order: bool = False
     """True to also group writes whose preference lists have the same nodes in a different order."""
     _writes: list[PendingWrite] = field(init=False, default_factory=list)
+    _awaits_disk: bool = field(init=False, default=False)
+    slow_after_s = float("-inf")
 
     def add(self, write: PendingWrite) -> None:
         """Add a write that will start at the end of the current event loop iteration."""
@@ -71,6 +79,27 @@ class TickBatch:
         self._writes.append(write)
 
     def _flush(self) -> None:
+        if self.context.ballots.check_next_durable():
+            self._start_all()
+            return
+        self.context.deadlines.add(self)
+        if not self._awaits_disk:
+            self._awaits_disk = True
+            self.context.ballots.when_durable(self._on_durable)
+
+    def on_slow_replicas(self) -> None:
+        """Check on the writes that wait for the disk."""
+        writes, self._writes = self._writes, []
+        self._writes[:0] = list(filter(self.may_wait, writes))
+        if not self._writes:
+            self.context.deadlines.discard(self)
+
+    def _on_durable(self) -> None:
+        self._awaits_disk = False
+        self.context.deadlines.discard(self)
+        self._start_all()
+
+    def _start_all(self) -> None:
         writes = self._writes
         self._writes = []
         topology = self.topology()

@@ -39,7 +39,7 @@ class WeakWriter:
         self._topology = shared.services.topology
         self._own_id = shared.services.node_id
         self._announcer = WeakWriteAnnouncer(self.context, self._topology().partitions)
-        self._tick_batch = TickBatch(self.context, self._topology, self._start)
+        self._tick_batch = TickBatch(self.context, self._topology, self._start, self._may_wait_for_disk)
 
     def submit(self, batch: ChangeBatch, indexes: Iterable[int], level: Level) -> None:
         """Write the batch's puts at `indexes`. Each put gets exactly one outcome, by its deadline."""
@@ -49,6 +49,11 @@ class WeakWriter:
         for index in indexes:
             key, change = batch.changes[index]
             self._tick_batch.add(PendingWrite(batch, index, key, change, batch.deadline_s))
+
+    def _may_wait_for_disk(self, write: PendingWrite) -> bool:
+        if (reason := self.shared.services.reason_not_to_wait_for_disk(write.deadline_s)) is not None:
+            write.report(ReplicasUnavailable(write.batch.needed, 0, (), reason))
+        return reason is None
 
     def _start(self, writes: list[PendingWrite], alive: list[int], topology: Topology) -> None:
         """Start weak writes that have the same replicas, batched into shared messages where possible."""
@@ -90,11 +95,13 @@ class WeakWriter:
 
         Otherwise return False, and send this write separately: first to the primary, then to the other replicas. If the
         primary is at another site, the write is deferred instead, so that its client need not wait for that.
+
+        While a member is sick, every primary expects other writers.
         """
         key = write.key
         primary = topology.replicas_of(key)[0]
         partition = partition_of(key, topology.partitions)
-        if primary == self._own_id or self._announcer.renew(partition):
+        if primary == self._own_id or self.context.peer_health.sick or self._announcer.renew(partition):
             return True
         run = WeakWriteRun(self.shared, write, record, topology)
         accept = Accept(key, record, NONE, yielding=True)

@@ -1,6 +1,6 @@
 """The heartbeat that nodes exchange periodically, and its reply.
 
-Heartbeats detect failed peers, clock skew, and nodes that have lost their stored state.
+Heartbeats detect failed peers, sick members, clock skew, and nodes that have lost their stored state.
 """
 
 from __future__ import annotations
@@ -24,6 +24,16 @@ class RememberedState(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """
     was_recovering: bool = False
     """True if another process of the same node was still recovering lost data when it was last heard from."""
+
+
+class Delays(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """How slow a member has recently been, and whether it considers itself sick (membership/sickness.py)."""
+
+    disk_ms: int
+    """A high estimate of the time that a commit takes."""
+    process_ms: int
+    """A high estimate of the time for which the process waits for a CPU."""
+    sickness: int
 
 
 class HeartbeatReply(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=29):
@@ -58,6 +68,8 @@ class HeartbeatReply(msgspec.Struct, frozen=True, array_like=True, gc=False, tag
     """How long the replying node's oldest acknowledged weak write has waited for a majority. Older nodes do not say."""
     missing_links: dict[int, int | None] = {}
     """See MissingLinks in membership/links.py."""
+    delays: Delays | None = None
+    """Older nodes do not say."""
 
 
 class Heartbeat(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=10):
@@ -78,3 +90,5 @@ class Heartbeat(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=10):
     """What the sender knows about a restore from a backup (snapshots/restore_status.py)."""
     expired_until_ms: int = 0
     """A listing has skipped values that expired up to this Unix time, so the receiver's clock must catch up with it."""
+    delays: Delays | None = None
+    """Older nodes do not say."""

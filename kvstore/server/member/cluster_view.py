@@ -11,6 +11,7 @@ from kvstore.cluster.link.transport import PeerTransport
 from kvstore.cluster.membership.failure_detector import HEARTBEAT_INTERVAL_S
 from kvstore.cluster.membership.health import FLAG_DESCRIPTIONS, HealthFlag
 from kvstore.cluster.membership.links import BrokenLink
+from kvstore.cluster.membership.sickness import SICKNESS_DESCRIPTIONS, Sickness
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.node import ClusterNode
 from kvstore.cluster.protocol.versions import REQUEST_LOG_PROTOCOL
@@ -32,6 +33,13 @@ MemberState = Literal["self", "alive", "suspect", "down"]
 """
 
 
+class SicknessView(msgspec.Struct, frozen=True):
+    """Why a member has stepped aside as primary."""
+
+    cause: str
+    description: str
+
+
 class MemberView(msgspec.Struct, frozen=True):
     """Describes one cluster member as this node sees it."""
 
@@ -51,6 +59,8 @@ class MemberView(msgspec.Struct, frozen=True):
     """The reasons why the member is unhealthy: those that it reported, and any clock skew that this node measured."""
     protocol: int | None = None
     """The highest peer protocol version that the member supports, or None until the member has reported it."""
+    sickness: SicknessView | None = None
+    """Set while the member is sick. `unfit` has the description too, so that older clients avoid the member."""
 
 
 class BrokenLinkView(msgspec.Struct, frozen=True):
@@ -140,6 +150,7 @@ class ClusterView:
             return False
         return all(
             cluster.peer_health.is_writable(node_id)
+            and node_id not in cluster.peer_health.sick
             and (node_id == self.node_id or not cluster.transport.is_quiet(node_id))
             for node_id in self.topology.by_node_id
         )
@@ -153,6 +164,7 @@ class ClusterView:
         identity = (
             self._transport.local.identity() if node_id == self.node_id else self._transport.identities.get(node_id)
         )
+        sickness = self._sickness(node_id)
         return MemberView(
             name=member.name,
             node_id=node_id,
@@ -161,9 +173,22 @@ class ClusterView:
             zone=member.zone,
             state=self._state(node_id),
             incarnation=identity.data_dir_incarnation if identity is not None else None,
-            unfit=self._health_problems(node_id),
+            unfit=(*self._health_problems(node_id), *([sickness.description] if sickness else [])),
             protocol=self._cluster.peer_health.protocols.get(node_id),
+            sickness=sickness,
         )
+
+    def _sickness(self, node_id: int) -> SicknessView | None:
+        sickness = self._cluster.peer_health.sickness_of(node_id)
+        if not sickness or self._state(node_id) == "down":
+            return None
+        return SicknessView(sickness.label, SICKNESS_DESCRIPTIONS[sickness])
+
+    def sickness_for_clients(self) -> Sickness:
+        """Return this node's sickness if clients should use another member because of it, and otherwise NONE."""
+        peer_health = self._cluster.peer_health
+        is_replaceable = peer_health.sick and peer_health.should_clients_leave(self.topology.by_node_id)
+        return peer_health.own_sickness if is_replaceable else Sickness.NONE
 
     def _state(self, node_id: int) -> MemberState:
         if node_id == self.node_id:
@@ -235,8 +260,10 @@ class ClusterView:
         return reasons
 
     def _lifecycle_problems(self) -> list[str]:
-        """Return the reasons for rejecting requests while the node stops, a restore runs, or the cluster forms."""
+        """Return the reasons to avoid a node while it is sick or stops, a restore runs, or the cluster forms."""
         reasons = []
+        if sickness := self.sickness_for_clients():
+            reasons.append(f"{self.node_name} is sick ({SICKNESS_DESCRIPTIONS[sickness]})")
         if self._is_draining():
             reasons.append("this node is stopping and is finishing the requests in progress")
         if self._not_serving_reason() is not None:

@@ -10,6 +10,7 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
+from kvstore.cluster.membership.sickness import SICKNESS_DESCRIPTIONS
 from kvstore.cluster.node import ClusterNode
 from kvstore.server import logs
 from kvstore.server.member.cluster_view import ClusterView
@@ -339,6 +340,15 @@ def kvstore_peer_up(node: NodeParts) -> ValuesByLabel:
 def kvstore_link_broken(node: NodeParts) -> ValuesByLabel:
     broken = {link.target for link in node.view.broken_links if link.source == node.view.node_name}
     return {(node.view.node_name, peer): int(peer in broken) for (peer,) in kvstore_peer_up(node)}
+
+
+@gauge("1 if the member is sick for this cause and has stepped aside as primary, otherwise 0.", "member", "cause")
+def kvstore_member_sick(node: NodeParts) -> ValuesByLabel:
+    return {
+        (member.name, cause.label): int(member.sickness is not None and member.sickness.cause == cause.label)
+        for member in node.view.members
+        for cause in SICKNESS_DESCRIPTIONS
+    }
 
 
 @gauge("The median round-trip time of heartbeats to each peer over the last ten seconds.", "peer")

@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import dataclasses
 import os
+import time
 from collections.abc import Callable, Mapping
 from functools import partial
 from pathlib import Path
@@ -198,6 +199,7 @@ class Node:
             clock=self._clock,
             random=self._random,
             tasks=self._tasks,
+            cpu_s=time.process_time,
             directory_identity=directory_identity,
             data_directory=str(config.data),
             cache_bytes_max=config.cache_bytes_max,
@@ -218,7 +220,7 @@ class Node:
         stats = NodeStats(cluster, self._commit_timer, self._metrics, self._config.data)
         cluster.heartbeats.on_round_trip = stats.record_round_trip
         cluster.dispatcher.collect_stats = stats.sample
-        self._tasks.spawn(stats.run(), "measure event loop lag")
+        cluster.sickness_monitor.on_sample = stats.record_loop_lag
         register_node_metrics(self._metrics, NodeParts(cluster, self._view, stats, tls))
 
     async def _connect_to_peers(self, topology: Topology) -> None:

@@ -10,7 +10,6 @@ import time
 from collections import defaultdict, deque
 from collections.abc import Mapping
 from contextlib import suppress
-from itertools import cycle
 from pathlib import Path
 from typing import NamedTuple
 
@@ -24,12 +23,6 @@ from kvstore.server.stats.recent_traffic import RecentTraffic
 from kvstore.server.stats.windows import RECENT_S, WINDOW_S, DurationSamples
 from kvstore.storage.engine import StorageError
 
-LAG_PROBE_INTERVALS_S = (0.017, 0.041, 0.023, 0.037, 0.029)
-"""The successive sleep times of the task that measures event loop lag. They are irregular, so that periodic CPU
-throttling cannot stay in step with them and go unnoticed.
-"""
-DISK_PROBE_KEY = "disk_probed"
-"""A metadata key that is written only to measure the commit latency of an idle node."""
 DISK_PROBES = 5
 """The number of recent commits that are needed for a meaningful median of the commit latency."""
 DISK_PROBE_TIMEOUT_S = 0.4
@@ -66,24 +59,14 @@ class NodeStats:
         self.stalled_s = 0.0
         """The total time since startup in which this process was due to run but did not get a CPU."""
 
-    async def run(self) -> None:
-        """Measure event loop lag and copy the request counters, until cancelled.
-
-        When a timer fires late, the CPU time that this process used meanwhile explains part of the delay. The rest
-        counts as a stall: time in which the process was not running.
-        """
-        for pause_s in cycle(LAG_PROBE_INTERVALS_S):
-            due_s = self._now_s() + pause_s
-            cpu_s = time.process_time()
-            await asyncio.sleep(pause_s)
-            late_s = max(0.0, (now_s := self._now_s()) - due_s)
-            stalled_s = max(0.0, late_s - (time.process_time() - cpu_s))
-            self._lags.add((now_s, late_s))
-            self._stalls.add((now_s, stalled_s))
-            self.stalled_s += stalled_s
-            if now_s - self._snapshots[-1].at_s >= 1:
-                self._snapshots.append(self._snapshot_counters())
-                self._record_traffic(self._snapshots[-1])
+    def record_loop_lag(self, now_s: float, late_s: float, stalled_s: float) -> None:
+        """Record how late a timer fired and how much of that was a stall. Copy the request counters if that is due."""
+        self._lags.add((now_s, late_s))
+        self._stalls.add((now_s, stalled_s))
+        self.stalled_s += stalled_s
+        if now_s - self._snapshots[-1].at_s >= 1:
+            self._snapshots.append(self._snapshot_counters())
+            self._record_traffic(self._snapshots[-1])
 
     def _record_traffic(self, snapshot: _CounterSnapshot) -> None:
         self._traffic.record(self._cluster.context.clock.wall_ms() / 1000, *windows.traffic_totals(snapshot.requests))
@@ -124,7 +107,7 @@ class NodeStats:
             stalled=round(min(1.0, sum(self._stalls.within(RECENT_S)) / RECENT_S), 2),
             cpu=round((last.cpu_s - first.cpu_s) / window_s, 2),
             disk_free_bytes=self._cluster.disk_monitor.free_bytes,
-            unfit=list(self._cluster.health.reasons),
+            unfit=self._cluster.own_problems(),
             history=self._traffic.intervals() if with_traffic else [],
             version=VERSION,
             uptime_s=int(last.at_s - self._started_s),
@@ -140,9 +123,7 @@ class NodeStats:
         with suppress(TimeoutError, StorageError):
             async with asyncio.timeout(DISK_PROBE_TIMEOUT_S):
                 while len(self._commit_times.within(RECENT_S / 2)) < DISK_PROBES:
-                    await self._commits.wait(
-                        self._commits.set_metadata(DISK_PROBE_KEY, b"%d" % self._commits.open_batch)
-                    )
+                    await self._commits.wait(self._cluster.sickness_monitor.probe_disk())
 
     def _commit_latency(self) -> LatencyStats | None:
         """Return the commit latency. If no commit has finished recently, include the time of the commit in progress."""

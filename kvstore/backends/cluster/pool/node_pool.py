@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING
 
 from kvstore.api.node_identity import IDENTIFY
 from kvstore.api.paths import CLUSTER, LIVE
+from kvstore.api.sickness import SICK
 from kvstore.backends.cluster.node_request import Request
 from kvstore.backends.cluster.pool.append_node import AppendNode
 from kvstore.backends.cluster.pool.liveness_probe import LivenessProbe
@@ -261,13 +262,15 @@ class NodePool:
         return endpoints[start:] + endpoints[:start]
 
     def note_response(self, response: NodeResponse, took_s: float = 0.0) -> None:
-        """Update a node's state from its response: its liveness, its routing entry, and whether it is stopping."""
+        """Update a node's state from its response: its liveness, its routing entry, and whether to leave it."""
         self.liveness.note_response(response.endpoint, took_s)
         self.was_reached = self.was_reached or response.status != MISDIRECTED
         if self._router is not None:
             self._router.note_response(response.endpoint, response.headers)
         if response.status in _PREFER_ANOTHER_NODE:
             self.note_unavailable(response.endpoint)
+        if SICK in response.headers:
+            self.deprioritize(response.endpoint)
         if self.stopping or "KV-Stopping" in response.headers:
             self._note_stopping(response)
 

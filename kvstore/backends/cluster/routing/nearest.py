@@ -4,7 +4,7 @@ A strong request goes to its key's primary if that is near, else to a near repli
 All weak and eventual requests go to the nearest endpoint, because only the node that took a write may be able to show
 it. Two kinds of failure change that choice until the next refresh:
 
-- An endpoint is silent if it does not respond or is shutting down. All requests avoid it.
+- An endpoint is silent if it does not respond, is shutting down or is sick. All requests avoid it.
 - An endpoint is unavailable if it is slow, responds with an error such as 503, or is unhealthy according to the other
   nodes. Strong requests avoid it. Weak and eventual requests leave it only if one of them has failed there, and only
   for another near endpoint. A node that is cut off from the other sites still serves them, and its clients probably
@@ -41,6 +41,8 @@ class NearestEndpoints:
         self._times_s = times_s
         self._table = table
         self.silent = set(times_s).difference(responding)
+        if table is not None and table.healthy_endpoints.intersection(responding):
+            self.silent |= table.sick_endpoints
         self.unavailable = set() if table is None else set(times_s) - table.healthy_endpoints
         self.failed_weak: set[str] = set()
 

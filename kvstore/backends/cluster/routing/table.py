@@ -30,6 +30,7 @@ class RoutingMember(msgspec.Struct, frozen=True):
     state: str
     unfit: tuple[str, ...] = ()
     node_id: int = msgspec.field(default=-1, name="slot")
+    sickness: dict[str, object] | None = None
 
     @property
     def is_healthy(self) -> bool:
@@ -95,6 +96,8 @@ class RoutingTable:
         self.all_are_replicas = overview.n >= len(self._zones)
         """Whether every node stores every key."""
         self.healthy_endpoints = {endpoint for name, endpoint in endpoints.items() if name in healthy}
+        sick = {member.name for member in overview.members if member.sickness}
+        self.sick_endpoints = {endpoint for name, endpoint in endpoints.items() if name in sick}
         self._replicas: dict[tuple[int, bool], tuple[str, ...]] = {}
         self.signatures = {
             endpoint: f'coordinator="{name}", epoch={overview.epoch},' for name, endpoint in endpoints.items()

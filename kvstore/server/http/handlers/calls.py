@@ -18,6 +18,7 @@ from multidict import CIMultiDict, CIMultiDictProxy
 from kvstore.api import shared_calls
 from kvstore.api.paths import KEYS
 from kvstore.api.shared_calls import Call, CallResponse
+from kvstore.api.sickness import SICK
 from kvstore.server.http.pipeline.context import RequestContext
 from kvstore.server.http.request_types import AnyRequest, FastRequest
 from kvstore.server.http.responses.problems import Problem
@@ -120,7 +121,8 @@ class _SharedRequest:
         if method == "GET" and len(response.body) > shared_calls.RESPONSE_BYTES_MAX:
             self._finished.append(CallResponse(index, shared_calls.SEND_ALONE, "", b""))
         else:
-            headers = response.headers if response.keep_alive else response.headers + response.common_headers
+            sends_client_away = not response.keep_alive or SICK in response.common_headers
+            headers = response.headers + response.common_headers if sends_client_away else response.headers
             self._finished.append(CallResponse(index, response.status, headers, response.body))
         self._running -= 1
         if not self._running:

@@ -50,6 +50,7 @@ FLUSHES_PER_TICK = 100
 CATCH_UP_POLL_S = 0.02
 """How often a watch that is sending past events checks whether its client has read those sent so far."""
 STOPPING = "this node is stopping"
+SICK = "this node is sick"
 TOO_SLOW = "events were dropped because the client read them too slowly"
 
 
@@ -149,6 +150,8 @@ class WatchStream(Response):
         self.is_due = False
         self._has_sent_headers = False
         self._was_reset = False
+        self._began_while_sick = bool(context.service.view.sickness_for_clients())
+        """If so, the client may have no other node, and ending the stream would only make it reconnect."""
         self._resumes = False
         self._backlog: deque[bytes] = deque()
         self._backlog_bytes = 0
@@ -239,13 +242,15 @@ class WatchStream(Response):
     def check(self) -> None:
         """Run the periodic check of a watch stream.
 
-        End the stream if its access token is no longer valid. Drop its queued events if the client is too slow. If the
-        stream is idle, schedule a heartbeat.
+        End the stream if its access token is no longer valid, or if this node has fallen sick. Drop its queued events
+        if the client is too slow. If the stream is idle, schedule a heartbeat.
         """
         try:
             self._context.reauthenticate()
         except Problem:
             self.end("the access token is no longer valid, or this node cannot verify it")
+        if not self._began_while_sick and self._context.service.view.sickness_for_clients():
+            self.end(SICK)
         self._slow_checks = self._slow_checks + 1 if self._backlog_bytes > BACKLOG_BYTES_MAX else 0
         self._idle_checks += 1
         if self._slow_checks > SLOW_CHECKS_MAX:

@@ -20,6 +20,7 @@ from aiohttp import web
 
 from kvstore.api import request_ids, sessions
 from kvstore.api.rate_limits import RENEWAL
+from kvstore.api.sickness import SICK
 from kvstore.cluster.admission.controller import SHORT_QUEUE
 from kvstore.cluster.runtime.tasks import call_safely
 from kvstore.cluster.snapshots.restore_status import UNFINISHED
@@ -286,6 +287,8 @@ class Dispatcher:
                 self._offer_checked_ms = now_ms if self._view.offers_request_ids() else 0
             time_line = f"{request_ids.CLUSTER_TIME}: {now_ms}\r\n" if self._offer_checked_ms else ""
             self._time_headers = f"Server: kvstore/{VERSION}\r\nDate: {self._date}\r\n{time_line}"
+            if sickness := self._view.sickness_for_clients():
+                self._time_headers += f"{SICK}: {sickness.label}\r\n"
         return f"X-Request-Id: {request_id}\r\n{self._time_headers}"
 
     def next_request_id(self) -> str:

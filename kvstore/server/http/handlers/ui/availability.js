@@ -9,7 +9,8 @@ const NAMES_MAX = 8;
 const isReachable = ({ state }) => state !== "down" && state !== "suspect";
 
 /** Return true if a member cannot take part in a strong write, because it is unreachable or unhealthy. */
-const isUnavailable = (member) => !isReachable(member) || member.unfit.length > 0;
+const isUnavailable = (member) =>
+  !isReachable(member) || member.unfit.some((reason) => reason !== member.sickness?.description);
 
 /**
  * Compare the partitions of /v1/cluster/homes with the names of the available nodes.

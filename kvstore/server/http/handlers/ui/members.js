@@ -33,8 +33,9 @@ function fetchCluster() {
 }
 
 /** Return one word for a member's problem, or null if the member is healthy. */
-function problemOf({ state, unfit, slow = [] }) {
+function problemOf({ state, unfit, sickness, slow = [] }) {
   if (state === "down") return "down";
+  if (sickness) return "sick";
   if (slow.some((finding) => finding.cause !== "silent")) return "slow";
   if (state === "suspect" || slow.length) return "unresponsive";
   return unfit.length ? "unhealthy" : null;
@@ -42,6 +43,7 @@ function problemOf({ state, unfit, slow = [] }) {
 
 export function health(member) {
   const word = problemOf(member);
+  if (word === "sick") return badge("bad", member.sickness.cause.replace("-", " "));
   if (word === "slow") return badge("bad", CAUSES[member.slow[0].cause] ?? word);
   return word ? badge("bad", word) : badge("good", "up");
 }
