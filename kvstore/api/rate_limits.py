@@ -7,7 +7,9 @@ from kvstore.errors import KvstoreError, Overloaded
 RATE_LIMITED = "rate-limited"
 """The error code of a request that exceeded the rate limit of its access token."""
 RENEWAL = "KV-Renewal"
-"""The request header that marks a touch or a read as part of a key's renewal, which a rate limit does not count."""
+"""The request header that marks part of a key's renewal. A flood of other requests does not get it rejected, and a rate
+limit does not count it if it is a touch or a read.
+"""
 
 
 def is_rate_limited(error: object) -> bool:

@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable, Mapping
 
 from msgspec import Struct
 
-from kvstore.api.paths import ELECTIONS, LOCKS
+from kvstore.api.paths import ELECTIONS, LOCKS, REGISTRATION
 from kvstore.api.rate_limits import RENEWAL
 from kvstore.backends.cluster.transport.messages import READ_METHODS, NodeResponse
 from kvstore.errors import KvstoreError
@@ -92,9 +92,8 @@ class Request(Struct, frozen=True):
     @property
     def is_lease_update(self) -> bool:
         """Return True if the request renews or releases a lease, or renews a key."""
-        return RENEWAL in self.headers or (
-            self.path.startswith((LOCKS, ELECTIONS)) and self.method in ("PUT", "DELETE")
-        )
+        is_marked = RENEWAL in self.headers or REGISTRATION in self.headers
+        return is_marked or (self.path.startswith((LOCKS, ELECTIONS)) and self.method in ("PUT", "DELETE"))
 
     @property
     def is_weak(self) -> bool:

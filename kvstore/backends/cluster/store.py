@@ -167,19 +167,20 @@ class HttpStore:
     async def _renew_key(self, put: values.Put, options: CallOptions) -> values.Written:
         """Write a key's value again. Once the token has met a rate limit, send a touch, which the limit lets pass.
 
-        Until then the request is a put, because the nodes of the oldest release have no touch.
+        Until then the request is a put, because the nodes of the oldest release have no touch. The put of a
+        registration needs no KV-Renewal, which would keep it from sharing a request, because it has a mark of its own.
         """
-        as_put = replace(options, is_renewal=False)
+        as_put = replace(options, is_renewal=not options.is_registration)
         if self._nodes.last_rate_limit is None:
             try:
-                return await self.write(put, replace(as_put, waits_for_rate_limit=False))
+                return await self._send_write(put, replace(as_put, waits_for_rate_limit=False), responses.written_of)
             except Overloaded as error:
                 if not is_rate_limited(error):
                     raise
         with suppress(NotFound):
             touch = values.Touch(put.key, put.ttl, put.if_match, put.fence)
             return await self._send_write(touch, options, responses.written_of)
-        return await self.write(put, as_put)
+        return await self._send_write(put, as_put, responses.written_of)
 
     async def edit(self, operation: values.AtomicUpdate, options: CallOptions) -> Any:
         """Apply an atomic operation, such as an increment or an append, to one key."""

@@ -10,8 +10,6 @@ import structlog
 from aiohttp.http_parser import HttpRequestParser, HttpRequestParserPy
 
 from kvstore.api.addresses import host_name
-from kvstore.cluster.link.handshake import misdirected_response
-from kvstore.cluster.link.tls import TlsServerLayer
 from kvstore.cluster.locks.service import ClusterLocks
 from kvstore.cluster.runtime.tasks import Tasks, poll_until
 from kvstore.server.auth.audit import AuditLog
@@ -26,6 +24,7 @@ from kvstore.server.http.admission.rate_limits import RateLimiter
 from kvstore.server.http.admission.value_budget import ValueBudget
 from kvstore.server.http.connections.listener import HttpListener
 from kvstore.server.http.connections.listening_sockets import ListeningSockets
+from kvstore.server.http.connections.paced_tls import PacedTlsLayer
 from kvstore.server.http.file_limits import connections_max, sockets_max
 from kvstore.server.http.handlers.watch import WatchStreams
 from kvstore.server.http.parsing.bodies import BodyReader
@@ -63,8 +62,6 @@ NEW_CONNECTION_GRACE_S = 0.25
 """During shutdown, a client that has just connected gets this long to send its first request."""
 NEW_CONNECTION_POLL_S = 0.005
 """How often the server checks during shutdown whether all new connections have sent their first request."""
-# Released command-line clients choose their advice by looking for "TLS" or "HTTPS" in the detail of this response.
-HTTPS_ONLY = misdirected_response("HTTPS required", "This port requires TLS. Use an https:// URL.")
 
 log = structlog.get_logger()
 
@@ -96,7 +93,7 @@ class HttpServer:
         )
         lag = LoopLagMonitor(None if tracer is None else tracer.record_loop_lag)
         overload = OverloadController(
-            config.requests_in_flight_max, connections, bodies, lag, lambda: self._listener.opened
+            config.requests_in_flight_max, connections, sockets_max(), bodies, lag, lambda: self._listener.opened
         )
         audit = AuditLog(config.audit_log) if config.audit_log else None
         access = rates = None
@@ -124,6 +121,7 @@ class HttpServer:
         )
         guard = RequestGuard(config, self._member_hosts, self.service.scheme)
         self._streams = WatchStreams(int(WATCHERS_SHARE * sockets_max()))
+        overload.parked.watches = self._streams.open
         self.routes = build_route_table(self.service, self._streams)
         self._dispatcher = Dispatcher(self.service, guard, self.routes, tracer, config.log_level == "debug")
         self._listener: HttpListener = HttpListener(
@@ -149,7 +147,7 @@ class HttpServer:
             )
         self._tls = tls
         if tls is not None:
-            self._protocol_factory = lambda: TlsServerLayer(tls, self._listener(), lambda _: HTTPS_ONLY)
+            self._protocol_factory = lambda: PacedTlsLayer(tls, self._listener(), self.service.overload.intake)
         if self.service.access is not None:
             await self.service.access.keyring.load()
         http = self._config.http

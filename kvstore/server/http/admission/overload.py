@@ -5,7 +5,8 @@ limits, each kind of request has an adaptive limit (cluster/admission/controller
 or near 1 s for listings and batches. A request that waits for a lock can last minutes but does no work, so such
 requests are counted separately.
 
-Health checks, metrics, and requests to renew or release a lock are never rejected. Another request is rejected if:
+Health checks, metrics, and requests to renew or release a lock are never rejected. The renewal of a key is rejected
+only if there are too many such renewals, because any client can mark a request as one. Another request is rejected if:
 
 1. The node has reached `requests_in_flight_max`.
 2. The adaptive limit for its kind of request is reached.
@@ -13,6 +14,7 @@ Health checks, metrics, and requests to renew or release a lock are never reject
    work of all its replicas, and leaves the client with an unknown outcome.
 4. It writes a key whose primary has just reported that too many writes are queued.
 5. Its body does not fit within the limit on request bodies (parsing/bodies.py).
+6. It has waited for too long before the node could even start it (intake.py).
 
 A rejected request gets 503 `overloaded` before any work is done, and Retry-After gives the current latency for its
 kind of request. The response is normally sent at once; rejection_delay.py describes the exception.
@@ -22,13 +24,14 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sized
 from contextlib import contextmanager
 from functools import partial
 
 from kvstore.cluster.admission.controller import AdmissionController
 from kvstore.cluster.model.consistency import Level
 from kvstore.server.http.admission import bulk_pacing
+from kvstore.server.http.admission.intake import PAGE_COST, REQUEST_COST, Intake
 from kvstore.server.http.admission.loop_lag import LoopLagMonitor
 from kvstore.server.http.admission.rejection_delay import RejectionDelay
 from kvstore.server.http.parsing.bodies import BodyReader
@@ -41,6 +44,8 @@ NODE = "node"
 """The admission control class for requests that inspect or administer the cluster. They are rare, so their concurrency
 is not limited by latency.
 """
+KEY_RENEWAL = "renewal"
+"""The admission control class for a renewal of a key that its own class would have rejected."""
 LONG_TARGET_S = 1.0
 """The latency target for listings and batches. It is long because each can contain a thousand operations."""
 WAITERS_MAX = 10_000
@@ -52,6 +57,8 @@ WAITERS_SHARE = 0.75
 """The fraction of a node's connections that may be used to wait for locks. The rest stay free so that lock holders can
 still connect to release their locks.
 """
+PARKED_SHARE = 0.95
+"""The fraction of the client sockets that watches and lock waiters may use together. Neither ends by itself soon."""
 HOT_S = 0.05
 """After a key's primary has rejected a write as overloaded, this node rejects writes to that key itself for at most
 this long.
@@ -72,8 +79,10 @@ _SINGLE_KINDS = frozenset({"read", "write", "lock"})
 class OverloadRejection(Exception):
     """Raised when admission control rejects a request. The dispatcher turns it into a 503 response."""
 
-    def __init__(self, wait_s: float = 0.0) -> None:
+    def __init__(self, wait_s: float = 0.0, limit: AdmissionController | None = None) -> None:
         super().__init__()
+        self.limit = limit
+        """The limit of the request's kind, if the rejection has nothing to do with its key or its timeout."""
         self.wait_s = wait_s
         """The current latency of this kind of request, which is sent in Retry-After."""
 
@@ -85,6 +94,7 @@ class OverloadController:
         self,
         requests_max: int,
         connections_max: int,
+        sockets_max: int,
         bodies: BodyReader,
         lag: LoopLagMonitor,
         connections_opened: Callable[[], int],
@@ -92,6 +102,7 @@ class OverloadController:
         """Create the controller. `connections_opened` returns how many connections the node has accepted so far."""
         self._requests_max = requests_max
         self.lag = lag
+        self.intake = Intake()
         controller = partial(AdmissionController, lag_s=lambda: lag.lag_s)
         self.reads = controller()
         self.writes = controller(bytes_in_flight=lambda: bodies.bytes_in_flight + bodies.bytes_expected)
@@ -100,13 +111,15 @@ class OverloadController:
             "read": self.reads,
             "write": self.writes,
             "lock": self.locks,
+            KEY_RENEWAL: controller(),
             "page": controller(target_s=LONG_TARGET_S),
             "batch": controller(target_s=LONG_TARGET_S),
         }
         """The admission controller for each kind of request. Each kind has its own concurrency limit, because normal
         latency differs between the kinds.
         """
-        self.waiters = LockWaiters(min(WAITERS_MAX, int(connections_max * WAITERS_SHARE)), self.locks)
+        self.parked = ParkedSockets(int(sockets_max * PARKED_SHARE))
+        self.waiters = LockWaiters(min(WAITERS_MAX, int(connections_max * WAITERS_SHARE)), self.locks, self.parked)
         self.starting_watches = 0
         self.served = 0
         """The number of responses with a status other than 429 and 503. The dispatcher counts them."""
@@ -116,7 +129,7 @@ class OverloadController:
         key's primary reported.
         """
         self.bulk = bulk_pacing.BulkPacer()
-        self.rejected = Counter(slow=0, full=0, deadline=0, key=0)
+        self.rejected = Counter(slow=0, full=0, deadline=0, key=0, queue=0)
         """The number of rejected requests for each `reason` label of the metric kvstore_requests_refused."""
 
     def active_requests(self, in_flight: int) -> int:
@@ -127,28 +140,39 @@ class OverloadController:
         """
         return in_flight - self.waiters.count - self.rejection_delay.delayed_count - self.starting_watches
 
-    def admit(self, kind: str, in_flight: int, now_s: float) -> AdmissionController | None:
+    def admit(self, kind: str, in_flight: int, now_s: float, is_overdue: bool) -> AdmissionController | None:
         """Admit a request, or raise OverloadRejection. `in_flight` includes the new request.
 
         Return the admission controller for this kind of request, or None if the kind has no concurrency limit of its
         own.
         """
+        self.intake.credit -= REQUEST_COST
         if kind == VITAL:
             return None
-        if self.active_requests(in_flight) > self._requests_max:
-            self.rejected["full"] += 1
-            raise OverloadRejection
         admission = self.kinds.get(kind)
+        if (is_overdue or self.active_requests(in_flight) > self._requests_max) and kind != KEY_RENEWAL:
+            self.rejected["queue" if is_overdue else "full"] += 1
+            raise OverloadRejection(limit=admission)
         if admission is None:
             return None
         if admission.is_full(now_s):
             self.rejected["slow"] += 1
-            raise OverloadRejection(admission.expected_s())
+            raise OverloadRejection(admission.expected_s(), admission)
         if kind in _SINGLE_KINDS:
             self.bulk.single_requests += 1
             if now_s - self.bulk.window_start_s >= bulk_pacing.WINDOW_S:
                 self.bulk.close_window(now_s)
+        elif kind == "page":
+            self.intake.credit -= PAGE_COST
         return admission
+
+    def rejects_again(self, admission: AdmissionController, now_s: float, is_overdue: bool) -> bool:
+        """Return whether another request of this kind can be rejected at once, and count the rejection if so."""
+        if self.rejection_delay.delay_s or not (is_overdue or admission.is_full(now_s)):
+            return False
+        self.rejected["queue" if is_overdue else "slow"] += 1
+        self.rejection_delay.on_rejection(now_s)
+        return True
 
     def note_hot_key(self, key: bytes, wait_s: float, timeout_s: float) -> None:
         """Record that the key's primary rejected an unconditional write, which would have waited `wait_s` seconds.
@@ -186,10 +210,27 @@ class OverloadController:
         return False
 
 
+class ParkedSockets:
+    """The room that watches and lock waiters share."""
+
+    def __init__(self, count_max: int) -> None:
+        self._count_max = count_max
+        self.waiters = 0
+        self.watches: Sized = ()
+
+    def require_room(self) -> None:
+        """Raise a 503 error if another watch or lock waiter would take one of the node's last sockets."""
+        if self.waiters + len(self.watches) >= self._count_max:
+            raise overloaded(
+                f"Overloaded: watches and lock waiters use {self._count_max:,} connections at this node, and its limit "
+                "on open files allows no more. Nothing was done. Try another node."
+            )
+
+
 class LockWaiters:
     """Counts and limits the requests that are waiting for a lock at this node."""
 
-    def __init__(self, count_max: int, admission: AdmissionController) -> None:
+    def __init__(self, count_max: int, admission: AdmissionController, parked: ParkedSockets) -> None:
         """Create the counter of lock waiters.
 
         `admission` is the admission controller for lock requests. A request does not count as load there while it
@@ -197,6 +238,7 @@ class LockWaiters:
         """
         self.count_max = count_max
         self._admission = admission
+        self._parked = parked
         self.is_stopping = False
         """True once the node is shutting down and accepts no new waiters."""
         self.count = 0
@@ -218,6 +260,7 @@ class LockWaiters:
                 f"Overloaded: {self.count_max:,} clients are already waiting for locks at this node. "
                 "Nothing was done. Try another node."
             )
+        self._parked.require_room()
         self._add(1)
         try:
             yield
@@ -226,4 +269,5 @@ class LockWaiters:
 
     def _add(self, change: int) -> None:
         self.count += change
+        self._parked.waiters = self.count
         self._admission.in_flight -= change

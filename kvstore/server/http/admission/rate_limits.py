@@ -61,7 +61,7 @@ class TokenUsage:
         self.reconnects = TokenBucket(rate_per_s or math.inf, BURST_S)
         """A second bucket of the same size, for the watches that resume while the first one is empty."""
 
-    def rejects_again(self, now_s: float) -> bool:
+    def rejects_again(self, now_s: float, is_overdue: bool) -> bool:
         """Return whether another request can be rejected at once, and count the rejection if so."""
         if self.delay.delay_s or self.bucket.wait_s(now_s) <= 0:
             return False

@@ -1,9 +1,9 @@
 """One HTTP connection: its timeouts, and the choice between the fast path and aiohttp for each request.
 
-The fast path handles a complete request for a key, a transaction or a lock if its headers are in the header cache
-(header_cache.py). The request starts in the event loop iteration in which it arrives, without aiohttp's parser, and a
-GET or PUT of a key does not need a task. All other bytes go to aiohttp unchanged. Two rules keep the requests separate
-and the responses in order:
+The fast path handles a complete request for a key, a listing, a transaction or a lock if its headers are in the header
+cache (header_cache.py). The request starts without aiohttp's parser, and a GET or PUT of a key does not need a task.
+All other bytes go to aiohttp unchanged. On a busy node, a request first waits for its turn (admission/intake.py). Two
+rules keep the requests separate and the responses in order:
 
 - The fast path takes a request only if aiohttp has responded to all the bytes that it has received. To know that, the
   connection keeps the bytes that it passed to aiohttp until aiohttp starts the request that they belong to.
@@ -23,6 +23,7 @@ import structlog
 from aiohttp import web
 
 from kvstore.api.user_agent import USER_AGENT
+from kvstore.server.http.admission.intake import ARRIVAL_COST, PARSER_COST, kind_of
 from kvstore.server.http.connections.framing import request_size
 from kvstore.server.http.connections.header_cache import HeaderCache
 from kvstore.server.http.connections.send_buffers import SendBufferBudget
@@ -43,6 +44,8 @@ STALLED_S = 1.0
 """A connection whose request body has made no progress for this long may be closed to admit a new connection."""
 SLOW_READER_S = 30.0
 """A client that leaves a response unread for this long is disconnected, so that it cannot pin values in memory."""
+WAITING_BYTES_MAX = 8 << 10
+"""A larger request does not wait for its turn, because only the limit on request bodies accounts for its memory."""
 NEVER_S = 1e8
 """A timeout that never expires. It disables aiohttp's keep-alive timer, which would treat a connection as idle while
 its requests bypass aiohttp.
@@ -84,6 +87,9 @@ class ServerConnection(web.RequestHandler):
             access_log=cast(Any, None),
         )
         self.dispatcher = dispatcher
+        self.intake = dispatcher.service.overload.intake
+        self.waiting_bytes = b""
+        """The start of the next request, while it waits for its turn."""
         self.header_cache = header_cache
         self.send_buffers = send_buffers
         self.on_stream_start = on_stream_start
@@ -132,7 +138,7 @@ class ServerConnection(web.RequestHandler):
     @property
     def is_busy(self) -> bool:
         """Whether a request is in progress on the connection."""
-        return self.fast_request is not None or self.aiohttp_serving
+        return self.fast_request is not None or self.aiohttp_serving or bool(self.waiting_bytes)
 
     @property
     def is_stalled(self) -> bool:
@@ -166,11 +172,31 @@ class ServerConnection(web.RequestHandler):
             self.waiting_client.notify_disconnect()
 
     def data_received(self, data: bytes) -> None:
-        """Handle received bytes directly if they are one request with cached headers, or else pass them to aiohttp.
+        """Handle received bytes, or keep them until their turn. aiohttp also passes no data, to resume parsing."""
+        if self.waiting_bytes:
+            self.waiting_bytes += data
+            if len(self.waiting_bytes) > WAITING_BYTES_MAX:
+                self.take_turn(False)
+        elif (
+            self.intake.credit > 0 or self.aiohttp_busy or self.fast_path_busy or not 0 < len(data) <= WAITING_BYTES_MAX
+        ):
+            self.handle_bytes(data)
+        else:
+            self.waiting_bytes = data
+            self.intake.wait((self.client_info.address, kind_of(data)), self)
 
-        aiohttp also calls this method with no data, to resume parsing.
-        """
+    def take_turn(self, is_overdue: bool) -> None:
+        """Handle the bytes that have waited, unless the client has given up."""
+        data, self.waiting_bytes = self.waiting_bytes, b""
+        if data and self.transport is not None and not self.transport.is_closing():
+            self.client_info.is_overdue = is_overdue
+            self.handle_bytes(data)
+            self.client_info.is_overdue &= self.aiohttp_busy  # aiohttp admits its request in a later iteration.
+
+    def handle_bytes(self, data: bytes) -> None:
+        """Handle bytes directly if they are one request with cached headers, or else pass them to aiohttp."""
         if data:
+            self.intake.credit -= ARRIVAL_COST
             if not self.has_received_data:
                 self.record_certificate()
                 self.is_python_client = USER_AGENT.encode() in data
@@ -182,6 +208,7 @@ class ServerConnection(web.RequestHandler):
                     self.fast_request = request_and_body[0]
                     self.dispatcher.dispatch_fast(*request_and_body, self.client_info, self.on_fast_response)
                     return
+            self.intake.credit -= PARSER_COST
             self.track_aiohttp_input(data)
         super().data_received(data)
         if self.waiting_client is not None:
@@ -322,7 +349,7 @@ class ServerConnection(web.RequestHandler):
 
     def aiohttp_request_finished(self, keep_alive: bool) -> None:
         """Record that the response to aiohttp's current request has been written."""
-        self.aiohttp_serving = False
+        self.aiohttp_serving = self.client_info.is_overdue = False
         self.refuses_requests |= not keep_alive
         self.idle_since_s = self.loop_time()
         has_more_input = bool(self.pending_bytes or self.body_bytes_left)

@@ -17,7 +17,7 @@ from msgspec import Struct
 from multidict import CIMultiDictProxy
 
 from kvstore.api import sessions, shared_calls
-from kvstore.api.paths import CALLS, KEYS
+from kvstore.api.paths import CALLS, COUNT, KEYS, LISTING
 from kvstore.server.http.connections.framing import BLANK_LINE
 from kvstore.server.http.parsing.conditions import KV_FENCE
 from kvstore.server.http.request_types import FastRequest, Headers
@@ -34,9 +34,14 @@ PARSE_CACHE_MAX = 64
 """The most cached parse results, such as one for each query string, that are kept with one set of cached headers."""
 _TARGET = rb"[A-Za-z0-9._~!$&'()*+,;=:@%/?-]{0,4000}"
 """Matches a request target that aiohttp would accept unchanged: not too long, and only plain RFC 3986 characters."""
-_PATHS = {**shared_calls.PATHS, "HEAD": (KEYS,), "POST": (*shared_calls.PATHS["POST"], CALLS)}
-"""The paths, by HTTP method, whose requests may bypass aiohttp's parser. Their handlers do not need aiohttp's request
-object.
+_PATHS = {
+    **shared_calls.PATHS,
+    "GET": (KEYS, rf"{LISTING}\?", rf"{COUNT}\?"),
+    "HEAD": (KEYS,),
+    "POST": (*shared_calls.PATHS["POST"], CALLS),
+}
+"""Patterns for the paths, by HTTP method, whose requests may bypass aiohttp's parser. Their handlers do not need
+aiohttp's request object.
 """
 _METHOD = "|".join(f"{method}(?= (?:{'|'.join(paths)})(?!(?<=/)[ ?]))" for method, paths in _PATHS.items()).encode()
 """Matches the method at the start of a request line, but only if the path that follows may bypass aiohttp's parser. A

@@ -75,8 +75,9 @@ class WatchStreams:
             return Response(200, STREAM_HEADERS, b"")
         if len(self.open) >= self._count_max:
             raise overloaded(f"Too many watches: this node is at its limit of {self._count_max:,}. Use another node.")
-        stream = WatchStream(self, context)
         service = context.service
+        service.overload.parked.require_room()
+        stream = WatchStream(self, context)
         self.open[stream] = None
         self._checker = service.tasks.keep_running(self._checker, self._check_streams, "check watch streams")
         service.overload.starting_watches += 1

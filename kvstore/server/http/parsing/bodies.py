@@ -14,6 +14,8 @@ from kvstore.api.limits import BATCH_BYTES_MAX
 from kvstore.server.http.responses.problems import Problem, overloaded
 from kvstore.server.http.responses.response import CONTINUE
 
+TINY_BYTES = 256
+"""A body of at most this size always fits, so that a flood of large values cannot make a renewal fail."""
 SMALL_BYTES = 64 << 10
 """A request body up to this size is cheap, so it is exempt from the limit that an overloaded node puts on body bytes.
 """
@@ -64,7 +66,7 @@ class BodyReader:
         size = len(body)
         if size > limit:
             raise _too_large(limit)
-        self._require_capacity(size, is_large=size > SMALL_BYTES)
+        self._require_capacity(size, size, is_large=size > SMALL_BYTES)
         self.bytes_in_flight += size
         return size
 
@@ -73,7 +75,7 @@ class BodyReader:
         if declared is not None and declared > limit:
             raise _too_large(limit)
         expected = min(limit, BATCH_BYTES_MAX) if declared is None else declared
-        self._require_capacity(expected, is_large=expected > SMALL_BYTES)
+        self._require_capacity(expected, expected, is_large=expected > SMALL_BYTES)
         self.bytes_expected += expected
         try:
             _send_continue(request)
@@ -102,7 +104,7 @@ class BodyReader:
                 size += len(piece)
                 if size > limit:
                     raise _too_large(limit)
-                self._require_capacity(len(piece), is_large=False)
+                self._require_capacity(len(piece), size, is_large=False)
                 self.bytes_in_flight += len(piece)
                 body.write(piece)
         except BaseException:
@@ -110,7 +112,10 @@ class BodyReader:
             raise
         return body.getvalue()
 
-    def _require_capacity(self, size: int, is_large: bool) -> None:
+    def _require_capacity(self, size: int, body_size: int, is_large: bool) -> None:
+        """Raise a 503 error unless `size` more bytes fit. They belong to a body that has at least `body_size`."""
+        if body_size <= TINY_BYTES:
+            return
         total = self.bytes_in_flight + size
         if total > self._bytes_max or (is_large and total + self.bytes_expected > self._bytes_limit()):
             self.rejected += 1

@@ -55,6 +55,8 @@ class ClientInfo:
     """
     transport: asyncio.BaseTransport | None = None
     connection: asyncio.BaseProtocol | None = None
+    is_overdue: bool = False
+    """True while the current request is one that has waited for too long in admission/intake.py."""
 
 
 @dataclass(frozen=True, slots=True)

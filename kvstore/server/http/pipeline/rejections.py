@@ -8,14 +8,15 @@ from collections.abc import Callable
 from functools import partial
 from typing import NamedTuple
 
-from kvstore.api.paths import KEYS
+from kvstore.api.paths import COUNT, KEYS, LISTING, REGISTRATION
+from kvstore.api.rate_limits import RENEWAL
 from kvstore.server.auth.failed_attempts import FailedAttempts
 from kvstore.server.http.access.authorization import InvalidToken
 from kvstore.server.http.admission.overload import OVERLOADED_DETAIL, OverloadRejection
 from kvstore.server.http.admission.rate_limits import RateLimited
 from kvstore.server.http.parsing.conditions import IDEMPOTENCY_KEY
 from kvstore.server.http.parsing.parameters import timeout_in_query
-from kvstore.server.http.pipeline.context import REQUEST_ID, OnResponse, RequestContext, RequestOwner
+from kvstore.server.http.pipeline.context import REQUEST_ID, ClientInfo, OnResponse, RequestContext, RequestOwner
 from kvstore.server.http.pipeline.errors import render_problem
 from kvstore.server.http.pipeline.paced_responses import WAIT_S_MAX, PacedResponses
 from kvstore.server.http.request_types import FastRequest
@@ -30,13 +31,21 @@ DELAY_SHARE_MAX = 0.5
 """A rejection is delayed by at most this fraction of the request's `timeout`, so that it arrives before the
 deadline.
 """
+_CACHED_PATHS = (KEYS, f"{LISTING}?", f"{COUNT}?")
+_UNCACHED_HEADERS = (REQUEST_ID, IDEMPOTENCY_KEY, RENEWAL, REGISTRATION)
+"""The response to a request with one of these headers depends on more than its method, its route and its token."""
+
+RejectsAgain = Callable[[float, bool], bool]
+"""Takes the time and whether a request is overdue. Returns whether to reject the request, and counts it if so."""
 
 
 class CachedRejection(NamedTuple):
-    """A serialized 429 response that the node can send again to requests with the same method and headers."""
+    """A serialized 429 or 503 response that the node can send again to requests with the same method and headers."""
 
-    rejects_again: Callable[[float], bool]
-    """Returns whether the limit that caused the rejection is still reached at a given time, and counts it if so."""
+    rejects_again: RejectsAgain
+    path: str
+    """The start of the path. Other routes share the parse cache, and must not get this response."""
+    status: int
     parts: list[bytes]
     """The bytes of the response, split where the request id must be inserted. All generated ids have the same length,
     so Content-Length stays correct.
@@ -70,20 +79,21 @@ class RejectionSender:
         else:
             context.send(context.error_response(error))
 
-    def send_cached(self, cached: CachedRejection, request: FastRequest, on_response: OnResponse) -> bool:
+    def send_cached(
+        self, cached: CachedRejection, request: FastRequest, client: ClientInfo, on_response: OnResponse
+    ) -> bool:
         """Send a cached rejection if it still applies, without creating a RequestContext. Return whether it did."""
         dispatcher = self._dispatcher
         now_s = dispatcher.clock()
-        is_usable = now_s <= cached.until_s and request.raw_path.startswith(KEYS) and not dispatcher.draining
-        if not (is_usable and cached.rejects_again(now_s)):
+        is_usable = now_s <= cached.until_s and request.raw_path.startswith(cached.path) and not dispatcher.draining
+        if not (is_usable and cached.rejects_again(now_s, client.is_overdue)):
             return False
-        self._metrics.count_request(request.method, "", RATE_LIMITED_STATUS, None)
+        self._metrics.count_request(request.method, "", cached.status, None)
         response = PrebuiltResponse(dispatcher.next_request_id().encode().join(cached.parts))
-        query = request.raw_path.partition("?")[2]
-        if query and DELAY_SHARE_MAX * timeout_in_query(query) < WAIT_S_MAX:
-            on_response(response)
-        else:
+        if cached.status == RATE_LIMITED_STATUS and _has_time_for_pacing(request):
             self._paced.add(partial(on_response, response))
+        else:
+            on_response(response)
         return True
 
     def _reject_invalid_token(self, context: RequestContext, error: InvalidToken) -> None:
@@ -105,10 +115,11 @@ class RejectionSender:
             problem = overloaded(OVERLOADED_DETAIL, float(max(1, math.ceil(rejection.wait_s))))
             response = render_problem(problem, self._view, request.method, request.raw_path, context.request_id)
         delay_s = self._overload.rejection_delay.on_rejection(context.started_s)
-        self._send_retry_later(context, response, delay_s, None)
+        rejects_again = rejection.limit and partial(self._overload.rejects_again, rejection.limit)
+        self._send_retry_later(context, response, delay_s, rejects_again)
 
     def _send_retry_later(
-        self, context: RequestContext, response: Response, delay_s: float, rejects_again: Callable[[float], bool] | None
+        self, context: RequestContext, response: Response, delay_s: float, rejects_again: RejectsAgain | None
     ) -> None:
         """Send a 429 or 503 response after a delay, or else send it now and cache it if `rejects_again` is given."""
         request = context.request
@@ -131,16 +142,22 @@ class RejectionSender:
         context.send(response)
 
     def _cache(
-        self, rejects_again: Callable[[float], bool], response: Response, context: RequestContext, request: FastRequest
+        self, rejects_again: RejectsAgain, response: Response, context: RequestContext, request: FastRequest
     ) -> None:
         """Keep a serialized rejection for the next requests that have the same method and headers.
 
         Rejections are most frequent when the node has the least CPU time to spare, so they must be cheap.
         """
-        if self._dispatcher.draining or self._is_every_request_logged or REQUEST_ID in request.headers:
+        path = next(filter(request.raw_path.startswith, _CACHED_PATHS), None)
+        if path is None or self._dispatcher.draining or self._is_every_request_logged:
             return
-        if IDEMPOTENCY_KEY in request.headers or not request.raw_path.startswith(KEYS):
-            return  # Other routes and other idempotency keys share the parse cache, and must not get this response.
+        if any(name in request.headers for name in _UNCACHED_HEADERS):
+            return
         parts = response.serialize(request).split(context.request_id.encode())
         until_s = context.started_s + CACHED_REJECTION_S
-        request.parse_cache[request.method] = CachedRejection(rejects_again, parts, until_s)
+        request.parse_cache[request.method] = CachedRejection(rejects_again, path, response.status, parts, until_s)
+
+
+def _has_time_for_pacing(request: FastRequest) -> bool:
+    query = request.raw_path.partition("?")[2]
+    return not query or DELAY_SHARE_MAX * timeout_in_query(query) >= WAIT_S_MAX

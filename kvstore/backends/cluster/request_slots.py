@@ -1,0 +1,98 @@
+"""Limits how many requests of one client are in progress. The other calls wait for a slot in order of arrival.
+
+A call stops waiting some time before its deadline. Otherwise an overloaded client would give each slot to a call that
+is about to time out, and nearly every request would end with an unknown outcome.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import OrderedDict
+from collections.abc import Callable
+from functools import partial
+
+from kvstore.backends.cluster.retries.retry_policy import KEYED_ATTEMPT_S_MIN, RetryPolicy
+from kvstore.backends.scheduling import timers, waits
+from kvstore.errors import KvstoreError, Overloaded, ReadTimedOut
+
+RESERVED_SHARE = 0.2
+"""A call keeps this fraction of its timeout for its request, but no more than KEYED_ATTEMPT_S_MIN."""
+POLL_S = 0.002
+"""The shortest pause after which a blocking call that waits for a free slot looks again."""
+POLL_S_PER_REQUEST = 0.0001
+"""The pause grows by this much for each request that must end first, which is less than the fastest request takes."""
+
+
+class LoopSlots:
+    """The slots of the calls on one event loop. asyncio.Semaphore needs linear time for each waiter that gives up."""
+
+    def __init__(self, count: Callable[[], int]) -> None:
+        self._count = count
+        self._used = 0
+        self._waiting: OrderedDict[asyncio.Future[bool], None] = OrderedDict()
+
+    def try_acquire(self) -> bool:
+        """Take a slot if one is free and no call waits."""
+        if self._waiting or self._used >= self._count():
+            return False
+        self._used += 1
+        return True
+
+    async def wait(self, policy: RetryPolicy) -> None:
+        """Take a slot after the calls that already wait. Raise KvstoreError if none becomes free in time."""
+        granted: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
+        self._waiting[granted] = None
+        timer = timers.call_later(_wait_left_s(policy), partial(_give_up, granted))
+        self._grant()  # The client may have found more nodes.
+        try:
+            if await granted:
+                return
+        except asyncio.CancelledError:
+            if granted.done() and not granted.cancelled() and granted.result():
+                self.release()
+            raise
+        finally:
+            timer.cancel()
+            self._waiting.pop(granted, None)
+        raise _too_many_requests_error(policy, self._count())
+
+    def release(self) -> None:
+        self._used -= 1
+        if self._waiting:
+            self._grant()
+
+    def _grant(self) -> None:
+        while self._waiting and self._used < self._count():
+            granted, _ = self._waiting.popitem(last=False)
+            if not granted.done():
+                self._used += 1
+                granted.set_result(True)
+
+
+async def wait_for_blocking_slot(requests: dict[RetryPolicy, None], policy: RetryPolicy, count: int) -> None:
+    """Wait until a blocking call is among the oldest `count` of `requests`. Raise KvstoreError if that takes too long.
+
+    The call polls, because no semaphore works for both threads and greenlets and also survives an interruption.
+    """
+    while (ahead := list(requests).index(policy) + 1 - count) > 0:
+        if (left_s := _wait_left_s(policy)) <= 0:
+            raise _too_many_requests_error(policy, count)
+        pause_s = max(POLL_S, ahead * POLL_S_PER_REQUEST, (policy.pool.now_s() - policy.began_s) / 10)
+        await waits.sleep(min(pause_s, left_s))
+
+
+def _wait_left_s(policy: RetryPolicy) -> float:
+    return policy.deadline_s - min(RESERVED_SHARE * policy.timeout_s, KEYED_ATTEMPT_S_MIN) - policy.pool.now_s()
+
+
+def _give_up(granted: asyncio.Future[bool]) -> None:
+    if not granted.done():
+        granted.set_result(False)
+
+
+def _too_many_requests_error(policy: RetryPolicy, limit: int) -> KvstoreError:
+    detail = (
+        f"Timeout: this client already has {limit} requests in progress, and none of them finished in time. "
+        "Nothing was sent. Make fewer concurrent calls, or use a longer timeout."
+    )
+    return policy.unsent_error(ReadTimedOut(detail) if policy.request.is_read else Overloaded(detail))

@@ -1,0 +1,108 @@
+"""Limits how much new work of clients starts in one event loop iteration.
+
+An iteration handles every socket that is ready, and a strong write needs about ten iterations on its replicas. Without
+a limit, a flood would make each iteration as long as its whole backlog. Renewals and heartbeats would then wait for
+that backlog ten times, unseen by admission control.
+
+So each request uses up some credit, and once that is gone, further requests wait here for a later iteration. There is
+one queue for each client address and kind of request, and the queues take turns. A renewal or a health check therefore
+never waits behind a flood, and neither does another machine's request.
+
+A queue that has stood for too long serves its newest request first, whose client is still waiting, and rejects its
+oldest (Maurer, "Fail at Scale", 2015). A connection has at most one entry, so the connection limit bounds the queues.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections import deque
+from collections.abc import Hashable
+from typing import Protocol
+
+from kvstore.cluster.admission.controller import BURST, LONG_WAIT_S
+from kvstore.cluster.runtime.tasks import call_safely
+
+CREDIT = 256
+"""The credit of one iteration. A unit is the cost of a cached rejection, so this is a few milliseconds of work."""
+ARRIVAL_COST = 1
+REQUEST_COST = 3
+"""The further cost of a request that is not rejected from the cache. Each call of POST /v1/calls counts."""
+PARSER_COST = 8
+"""The further cost of a request that aiohttp parses."""
+PAGE_COST = 28
+"""The further cost of a listing that is admitted."""
+HANDSHAKE_COST = 48
+STANDING_S = 0.25
+"""A queue has stood for too long if its oldest request has waited for this long."""
+
+_LEASE_MARKS = (b"kv-renewal", b"kv-registration", b"kv-lock-token", b'["put","/v1/locks/')
+"""The headers of renewals and releases, and the renewal of a lock within POST /v1/calls."""
+_KINDS = re.compile(
+    rb"(?P<health>(?:GET|HEAD) /(?:livez|readyz|metrics))|(?P<read>(?:GET|HEAD) /v1/kv/)"
+    rb"|(?P<write>(?:PUT|DELETE) /v1/kv/)|(?P<page>GET /v1/(?:kv|count))"
+    rb"|(?P<lease>PUT /v1/(?:locks|elections)/)|(?P<lock>[A-Z]+ /v1/(?:locks|elections))"
+)
+
+
+class Arrival(Protocol):
+    """A connection whose received bytes wait for their turn."""
+
+    def take_turn(self, is_overdue: bool) -> None:
+        """Handle the bytes, unless the connection has closed. An overdue request should be rejected if it may be."""
+
+
+def kind_of(data: bytes) -> str | None:
+    """Guess the kind of a request from its first bytes. The guess only chooses a queue, and grants nothing."""
+    if any(map(data.lower().__contains__, _LEASE_MARKS)):
+        return "lease"
+    return None if (start := _KINDS.match(data)) is None else start.lastgroup
+
+
+class Intake:
+    def __init__(self) -> None:
+        self.credit = CREDIT
+        """New work may start while this is positive, and subtracts its cost. Otherwise it must call wait()."""
+        self.waiting = 0
+        self._queues: dict[Hashable, deque[tuple[float, Arrival]]] = {}
+        self._turns: deque[Hashable] = deque()
+        self._is_scheduled = False
+        self._loop = asyncio.get_running_loop()
+
+    def wait(self, queue_name: Hashable, arrival: Arrival) -> None:
+        """Give the arrival its turn in a later event loop iteration."""
+        if (queue := self._queues.get(queue_name)) is None:
+            queue = self._queues[queue_name] = deque()
+            self._turns.append(queue_name)
+        queue.append((self._loop.time(), arrival))
+        self.waiting += 1
+        if not self._is_scheduled:
+            self._is_scheduled = True
+            self._loop.call_soon(self._serve)
+
+    def _serve(self) -> None:
+        self.credit = CREDIT
+        now_s = self._loop.time()
+        turns = self._turns
+        while turns and self.credit > 0:
+            queue = self._queues[name := turns.popleft()]
+            self._serve_one(queue, now_s)
+            if queue:
+                turns.append(name)
+            else:
+                del self._queues[name]
+        self._is_scheduled = bool(turns)
+        if turns:
+            self._loop.call_soon(self._serve)
+
+    def _serve_one(self, queue: deque[tuple[float, Arrival]], now_s: float) -> None:
+        """Start one request of a queue. First reject overdue ones, but only for about the cost of serving one."""
+        overdue_s = STANDING_S if self.waiting > BURST else LONG_WAIT_S  # A burst drains by itself.
+        credit_left = self.credit - ARRIVAL_COST - REQUEST_COST
+        while queue and now_s - queue[0][0] > overdue_s and self.credit > credit_left:
+            self.waiting -= 1
+            call_safely(queue.popleft()[1].take_turn, True)
+        if queue:
+            self.waiting -= 1
+            _, arrival = queue.pop() if now_s - queue[0][0] > STANDING_S else queue.popleft()
+            call_safely(arrival.take_turn, False)
