@@ -67,9 +67,9 @@ class NodeServices:
         flags = self.context.peer_health.flags | {self.node_id: self.health.flags}
         down = set(self.down_members(topology)).intersection(node_ids)
         up = sorted(topology.by_node_id.keys() & set(node_ids) - down)
-        return describe_unhealthy(
-            ((topology.name_of(node_id), flags.get(node_id, HealthFlag(0))) for node_id in up), topology.names(down)
-        )
+        hung = [node_id for node_id in up if self.context.peer_health.sickness_of(node_id) is Sickness.HUNG_DISK]
+        flags_by_name = ((topology.name_of(node_id), flags.get(node_id, HealthFlag(0))) for node_id in up)
+        return describe_unhealthy(flags_by_name, topology.names(down), topology.names(hung))
 
     def are_all_members_up(self) -> bool:
         return not self.down_members(self.topology())

@@ -112,8 +112,8 @@ class ManagedLock:
         which runs the operations of a lock one at a time. Raises RegisterError if the lock's state cannot be written.
         """
         # A new manager collects the waiters of all nodes first, so a request can find itself in the queue.
-        first = next(iter(self.queue), waiting)
-        if (first.node_id, first.number) == (waiting.node_id, waiting.number):
+        first = self.queue.first(self._clock.monotonic_s(), self._manager.unresponsive_nodes()) if self.queue else None
+        if first is None or (first.node_id, first.number) == (waiting.node_id, waiting.number):
             grant = await self._lock.acquire(waiting.request, timeout_s, via)
             self._on_state_observed()
             if grant is not None:

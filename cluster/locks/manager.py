@@ -268,12 +268,13 @@ class LockManager:
         self._services.notify(self._topology().replicas_of(key), InspectLocks([(key, encode(state))]))
 
     def unresponsive_nodes(self) -> frozenset[int]:
-        """Return the ids of the unresponsive nodes.
+        """Return the ids of the nodes that are down or have just failed to reply.
 
         Clients that wait for a lock through these nodes are skipped for now.
         """
         now_s = self._clock.monotonic_s()
-        return frozenset(node_id for node_id, until_s in self._unresponsive_until_s.items() if until_s > now_s)
+        late = [node_id for node_id, until_s in self._unresponsive_until_s.items() if until_s > now_s]
+        return frozenset((*late, *self._services.down_members(self._topology())))
 
     def schedule_expiry(self, key: bytes) -> None:
         """Schedule a check for the time at which the lock's next lease expires, unless a check is already scheduled."""
