@@ -239,9 +239,8 @@ class ProtocolDriver(HasDeadline):
         missing = self._missing(round_).difference(self._context.peer_health.sick)
         return is_refused and all(map(self._context.transport.is_quiet, missing))
 
-    def is_only_sick_missing(self, round_: _Round) -> bool:
-        sick = self._context.peer_health.sick
-        return bool(sick) and self._missing(round_) <= sick.keys()
+    def is_only_penalised_missing(self, round_: _Round) -> bool:
+        return all(map(self._context.peer_health.read_penalty, self._missing(round_)))
 
     def _missing(self, round_: _Round) -> set[int]:
         return set(round_.step.node_ids or self._node_ids).difference(node_id for node_id, _ in round_.replies)
@@ -306,6 +305,6 @@ class _Round:
                 self.driver.slow_after_s = float("-inf")
             return
         waits = self.step.linger if result is VoteResult.ACHIEVED else self.step.wait_for_all
-        if waits and self.quorum.outstanding and not self.driver.is_only_sick_missing(self):
+        if waits and self.quorum.outstanding and not self.driver.is_only_penalised_missing(self):
             return
         self.driver.advance(self.replies)

@@ -209,6 +209,10 @@ class PeerHealth:
     def own_sickness(self) -> Sickness:
         return self.sickness_of(self._own_id)
 
+    def read_penalty(self, node_id: int) -> int:
+        """Return a sort key that is 0 unless the node is sick, or is a peer that misses writes and so has old data."""
+        return self.sick.get(node_id) or node_id in self._unwritable
+
     def should_clients_leave(self, members: Collection[int]) -> bool:
         """Return True if this node is sick, and most live members are better. So a majority always stays in service."""
         if not (own := self.own_sickness):
@@ -239,9 +243,9 @@ class PeerHealth:
         return not self._own.flags & HealthFlag.BAD_CLOCK
 
     def readable(self, node_ids: Iterable[int]) -> list[int]:
-        """Return the given nodes that can serve reads, in their original order but with sick members last."""
+        """Return the given nodes that can serve reads, in their original order but with penalised ones last."""
         found = [node_id for node_id in node_ids if self.is_readable(node_id)]
-        return sorted(found, key=self.sickness_of) if self.sick else found
+        return sorted(found, key=self.read_penalty) if self.sick or self._unwritable else found
 
     def unverified(self, node_ids: Iterable[int]) -> list[int]:
         """Return the given nodes that may serve weak reads although no majority has verified them since a restart."""

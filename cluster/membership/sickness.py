@@ -32,7 +32,7 @@ HUNG_S = 2.0
 ALWAYS_HUNG_S = 10.0
 """A disk counts as hung if a commit takes this long, whatever the others do. Every write has timed out by then."""
 CONFIRM_S = 0.4
-"""How long a member waits before it trusts the comparison, so that idle peers have time to test their own disks."""
+"""How long a member waits before it trusts a comparison of disks, so that idle peers have time to test theirs."""
 PROBATION_S = 10.0
 """A member stays sick until it has been well for this long. The time doubles whenever it soon falls sick again."""
 PROBATION_S_MAX = 80.0
@@ -140,7 +140,7 @@ class SicknessJudge:
                 self.sickness = Sickness.NONE
             elif self.sickness is Sickness.HUNG_DISK:
                 self.sickness = Sickness.SLOW_DISK
-        elif now_s - self._suspected_since_s >= CONFIRM_S + round_trip_s:
+        elif symptom is Sickness.STARVED or now_s - self._suspected_since_s >= CONFIRM_S + round_trip_s:
             is_relapse = now_s - self._last_sick_s < self._probation_s + RELAPSE_S
             self._probation_s = min(2 * self._probation_s, PROBATION_S_MAX) if is_relapse else PROBATION_S
             self.sickness, self._last_sick_s = symptom, now_s

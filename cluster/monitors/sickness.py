@@ -56,6 +56,7 @@ class SicknessMonitor:
         self._on_change = on_change
         self._judge = SicknessJudge()
         self._disk_used_s = self._now_s()
+        self._peers: list[int] = []
         self._change: asyncio.Task[None] | None = None
         self.on_sample: Callable[[float, float, float], None] = lambda now_s, late_s, stalled_s: None
         """Receives the time, how late the timer fired, and how much of that was a stall."""
@@ -91,14 +92,17 @@ class SicknessMonitor:
                 judge.running_commit_s += pause_s
             if now_s - judged_s >= JUDGE_INTERVAL_S:
                 judged_s = now_s
-                self._check(now_s)
+                self._check(now_s, stalled_s > HEARTBEAT_INTERVAL_S)
 
-    def _check(self, now_s: float) -> None:
+    def _check(self, now_s: float, has_stalled: bool) -> None:
         services, peer_health = self._services, self._peer_health
         members = services.topology().by_node_id
         peer_health.forget_departed(members)
         is_alive = services.context.transport.is_alive
-        peers = [node_id for node_id in members if node_id != services.node_id and is_alive(node_id)]
+        # After a stall of this node, its peers seem to be down until it has read their messages.
+        if not has_stalled:
+            self._peers = [node_id for node_id in members if node_id != services.node_id and is_alive(node_id)]
+        peers = self._peers
         others = [peer_health.delays[node_id] for node_id in peers if node_id in peer_health.delays]
         self._judge.judge(now_s, others, peer_health.distances.longest_s(peers), self._is_needed)
         if self._judge.sickness is not peer_health.own_sickness:

@@ -156,6 +156,10 @@ class SnapshotListings:
         asked = context.peer_health.readable(self._capable_members())
         if (votes := votes_below_quorum(topology, asked, needed)) is not None:
             return ReplicasUnavailable(needed, votes, topology.names(asked))
+        # The first replies choose the snapshot's replicas, and a node with a bad disk replies at once but reads slowly.
+        preferred = [node_id for node_id in asked if not context.peer_health.read_penalty(node_id)]
+        if votes_below_quorum(topology, preferred, needed) is None:
+            asked = preferred
         name = context.random.randbytes(12).hex()
         replies = await broadcast(
             context.transport,

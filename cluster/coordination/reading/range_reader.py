@@ -231,7 +231,7 @@ class RangeReader:
         return sorted(node_ids, key=lambda node: (self._is_avoided(node), rank(node), node < self._own_id, node))
 
     def _is_avoided(self, node_id: int) -> bool:
-        if node_id in self._context.peer_health.sick:
+        if self._context.peer_health.read_penalty(node_id):
             return True
         return node_id in self._avoided_until_s and self._now_s() < self._avoided_until_s[node_id]
 
@@ -293,8 +293,9 @@ class RangeReader:
 
         requests = {node_id: self._request(read, node_id, query) for node_id in node_ids}
         timeout_s = read.deadline_s - self._now_s()
+        stragglers_s = 0.0 if any(map(self._context.peer_health.read_penalty, node_ids)) else SLOW_REPLICA_S
         replies = await broadcast(
-            self._context.transport, requests, timeout_s, is_enough=is_enough, stragglers_s=SLOW_REPLICA_S
+            self._context.transport, requests, timeout_s, is_enough=is_enough, stragglers_s=stragglers_s
         )
         read.note_refusals(replies)
         return {

@@ -26,7 +26,8 @@ NOTICE_ROUNDS = 10
 """The time to notice also allows for this many round trips and commits."""
 LEASE_S = 2.0
 """The lease of the locks that a faulty node's clients abandon. Locks get two leases more: a holder's and a waiter's."""
-PROBING_S = 30.0
+PROBING_S = (6.0, 6.0, 14.0, 30.0)
+"""Each seed probes for one of these times. The longer ones outlast a probation, and so notice a member that flaps."""
 IDLE_S_MAX = 7.0
 """The longest pause between two probes. It exceeds the 3 s for which a node reserves ballots on disk."""
 LONG_WATCH_SHARE = 0.15
@@ -182,7 +183,8 @@ class LivenessScenario:
         await asyncio.sleep(noticed_s + 2 * LEASE_S - loop.time())
         for step in lock_steps:
             await step()
-        while loop.time() < noticed_s + PROBING_S:
+        ends_s = noticed_s + random.choice(PROBING_S)
+        while loop.time() < ends_s:
             await asyncio.sleep(random.uniform(1.0, IDLE_S_MAX))
             await random.choice(random.choice((key_steps, key_steps, lock_steps)))()
             await probes.write_every_key()
