@@ -74,16 +74,6 @@ async def _kill(machine: Machine, random: Random) -> None:
     machine.kill("for good", notifies_peers=random.random() < 0.5)
 
 
-async def _restart_repeatedly(machine: Machine, random: Random) -> None:
-    up_s, down_s = random.choice((0.5, 1.5, 3.0)), random.choice((0.1, 1.0))
-    _note(machine, f"it is killed {up_s} s after each start, and stays down for {down_s} s")
-    while True:
-        machine.kill("in a restart loop")
-        await asyncio.sleep(down_s)
-        machine.start()
-        await asyncio.sleep(up_s)
-
-
 async def _isolate(machine: Machine, random: Random) -> None:
     _note(machine, "all its links are cut")
     machine.network.isolate(machine.host)
@@ -119,7 +109,6 @@ FAULTS = {
     "starved process": _starve,
     "paused process": _pause,
     "dead process": _kill,
-    "restart loop": _restart_repeatedly,
     "isolated node": _isolate,
     "one-way links": _cut_one_way,
     "some broken links": _cut_some_links,

@@ -42,6 +42,8 @@ CLEANUP_S = 2.0
 """The extra time for the first request to a key, which may have to resolve the intent of an abandoned transaction."""
 BACKGROUND_S = 1.0
 """The extra time for starting a watch, for a watch event, and for the delivery of a weak increment."""
+MERGE_LIMITS = 3
+"""The merges of several weak writes may queue up, so they get this many times the limit of a request."""
 PROBE_LEASE_MS = 60_000
 SUCCESSES = (WriteOk, Conflict, ReadOk, ListOk, TxnCompleted, OperationResult, LockGranted, LockReleased)
 
@@ -62,6 +64,7 @@ class _Probe(SimulatedClient):
         self.host = host
         self.operation = operation
         self.limit_s = limit_s
+        self.healthy_hosts: Sequence[int] = ()
         self.durations_s: list[float] = []
 
     def node(self) -> int:
@@ -82,7 +85,15 @@ class _Probe(SimulatedClient):
 
 
 class _TransactionProbe(_Probe, TransactionClient):
-    pass
+    async def call(self, host: int, work: Any, timeout_s: float, *, extra_wait_s: float = 0.0) -> Any:
+        """First wait for the earlier probes' weak writes, whose merges would make the transaction start again."""
+        nodes = [self.world.machines[healthy].process.node for healthy in self.healthy_hosts]
+        ends_s = self.loop.time() + MERGE_LIMITS * self.limit_s + BACKGROUND_S
+        while any(len(node.displaced_writes) for node in nodes):
+            if self.loop.time() > ends_s:
+                raise NoProgress("merge of a weak write", f"has not finished at {ends_s:.3f}")
+            await asyncio.sleep(PROMPT_S)
+        return await super().call(host, work, timeout_s)
 
 
 class _OutboxProbe(_Probe, outbox_clients.OutboxClient):
@@ -140,6 +151,7 @@ class Probes:
     def _client(self, host: int, operation: str, kind: type[_Probe] = _Probe, extra_s: float = 0.0) -> Any:
         client = kind(self._world, self._random.getrandbits(64), host, operation, self._limit_s + extra_s)
         if not extra_s:
+            client.healthy_hosts = self._hosts
             self._timed.append(client)
         return client
 
