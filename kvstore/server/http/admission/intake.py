@@ -15,26 +15,30 @@ oldest (Maurer, "Fail at Scale", 2015). A connection has at most one entry, so t
 from __future__ import annotations
 
 import asyncio
+import math
 import re
 from collections import deque
 from collections.abc import Hashable
 from typing import Protocol
 
-from kvstore.cluster.admission.controller import BURST, LONG_WAIT_S
+from kvstore.cluster.admission.controller import BURST
 from kvstore.cluster.runtime.tasks import call_safely
 
-CREDIT = 256
-"""The credit of one iteration. A unit is the cost of a cached rejection, so this is a few milliseconds of work."""
+CREDIT = 1_024
+"""The credit of one iteration. It is enough for 64 requests, which are a few milliseconds of work."""
 ARRIVAL_COST = 1
-REQUEST_COST = 3
+"""The cost of a cached rejection. It is below its true share, because a client that gets no response connects again."""
+REQUEST_COST = 15
 """The further cost of a request that is not rejected from the cache. Each call of POST /v1/calls counts."""
-PARSER_COST = 8
+PARSER_COST = 32
 """The further cost of a request that aiohttp parses."""
-PAGE_COST = 28
+PAGE_COST = 112
 """The further cost of a listing that is admitted."""
-HANDSHAKE_COST = 48
-STANDING_S = 0.25
-"""A queue has stood for too long if its oldest request has waited for this long."""
+HANDSHAKE_COST = 192
+OVERDUE_S = 0.2
+"""A request is overdue once it has waited for this long, unless it is part of a burst."""
+BURST_S = 2.0
+"""Up to BURST waiting requests count as a burst, which drains by itself, until requests have waited for this long."""
 
 _LEASE_MARKS = (b"kv-renewal", b"kv-registration", b"kv-lock-token", b'["put","/v1/locks/')
 """The headers of renewals and releases, and the renewal of a lock within POST /v1/calls."""
@@ -66,7 +70,7 @@ class Intake:
         self.waiting = 0
         self._queues: dict[Hashable, deque[tuple[float, Arrival]]] = {}
         self._turns: deque[Hashable] = deque()
-        self._is_scheduled = False
+        self._waiting_since_s: float | None = None
         self._loop = asyncio.get_running_loop()
 
     def wait(self, queue_name: Hashable, arrival: Arrival) -> None:
@@ -76,33 +80,36 @@ class Intake:
             self._turns.append(queue_name)
         queue.append((self._loop.time(), arrival))
         self.waiting += 1
-        if not self._is_scheduled:
-            self._is_scheduled = True
+        if self._waiting_since_s is None:
+            self._waiting_since_s = self._loop.time()
             self._loop.call_soon(self._serve)
 
     def _serve(self) -> None:
         self.credit = CREDIT
         now_s = self._loop.time()
+        assert self._waiting_since_s is not None
+        is_burst = self.waiting <= BURST and now_s - self._waiting_since_s < BURST_S
+        overdue_s = -math.inf if is_burst else now_s - OVERDUE_S
         turns = self._turns
         while turns and self.credit > 0:
             queue = self._queues[name := turns.popleft()]
-            self._serve_one(queue, now_s)
+            self._serve_one(queue, overdue_s)
             if queue:
                 turns.append(name)
             else:
                 del self._queues[name]
-        self._is_scheduled = bool(turns)
         if turns:
             self._loop.call_soon(self._serve)
+        else:
+            self._waiting_since_s = None
 
-    def _serve_one(self, queue: deque[tuple[float, Arrival]], now_s: float) -> None:
-        """Start one request of a queue. First reject overdue ones, but only for about the cost of serving one."""
-        overdue_s = STANDING_S if self.waiting > BURST else LONG_WAIT_S  # A burst drains by itself.
+    def _serve_one(self, queue: deque[tuple[float, Arrival]], overdue_s: float) -> None:
+        """Start one request of a queue. First spend as much credit on rejecting those from before `overdue_s`."""
         credit_left = self.credit - ARRIVAL_COST - REQUEST_COST
-        while queue and now_s - queue[0][0] > overdue_s and self.credit > credit_left:
+        while queue and queue[0][0] < overdue_s and self.credit > credit_left:
             self.waiting -= 1
             call_safely(queue.popleft()[1].take_turn, True)
         if queue:
             self.waiting -= 1
-            _, arrival = queue.pop() if now_s - queue[0][0] > STANDING_S else queue.popleft()
+            _, arrival = queue.pop() if queue[0][0] < overdue_s else queue.popleft()
             call_safely(arrival.take_turn, False)

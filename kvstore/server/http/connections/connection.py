@@ -27,7 +27,7 @@ from kvstore.server.http.admission.intake import ARRIVAL_COST, PARSER_COST, kind
 from kvstore.server.http.connections.framing import request_size
 from kvstore.server.http.connections.header_cache import HeaderCache
 from kvstore.server.http.connections.send_buffers import SendBufferBudget
-from kvstore.server.http.connections.waiting_client import WaitingClient, shorten_tcp_keepalive
+from kvstore.server.http.connections.waiting_client import WaitingClient, enable_tcp_keepalive
 from kvstore.server.http.parsing.malformed import HEADERS_MAX, LINE_BYTES_MAX, parse_error_reason
 from kvstore.server.http.pipeline.context import ClientInfo
 from kvstore.server.http.pipeline.dispatcher import Dispatcher
@@ -69,15 +69,18 @@ class ServerConnection(web.RequestHandler):
         dispatcher: Dispatcher,
         header_cache: HeaderCache | None,
         send_buffers: SendBufferBudget,
+        on_open: Callable[[ServerConnection, asyncio.Transport], None],
         on_stream_start: Callable[[ServerConnection], None],
     ) -> None:
         """Create the protocol of one connection.
 
         If `header_cache` is None, aiohttp parses and handles every request.
         """
+        loop = asyncio.get_running_loop()
         super().__init__(
             server,
-            loop=asyncio.get_running_loop(),
+            loop=loop,
+            tcp_keepalive=False,
             keepalive_timeout=NEVER_S,
             lingering_time=LINGER_S,
             max_line_size=LINE_BYTES_MAX,
@@ -92,8 +95,9 @@ class ServerConnection(web.RequestHandler):
         """The start of the next request, while it waits for its turn."""
         self.header_cache = header_cache
         self.send_buffers = send_buffers
+        self.on_open = on_open
         self.on_stream_start = on_stream_start
-        self.loop_time = asyncio.get_running_loop().time
+        self.loop_time = loop.time
         """The event loop's clock. It is stored because looking up the running loop costs a system call."""
         self.raw_transport: asyncio.Transport | None = None
         """The transport. aiohttp drops its own reference on close, when there may still be bytes left to write."""
@@ -117,6 +121,7 @@ class ServerConnection(web.RequestHandler):
         self.aiohttp_busy = False
         """True if aiohttp has received bytes to which it has not responded yet."""
         self.aiohttp_serving = False
+        self.has_started_aiohttp = False
         self.pending_bytes = b""
         """The bytes that were passed to aiohttp and belong to requests that it has not started yet."""
         self.knows_boundaries = True
@@ -153,11 +158,15 @@ class ServerConnection(web.RequestHandler):
     # -- Callbacks from asyncio --------------------------------------------------------------------------------------
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Record the client's address, and start the timeout for the first request."""
-        self.raw_transport = cast(asyncio.Transport, transport)
+        """Record the client's address, and start the timeout for the first request.
+
+        aiohttp learns of the connection only when it has to parse a request. That halves the cost of a connection, and
+        an overloaded node gets thousands of new ones.
+        """
+        self.transport = self.raw_transport = cast(asyncio.Transport, transport)
         self.client_info.transport = transport
         self.client_info.address = (transport.get_extra_info("peername") or ("",))[0]
-        super().connection_made(transport)
+        self.on_open(self, self.raw_transport)
         self.idle_timer = asyncio.get_running_loop().call_later(FIRST_REQUEST_S, self.close_if_idle)
 
     def connection_lost(self, exc: BaseException | None) -> None:
@@ -209,6 +218,9 @@ class ServerConnection(web.RequestHandler):
                     self.dispatcher.dispatch_fast(*request_and_body, self.client_info, self.on_fast_response)
                     return
             self.intake.credit -= PARSER_COST
+            if not self.has_started_aiohttp and self.transport is not None:
+                self.has_started_aiohttp = True
+                super().connection_made(self.transport)
             self.track_aiohttp_input(data)
         super().data_received(data)
         if self.waiting_client is not None:
@@ -377,7 +389,7 @@ def track_client(connection: ServerConnection, waits: bool) -> Iterator[WaitingC
     client = WaitingClient(connection)
     if waits:
         connection.waiting_client = client
-        shorten_tcp_keepalive(connection.transport)
+        enable_tcp_keepalive(connection.transport)
         connection.close_if_reading_paused()
     try:
         yield client

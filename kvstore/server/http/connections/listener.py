@@ -54,12 +54,11 @@ class HttpListener(web.Server):
 
     def __call__(self) -> ServerConnection:
         """Create the asyncio protocol for a newly accepted socket."""
-        return ServerConnection(self, self.dispatcher, self.header_cache, self.send_buffers, self._count_as_stream)
+        return ServerConnection(self, self.dispatcher, self.header_cache, self.send_buffers, self._register, self._count_as_stream)
 
-    def connection_made(self, handler: web.RequestHandler, transport: asyncio.Transport) -> None:
+    def _register(self, new_connection: ServerConnection, transport: asyncio.Transport) -> None:
         """Register a new connection, and close one connection if the limit is exceeded."""
-        super().connection_made(handler, transport)
-        new_connection = cast(ServerConnection, handler)
+        self.connection_made(new_connection, transport)
         self.open[new_connection] = None
         self.opened += 1
         if len(self.open) > min(self._connections_max, self._sockets_max - len(self.streams)):

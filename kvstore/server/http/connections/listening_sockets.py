@@ -51,6 +51,7 @@ class ListeningSockets:
         sockets = cls([await loop.create_server(protocol_factory, host, port, backlog=BACKLOG, reuse_address=True)])
         try:
             for bound in list(sockets._servers[0].sockets):
+                bound.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)  # Accepted sockets inherit it.
                 for _ in range(ACCEPTS_PER_TICK - 1):
                     duplicate = socket.socket(fileno=os.dup(bound.fileno()))
                     sockets._servers.append(await loop.create_server(protocol_factory, sock=duplicate, backlog=BACKLOG))

@@ -54,11 +54,13 @@ class WaitingClient:
         self._callbacks = []
 
 
-def shorten_tcp_keepalive(transport: asyncio.Transport | None) -> None:
-    """Set those of TCP_KEEPALIVE_OPTIONS that the operating system supports on the transport's socket."""
-    client_socket = None if transport is None else transport.get_extra_info("socket")
+def enable_tcp_keepalive(transport: asyncio.Transport | None) -> None:
+    """Turn on TCP keepalive, with those of TCP_KEEPALIVE_OPTIONS that the operating system supports."""
+    if transport is None or (client_socket := transport.get_extra_info("socket")) is None:
+        return
+    with contextlib.suppress(OSError):
+        client_socket.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     for name, value in TCP_KEEPALIVE_OPTIONS.items():
-        option = getattr(socket, name, None)
-        if client_socket is not None and option is not None:
+        if (option := getattr(socket, name, None)) is not None:
             with contextlib.suppress(OSError):
                 client_socket.setsockopt(socket.IPPROTO_TCP, option, value)
