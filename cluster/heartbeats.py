@@ -145,8 +145,8 @@ class Heartbeats:
         if isinstance(reply, HeartbeatReply):
             round_trip_s = self._clock.monotonic_s() - sent_s
             self.on_round_trip(node_id, round_trip_s)
-            if node_id not in self._peer_health.sick:  # A starved peer is late, but not distant.
-                self._peer_health.distances.record(node_id, round_trip_s)
+            lag_s = self.sickness_monitor.lag_s + (0 if reply.delays is None else reply.delays.lag_ms / 1000)
+            self._peer_health.distances.record(node_id, round_trip_s, lag_s)
             self.clock_monitor.record_sample(node_id, reply.wall_ms, sent_s)
             # A heartbeat that the peer has since sent on the other connection may have newer health flags.
             if self._peer_health.last_heartbeat_s.get(node_id, -inf) <= sent_s:

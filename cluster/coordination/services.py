@@ -129,7 +129,7 @@ class NodeServices:
         return await await_callback(partial(self.context.submit, key, change, needed, deadline_s))
 
     def remoteness(self, node_id: int) -> tuple[int, int, bool]:
-        """Return a sort key that puts near nodes first, and among those, this node's zone. Penalised nodes come last."""
+        """Return a sort key that puts near nodes first, and among those, this node's zone. Penalised ones are last."""
         peer_health = self.context.peer_health
         members = self.topology().by_node_id
         own, other = members.get(self.node_id), members.get(node_id)

@@ -17,6 +17,10 @@ SLOWDOWN_S = 0.025
 """If all recent round trips are longer than this, the route has become slower, and older samples no longer count."""
 SAMPLES_MIN = 5
 """A peer counts as near until it has this many samples, because a node is busy while it starts."""
+LAGS_PER_ROUND_TRIP = 10
+"""A round trip that is late by less than this many event loop lags is ignored, because an overloaded or starved peer is
+not distant. Treating it as distant would add messages to an overload.
+"""
 ROUND_TRIP_S_MAX = 0.5
 """No route on earth is longer. A longer round trip comes from a stalled peer, which must not lengthen every wait."""
 
@@ -29,8 +33,11 @@ class Distances:
         self.far: dict[int, float] = {}
         """The round trip to each far peer in seconds, by node id."""
 
-    def record(self, node_id: int, round_trip_s: float) -> None:
+    def record(self, node_id: int, round_trip_s: float, lag_s: float = 0.0) -> None:
+        """Record a round trip. `lag_s` is the sum of the average event loop lags of the two nodes."""
         samples = self._samples[node_id]
+        if samples and LAGS_PER_ROUND_TRIP * lag_s > round_trip_s - min(samples) > 0:
+            return
         samples.append(min(round_trip_s, ROUND_TRIP_S_MAX))
         recent_s = min(islice(reversed(samples), RECENT_SAMPLES))
         estimate_s = recent_s if recent_s > SLOWDOWN_S else min(samples)

@@ -27,6 +27,8 @@ from kvstore.cluster.protocol.messages.heartbeats import Delays
 
 TIMER_INTERVALS_S = (0.017, 0.041, 0.023, 0.037, 0.029)
 """The successive sleep times. They are irregular, so that periodic CPU throttling cannot stay in step with them."""
+LAG_WEIGHT = 0.1
+"""The weight of the newest sample in the moving average of the event loop's lag."""
 JUDGE_INTERVAL_S = 0.1
 """The time between two verdicts. It is shorter than the interval of the heartbeats that report the delays."""
 IDLE_PROBE_S = 5.0
@@ -56,6 +58,8 @@ class SicknessMonitor:
         self._on_change = on_change
         self._judge = SicknessJudge()
         self._disk_used_s = self._now_s()
+        self.lag_s = 0.0
+        """A moving average of how late the timer fires."""
         self._peers: list[int] = []
         self._change: asyncio.Task[None] | None = None
         self.on_sample: Callable[[float, float, float], None] = lambda now_s, late_s, stalled_s: None
@@ -65,7 +69,8 @@ class SicknessMonitor:
         """Return what the next heartbeat reports."""
         now_s = self._now_s()
         disk_s, process_s = self._judge.disk_delay_s(now_s), self._judge.process.high_estimate_s(now_s)
-        return Delays(round(disk_s * 1000), round(process_s * 1000), self._peer_health.own_sickness)
+        sickness = self._peer_health.own_sickness
+        return Delays(round(disk_s * 1000), round(process_s * 1000), sickness, round(self.lag_s * 1000))
 
     def probe_disk(self) -> int:
         """Queue a small write, and return the number of its commit."""
@@ -82,6 +87,7 @@ class SicknessMonitor:
             late_s = max(0.0, now_s - due_s)
             stalled_s = max(0.0, late_s - (self._cpu_s() - cpu_s))
             self.on_sample(now_s, late_s, stalled_s)
+            self.lag_s += LAG_WEIGHT * (late_s - self.lag_s)
             judge.process.add(now_s, stalled_s)
             if commits.blocked_by is not None:  # The disk is full or the database is locked, which disk.py reports.
                 judge.running_commit_s = 0.0

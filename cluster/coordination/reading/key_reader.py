@@ -227,7 +227,8 @@ class KeyReader:
             self._rotation += 1
             offset = self._rotation % len(others)
             others = others[offset:] + others[:offset]
-            if self._distances.far or self._sick or self.context.peer_health.has_unwritable_node or own_id not in node_ids:
+            has_penalty = self._sick or self.context.peer_health.has_unwritable_node
+            if self._distances.far or has_penalty or own_id not in node_ids:
                 others.sort(key=self._remoteness)
         if not (own_id in node_ids and is_readable(own_id)):
             return tuple(others)

@@ -34,6 +34,8 @@ class Delays(msgspec.Struct, frozen=True, array_like=True, gc=False):
     process_ms: int
     """A high estimate of the time for which the process waits for a CPU."""
     sickness: int
+    lag_ms: int
+    """The average time by which the event loop is behind, for whatever reason."""
 
 
 class HeartbeatReply(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=29):

@@ -10,6 +10,8 @@ import structlog
 from aiohttp.http_parser import HttpRequestParser, HttpRequestParserPy
 
 from kvstore.api.addresses import host_name
+from kvstore.cluster.link.handshake import misdirected_response
+from kvstore.cluster.link.tls import TlsServerLayer
 from kvstore.cluster.locks.service import ClusterLocks
 from kvstore.cluster.runtime.tasks import Tasks, poll_until
 from kvstore.server.auth.audit import AuditLog
@@ -18,13 +20,13 @@ from kvstore.server.config.node_config import HostPort, NodeConfig
 from kvstore.server.http import server_metrics
 from kvstore.server.http.access.authorization import AccessControl
 from kvstore.server.http.access.guard import RequestGuard
+from kvstore.server.http.admission.intake import CONNECTION_COST, TLS_CONNECTION_COST
 from kvstore.server.http.admission.loop_lag import LoopLagMonitor
 from kvstore.server.http.admission.overload import OverloadController
 from kvstore.server.http.admission.rate_limits import RateLimiter
 from kvstore.server.http.admission.value_budget import ValueBudget
 from kvstore.server.http.connections.listener import HttpListener
 from kvstore.server.http.connections.listening_sockets import ListeningSockets
-from kvstore.server.http.connections.paced_tls import PacedTlsLayer
 from kvstore.server.http.file_limits import connections_max, sockets_max
 from kvstore.server.http.handlers.watch import WatchStreams
 from kvstore.server.http.parsing.bodies import BodyReader
@@ -45,6 +47,10 @@ BODY_TIMEOUT_S = 30.0
 """The time in which a request body must arrive. It allows 16 MiB at about half a megabyte per second."""
 WATCHERS_SHARE = 0.9
 """The share of the client sockets that watches may use, so that other requests can connect when sockets are scarce."""
+REQUESTS_SHARE = 0.75
+"""If the limit on open files is low, requests in flight may use this share of the connections. The others stay idle, so
+that a health check or a renewal can replace one.
+"""
 CLOSE_S = 1.0
 """How long connections may take to write their last responses during shutdown, after all requests have ended."""
 NOTICE_S = 0.3
@@ -62,6 +68,8 @@ NEW_CONNECTION_GRACE_S = 0.25
 """During shutdown, a client that has just connected gets this long to send its first request."""
 NEW_CONNECTION_POLL_S = 0.005
 """How often the server checks during shutdown whether all new connections have sent their first request."""
+# Released command-line clients choose their advice by looking for "TLS" or "HTTPS" in the detail of this response.
+HTTPS_ONLY = misdirected_response("HTTPS required", "This port requires TLS. Use an https:// URL.")
 
 log = structlog.get_logger()
 
@@ -92,8 +100,11 @@ class HttpServer:
             config.body_bytes_in_flight_max, body_timeout_s, lambda: self.service.overload.writes.bytes_limit
         )
         lag = LoopLagMonitor(None if tracer is None else tracer.record_loop_lag)
+        requests_max = config.requests_in_flight_max
+        if connections < config.connections_max:
+            requests_max = min(requests_max, max(int(REQUESTS_SHARE * connections), 1))
         overload = OverloadController(
-            config.requests_in_flight_max, connections, sockets_max(), bodies, lag, lambda: self._listener.opened
+            requests_max, connections, sockets_max(), bodies, lag, lambda: self._listener.opened
         )
         audit = AuditLog(config.audit_log) if config.audit_log else None
         access = rates = None
@@ -129,7 +140,6 @@ class HttpServer:
         )
         self._sockets: ListeningSockets | None = None
         self._tls: PortTls | None = None
-        self._protocol_factory: Callable[[], asyncio.Protocol] = self._listener
 
     @property
     def address(self) -> HostPort:
@@ -146,12 +156,13 @@ class HttpServer:
                 "Install aiohttp with its C extensions."
             )
         self._tls = tls
-        if tls is not None:
-            self._protocol_factory = lambda: PacedTlsLayer(tls, self._listener(), self.service.overload.intake)
         if self.service.access is not None:
             await self.service.access.keyring.load()
         http = self._config.http
-        self._sockets = await ListeningSockets.open(self._protocol_factory, addresses or http.host, http.port)
+        cost = CONNECTION_COST if tls is None else TLS_CONNECTION_COST
+        sockets = ListeningSockets(self._new_protocol, cost, self._listener.room)
+        await sockets.open(addresses or http.host, http.port)
+        self._sockets = sockets
         self.service.overload.lag.start()
         if self.service.access is not None:
             self.service.tasks.spawn(self.service.access.keyring.run(), "reload the tokens")
@@ -189,9 +200,7 @@ class HttpServer:
         self.service.locks.proxy.stop_waiting("it is stopping")
         self._streams.stop()
         self._listener.close_idle(keep_expected=True)
-        await sockets.accept_backlog_and_close(self._protocol_factory)
-        # A socket that was accepted in this event loop iteration becomes a connection only in a later one.
-        await asyncio.sleep(NEW_CONNECTION_POLL_S)
+        await sockets.accept_backlog_and_close(timeout_s)
         grace_s = min(NEW_CONNECTION_GRACE_S, timeout_s)
         await poll_until(lambda: not self._listener.expects_request, grace_s, NEW_CONNECTION_POLL_S)
         self._listener.close_idle()
@@ -206,6 +215,10 @@ class HttpServer:
             await self._tracer.close()
         if self.service.audit is not None:
             self.service.audit.close()
+
+    def _new_protocol(self) -> asyncio.Protocol:
+        connection = self._listener()
+        return connection if self._tls is None else TlsServerLayer(self._tls, connection, lambda _: HTTPS_ONLY)
 
     def _member_hosts(self) -> Iterator[str]:
         """Yield the names in this node's TLS certificate, and the names and host names of all cluster members."""

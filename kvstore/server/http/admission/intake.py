@@ -4,7 +4,7 @@ An iteration handles every socket that is ready, and a strong write needs about 
 a limit, a flood would make each iteration as long as its whole backlog. Renewals and heartbeats would then wait for
 that backlog ten times, unseen by admission control.
 
-So each request uses up some credit, and once that is gone, further requests wait here for a later iteration. There is
+So each request and each new connection uses up some credit, and once that is gone, the others wait here. There is
 one queue for each client address and kind of request, and the queues take turns. A renewal or a health check therefore
 never waits behind a flood, and neither does another machine's request.
 
@@ -18,7 +18,7 @@ import asyncio
 import math
 import re
 from collections import deque
-from collections.abc import Hashable
+from collections.abc import Callable, Hashable
 from typing import Protocol
 
 from kvstore.cluster.admission.controller import BURST
@@ -34,8 +34,9 @@ PARSER_COST = 32
 """The further cost of a request that aiohttp parses."""
 PAGE_COST = 112
 """The further cost of a listing that is admitted."""
-HANDSHAKE_COST = 192
-OVERDUE_S = 0.2
+CONNECTION_COST = 16
+TLS_CONNECTION_COST = 192
+OVERDUE_S = 0.1
 """A request is overdue once it has waited for this long, unless it is part of a burst."""
 BURST_S = 2.0
 """Up to BURST waiting requests count as a burst, which drains by itself, until requests have waited for this long."""
@@ -50,10 +51,10 @@ _KINDS = re.compile(
 
 
 class Arrival(Protocol):
-    """A connection whose received bytes wait for their turn."""
+    """A new socket, or a connection's received bytes, that waits for its turn."""
 
     def take_turn(self, is_overdue: bool) -> None:
-        """Handle the bytes, unless the connection has closed. An overdue request should be rejected if it may be."""
+        """Start the work, unless the client has left. An overdue request should be rejected if it may be."""
 
 
 def kind_of(data: bytes) -> str | None:
@@ -64,7 +65,9 @@ def kind_of(data: bytes) -> str | None:
 
 
 class Intake:
-    def __init__(self) -> None:
+    def __init__(self, is_overloaded: Callable[[], bool] = lambda: False) -> None:
+        """While `is_overloaded` returns True, nothing counts as a burst."""
+        self._is_overloaded = is_overloaded
         self.credit = CREDIT
         """New work may start while this is positive, and subtracts its cost. Otherwise it must call wait()."""
         self.waiting = 0
@@ -89,7 +92,7 @@ class Intake:
         now_s = self._loop.time()
         assert self._waiting_since_s is not None
         is_burst = self.waiting <= BURST and now_s - self._waiting_since_s < BURST_S
-        overdue_s = -math.inf if is_burst else now_s - OVERDUE_S
+        overdue_s = -math.inf if is_burst and not self._is_overloaded() else now_s - OVERDUE_S
         turns = self._turns
         while turns and self.credit > 0:
             queue = self._queues[name := turns.popleft()]

@@ -102,7 +102,7 @@ class OverloadController:
         """Create the controller. `connections_opened` returns how many connections the node has accepted so far."""
         self._requests_max = requests_max
         self.lag = lag
-        self.intake = Intake()
+        self.intake = Intake(lambda: self.reads.is_overloaded or self.writes.is_overloaded)
         controller = partial(AdmissionController, lag_s=lambda: lag.lag_s)
         self.reads = controller()
         self.writes = controller(bytes_in_flight=lambda: bodies.bytes_in_flight + bodies.bytes_expected)

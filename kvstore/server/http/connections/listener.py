@@ -54,14 +54,20 @@ class HttpListener(web.Server):
 
     def __call__(self) -> ServerConnection:
         """Create the asyncio protocol for a newly accepted socket."""
-        return ServerConnection(self, self.dispatcher, self.header_cache, self.send_buffers, self._register, self._count_as_stream)
+        return ServerConnection(
+            self, self.dispatcher, self.header_cache, self.send_buffers, self._register, self._count_as_stream
+        )
+
+    def room(self) -> int:
+        """Return how many more connections the limits allow."""
+        return min(self._connections_max, self._sockets_max - len(self.streams)) - len(self.open)
 
     def _register(self, new_connection: ServerConnection, transport: asyncio.Transport) -> None:
         """Register a new connection, and close one connection if the limit is exceeded."""
         self.connection_made(new_connection, transport)
         self.open[new_connection] = None
         self.opened += 1
-        if len(self.open) > min(self._connections_max, self._sockets_max - len(self.streams)):
+        if self.room() < 0:
             self.evicted += 1
             victim = self._connection_to_evict(new_connection)
             # connection_lost() runs only in the next event loop iteration, and more connections may arrive in this one.
@@ -96,6 +102,8 @@ class HttpListener(web.Server):
     @property
     def expects_request(self) -> bool:
         """Whether some client has just connected, or has sent a request that has not started yet."""
+        if self.dispatcher.service.overload.intake.waiting:
+            return True
         return any(not connection.is_busy and _expects_request(connection) for connection in self.open)
 
     def close_idle(self, *, keep_expected: bool = False) -> None:

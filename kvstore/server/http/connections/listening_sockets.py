@@ -1,4 +1,10 @@
-"""Opens and closes the listening sockets of the HTTP server."""
+"""Opens and closes the listening sockets of the HTTP server, and accepts their connections.
+
+The kernel's backlog is first in, first out. If it stands for longer than clients wait, the node accepts only
+connections whose clients have left, and nobody can connect again until the flood ends. An event loop cannot prevent
+that, because libuv accepts one connection in each iteration. So this module empties the backlog at once, which is
+cheap, and the accepted sockets wait for their turn in admission/intake.py.
+"""
 
 from __future__ import annotations
 
@@ -6,17 +12,29 @@ import asyncio
 import contextlib
 import os
 import socket
+import sys
 from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
 
-ACCEPTS_PER_TICK = 32
-"""The most connections accepted per event loop iteration. Accepting one more needs another duplicate of the listening
-socket, and every duplicate wakes up for each new connection.
-"""
+import structlog
+
+from kvstore.cluster.runtime.tasks import Tasks, poll_until
+from kvstore.server.http.admission.intake import ARRIVAL_COST, Intake, kind_of
+
 BACKLOG = 4_096
-"""How many connections may wait to be accepted, for example when many clients start together.
+"""How many connections may wait to be accepted, and how many accepted ones may wait for their turn.
 
-The operating system may impose a lower limit, such as net.core.somaxconn on Linux.
+The operating system may impose a lower limit on the former, such as net.core.somaxconn on Linux.
 """
+SPARE_SOCKETS = 32
+"""How many sockets are accepted beyond the connection limit. Each then replaces an idle connection, or is closed."""
+ACCEPT_RETRY_S = 0.1
+"""The pause after the process has run out of file descriptors or memory."""
+PEEKED_BYTES = 1_024
+"""How much of a waiting socket's first request is looked at, to choose its queue."""
+STARTED_POLL_S = 0.005
+_LINUX_TCP_ESTABLISHED = b"\x01"
+log = structlog.get_logger()
 
 
 @contextlib.contextmanager
@@ -30,61 +48,128 @@ def reserved_port(address: str) -> Iterator[int]:
         yield placeholder.getsockname()[1]
 
 
+@dataclass(eq=False)
 class ListeningSockets:
-    """Listens on the HTTP port, and accepts several connections in each event loop iteration.
+    """Listens on the HTTP port, and turns each accepted socket into a connection when it is its turn."""
 
-    libuv accepts only one connection per listening handle in each iteration. Under load, iterations are long and
-    connections arrive by the hundred, because clients open more when all of theirs are busy. At one per iteration, the
-    new connections would time out or overflow the backlog. So each listening socket is duplicated into several handles.
-    """
+    _protocol_factory: Callable[[], asyncio.Protocol]
+    _connection_cost: int
+    _room: Callable[[], int]
+    """Returns how many more connections the node may have."""
 
-    def __init__(self, servers: list[asyncio.Server]) -> None:
-        """Wrap asyncio servers. The first one has bound the port, and the others use duplicates of its sockets."""
-        self._servers = servers
+    def __post_init__(self) -> None:
+        self._loop = asyncio.get_running_loop()
+        self._listening: list[socket.socket] = []
+        self._intake = Intake()
+        """New connections have a credit of their own, so that they cannot delay the responses that would free old ones.
+        """
+        self._tasks = Tasks()
+        self._unstarted = 0
+        """The number of accepted sockets that are not connections yet."""
 
-    @classmethod
-    async def open(
-        cls, protocol_factory: Callable[[], asyncio.Protocol], host: str | Sequence[str], port: int
-    ) -> ListeningSockets:
+    async def open(self, host: str | Sequence[str], port: int) -> None:
         """Start listening on a port. Raises OSError if the address cannot be bound."""
-        loop = asyncio.get_running_loop()
-        sockets = cls([await loop.create_server(protocol_factory, host, port, backlog=BACKLOG, reuse_address=True)])
+        server = await self._loop.create_server(asyncio.Protocol, host, port, reuse_address=True, start_serving=False)
         try:
-            for bound in list(sockets._servers[0].sockets):
-                bound.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)  # Accepted sockets inherit it.
-                for _ in range(ACCEPTS_PER_TICK - 1):
-                    duplicate = socket.socket(fileno=os.dup(bound.fileno()))
-                    sockets._servers.append(await loop.create_server(protocol_factory, sock=duplicate, backlog=BACKLOG))
+            for bound in server.sockets:
+                self._listening.append(listening := socket.socket(fileno=os.dup(bound.fileno())))
+                listening.setblocking(False)
+                with contextlib.suppress(OSError):  # Accepted sockets inherit the option.
+                    listening.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+                listening.listen(BACKLOG)
+                self._watch(listening)
         except BaseException:
-            sockets.close()
+            self.close()
             raise
-        return sockets
+        finally:
+            server.close()
 
     @property
     def port(self) -> int:
-        port: int = self._servers[0].sockets[0].getsockname()[1]
+        port: int = self._listening[0].getsockname()[1]
         return port
 
-    async def accept_backlog_and_close(self, protocol_factory: Callable[[], asyncio.Protocol]) -> None:
-        """Stop listening, but accept the connections that are already in the backlog.
+    async def accept_backlog_and_close(self, timeout_s: float) -> None:
+        """Stop listening, but accept the connections that are already in the backlog, and wait for them to start.
 
         The kernel would otherwise reset those connections, and their clients could not tell if a request was applied.
         """
-        for server in self._servers[1:]:  # Close the duplicates first, in case the process is out of file descriptors.
-            server.close()
-        remaining = [socket.socket(fileno=os.dup(bound.fileno())) for bound in self._servers[0].sockets]
+        for listening in self._listening:
+            self._accept(listening, BACKLOG)
         self.close()
-        accepted: list[socket.socket] = []
-        for bound in remaining:
-            with bound, contextlib.suppress(OSError):  # accept() raises once the backlog is empty.
-                bound.setblocking(False)
-                while len(accepted) < BACKLOG:
-                    accepted.append(bound.accept()[0])
-        loop = asyncio.get_running_loop()
-        connecting = (loop.connect_accepted_socket(protocol_factory, client) for client in accepted)
-        await asyncio.gather(*connecting, return_exceptions=True)
+        await poll_until(lambda: not self._unstarted, timeout_s, STARTED_POLL_S)
 
     def close(self) -> None:
         """Stop accepting connections. Connections that are already open stay open."""
-        for server in self._servers:
-            server.close()
+        while self._listening:
+            with self._listening.pop() as listening:
+                self._loop.remove_reader(listening.fileno())
+
+    def _watch(self, listening: socket.socket) -> None:
+        if listening in self._listening:
+            self._loop.add_reader(listening.fileno(), self._on_readable, listening)
+
+    def _on_readable(self, listening: socket.socket) -> None:
+        self._accept(listening, min(BACKLOG, max(self._room(), 0) + SPARE_SOCKETS) - self._unstarted)
+
+    def _accept(self, listening: socket.socket, count_max: int) -> None:
+        for _ in range(count_max):
+            try:
+                client, address = listening.accept()
+            except BlockingIOError:
+                return
+            except ConnectionError:  # The client has left while it was in the backlog.
+                continue
+            except OSError as error:
+                log.warning("cannot accept HTTP connections", error=str(error))
+                self._loop.remove_reader(listening.fileno())
+                self._loop.call_later(ACCEPT_RETRY_S, self._watch, listening)
+                return
+            self._unstarted += 1
+            if self._intake.credit > 0:
+                self.start(client, is_overdue=False)
+            else:
+                queue_name = address[0] if address else "", "new", kind_of(_peek(client))
+                self._intake.wait(queue_name, _WaitingSocket(self, client))
+
+    def start(self, client: socket.socket, is_overdue: bool) -> None:
+        """Make a connection of an accepted socket, even an overdue one. Its client would only connect again."""
+        if is_overdue and _has_client_left(client):
+            self._intake.credit -= ARRIVAL_COST
+            self._unstarted -= 1
+            client.close()
+        else:
+            self._intake.credit -= self._connection_cost
+            self._tasks.spawn(self._connect(client), "start a connection")
+
+    async def _connect(self, client: socket.socket) -> None:
+        try:
+            await self._loop.connect_accepted_socket(self._protocol_factory, client)
+        except OSError:
+            client.close()
+        finally:
+            self._unstarted -= 1
+
+
+@dataclass(slots=True)
+class _WaitingSocket:
+    owner: ListeningSockets
+    client: socket.socket
+
+    def take_turn(self, is_overdue: bool) -> None:
+        self.owner.start(self.client, is_overdue)
+
+
+def _peek(client: socket.socket) -> bytes:
+    try:
+        return client.recv(PEEKED_BYTES, socket.MSG_PEEK | socket.MSG_DONTWAIT)
+    except OSError:
+        return b""
+
+
+def _has_client_left(client: socket.socket) -> bool:
+    """Return True if the client has closed its end. Only Linux can tell that while there are bytes to read."""
+    if sys.platform == "linux":
+        with contextlib.suppress(OSError):
+            return client.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 1) != _LINUX_TCP_ESTABLISHED
+    return False
