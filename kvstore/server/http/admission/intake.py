@@ -24,8 +24,8 @@ from typing import Protocol
 from kvstore.cluster.admission.controller import BURST
 from kvstore.cluster.runtime.tasks import call_safely
 
-CREDIT = 1_024
-"""The credit of one iteration. It is enough for 64 requests, which are a few milliseconds of work."""
+CREDIT = 512
+"""The credit of one iteration. It is enough for 32 requests, which are a few milliseconds of work."""
 ARRIVAL_COST = 1
 """The cost of a cached rejection. It is below its true share, because a client that gets no response connects again."""
 REQUEST_COST = 15

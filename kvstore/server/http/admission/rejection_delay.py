@@ -23,11 +23,10 @@ OBSERVE_AGAIN_S = 0.2
 """The shorter wait before the node tries delaying 503 responses again, if delaying helped last time. The same clients
 are probably still there.
 """
-TRIAL_RATIO = 3.0
+TRIAL_RATIO = 6.0
 """The node tries delaying its 503 responses when it rejects more than this many requests for each one that it serves.
 
-For comparison, twice the load that a node can serve gives a ratio of about 2, or about 4 if the clients run on the
-node's machine.
+For comparison, a fixed rate of four times what a node can serve gives a ratio of 3 to 6.
 """
 TARGET_RATIO = 2.0
 """The node adjusts the delay of its 503 responses so that it rejects about this many requests for each one that it
@@ -65,6 +64,9 @@ OPENED_PER_S_MAX = 500.0
 """The node stops delaying 503 responses if clients react by opening more connections per second than this. A lower rate
 is normal turnover of clients.
 """
+SETTLED_OPENED_PER_S = 100.0
+"""The node tries no delay while clients open more connections than this, because they are short of connections already.
+"""
 BACKOFF_S = 5.0
 """If delaying 503 responses did not help, the node waits this long before it tries again. The wait doubles with each
 failure, because an attempt can make clients open thousands of connections.
@@ -90,11 +92,13 @@ class _WindowCounts:
     rejections: int = 0
     responses: int = 0
     seconds: float = 0.0
+    opened: int = 0
 
     def add(self, other: _WindowCounts) -> None:
         self.rejections += other.rejections
         self.responses += other.responses
         self.seconds += other.seconds
+        self.opened += other.opened
 
     @property
     def rejections_per_s(self) -> float:
@@ -167,10 +171,10 @@ class RejectionDelay:
         This method runs only when a request is rejected, so the interval may have lasted longer than planned.
         """
         served = self._served() - self._served_before
-        counts = _WindowCounts(self._rejections, served, now_s - self._ends_s + self._window_s)
+        opened = self._opened
+        counts = _WindowCounts(self._rejections, served, now_s - self._ends_s + self._window_s, opened)
         self._rejections = 0
         self._served_before += served
-        opened = self._opened
         self._opened_before += opened
         if now_s - self._ends_s > STALE_S:
             self._backoff_s = BACKOFF_S
@@ -190,7 +194,8 @@ class RejectionDelay:
         self._stage_counts.add(counts)
         if self._stage_counts.seconds < self._observe_s:
             return
-        if self._stage_counts.exceeds(TRIAL_RATIO) and now_s >= self._next_trial_s:
+        is_settled = self._stage_counts.opened <= SETTLED_OPENED_PER_S * self._stage_counts.seconds
+        if self._stage_counts.exceeds(TRIAL_RATIO) and is_settled and now_s >= self._next_trial_s:
             self._rate_before_trial = self._stage_counts.rejections_per_s
             self._begin_trial(TRIAL_DELAY_S)
         else:
