@@ -29,6 +29,8 @@ TIMEOUT_CHECK_S = 0.02
 """How often the open-loop generator checks the pending requests for timeouts."""
 CONNECTIONS_MAX = 12_000
 """The connection limit of the open-loop generator. A request that finds no free connection counts as failed."""
+HANDSHAKES_MAX = 100
+"""The most TLS connections that it opens at once. A handshake costs the generator more than it costs a node."""
 CONNECT_BATCH = 100
 HEADERS_END = b"\r\n\r\n"
 
@@ -258,6 +260,7 @@ class OpenLoopLoad:
         timeout_s: float,
         connections_max: int = CONNECTIONS_MAX,
         on_end: OnEnd = lambda number, status: None,
+        tls: ssl.SSLContext | None = None,
     ) -> None:
         """Prepare a run of `rate` requests per second in total, which go to the addresses in rotation."""
         self._addresses = addresses
@@ -266,6 +269,7 @@ class OpenLoopLoad:
         self._timeout_s = timeout_s
         self._connections_max = connections_max
         self._on_end = on_end
+        self._tls = tls
         self._idle: list[list[_OpenLoopConnection]] = [[] for _ in addresses]
         self._host_cycle = cycle(range(len(addresses)))
         self._waiting: dict[int, _OpenLoopConnection] = {}
@@ -321,7 +325,7 @@ class OpenLoopLoad:
                 self._waiting[number] = connection
                 connection.send(number, due_s, self._make_request(number))
                 return
-        if self._connections >= self._connections_max:
+        if self._connections >= self._connections_max or (self._tls and len(self._opening) >= HANDSHAKES_MAX):
             self.stats.unsent += 1
             self._on_end(number, 0)
             return
@@ -334,7 +338,7 @@ class OpenLoopLoad:
     async def _open(self, connection: _OpenLoopConnection) -> None:
         try:
             address = self._addresses[connection.host]
-            await asyncio.get_running_loop().create_connection(lambda: connection, *address)
+            await asyncio.get_running_loop().create_connection(lambda: connection, *address, ssl=self._tls)
         except OSError as error:
             if isinstance(error, ConnectionRefusedError):
                 self._refusing_hosts.add(connection.host)

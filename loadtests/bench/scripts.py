@@ -41,13 +41,13 @@ class BenchWorkload:
         return f"{self.prefix}{number:09d}"
 
 
-def _request(method: str, path: str, body: bytes = b"", headers: str = "") -> bytes:
+def request(method: str, path: str, body: bytes = b"", headers: str = "") -> bytes:
     head = f"{method} {path} HTTP/1.1\r\nHost: localhost\r\n{headers}"
     return f"{head}Content-Length: {len(body)}\r\n\r\n".encode() + body if body else f"{head}\r\n".encode()
 
 
 def _post(path: str, fields: dict[str, Any], headers: str = "") -> bytes:
-    return _request("POST", path, json.dumps(fields).encode(), f"Content-Type: application/json\r\n{headers}")
+    return request("POST", path, json.dumps(fields).encode(), f"Content-Type: application/json\r\n{headers}")
 
 
 def _body(response: bytes) -> Any:
@@ -66,7 +66,7 @@ def get(workload: BenchWorkload, number: int) -> Script:
     """Yield gets of random keys."""
     rng = Random(number)
     while True:
-        yield _request("GET", _kv_path(workload, workload.key(rng.randrange(workload.keys))), headers=workload.headers)
+        yield request("GET", _kv_path(workload, workload.key(rng.randrange(workload.keys))), headers=workload.headers)
 
 
 def put(workload: BenchWorkload, number: int) -> Script:
@@ -74,7 +74,7 @@ def put(workload: BenchWorkload, number: int) -> Script:
     rng = Random(number)
     value = b"x" * workload.value_bytes
     while True:
-        yield _request("PUT", _kv_path(workload, workload.key(rng.randrange(workload.keys))), value, workload.headers)
+        yield request("PUT", _kv_path(workload, workload.key(rng.randrange(workload.keys))), value, workload.headers)
 
 
 def mixed(workload: BenchWorkload, number: int) -> Script:
@@ -91,7 +91,7 @@ def compare_and_set(workload: BenchWorkload, number: int) -> Script:
     value = b"x" * workload.value_bytes
     condition = "If-None-Match: *\r\n"
     while True:
-        body = _body((yield _request("PUT", _kv_path(workload, workload.key(0)), value, condition)))
+        body = _body((yield request("PUT", _kv_path(workload, workload.key(0)), value, condition)))
         condition = f'If-Match: "{body["version"]}"\r\n' if body.get("version") else "If-None-Match: *\r\n"
 
 
@@ -113,7 +113,7 @@ def lock(workload: BenchWorkload, number: int) -> Script:
     path = f"/v1/locks/bench-{workload.run}-{number % workload.keys}"
     while True:
         grant = _body((yield _post(path, {"owner": "bench", "ttl": f"{LEASE_S}s", "wait": "60s"})))
-        yield _request("DELETE", path, headers=f"KV-Lock-Token: {grant.get('token')}\r\n")
+        yield request("DELETE", path, headers=f"KV-Lock-Token: {grant.get('token')}\r\n")
 
 
 def etcd_get(workload: BenchWorkload, number: int) -> Script:

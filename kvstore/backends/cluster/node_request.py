@@ -96,6 +96,10 @@ class Request(Struct, frozen=True):
         return is_marked or (self.path.startswith((LOCKS, ELECTIONS)) and self.method in ("PUT", "DELETE"))
 
     @property
+    def is_renewal(self) -> bool:
+        return self.is_lease_update and self.method != "DELETE"
+
+    @property
     def is_weak(self) -> bool:
         """Return True if the request's consistency level is weak or eventual, so that it needs no quorum by default."""
         return self.query.get("consistency", "strong") != "strong"

@@ -10,8 +10,6 @@ import structlog
 from aiohttp.http_parser import HttpRequestParser, HttpRequestParserPy
 
 from kvstore.api.addresses import host_name
-from kvstore.cluster.link.handshake import misdirected_response
-from kvstore.cluster.link.tls import TlsServerLayer
 from kvstore.cluster.locks.service import ClusterLocks
 from kvstore.cluster.runtime.tasks import Tasks, poll_until
 from kvstore.server.auth.audit import AuditLog
@@ -20,13 +18,14 @@ from kvstore.server.config.node_config import HostPort, NodeConfig
 from kvstore.server.http import server_metrics
 from kvstore.server.http.access.authorization import AccessControl
 from kvstore.server.http.access.guard import RequestGuard
-from kvstore.server.http.admission.intake import CONNECTION_COST, TLS_CONNECTION_COST
+from kvstore.server.http.admission.intake import Intake
 from kvstore.server.http.admission.loop_lag import LoopLagMonitor
 from kvstore.server.http.admission.overload import OverloadController
 from kvstore.server.http.admission.rate_limits import RateLimiter
 from kvstore.server.http.admission.value_budget import ValueBudget
 from kvstore.server.http.connections.listener import HttpListener
 from kvstore.server.http.connections.listening_sockets import ListeningSockets
+from kvstore.server.http.connections.paced_tls import PacedTlsLayer
 from kvstore.server.http.file_limits import connections_max, sockets_max
 from kvstore.server.http.handlers.watch import WatchStreams
 from kvstore.server.http.parsing.bodies import BodyReader
@@ -68,8 +67,6 @@ NEW_CONNECTION_GRACE_S = 0.25
 """During shutdown, a client that has just connected gets this long to send its first request."""
 NEW_CONNECTION_POLL_S = 0.005
 """How often the server checks during shutdown whether all new connections have sent their first request."""
-# Released command-line clients choose their advice by looking for "TLS" or "HTTPS" in the detail of this response.
-HTTPS_ONLY = misdirected_response("HTTPS required", "This port requires TLS. Use an https:// URL.")
 
 log = structlog.get_logger()
 
@@ -138,6 +135,9 @@ class HttpServer:
         self._listener: HttpListener = HttpListener(
             self._dispatcher, connections, sockets_max(), fast_path=not config.disable_http_fast_path
         )
+        self._connection_intake = Intake()
+        """New connections have a credit of their own, so that they cannot delay the responses that would free old ones.
+        """
         self._sockets: ListeningSockets | None = None
         self._tls: PortTls | None = None
 
@@ -159,8 +159,7 @@ class HttpServer:
         if self.service.access is not None:
             await self.service.access.keyring.load()
         http = self._config.http
-        cost = CONNECTION_COST if tls is None else TLS_CONNECTION_COST
-        sockets = ListeningSockets(self._new_protocol, cost, self._listener.room)
+        sockets = ListeningSockets(self._new_protocol, self._connection_intake, self._listener.room)
         await sockets.open(addresses or http.host, http.port)
         self._sockets = sockets
         self.service.overload.lag.start()
@@ -218,7 +217,7 @@ class HttpServer:
 
     def _new_protocol(self) -> asyncio.Protocol:
         connection = self._listener()
-        return connection if self._tls is None else TlsServerLayer(self._tls, connection, lambda _: HTTPS_ONLY)
+        return connection if self._tls is None else PacedTlsLayer(self._tls, connection, self._connection_intake)
 
     def _member_hosts(self) -> Iterator[str]:
         """Yield the names in this node's TLS certificate, and the names and host names of all cluster members."""

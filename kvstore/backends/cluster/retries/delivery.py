@@ -36,7 +36,7 @@ class Delivery:
         """
         try:
             sending = self._send(call, exchange, deadline_s)
-            if self._request.is_read or len(self._pool.node_endpoints) == 1:
+            if self._request.is_read or len(self._pool.node_endpoints) == 1 or self._needs_no_probes(deadline_s):
                 return await sending
             response = await self._pool.liveness.while_responsive(self._endpoint, sending, on_suspect, self._must_wait)
         finally:
@@ -47,6 +47,13 @@ class Delivery:
         if self._is_written:
             raise OutcomeUnknown("the node stopped responding")
         raise NoNodeReachable("connection timeout")
+
+    def _needs_no_probes(self, deadline_s: float) -> bool:
+        """Return True for an attempt of a renewal that leaves time for another.
+
+        A probe needs a second connection. A flooded node may be slow to accept that, although it serves the renewal.
+        """
+        return self._request.is_renewal and deadline_s < self._policy.deadline_s
 
     def _must_wait(self) -> bool:
         """Return True if only this node can report the write's outcome, and it may be stopping or the only node."""

@@ -35,7 +35,8 @@ PARSER_COST = 32
 PAGE_COST = 112
 """The further cost of a listing that is admitted."""
 CONNECTION_COST = 16
-TLS_CONNECTION_COST = 192
+HANDSHAKE_COST = 256
+"""A TLS handshake takes between one and five milliseconds, depending on the machine and on OpenSSL."""
 OVERDUE_S = 0.1
 """A request is overdue once it has waited for this long, unless it is part of a burst."""
 BURST_S = 2.0

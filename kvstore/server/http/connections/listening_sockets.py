@@ -19,7 +19,7 @@ from dataclasses import dataclass
 import structlog
 
 from kvstore.cluster.runtime.tasks import Tasks, poll_until
-from kvstore.server.http.admission.intake import ARRIVAL_COST, Intake, kind_of
+from kvstore.server.http.admission.intake import ARRIVAL_COST, CONNECTION_COST, Intake, kind_of
 
 BACKLOG = 4_096
 """How many connections may wait to be accepted, and how many accepted ones may wait for their turn.
@@ -53,16 +53,13 @@ class ListeningSockets:
     """Listens on the HTTP port, and turns each accepted socket into a connection when it is its turn."""
 
     _protocol_factory: Callable[[], asyncio.Protocol]
-    _connection_cost: int
+    _intake: Intake
     _room: Callable[[], int]
     """Returns how many more connections the node may have."""
 
     def __post_init__(self) -> None:
         self._loop = asyncio.get_running_loop()
         self._listening: list[socket.socket] = []
-        self._intake = Intake()
-        """New connections have a credit of their own, so that they cannot delay the responses that would free old ones.
-        """
         self._tasks = Tasks()
         self._unstarted = 0
         """The number of accepted sockets that are not connections yet."""
@@ -139,7 +136,7 @@ class ListeningSockets:
             self._unstarted -= 1
             client.close()
         else:
-            self._intake.credit -= self._connection_cost
+            self._intake.credit -= CONNECTION_COST
             self._tasks.spawn(self._connect(client), "start a connection")
 
     async def _connect(self, client: socket.socket) -> None:

@@ -1,0 +1,134 @@
+"""Floods a cluster that has tokens and TLS, and reports the goodput and what bystanders have lost.
+
+The nodes share all cores but the last, and the flood comes from the last. A flood behaves like many independent
+applications: each request takes an idle connection or opens one, and closes it after a second without a response.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import multiprocessing
+import secrets
+import ssl
+import sys
+from collections.abc import Callable
+from concurrent.futures import ProcessPoolExecutor
+from contextlib import ExitStack
+from functools import partial
+from itertools import islice
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+import click
+import uvloop
+
+from kvstore.backends.credentials import Credentials
+from kvstore.tls.authority import Authority
+from kvstore.tools.local.cluster import HOST
+from loadtests.bench import scripts
+from loadtests.bench.bystanders import Access, Harm, consul_gateway, stand_by
+from loadtests.bench.load_generator import Addresses, LoadStats, OpenLoopLoad, Script, run_closed_loop
+from loadtests.bench.scripts import BenchWorkload
+from loadtests.bench.security import tls_settings
+from loadtests.bench.systems import server_cpu_affinity
+from loadtests.bench.tables import start_markdown
+from loadtests.fresh_cluster import fresh_cluster
+
+CALLERS = 96
+"""The capacity is the rate of this many callers that each wait for their response."""
+CAPACITY_S = 3.0
+PATIENCE_S = 1.0
+KEYS = 10_000
+POOLED = 1_500
+"""The TLS connections that are opened before a flood. One core cannot open them as fast as the flood needs them."""
+CLOSE = b"\r\nConnection: close\r\n\r\n"
+GATEWAY_OFFSET = 60
+NEW_CONNECTIONS = "connections"
+CONNECTIONS_SHARE = 0.25
+"""A flood of new connections is sized by this share of the capacity for gets, which is about what a node accepts."""
+HEADINGS = ("Flood", "Offered/s", "Goodput", "Lock", "Registration", "Failed session renewals", "Failed health checks")
+
+
+def _listings(workload: BenchWorkload, number: int) -> Script:
+    while True:
+        yield scripts.request("GET", f"/v1/kv?prefix={workload.prefix}", headers=workload.headers)
+
+
+FLOODS: dict[str, Callable[[BenchWorkload, int], Script]] = {
+    "puts": scripts.put,
+    "gets": scripts.get,
+    "listings": _listings,
+    NEW_CONNECTIONS: scripts.get,
+}
+
+
+def _flood(
+    addresses: Addresses, tls: ssl.SSLContext | None, requests: list[bytes], rate: float, seconds: float
+) -> LoadStats:
+    async def run() -> LoadStats:
+        def request(number: int) -> bytes:
+            return requests[number % len(requests)]
+
+        load = OpenLoopLoad(addresses, request, rate=rate, seconds=seconds, timeout_s=PATIENCE_S, tls=tls)
+        await load.open(POOLED if tls and CLOSE not in requests[0] else 0)
+        asyncio.get_running_loop().set_exception_handler(lambda *_: None)  # uvloop logs each aborted TLS connection.
+        return await load.run()
+
+    return uvloop.run(run())
+
+
+def _measure(kind: str, access: Access, addresses: Addresses, times: float, seconds: float) -> tuple[list[str], Harm]:
+    tls = Credentials(ca=access.ca).context() if access.ca else None
+    headers = f"Authorization: Bearer {Path(access.token_file).read_text()}\r\n"
+    workload = BenchWorkload(KEYS, 255, "bench/", headers=headers)
+    run_closed_loop(addresses, scripts.fill(workload, False, 4), None, tls)
+    callers = [FLOODS[kind](workload, number) for number in range(CALLERS)]
+    capacity = run_closed_loop(addresses, callers, CAPACITY_S, tls).goodput
+    requests = list(islice(FLOODS[kind](workload, CALLERS), KEYS))
+    if kind == NEW_CONNECTIONS:
+        capacity *= CONNECTIONS_SHARE
+        requests = [request.replace(b"\r\n\r\n", CLOSE) for request in requests]
+    spawning = multiprocessing.get_context("spawn")
+    with spawning.Manager() as manager, ProcessPoolExecutor(1, spawning) as pool:
+        ready, is_over = manager.Event(), manager.Event()
+        standing = pool.submit(stand_by, access, ready, is_over)
+        while not (ready.wait(0.1) or standing.done()):
+            pass
+        stats = _flood(addresses, tls, requests, times * capacity, seconds)
+        is_over.set()
+        harm = standing.result()
+    kept = ["kept" if is_kept else "lost" for is_kept in (harm.is_lock_kept, harm.is_registration_kept)]
+    failures = [str(harm.failed_session_renewals), f"{harm.failed_checks} of {harm.checks}"]
+    return [kind, f"{times * capacity:,.0f}", f"{stats.goodput / capacity:.2f}", *kept, *failures], harm
+
+
+@click.command()
+@click.argument("floods", nargs=-1, type=click.Choice(list(FLOODS)))
+@click.option("--times", default=4.0, help="The offered load, as a multiple of the capacity.")
+@click.option("--seconds", default=15.0, help="The length of each flood.")
+@click.option("--plaintext", is_flag=True, help="Use no TLS.")
+def main(floods: tuple[str, ...], times: float, seconds: float, plaintext: bool) -> None:
+    """Flood a cluster beside a lock holder and other bystanders. Fail if one of them loses its lease."""
+    print_row = start_markdown(f"Floods of {times:g} times the capacity", HEADINGS, [[NEW_CONNECTIONS]])
+    is_lease_lost = False
+    for kind in floods or FLOODS:
+        with TemporaryDirectory(prefix="kvstore-bench-") as directory, ExitStack() as stack:
+            (root := Path(directory, "root.token")).write_text(secrets.token_hex(32))
+            authority = Authority(Path(directory))
+            with server_cpu_affinity(separate_cores=True):
+                settings = partial(_settings, root, None if plaintext else authority)
+                cluster = stack.enter_context(fresh_cluster(offsets=[GATEWAY_OFFSET], settings=settings))
+            addresses = [(HOST, node.plan.http_port) for node in cluster.processes.values()]
+            urls = [f"{'http' if plaintext else 'https'}://{host}:{port}" for host, port in addresses]
+            ca = None if plaintext else str(authority.cert)
+            access = Access(urls, str(root), ca, addresses[0][1] + GATEWAY_OFFSET)
+            stack.enter_context(consul_gateway(access))
+            row, harm = _measure(kind, access, addresses, times, seconds)
+        print_row(row)
+        is_lease_lost |= not (harm.is_lock_kept and harm.is_registration_kept) or harm.failed_session_renewals > 0
+    if is_lease_lost:
+        sys.exit("A bystander could not renew its lease.")
+
+
+def _settings(root: Path, authority: Authority | None, node: str) -> dict[str, Path]:
+    return {"root_token_file": root, **({} if authority is None else tls_settings(authority, node))}
