@@ -7,7 +7,7 @@ is about to time out, and nearly every request would end with an unknown outcome
 from __future__ import annotations
 
 import asyncio
-from collections import OrderedDict
+from collections import OrderedDict, deque
 from collections.abc import Callable
 from functools import partial
 
@@ -17,6 +17,8 @@ from kvstore.errors import KvstoreError, Overloaded, ReadTimedOut
 
 RESERVED_SHARE = 0.2
 """A call keeps this fraction of its timeout for its request, but no more than KEYED_ATTEMPT_S_MIN."""
+FAILURES_PER_TICK = 16
+"""How many waiting calls fail in one event loop iteration. Thousands at once would hold up the requests in progress."""
 POLL_S = 0.002
 """The shortest pause after which a blocking call that waits for a free slot looks again."""
 POLL_S_PER_REQUEST = 0.0001
@@ -30,6 +32,7 @@ class LoopSlots:
         self._count = count
         self._used = 0
         self._waiting: OrderedDict[asyncio.Future[bool], None] = OrderedDict()
+        self._failing: deque[asyncio.Future[bool]] = deque()
 
     def try_acquire(self) -> bool:
         """Take a slot if one is free and no call waits."""
@@ -42,7 +45,7 @@ class LoopSlots:
         """Take a slot after the calls that already wait. Raise KvstoreError if none becomes free in time."""
         granted: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
         self._waiting[granted] = None
-        timer = timers.call_later(_wait_left_s(policy), partial(_give_up, granted))
+        timer = timers.call_later(_wait_left_s(policy), partial(self._give_up, granted))
         self._grant()  # The client may have found more nodes.
         try:
             if await granted:
@@ -60,6 +63,19 @@ class LoopSlots:
         self._used -= 1
         if self._waiting:
             self._grant()
+
+    def _give_up(self, granted: asyncio.Future[bool]) -> None:
+        self._waiting.pop(granted, None)
+        self._failing.append(granted)
+        if len(self._failing) == 1:
+            granted.get_loop().call_soon(self._fail_some)
+
+    def _fail_some(self) -> None:
+        for _ in range(min(len(self._failing), FAILURES_PER_TICK)):
+            if not (granted := self._failing.popleft()).done():
+                granted.set_result(False)
+        if self._failing:
+            asyncio.get_running_loop().call_soon(self._fail_some)
 
     def _grant(self) -> None:
         while self._waiting and self._used < self._count():
@@ -83,11 +99,6 @@ async def wait_for_blocking_slot(requests: dict[RetryPolicy, None], policy: Retr
 
 def _wait_left_s(policy: RetryPolicy) -> float:
     return policy.deadline_s - min(RESERVED_SHARE * policy.timeout_s, KEYED_ATTEMPT_S_MIN) - policy.pool.now_s()
-
-
-def _give_up(granted: asyncio.Future[bool]) -> None:
-    if not granted.done():
-        granted.set_result(False)
 
 
 def _too_many_requests_error(policy: RetryPolicy, limit: int) -> KvstoreError:
