@@ -34,7 +34,7 @@ def register_admission_metrics(dispatcher: Dispatcher, requests_max: int) -> Non
         return {(reason,): count for reason, count in {**overload.rejected, "bodies": bodies.rejected}.items()}
 
     metrics.gauge("kvstore_requests_in_flight", "HTTP requests in progress", active_requests)
-    help_text = "Requests and TLS handshakes that wait for their turn to start"
+    help_text = "Requests that wait for their turn to start"
     metrics.gauge("kvstore_requests_waiting", help_text, lambda: overload.intake.waiting)
     metrics.gauge("kvstore_lock_waiters", "Clients waiting for a lock at this node", lambda: overload.waiters.count)
     metrics.gauge("kvstore_body_bytes_in_flight", "Bytes of request bodies in memory", lambda: bodies.bytes_in_flight)

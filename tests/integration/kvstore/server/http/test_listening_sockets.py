@@ -9,37 +9,56 @@ import socket
 
 import pytest
 
+from kvstore.server.http.admission.intake import Intake
 from kvstore.server.http.connections import listening_sockets
-from kvstore.server.http.connections.listening_sockets import ACCEPTS_PER_TICK, ListeningSockets
+from kvstore.server.http.connections.listening_sockets import ListeningSockets
 from tests.integration.kvstore.server.http.probes import wait_until
 
 BOTH_LOOPS = True
-CLIENTS = 3 * ACCEPTS_PER_TICK
+CLIENTS = 120
 
 
-class ArrivalRecorder(asyncio.Protocol):
-    """A protocol that records the event loop iteration in which each connection was accepted."""
-
-    tick = 0
-    arrival_ticks: list[int]
-
-    def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self.arrival_ticks.append(ArrivalRecorder.tick)
-        transport.close()
+async def listen(protocol_factory=asyncio.Protocol, port=0) -> ListeningSockets:
+    sockets = ListeningSockets(protocol_factory, Intake(), lambda: CLIENTS)
+    await sockets.open("127.0.0.1", port)
+    return sockets
 
 
-async def test_burst_of_connections_is_accepted_within_a_few_loop_iterations(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(ArrivalRecorder, "arrival_ticks", [], raising=False)
-    sockets = await ListeningSockets.open(ArrivalRecorder, "127.0.0.1", 0)
-    clients = [socket.create_connection(("127.0.0.1", sockets.port)) for _ in range(CLIENTS)]
+async def arrivals(requests: list[bytes]) -> list[tuple[int, bytes]]:
+    """Send each request on a new connection. Return them in the order of arrival, with the loop iteration of each."""
+    arrived, iteration = [], 0
+
+    class Recorder(asyncio.Protocol):
+        def connection_made(self, transport):
+            self.transport = transport
+
+        def data_received(self, data):
+            arrived.append((iteration, data))
+            self.transport.close()
+
+    sockets = await listen(Recorder)
+    clients = [socket.create_connection(("127.0.0.1", sockets.port)) for _ in requests]
+    for client, request in zip(clients, requests, strict=True):
+        client.sendall(request)
     async with asyncio.timeout(30):
-        while len(ArrivalRecorder.arrival_ticks) < CLIENTS:
-            ArrivalRecorder.tick += 1
+        while len(arrived) < len(requests):
+            iteration += 1
             await asyncio.sleep(0)
-    assert len(set(ArrivalRecorder.arrival_ticks)) <= CLIENTS // ACCEPTS_PER_TICK + 5
     sockets.close()
     for client in clients:
         client.close()
+    return arrived
+
+
+async def test_burst_of_connections_is_accepted_within_a_few_loop_iterations() -> None:
+    arrived = await arrivals([b"GET /v1/kv/a"] * CLIENTS)
+    assert len({iteration for iteration, _ in arrived}) <= 10
+
+
+async def test_health_check_overtakes_the_connections_of_a_flood() -> None:
+    arrived = await arrivals([b"GET /v1/kv/a"] * CLIENTS + [b"GET /readyz"])
+    [position] = [position for position, (_, data) in enumerate(arrived) if data == b"GET /readyz"]
+    assert position < 0.75 * CLIENTS
 
 
 def is_refused(port: int) -> bool:
@@ -51,7 +70,7 @@ def is_refused(port: int) -> bool:
 
 
 async def test_connections_are_refused_after_close() -> None:
-    sockets = await ListeningSockets.open(asyncio.Protocol, "127.0.0.1", 0)
+    sockets = await listen()
     port = sockets.port
     sockets.close()
     await wait_until(lambda: is_refused(port))  # uvloop closes its handles in the next loop iteration.
@@ -59,26 +78,20 @@ async def test_connections_are_refused_after_close() -> None:
 
 async def test_port_in_use_raises_an_error() -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken, pytest.raises(OSError, match="in use"):
-        await ListeningSockets.open(asyncio.Protocol, "127.0.0.1", taken.getsockname()[1])
+        await listen(port=taken.getsockname()[1])
 
 
 async def test_failed_open_leaks_no_file_descriptors(monkeypatch: pytest.MonkeyPatch) -> None:
-    (await ListeningSockets.open(asyncio.Protocol, "127.0.0.1", 0)).close()
+    (await listen()).close()
     await asyncio.sleep(0)  # By now the event loop has opened the files that it keeps for itself.
     before = open_files()
-    dup_calls = 0
-    dup = os.dup
 
-    def fail_at_the_tenth(descriptor: int) -> int:
-        nonlocal dup_calls
-        dup_calls += 1
-        if dup_calls == 10:
-            raise OSError(errno.EMFILE, "too many open files")
-        return dup(descriptor)
+    def fail(descriptor: int) -> int:
+        raise OSError(errno.EMFILE, "too many open files")
 
-    monkeypatch.setattr(listening_sockets.os, "dup", fail_at_the_tenth)
+    monkeypatch.setattr(listening_sockets.os, "dup", fail)
     with pytest.raises(OSError, match="too many"):
-        await ListeningSockets.open(asyncio.Protocol, "127.0.0.1", 0)
+        await listen()
     await wait_until(lambda: open_files() <= before)
 
 
