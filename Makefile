@@ -11,7 +11,7 @@ PIP := $(BIN)/python -m pip --disable-pip-version-check
 .PHONY: run test test-all lint docker-test production-test django-test description reference http-reference python-reference \
   bench bench-calls bench-cpu bench-cli bench-embedded bench-levels bench-cases bench-locks bench-bulk bench-scale \
   bench-queue bench-interference bench-dead bench-consul bench-vault bench-sites bench-limits bench-optimisations \
-  bench-contention bench-throughput overload loadtest convergence campaign clean
+  bench-contention bench-throughput bench-sick bench-floods overload loadtest convergence campaign clean
 
 run: $(VENV)/.runs
 	@exec $(BIN)/kvstore dev
@@ -174,6 +174,14 @@ bench-sites: $(VENV)/.develops
 # Shows how much a token that sends ten times its rate limit raises the p99 latency of another token, in 35 seconds.
 bench-limits: $(VENV)/.develops
 	@$(BIN)/python -m loadtests limits
+
+# Measures puts beside a member with a slow disk, a hung disk or a starved process, in about a minute.
+bench-sick: $(VENV)/.develops
+	@$(BIN)/python -m loadtests sick
+
+# Floods a cluster with tokens and TLS in several ways, and shows what bystanders lose, in about three minutes.
+bench-floods: $(VENV)/.develops
+	@$(BIN)/python -m loadtests floods
 
 # Turns each optimisation off in turn and shows its gain, in about 25 minutes. NAMES="routing coalescing" selects some.
 NAMES ?=

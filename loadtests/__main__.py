@@ -20,6 +20,7 @@ COMMANDS = {
     "watches": ("watches:main", "Measure the delay and memory use of watches."),
     "consul": ("bench.consul:main", "Time blocking queries on the Consul gateway."),
     "limits": ("bench.rate_limits:main", "Measure latency beside a token over its rate limit."),
+    "sick": ("bench.sick_member:main", "Measure puts while one member is sick."),
     "floods": ("bench.floods:main", "Flood a cluster beside a lock holder and other bystanders."),
     "sites": ("bench.sites.__main__:main", "Compare a cluster at three sites with etcd."),
     "optimisations": ("bench.optimisations.__main__:main", "Measure the gain of each optimisation."),

@@ -11,6 +11,7 @@ import sys
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from http import HTTPStatus
+from math import inf
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TextIO
 from urllib.parse import quote
@@ -24,6 +25,7 @@ from kvstore.cli.common.connect import with_nodes
 from kvstore.cli.common.errors import CommandFailed, ExitCode
 from kvstore.cli.common.global_options import CliOptions
 from kvstore.cli.common.options import (
+    DURATION,
     KEY,
     NewPath,
     ParsedType,
@@ -66,13 +68,15 @@ def _parse_lifetime(text: str) -> float | None:
         ) from None
 
 
-def _lifetime_text(text: str) -> str:
+def _parse_new_lifetime(text: str) -> float:
+    """Return infinity for `never`, because None means that the option was left out."""
     seconds = _parse_lifetime(text)
-    return "never" if seconds is None else duration_text(seconds)
+    return inf if seconds is None else seconds
 
 
-def _grace_text(text: str) -> str:
-    return duration_text(parse_seconds(text))
+def _durations(**seconds: float | None) -> Token:
+    given = {name: value for name, value in seconds.items() if value is not None}
+    return {name: "never" if value == inf else duration_text(value) for name, value in given.items()}
 
 
 def _parse_name(text: str) -> str:
@@ -101,7 +105,7 @@ def _secret_options(command: Callable[..., None]) -> Callable[..., None]:
 
 _new_lifetime_option = option(
     "--expires",
-    type=ParsedType("duration", _lifetime_text),
+    type=ParsedType("duration", _parse_new_lifetime),
     help="Lifetime of the token from now on, such as 90d or never. [default: keep its expiry time]",
 )
 
@@ -164,19 +168,21 @@ def create_command(
 @_new_lifetime_option
 @option(
     "--grace",
-    type=ParsedType("duration", _grace_text),
+    type=DURATION,
     help="Let the old secrets that a rotation left keep working for this long from now on. 0 ends them.",
 )
 @common_options
 @click.pass_obj
-def extend_command(options: CliOptions, /, name: str, **durations: str | None) -> None:
+def extend_command(options: CliOptions, /, name: str, expires: float | None, grace: float | None) -> None:
     """Change when the token called NAME expires.
 
     The token keeps its secret, so applications need no change. A token that has expired works again.
     """
-    if not any(durations.values()):
+    if expires is None and grace is None:
         raise click.UsageError("Missing option: pass --expires, such as --expires 90d, or --grace.")
-    extended = _send_change(options, "extending the token", "PATCH", _path_of(name), durations)
+    extended = _send_change(
+        options, "extending the token", "PATCH", _path_of(name), _durations(expires=expires, grace=grace)
+    )
     show_fields(_format_token(extended, options), options.output)
 
 
@@ -184,7 +190,7 @@ def extend_command(options: CliOptions, /, name: str, **durations: str | None) -
 @click.argument("name", type=ParsedType("name", _parse_name))
 @option(
     "--grace",
-    type=ParsedType("duration", _grace_text),
+    type=DURATION,
     default="1d",
     show_default=True,
     help="Let the replaced secret keep working for this long. 0 ends it and all earlier secrets, as after a leak.",
@@ -192,14 +198,14 @@ def extend_command(options: CliOptions, /, name: str, **durations: str | None) -
 @_new_lifetime_option
 @_secret_options
 @click.pass_obj
-def rotate_command(options: CliOptions, /, name: str, out: Path | None, **durations: str | None) -> None:
+def rotate_command(options: CliOptions, /, name: str, out: Path | None, expires: float | None, grace: float) -> None:
     """Give the token called NAME a new secret and print it.
 
     The token keeps its name, permissions and limits. Give the new secret to the applications within the grace period.
     If the new secret is lost, rotate again: that does not shorten the grace period of an earlier secret.
     """
     if_lost = "The grace period of the old secret may have begun, and the new secret is lost: rotate the token again."
-    _issue_secret(options, "rotating the token", _path_of(name), durations, out, if_lost)
+    _issue_secret(options, "rotating the token", _path_of(name), _durations(expires=expires, grace=grace), out, if_lost)
 
 
 def _issue_secret(

@@ -210,8 +210,8 @@ class PeerHealth:
         return self.sickness_of(self._own_id)
 
     def read_penalty(self, node_id: int) -> int:
-        """Return a sort key that is 0 unless the node is sick, or is a peer that misses writes and so has old data."""
-        return self.sick.get(node_id) or node_id in self._unwritable
+        """Return a sort key that is 0 unless the node is sick, or is a peer that serves reads but misses writes."""
+        return self.sick.get(node_id) or (node_id in self._unwritable and node_id not in self._unreadable)
 
     def should_clients_leave(self, members: Collection[int]) -> bool:
         """Return True if this node is sick, and most live members are better. So a majority always stays in service."""

@@ -132,7 +132,8 @@ class DiskMonitor:
         was_stuck = bool(self._health.flags & HealthFlag.STUCK)
         if held_up_by is None and self._peer_health.own_sickness is Sickness.HUNG_DISK:
             self._health.set_flag(HealthFlag.STUCK, HUNG)
-        elif held_up_by is None:
+            return
+        if held_up_by is None:
             if was_stuck:
                 self._health.clear_flag(HealthFlag.STUCK)
                 log.warning("the database can be written again")

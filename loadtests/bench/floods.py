@@ -11,17 +11,20 @@ import multiprocessing
 import secrets
 import ssl
 import sys
+import time
 from collections.abc import Callable
 from concurrent.futures import ProcessPoolExecutor
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from functools import partial
 from itertools import islice
 from pathlib import Path
 from tempfile import TemporaryDirectory
+from typing import NamedTuple
 
 import click
 import uvloop
 
+import kvstore
 from kvstore.backends.credentials import Credentials
 from kvstore.tls.authority import Authority
 from kvstore.tools.local.cluster import HOST
@@ -39,6 +42,7 @@ CALLERS = 96
 CAPACITY_S = 3.0
 PATIENCE_S = 1.0
 KEYS = 10_000
+VALUE = b"x" * 255
 POOLED = 1_500
 """The TLS connections that are opened before a flood. One core cannot open them as fast as the flood needs them."""
 CLOSE = b"\r\nConnection: close\r\n\r\n"
@@ -46,6 +50,9 @@ GATEWAY_OFFSET = 60
 NEW_CONNECTIONS = "connections"
 CONNECTIONS_SHARE = 0.25
 """A flood of new connections is sized by this share of the capacity for gets, which is about what a node accepts."""
+PYTHON_CALLERS = "callers"
+"""A flood of tasks that share one Python client. Each makes its next put as soon as the last one has ended."""
+FLOODING_CALLERS = 20_000
 HEADINGS = ("Flood", "Offered/s", "Goodput", "Lock", "Registration", "Failed session renewals", "Failed health checks")
 
 
@@ -60,6 +67,14 @@ FLOODS: dict[str, Callable[[BenchWorkload, int], Script]] = {
     "listings": _listings,
     NEW_CONNECTIONS: scripts.get,
 }
+KINDS = (*FLOODS, PYTHON_CALLERS)
+
+
+class PreparedFlood(NamedTuple):
+    offered: str
+    """The rate of requests, if it is fixed."""
+    run: Callable[[], float]
+    """Sends the flood, and returns the goodput as a share of the capacity."""
 
 
 def _flood(
@@ -77,10 +92,37 @@ def _flood(
     return uvloop.run(run())
 
 
-def _measure(kind: str, access: Access, addresses: Addresses, times: float, seconds: float) -> tuple[list[str], Harm]:
+async def _call(access: Access, callers: int, seconds: float) -> float:
+    """Return how many puts succeed per second when this many tasks share a client."""
+    succeeded = 0
+
+    async def keep_calling(number: int) -> None:
+        nonlocal succeeded
+        while True:
+            with suppress(kvstore.KvstoreError):
+                await client.put(f"bench/{number % KEYS}", VALUE)
+                succeeded += 1
+
+    async with kvstore.connect(access.urls, token_file=access.token_file, ca=access.ca) as client:
+        tasks = [asyncio.create_task(keep_calling(number)) for number in range(callers)]
+        began_s = time.monotonic()
+        await asyncio.sleep(seconds)
+        rate = succeeded / (time.monotonic() - began_s)
+        for task in tasks:
+            task.cancel()
+        await asyncio.wait(tasks)
+    return rate
+
+
+def _prepare_callers(access: Access, seconds: float) -> PreparedFlood:
+    capacity = uvloop.run(_call(access, CALLERS, CAPACITY_S))
+    return PreparedFlood("", lambda: uvloop.run(_call(access, FLOODING_CALLERS, seconds)) / capacity)
+
+
+def _prepare_requests(kind: str, access: Access, addresses: Addresses, times: float, seconds: float) -> PreparedFlood:
     tls = Credentials(ca=access.ca).context() if access.ca else None
     headers = f"Authorization: Bearer {Path(access.token_file).read_text()}\r\n"
-    workload = BenchWorkload(KEYS, 255, "bench/", headers=headers)
+    workload = BenchWorkload(KEYS, len(VALUE), "bench/", headers=headers)
     run_closed_loop(addresses, scripts.fill(workload, False, 4), None, tls)
     callers = [FLOODS[kind](workload, number) for number in range(CALLERS)]
     capacity = run_closed_loop(addresses, callers, CAPACITY_S, tls).goodput
@@ -88,22 +130,27 @@ def _measure(kind: str, access: Access, addresses: Addresses, times: float, seco
     if kind == NEW_CONNECTIONS:
         capacity *= CONNECTIONS_SHARE
         requests = [request.replace(b"\r\n\r\n", CLOSE) for request in requests]
+    rate = times * capacity
+    return PreparedFlood(f"{rate:,.0f}", lambda: _flood(addresses, tls, requests, rate, seconds).goodput / capacity)
+
+
+def _measure(flood: PreparedFlood, access: Access) -> tuple[list[str], Harm]:
     spawning = multiprocessing.get_context("spawn")
     with spawning.Manager() as manager, ProcessPoolExecutor(1, spawning) as pool:
         ready, is_over = manager.Event(), manager.Event()
         standing = pool.submit(stand_by, access, ready, is_over)
         while not (ready.wait(0.1) or standing.done()):
             pass
-        stats = _flood(addresses, tls, requests, times * capacity, seconds)
+        goodput = flood.run()
         is_over.set()
         harm = standing.result()
     kept = ["kept" if is_kept else "lost" for is_kept in (harm.is_lock_kept, harm.is_registration_kept)]
     failures = [str(harm.failed_session_renewals), f"{harm.failed_checks} of {harm.checks}"]
-    return [kind, f"{times * capacity:,.0f}", f"{stats.goodput / capacity:.2f}", *kept, *failures], harm
+    return [flood.offered, f"{goodput:.2f}", *kept, *failures], harm
 
 
 @click.command()
-@click.argument("floods", nargs=-1, type=click.Choice(list(FLOODS)))
+@click.argument("floods", nargs=-1, type=click.Choice(KINDS))
 @click.option("--times", default=4.0, help="The offered load, as a multiple of the capacity.")
 @click.option("--seconds", default=15.0, help="The length of each flood.")
 @click.option("--plaintext", is_flag=True, help="Use no TLS.")
@@ -111,7 +158,7 @@ def main(floods: tuple[str, ...], times: float, seconds: float, plaintext: bool)
     """Flood a cluster beside a lock holder and other bystanders. Fail if one of them loses its lease."""
     print_row = start_markdown(f"Floods of {times:g} times the capacity", HEADINGS, [[NEW_CONNECTIONS]])
     is_lease_lost = False
-    for kind in floods or FLOODS:
+    for kind in floods or KINDS:
         with TemporaryDirectory(prefix="kvstore-bench-") as directory, ExitStack() as stack:
             (root := Path(directory, "root.token")).write_text(secrets.token_hex(32))
             authority = Authority(Path(directory))
@@ -123,8 +170,12 @@ def main(floods: tuple[str, ...], times: float, seconds: float, plaintext: bool)
             ca = None if plaintext else str(authority.cert)
             access = Access(urls, str(root), ca, addresses[0][1] + GATEWAY_OFFSET)
             stack.enter_context(consul_gateway(access))
-            row, harm = _measure(kind, access, addresses, times, seconds)
-        print_row(row)
+            if kind == PYTHON_CALLERS:
+                flood = _prepare_callers(access, seconds)
+            else:
+                flood = _prepare_requests(kind, access, addresses, times, seconds)
+            row, harm = _measure(flood, access)
+        print_row([kind, *row])
         is_lease_lost |= not (harm.is_lock_kept and harm.is_registration_kept) or harm.failed_session_renewals > 0
     if is_lease_lost:
         sys.exit("A bystander could not renew its lease.")

@@ -13,6 +13,7 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from functools import partial
+from math import inf
 from time import process_time
 from typing import Any
 from unittest.mock import AsyncMock, patch
@@ -29,6 +30,7 @@ from kvstore.cluster.coordination.writing.unprepared import UnpreparedPuts
 from kvstore.cluster.history.enforcement import PolicyEnforcer
 from kvstore.cluster.history.policies import Policies
 from kvstore.cluster.link.relay import Relays
+from kvstore.cluster.membership import sickness
 from kvstore.cluster.membership.health import PeerHealth
 from kvstore.cluster.membership.topology import MembershipChange, Topology
 from kvstore.cluster.model.changes import Merge, PutChange
@@ -71,6 +73,7 @@ from tests.simulation import (
     weak_races,
 )
 from tests.simulation.history import Violation
+from tests.simulation.liveness.shapes import EQUALLY_SLOW, RECOVERY, draw_liveness_options
 from tests.simulation.options import SimulationOptions, draw_partition_options
 from tests.simulation.runner import run_seed
 from tests.simulation.world import Script
@@ -881,6 +884,48 @@ MUTANTS = (
         lambda: [patch.object(DisplacedWrites, "_would_vanish", lambda *_: False)],
         large_sites.OPTIONS,
         large_sites.merge_before_the_local_replica,
+    ),
+    Mutant(
+        "sick-hung-disk-not-noticed",
+        "a commit that is still running counts as a delay",
+        "the keys of a primary whose disk hangs cannot be written",
+        lambda: [patch.multiple(sickness, STALLED_COMMIT_S=inf, HUNG_S=inf, ALWAYS_HUNG_S=inf)],
+        draw_liveness_options(22, "hung disk"),
+    ),
+    Mutant(
+        "sick-process-not-noticed",
+        "a member measures how long it waits for a CPU",
+        "requests wait for a starved primary",
+        lambda: [patch.object(sickness, "PROCESS_DELAY_S_MIN", inf)],
+        draw_liveness_options(22, "starved process"),
+    ),
+    Mutant(
+        "sick-peer-not-believed",
+        "every member takes a sick peer's word, and chooses another primary",
+        "writes are still forwarded to the sick member",
+        lambda: [patch.object(PeerHealth, "note_delays", mutant_patches.note_delays_without_sickness)],
+        draw_liveness_options(22, "starved process"),
+    ),
+    Mutant(
+        "sick-replica-preferred",
+        "reads and listings ask a sick replica last",
+        "they wait for a replica that is starved",
+        lambda: [patch.object(PeerHealth, "read_penalty", lambda self, node_id: 0)],
+        draw_liveness_options(22, "starved process"),
+    ),
+    Mutant(
+        "sick-without-comparison",
+        "a member is sick only if it is much slower than most others",
+        "primaries move although all disks are equally slow",
+        lambda: [patch.object(sickness, "is_much_slower", lambda own_s, others_ms: own_s > 0)],
+        draw_liveness_options(22, EQUALLY_SLOW),
+    ),
+    Mutant(
+        "sick-for-ever",
+        "a member that has been well for a while is a primary again",
+        "the other members keep all the work",
+        lambda: [patch.multiple(sickness, PROBATION_S=inf, PROBATION_S_MAX=inf)],
+        draw_liveness_options(22, RECOVERY),
     ),
 )
 BY_NAME = {mutant.name: mutant for mutant in MUTANTS}

@@ -348,3 +348,7 @@ def request_without_lower_bound(*fields: Any, above: int) -> TransactionRequest:
 
 def marker_of_the_node(self: Any, run: int, partition: int) -> bytes:
     return b"\0outbox/%d/%d" % (self._services.node_id, partition)
+
+
+def note_delays_without_sickness(self, node_id, delays) -> None:
+    self.delays[node_id] = delays

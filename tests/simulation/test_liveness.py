@@ -13,6 +13,11 @@ from tests.simulation.runner import run_seed
 from tests.support.tiers import quick_first
 
 PASSING = (
+    ("hung disk", 16),
+    ("hung commits", 15),
+    ("crawling disk", 17),
+    ("stalling disk", 18),
+    ("starved process", 20),
     ("paused process", 22),
     ("dead process", 23),
     ("full disk", 20),

@@ -8,7 +8,7 @@ from kvstore.cluster.link.frames import ReplyFrame, RequestFrame, decode_replies
 from kvstore.cluster.link.handshake import HandshakeRejected, Proof, decode_handshake
 from kvstore.cluster.model.changes import READ_BACK
 from kvstore.cluster.protocol.messages import rebalancing
-from kvstore.cluster.protocol.messages.heartbeats import Heartbeat, HeartbeatReply
+from kvstore.cluster.protocol.messages.heartbeats import Delays, Heartbeat, HeartbeatReply
 from kvstore.cluster.protocol.messages.replication import (
     Forward,
     Prepare,
@@ -69,6 +69,15 @@ def test_heartbeats_are_decoded_with_and_without_the_restore_state() -> None:
         "990a01020304a166060809": Heartbeat(1, 2, 3, 4, "f", 6, 8, restore_state=9),
         "991d010200c000c30008": HeartbeatReply(1, 2, protocol=8),
         "9a1d010200c000c3000809": HeartbeatReply(1, 2, protocol=8, restore_state=9),
+    }.items():
+        assert msgspec.msgpack.decode(bytes.fromhex(sample), type=type(message)) == message
+
+
+def test_heartbeats_are_decoded_with_delays() -> None:
+    delays = Delays(disk_ms=300, process_ms=2, sickness=1, lag_ms=4)
+    for sample, message in {
+        "9b0a01020304a1660611000094cd012c020104": Heartbeat(1, 2, 3, 4, "f", 6, 17, delays=delays),
+        "9e1d010200c000c300110000c08094cd012c020104": HeartbeatReply(1, 2, protocol=17, delays=delays),
     }.items():
         assert msgspec.msgpack.decode(bytes.fromhex(sample), type=type(message)) == message
 

@@ -21,6 +21,7 @@ SERIES = {
     "kvstore_ready{}": ("1+0", "0+0", "NodeNotReady NoNodeReady"),
     'kvstore_peer_up{peer="n2"}': ("1+0", "0+0", "PeerUnheard"),
     'kvstore_link_broken{source="n1",peer="n2"}': ("0+0", "1+0", "LinkBroken"),
+    'kvstore_member_sick{member="n2",cause="starved"}': ("1 0+0", "1+0", "MemberSick"),
     'kvstore_requests_total{level="strong",status="200"}': ("0+1000", "0+1", "RequestsFail"),
     'kvstore_requests_total{level="strong",status="504"}': ("0+1", "0+50", "RequestsFail"),
     'kvstore_requests_total{status="503"}': ("0+0", "0+60", ""),  # responses of /readyz

@@ -1,4 +1,4 @@
-"""A short run of `make bench-cases` on real nodes, to check that the nodes accept every kind of request it sends."""
+"""Short runs of benchmarks on real nodes, to check that the nodes accept every kind of request that they send."""
 
 from __future__ import annotations
 
@@ -33,3 +33,20 @@ def test_each_case_is_measured_and_nothing_fails(tmp_path: Path) -> None:
         assert name in process.stdout
         assert by_side["kvstore"]["per_s"] > 0, name
         assert by_side["kvstore"]["failed"] == 0, name
+
+
+@pytest.mark.cluster
+@pytest.mark.alone
+@pytest.mark.extended
+@pytest.mark.parametrize(
+    ("arguments", "expected"),
+    [("sick hung-disk --seconds 1", "0 of 40"), ("floods puts --times 0.2 --seconds 1", "kept")],
+)
+def test_benchmark_of_lasting_trouble_runs(arguments: str, expected: str) -> None:
+    process = subprocess.run(
+        [sys.executable, "-m", "loadtests", *arguments.split()],
+        cwd=ROOT, env=clean_environment(), capture_output=True, text=True, timeout=150, check=False,
+    )  # fmt: skip
+
+    assert process.returncode == 0, process.stderr
+    assert expected in process.stdout

@@ -631,6 +631,16 @@ def test_keys_are_shown_with_an_offline_token_at_a_site_that_is_cut_off(
 
 
 @pytest.mark.extended
+def test_overview_names_a_sick_member_and_the_cause(browser: Browser, tmp_path: Path) -> None:
+    with ClusterHarness(tmp_path, disk_faults=True) as nodes, browser.new_context() as context:
+        page = context.new_page()
+        page.goto(nodes.url("n1", "/ui"))
+        nodes.disks["n2"].hang()
+        expect(card(page, "n2 is sick")).to_contain_text("n2: hung disk")
+        nodes.disks["n2"].heal()
+
+
+@pytest.mark.extended
 def test_placement_page_follows_a_join_on_a_cluster_without_tokens(browser: Browser, tmp_path: Path) -> None:
     with ClusterHarness(tmp_path, 1, replicas=1) as cluster, browser.new_page() as page:
         joining = cluster.add()

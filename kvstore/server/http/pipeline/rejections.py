@@ -115,7 +115,7 @@ class RejectionSender:
             problem = overloaded(OVERLOADED_DETAIL, float(max(1, math.ceil(rejection.wait_s))))
             response = render_problem(problem, self._view, request.method, request.raw_path, context.request_id)
         delay_s = self._overload.rejection_delay.on_rejection(context.started_s)
-        rejects_again = rejection.limit and partial(self._overload.rejects_again, rejection.limit)
+        rejects_again = None if rejection.limit is None else partial(self._overload.rejects_again, rejection.limit)
         self._send_retry_later(context, response, delay_s, rejects_again)
 
     def _send_retry_later(

@@ -8,6 +8,7 @@ from copy import deepcopy
 import pytest
 
 from kvstore.cluster.membership.health import HealthFlag
+from kvstore.cluster.membership.sickness import HUNG_S
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.requests import ReadOk, WriteOk
 from kvstore.cluster.protocol.messages.repair import Inventory, RaisePromise
@@ -393,9 +394,9 @@ async def test_inventory_waits_for_accepts_that_are_not_yet_committed() -> None:
     node.disk_ready.clear()
     ballot = node.ballots.next_ballot()
     accepting = asyncio.create_task(cluster.send(0, Accept(key, Record(ballot, ballot, False, b"x"), NONE)))
-    await asyncio.sleep(WAIT_S)
+    await asyncio.sleep(HUNG_S / 4)
     listing = asyncio.create_task(cluster.send(0, Inventory(node.trees.partition_of(key), None, 10)))  # type: ignore[arg-type]
-    await asyncio.sleep(WAIT_S)
+    await asyncio.sleep(HUNG_S / 4)
     assert not accepting.done()
     assert not listing.done()
     node.disk_ready.set()

@@ -282,11 +282,11 @@ async def test_each_write_in_an_unanswered_round_is_unknown_at_its_own_deadline(
 async def test_ballot_is_not_sent_before_the_clock_ceiling_is_on_disk() -> None:
     """Otherwise the node could issue the same ballot again after a power failure."""
     cluster, keys = await with_prepared_keys(3)
+    await asyncio.sleep(4)
     cluster.nodes[0].disk_ready.clear()
-    await asyncio.sleep(5)
     recorded = record_requests(cluster)
     writes = [asyncio.create_task(cluster.put(0, key, b"after")) for key in keys]
-    await asyncio.sleep(1)
+    await asyncio.sleep(0.5)
     assert recorded == []
     cluster.nodes[0].disk_ready.set()
     assert_written(await asyncio.gather(*writes))
@@ -296,11 +296,11 @@ async def test_ballot_is_not_sent_before_the_clock_ceiling_is_on_disk() -> None:
 async def test_round_is_never_sent_after_all_its_deadlines_have_passed() -> None:
     """The deadlines pass while the round waits for the clock ceiling to reach the disk."""
     cluster, keys = await with_prepared_keys(3)
+    await asyncio.sleep(4)
     cluster.nodes[0].disk_ready.clear()
-    await asyncio.sleep(5)
     recorded = record_requests(cluster)
-    outcomes = await put_all(cluster, keys, b"after", timeout_s=1)
-    assert all(isinstance(outcome, Unknown) and outcome.got == 0 for outcome in outcomes)
+    outcomes = await put_all(cluster, keys, b"after", timeout_s=0.3)
+    assert all(isinstance(outcome, ReplicasUnavailable) for outcome in outcomes)
     cluster.nodes[0].disk_ready.set()
     await asyncio.sleep(1)
     assert recorded == []

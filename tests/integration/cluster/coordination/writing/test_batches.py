@@ -376,7 +376,7 @@ async def test_http_batch_continues_while_some_puts_hang() -> None:
     service = SimpleNamespace(
         cluster=operations_of(cluster),
         value_bytes_max=1 << 20,
-        view=SimpleNamespace(node_name="n0", topology=cluster.topology),
+        view=SimpleNamespace(node_name="n0", topology=cluster.topology, describe_unhealthy=lambda: None),
         overload=NO_OVERLOAD,
         access=None,
     )
@@ -395,7 +395,7 @@ async def test_http_batch_applies_the_operations_of_a_key_in_order(seed: int, mo
     service = SimpleNamespace(
         cluster=operations_of(cluster),
         value_bytes_max=1 << 20,
-        view=SimpleNamespace(node_name="n0", topology=cluster.topology),
+        view=SimpleNamespace(node_name="n0", topology=cluster.topology, describe_unhealthy=lambda: None),
         wall_ms=cluster.nodes[0].ballots.now_ms,
         overload=NO_OVERLOAD,
         access=None,

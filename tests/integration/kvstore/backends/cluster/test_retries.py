@@ -360,3 +360,14 @@ async def test_call_above_the_concurrency_limit_waits_and_is_not_sent_after_its_
         with pytest.raises(kvstore.OutcomeUnknown):
             await first
         assert len(node.requests) == 1
+
+
+async def test_waiting_call_is_not_sent_just_before_its_deadline(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each slot would otherwise go to a call that is about to time out, and its outcome would be unknown."""
+    monkeypatch.setattr(nodes, "REQUESTS_MAX", 1)
+    node = ScriptedNode(StaySilent())
+    async with serve_nodes(node) as urls, kvstore.connect(urls) as client:
+        calls = [client.put("k", "v", timeout=timeout_s) for timeout_s in (2.0, *[2.02] * 40)]
+        _, *errors = await asyncio.gather(*calls, return_exceptions=True)
+        assert {type(error) for error in errors} == {kvstore.Overloaded}
+        assert len(node.requests) == 1

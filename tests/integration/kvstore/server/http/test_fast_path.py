@@ -155,7 +155,7 @@ async def test_aiohttp_task_does_not_start_a_second_request_while_the_first_is_i
     ("request_bytes", "status"),
     [
         (LIVEZ, 200),
-        (b"GET /v1/kv?limit=1" + VERSION_AND_HOST + b"\r\n", 200),
+        (b"GET /v1/locks" + VERSION_AND_HOST + b"\r\n", 200),
         (b"POST /v1/kv/k" + VERSION_AND_HOST + b"\r\n", 405),
         (b"GET /v1/kv/k" + VERSION_AND_HOST + b'KV-Fence: "l"; 1\r\n\r\n', 400),
         (put(b"k", b"v", b'KV-Fence: "l"; 1\r\n'), 400),

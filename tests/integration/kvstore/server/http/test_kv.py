@@ -205,6 +205,7 @@ async def test_strong_request_fails_without_a_quorum(node_without_quorum: HttpNo
 
 
 async def test_write_whose_commit_outlasts_the_timeout_has_an_unknown_outcome(node: HttpNode) -> None:
+    await node.request("PUT", "/v1/kv/other", data=b"v")  # The first write also reserves ballots on disk.
     node.pause_commits()
     response = await node.request("PUT", "/v1/kv/k?consistency=weak&timeout=50ms", data=b"v")
     assert (response.status, response.json["code"], response.json["outcome"]) == (504, "outcome-unknown", "unknown")

@@ -115,11 +115,11 @@ def test_immediate_retries_are_delayed_until_rejections_no_longer_dominate(clien
 
 def test_delay_ends_when_the_retries_stop() -> None:
     node = SimulatedNode()
-    node.retrying_clients(300, 10, busy_s=0.000_1, responses_per_s=2_000)
+    node.retrying_clients(300, 10, busy_s=0.000_1, responses_per_s=1_500)
     assert node.rejection_delay.delay_s
     node.steady_load(20, rejections_per_s=100, responses_per_s=3_000)
     assert not node.rejection_delay.delay_s
-    node.retrying_clients(300, 10, busy_s=0.000_1, responses_per_s=2_000)
+    node.retrying_clients(300, 10, busy_s=0.000_1, responses_per_s=1_500)
     assert node.rejection_delay.delay_s
     node.now_s += 2 * STALE_S
     assert node.rejection_delay.on_rejection(node.now_s) == 0.0
@@ -139,7 +139,7 @@ def test_delay_is_suspended_if_it_does_not_reduce_the_rejection_rate() -> None:
 
 def test_delay_ends_at_once_if_clients_open_more_connections() -> None:
     node = SimulatedNode()
-    node.retrying_clients(300, 5, busy_s=0.000_1, responses_per_s=2_000)
+    node.retrying_clients(300, 5, busy_s=0.000_1, responses_per_s=1_500)
     assert node.rejection_delay.delay_s
     node.steady_load(1, rejections_per_s=2_000, responses_per_s=2_000, opened_per_s=OPENED_PER_S_MAX / 2)
     assert node.rejection_delay.delay_s
@@ -183,7 +183,7 @@ def test_pause_grows_after_each_failed_trial_and_resets_after_the_overload() -> 
 
 def test_delay_ends_if_even_the_maximum_does_not_help() -> None:
     node = SimulatedNode()
-    node.retrying_clients(300, 10, busy_s=0.000_1, responses_per_s=2_000)
+    node.retrying_clients(300, 10, busy_s=0.000_1, responses_per_s=1_500)
     assert node.rejection_delay.delay_s
     began_s = node.now_s
     node.steady_load(4.5, rejections_per_s=8_000, responses_per_s=1_000)

@@ -1,0 +1,71 @@
+"""Tests of the order in which a flooded node starts requests, and of what still gets through."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from contextlib import ExitStack
+
+import pytest
+
+from kvstore.server.http import server
+from kvstore.server.http.admission import intake
+from tests.integration.kvstore.server.http.in_process_node import HttpNode
+from tests.integration.kvstore.server.http.probes import connections, metric, wait_until
+from tests.integration.kvstore.server.http.raw_http import LIVEZ, VERSION_AND_HOST, connect, put, read_response
+
+FLOOD = 300
+RENEWAL = b"KV-Renewal: true\r\n"
+
+
+async def flood_before(node: HttpNode, request: bytes) -> tuple[int, list[int]]:
+    """Send FLOOD puts and then the request, all before the node runs. Return its status and those of the puts."""
+    await connect(node)
+    streams = [await asyncio.open_connection("127.0.0.1", node.port) for _ in range(FLOOD + 1)]
+    await wait_until(lambda: connections(node) > FLOOD)
+    for number, (_, writer) in enumerate(streams):
+        writer.write(put(b"flood%d" % number, b"v") if number < FLOOD else request)
+    *statuses, last = [(await read_response(stream)).status for stream in streams]
+    for _, writer in streams:
+        writer.close()
+    return last, statuses
+
+
+async def test_burst_is_served_and_a_renewal_overtakes_it(node, monkeypatch):
+    monkeypatch.setattr(intake, "OVERDUE_S", 3600.0)
+    status, statuses = await flood_before(node, put(b"renewed", b"v", RENEWAL))
+    assert {status, *statuses} == {200}
+    assert [request.key for request in node.operations.requests].index(b"renewed") < FLOOD / 2
+
+
+@pytest.mark.parametrize("vital", [LIVEZ, put(b"renewed", b"v", RENEWAL)], ids=["health check", "renewal"])
+async def test_overdue_requests_are_rejected_unless_they_are_vital(node, monkeypatch, vital):
+    monkeypatch.setattr(intake, "BURST", 0)
+    monkeypatch.setattr(intake, "OVERDUE_S", -1.0)
+    status, statuses = await flood_before(node, vital)
+    assert status == 200
+    assert set(statuses) == {200, 503}
+    assert metric(node, 'kvstore_requests_refused_total{reason="queue"}') == statuses.count(503)
+    assert [b"flood%d" % number in node.records for number in range(FLOOD)] == [code == 200 for code in statuses]
+    assert metric(node, "kvstore_requests_waiting") == 0
+
+
+async def test_watches_and_lock_waiters_leave_sockets_for_a_release(start_node, monkeypatch):
+    monkeypatch.setattr(server, "sockets_max", lambda: 40)
+    node = await start_node()
+    lock = (await node.request("POST", "/v1/locks/l", json={"owner": "a", "ttl": "60s"})).json
+    wait = {"owner": "b", "ttl": "1s", "wait": "60s"}
+    waiters = [asyncio.create_task(node.request("POST", "/v1/locks/l", json=wait)) for _ in range(8)]
+    await wait_until(lambda: metric(node, "kvstore_lock_waiters") == 8)
+    with ExitStack() as watches:
+        statuses = []
+        for _ in range(31):
+            client = watches.enter_context(socket.create_connection(("127.0.0.1", node.port)))
+            client.setblocking(False)
+            client.send(b"GET /v1/watch?prefix=a" + VERSION_AND_HOST + b"\r\n")
+            statuses.append((await asyncio.get_running_loop().sock_recv(client, 1000))[9:12])
+        assert statuses == [b"200"] * 30 + [b"503"]
+        assert "watches and lock waiters" in (await node.request("POST", "/v1/locks/l", json=wait)).json["detail"]
+        assert (await node.request("DELETE", "/v1/locks/l", headers={"KV-Lock-Token": lock["token"]})).status == 200
+    for waiter in waiters:
+        waiter.cancel()
