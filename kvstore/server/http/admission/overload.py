@@ -28,6 +28,8 @@ from collections.abc import Callable, Iterator, Mapping, Sized
 from contextlib import contextmanager
 from functools import partial
 
+from kvstore.api.paths import REGISTRATION
+from kvstore.api.rate_limits import RENEWAL
 from kvstore.cluster.admission.controller import AdmissionController
 from kvstore.cluster.model.consistency import Level
 from kvstore.server.http.admission import bulk_pacing
@@ -36,6 +38,7 @@ from kvstore.server.http.admission.loop_lag import LoopLagMonitor
 from kvstore.server.http.admission.rejection_delay import RejectionDelay
 from kvstore.server.http.parsing.bodies import BodyReader
 from kvstore.server.http.parsing.parameters import QueryParams
+from kvstore.server.http.request_types import Headers
 from kvstore.server.http.responses.problems import Problem, overloaded
 
 VITAL = "vital"
@@ -74,6 +77,10 @@ OVERLOADED_DETAIL = (
     "Retry-After, with a longer pause after each rejection, or try another node."
 )
 _SINGLE_KINDS = frozenset({"read", "write", "lock"})
+
+
+def renews_key(headers: Headers) -> bool:
+    return RENEWAL in headers or REGISTRATION in headers
 
 
 class OverloadRejection(Exception):
@@ -140,7 +147,9 @@ class OverloadController:
         """
         return in_flight - self.waiters.count - self.rejection_delay.delayed_count - self.starting_watches
 
-    def admit(self, kind: str, in_flight: int, now_s: float, is_overdue: bool) -> AdmissionController | None:
+    def admit(
+        self, kind: str, headers: Headers, in_flight: int, now_s: float, is_overdue: bool
+    ) -> AdmissionController | None:
         """Admit a request, or raise OverloadRejection. `in_flight` includes the new request.
 
         Return the admission controller for this kind of request, or None if the kind has no concurrency limit of its
@@ -150,14 +159,14 @@ class OverloadController:
         if kind == VITAL:
             return None
         admission = self.kinds.get(kind)
-        if (is_overdue or self.active_requests(in_flight) > self._requests_max) and kind != KEY_RENEWAL:
-            self.rejected["queue" if is_overdue else "full"] += 1
-            raise OverloadRejection(limit=admission)
+        if is_overdue or self.active_requests(in_flight) > self._requests_max:
+            reason = "queue" if is_overdue else "full"
+            return self._reject_unless_renewal(kind, headers, now_s, reason, OverloadRejection(limit=admission))
         if admission is None:
             return None
         if admission.is_full(now_s):
-            self.rejected["slow"] += 1
-            raise OverloadRejection(admission.expected_s(), admission)
+            rejection = OverloadRejection(admission.expected_s(), admission)
+            return self._reject_unless_renewal(kind, headers, now_s, "slow", rejection)
         if kind in _SINGLE_KINDS:
             self.bulk.single_requests += 1
             if now_s - self.bulk.window_start_s >= bulk_pacing.WINDOW_S:
@@ -165,6 +174,15 @@ class OverloadController:
         elif kind == "page":
             self.intake.credit -= PAGE_COST
         return admission
+
+    def _reject_unless_renewal(
+        self, kind: str, headers: Headers, now_s: float, reason: str, rejection: OverloadRejection
+    ) -> AdmissionController:
+        renewals = self.kinds[KEY_RENEWAL]
+        if kind in ("read", "write") and renews_key(headers) and not renewals.is_full(now_s):
+            return renewals
+        self.rejected[reason] += 1
+        raise rejection
 
     def rejects_again(self, admission: AdmissionController, now_s: float, is_overdue: bool) -> bool:
         """Return whether another request of this kind can be rejected at once, and count the rejection if so."""

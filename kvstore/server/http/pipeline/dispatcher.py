@@ -19,7 +19,6 @@ import structlog
 from aiohttp import web
 
 from kvstore.api import request_ids, sessions
-from kvstore.api.paths import REGISTRATION
 from kvstore.api.rate_limits import RENEWAL
 from kvstore.api.sickness import SICK
 from kvstore.cluster.admission.controller import SHORT_QUEUE
@@ -28,7 +27,7 @@ from kvstore.cluster.snapshots.restore_status import UNFINISHED
 from kvstore.server.auth.keyring import AUTH_DISABLED, UNAUTHENTICATED
 from kvstore.server.http.access.authorization import TokenRefreshNeeded
 from kvstore.server.http.access.guard import RequestGuard, to_origin_form
-from kvstore.server.http.admission.overload import KEY_RENEWAL, NODE, VITAL, OverloadRejection
+from kvstore.server.http.admission.overload import NODE, VITAL, renews_key
 from kvstore.server.http.admission.rate_limits import RateLimiter
 from kvstore.server.http.parsing.malformed import parse_error_problem, recover_request_line
 from kvstore.server.http.pipeline import event_source
@@ -146,12 +145,8 @@ class Dispatcher:
                 route = _limit_rate(self._rates, context, route)
         if self._view.restore_status.is_unfinished and route.kind not in (NODE, VITAL):
             raise Problem("restore-unfinished", f"Restore unfinished: {UNFINISHED}. Nothing was done.")
-        try:
-            admission = self._overload.admit(route.kind, self.in_flight, context.started_s, context.client.is_overdue)
-        except OverloadRejection:
-            if route.kind not in ("read", "write") or not _renews_key(request):
-                raise
-            admission = self._overload.admit(KEY_RENEWAL, self.in_flight, context.started_s, False)
+        is_overdue = context.client.is_overdue
+        admission = self._overload.admit(route.kind, request.headers, self.in_flight, context.started_s, is_overdue)
         context.admission = admission
         context.route = route
         if route.check_headers is not None:
@@ -160,7 +155,7 @@ class Dispatcher:
             context.name = route.parse_name(name)
         params = route.query_parser.parse(query, self._view.topology.n)
         context.params = params
-        if admission is not None and admission.in_flight >= SHORT_QUEUE and not _renews_key(request):
+        if admission is not None and admission.in_flight >= SHORT_QUEUE and not renews_key(request.headers):
             self._overload.check_deadline(admission, params)
         if route.query_parser.has_level:
             context.level = params.level
@@ -324,10 +319,6 @@ class Dispatcher:
         while self.in_flight:
             self._idle.clear()
             await self._idle.wait()
-
-
-def _renews_key(request: AnyRequest) -> bool:
-    return RENEWAL in request.headers or REGISTRATION in request.headers
 
 
 def _limit_rate(rates: RateLimiter, context: RequestContext, route: Route) -> Route:

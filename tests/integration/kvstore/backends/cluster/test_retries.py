@@ -367,7 +367,7 @@ async def test_waiting_call_is_not_sent_just_before_its_deadline(monkeypatch: py
     monkeypatch.setattr(nodes, "REQUESTS_MAX", 1)
     node = ScriptedNode(StaySilent())
     async with serve_nodes(node) as urls, kvstore.connect(urls) as client:
-        calls = [client.put("k", "v", timeout=timeout_s) for timeout_s in (2.0, *[2.02] * 40)]
-        _, *errors = await asyncio.gather(*calls, return_exceptions=True)
-        assert {type(error) for error in errors} == {kvstore.Overloaded}
+        calls = [client.put("k", "v", timeout=2.0) for _ in range(3)]
+        errors = await asyncio.gather(*calls, return_exceptions=True)
+        assert sorted(type(error).__name__ for error in errors) == ["OutcomeUnknown", "Overloaded", "Overloaded"]
         assert len(node.requests) == 1

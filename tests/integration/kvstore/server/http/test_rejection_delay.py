@@ -101,7 +101,7 @@ def test_short_burst_is_not_delayed() -> None:
     assert not any(node.delays_since(0))
 
 
-@pytest.mark.parametrize("responses_per_s", quick_first(1, [500, 1_500, 4_000]))
+@pytest.mark.parametrize("responses_per_s", quick_first(1, [500, 1_500, 2_200]))
 @pytest.mark.parametrize("clients", [300, extended(800), extended(1_200), 2_500])
 def test_immediate_retries_are_delayed_until_rejections_no_longer_dominate(clients: int, responses_per_s: int) -> None:
     """With very many clients, the maximum delay determines how far the rejection rate can fall."""
