@@ -100,6 +100,10 @@ class Request(Struct, frozen=True):
         return self.is_lease_update and self.method != "DELETE"
 
     @property
+    def renews_lock(self) -> bool:
+        return self.method == "PUT" and self.path.startswith((LOCKS, ELECTIONS))
+
+    @property
     def is_weak(self) -> bool:
         """Return True if the request's consistency level is weak or eventual, so that it needs no quorum by default."""
         return self.query.get("consistency", "strong") != "strong"

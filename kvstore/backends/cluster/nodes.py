@@ -43,7 +43,7 @@ class Nodes(NodePool):
     def open(self) -> None:
         """Prepare for requests on the running event loop. `async with` calls this method."""
         super().open()
-        self._slots = LoopSlots(self._requests_max)
+        self._slots = LoopSlots(self._requests_max, self.now_s)
 
     def _requests_max(self) -> int:
         return REQUESTS_MAX * (len(self.node_endpoints) // 3 or 1)

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections import OrderedDict, deque
 from collections.abc import Callable
-from functools import partial
+from math import inf
 
 from kvstore.backends.cluster.retries.retry_policy import KEYED_ATTEMPT_S_MIN, RetryPolicy
 from kvstore.backends.scheduling import timers, waits
@@ -19,6 +19,8 @@ RESERVED_SHARE = 0.2
 """A call keeps this fraction of its timeout for its request, but no more than KEYED_ATTEMPT_S_MIN."""
 FAILURES_PER_TICK = 16
 """How many waiting calls fail in one event loop iteration. Thousands at once would hold up the requests in progress."""
+SLACK_S_PER_CALL = 0.000_005
+"""For each waiting call, the end of a wait may be off by this much. That is 25 times what checking the call costs."""
 POLL_S = 0.002
 """The shortest pause after which a blocking call that waits for a free slot looks again."""
 POLL_S_PER_REQUEST = 0.0001
@@ -26,12 +28,19 @@ POLL_S_PER_REQUEST = 0.0001
 
 
 class LoopSlots:
-    """The slots of the calls on one event loop. asyncio.Semaphore needs linear time for each waiter that gives up."""
+    """The slots of the calls on one event loop. asyncio.Semaphore needs linear time for each waiter that gives up.
 
-    def __init__(self, count: Callable[[], int]) -> None:
+    The waiting calls share one timer, because each object of theirs lengthens the pauses of the garbage collector.
+    """
+
+    def __init__(self, count: Callable[[], int], now_s: Callable[[], float]) -> None:
         self._count = count
+        self._now_s = now_s
         self._used = 0
-        self._waiting: OrderedDict[asyncio.Future[bool], None] = OrderedDict()
+        self._waiting: OrderedDict[asyncio.Future[bool], float] = OrderedDict()
+        """The time at which each call stops waiting."""
+        self._timer: timers.Timer | None = None
+        self._timer_due_s = inf
         self._failing: deque[asyncio.Future[bool]] = deque()
 
     def try_acquire(self) -> bool:
@@ -44,8 +53,9 @@ class LoopSlots:
     async def wait(self, policy: RetryPolicy) -> None:
         """Take a slot after the calls that already wait. Raise KvstoreError if none becomes free in time."""
         granted: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
-        self._waiting[granted] = None
-        timer = timers.call_later(_wait_left_s(policy), partial(self._give_up, granted))
+        self._waiting[granted] = until_s = _wait_until_s(policy)
+        if until_s + self._sweep_slack_s < self._timer_due_s:
+            self._set_timer(until_s)
         self._grant()  # The client may have found more nodes.
         try:
             if await granted:
@@ -55,8 +65,9 @@ class LoopSlots:
                 self.release()
             raise
         finally:
-            timer.cancel()
             self._waiting.pop(granted, None)
+            if not self._waiting:
+                self._set_timer(inf)
         raise _too_many_requests_error(policy, self._count())
 
     def release(self) -> None:
@@ -64,11 +75,26 @@ class LoopSlots:
         if self._waiting:
             self._grant()
 
-    def _give_up(self, granted: asyncio.Future[bool]) -> None:
-        self._waiting.pop(granted, None)
-        self._failing.append(granted)
-        if len(self._failing) == 1:
-            granted.get_loop().call_soon(self._fail_some)
+    @property
+    def _sweep_slack_s(self) -> float:
+        return SLACK_S_PER_CALL * len(self._waiting)
+
+    def _set_timer(self, due_s: float) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        self._timer_due_s = due_s
+        self._timer = None if due_s == inf else timers.call_later(due_s - self._now_s(), self._sweep)
+
+    def _sweep(self) -> None:
+        """End the waits that are over, and those that would be over before another sweep is worth its time."""
+        limit_s = max(self._now_s(), self._timer_due_s) + self._sweep_slack_s
+        was_failing = bool(self._failing)
+        for granted in [granted for granted, until_s in self._waiting.items() if until_s <= limit_s]:
+            del self._waiting[granted]
+            self._failing.append(granted)
+        self._set_timer(min(self._waiting.values(), default=inf))
+        if not was_failing:
+            self._fail_some()
 
     def _fail_some(self) -> None:
         for _ in range(min(len(self._failing), FAILURES_PER_TICK)):
@@ -91,14 +117,14 @@ async def wait_for_blocking_slot(requests: dict[RetryPolicy, None], policy: Retr
     The call polls, because no semaphore works for both threads and greenlets and also survives an interruption.
     """
     while (ahead := list(requests).index(policy) + 1 - count) > 0:
-        if (left_s := _wait_left_s(policy)) <= 0:
+        if (left_s := _wait_until_s(policy) - policy.pool.now_s()) <= 0:
             raise _too_many_requests_error(policy, count)
         pause_s = max(POLL_S, ahead * POLL_S_PER_REQUEST, (policy.pool.now_s() - policy.began_s) / 10)
         await waits.sleep(min(pause_s, left_s))
 
 
-def _wait_left_s(policy: RetryPolicy) -> float:
-    return policy.deadline_s - min(RESERVED_SHARE * policy.timeout_s, KEYED_ATTEMPT_S_MIN) - policy.pool.now_s()
+def _wait_until_s(policy: RetryPolicy) -> float:
+    return policy.deadline_s - min(RESERVED_SHARE * policy.timeout_s, KEYED_ATTEMPT_S_MIN)
 
 
 def _too_many_requests_error(policy: RetryPolicy, limit: int) -> KvstoreError:

@@ -6,6 +6,7 @@ do not respond:
 - A read is also sent to the next node after a short delay (a hedged request), and the first response wins.
 - A wait for a lock is also sent to the next node once its node is suspected to be down. Each attempt has its own lock
   token, and a token whose response was lost is released.
+- The renewal of a lock is hedged too. Ending a slow attempt would lose the lock on a cluster that is only busy.
 - Any other write waits at one node at a time, for as long as delivery.py allows.
 
 If a node cannot accept an idempotency key that the client generated, the write goes to that node without a key.
@@ -59,6 +60,10 @@ PAGE_HEDGE_DELAY_S = 2.0
 
 These requests are expensive, and a shorter delay would make busy nodes repeat each other's work.
 """
+RENEWAL_HEDGE_DELAY_S = 1.0
+"""The delay before a lock's renewal is sent again. Renewals of one lock run in turn, so a shorter one would hurt."""
+RENEWAL_HEDGE_SHARE = 0.25
+"""The fraction of a short timeout that is used instead."""
 FAST_PATH_TIMEOUT_S_MIN = 0.5
 """The shortest timeout for which a request's first attempt may be sent without a timer, to save processor time."""
 CLOCK_PROBE_SHARE = 0.125
@@ -203,6 +208,8 @@ class RequestAttempts:
                     response = await self._read(choice)
                 elif request.wait_s > 0:
                     response = await self._wait_for_lock(choice)
+                elif request.renews_lock:
+                    response = await self._renew_lock(choice)
                 else:
                     endpoint = self._started_at() or await choice.responsive_endpoint()
                     response = None if endpoint is None else await self._attempt(endpoint)
@@ -246,6 +253,35 @@ class RequestAttempts:
             limit_s = min(self.policy.node_timeout_s_max(), self.policy.remaining_s())
             hedge_delay_s = max(hedge_delay_s, limit_s * OPEN_ENDED_SHARE)
         return await Race(self._attempt, hedge_delay_s, self._pool.note_unavailable).run(delays_s)
+
+    async def _renew_lock(self, choice: NodeChoice) -> NodeResponse | None:
+        """Start another attempt whenever the latest one is slow. A single endpoint, which may be a proxy, gets all."""
+        started = 0
+        busy: list[str] = []
+
+        def candidates() -> dict[str, float]:
+            return choice.delays_s(busy if len(self._pool.node_endpoints) > 1 else ())
+
+        async def attempt(number: int) -> NodeResponse | None:
+            nonlocal started
+            started += 1
+            ready = (endpoint for endpoint, delay_s in candidates().items() if delay_s <= 0)
+            if (endpoint := self._started_at() or next(ready, None)) is None:
+                return None
+            endpoints[number] = endpoint
+            busy.append(endpoint)
+            try:
+                return await self._attempt(endpoint)
+            finally:
+                busy.remove(endpoint)
+
+        def delays_s() -> dict[int, float]:
+            return {started: 0.0 if self._started_at() else min(candidates().values(), default=math.inf)}
+
+        endpoints: dict[int, str] = {}
+        hedge_delay_s = min(RENEWAL_HEDGE_DELAY_S, self.policy.timeout_s * RENEWAL_HEDGE_SHARE)
+        race = Race(attempt, hedge_delay_s, lambda number: self._pool.note_unavailable(endpoints[number]))
+        return await race.run(delays_s)
 
     async def _wait_for_lock(self, choice: NodeChoice) -> NodeResponse | None:
         """Wait at one node, and also at another whenever the latest one fails or seems to be down."""

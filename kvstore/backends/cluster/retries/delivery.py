@@ -49,11 +49,11 @@ class Delivery:
         raise NoNodeReachable("connection timeout")
 
     def _needs_no_probes(self, deadline_s: float) -> bool:
-        """Return True for an attempt of a renewal that leaves time for another.
+        """Return True for an attempt of a renewal that another attempt can overtake or follow.
 
         A probe needs a second connection. A flooded node may be slow to accept that, although it serves the renewal.
         """
-        return self._request.is_renewal and deadline_s < self._policy.deadline_s
+        return self._request.renews_lock or (self._request.is_renewal and deadline_s < self._policy.deadline_s)
 
     def _must_wait(self) -> bool:
         """Return True if only this node can report the write's outcome, and it may be stopping or the only node."""

@@ -140,7 +140,7 @@ class RetryPolicy:
         retry.
         """
         half_s = (self.deadline_s - self._now_s()) / 2
-        is_split = self.request.may_repeat and not self.request.wait_s
+        is_split = self.request.may_repeat and not (self.request.wait_s or self.request.renews_lock)
         if self.key or self.request.change_id:
             is_split = half_s >= KEYED_ATTEMPT_S_MIN
         if is_split and self.request.is_open_ended:

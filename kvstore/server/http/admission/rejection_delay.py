@@ -65,7 +65,8 @@ OPENED_PER_S_MAX = 500.0
 is normal turnover of clients.
 """
 SETTLED_OPENED_PER_S = 100.0
-"""The node tries no delay while clients open more connections than this, because they are short of connections already.
+"""After clients have opened more connections than this, the node tries no delay for BACKOFF_S. They are short of
+connections already.
 """
 BACKOFF_S = 5.0
 """If delaying 503 responses did not help, the node waits this long before it tries again. The wait doubles with each
@@ -194,8 +195,9 @@ class RejectionDelay:
         self._stage_counts.add(counts)
         if self._stage_counts.seconds < self._observe_s:
             return
-        is_settled = self._stage_counts.opened <= SETTLED_OPENED_PER_S * self._stage_counts.seconds
-        if self._stage_counts.exceeds(TRIAL_RATIO) and is_settled and now_s >= self._next_trial_s:
+        if self._stage_counts.opened > SETTLED_OPENED_PER_S * self._stage_counts.seconds:
+            self._next_trial_s = max(self._next_trial_s, now_s + BACKOFF_S)
+        if self._stage_counts.exceeds(TRIAL_RATIO) and now_s >= self._next_trial_s:
             self._rate_before_trial = self._stage_counts.rejections_per_s
             self._begin_trial(TRIAL_DELAY_S)
         else:
