@@ -34,7 +34,8 @@ PARSER_COST = 32
 """The further cost of a request that aiohttp parses."""
 PAGE_COST = 112
 """The further cost of a listing that is admitted."""
-CONNECTION_COST = 16
+CONNECTION_COST = 3
+"""This is below its true share too. Clients whose connections start late open more, until a flood feeds itself."""
 HANDSHAKE_COST = 256
 """A TLS handshake takes between one and five milliseconds, depending on the machine and on OpenSSL."""
 OVERDUE_S = 0.1

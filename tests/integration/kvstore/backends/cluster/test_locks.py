@@ -219,3 +219,23 @@ async def test_lock_waiters_do_not_count_towards_the_concurrency_limit(monkeypat
             for task in waiting:
                 task.cancel()
             await asyncio.gather(*waiting, return_exceptions=True)
+
+
+class BusyNode(ScriptedNode):
+    """Responds to its first request only when a second one has arrived, and never responds to that."""
+
+    def __init__(self) -> None:
+        super().__init__(Respond(200, {"fence": 7}), StaySilent())
+
+    async def handle(self, request):
+        response = await super().handle(request)
+        await wait_for_requests(self, 2)
+        return response
+
+
+async def test_slow_renewal_goes_on_while_it_is_sent_again() -> None:
+    node = BusyNode()
+    async with serve_nodes(node) as urls, kvstore.connect(urls) as client:
+        store = await client._open_store()
+        await store.renew("l", "secret", timeout_s=30)
+    assert [request.method for request in node.requests[:2]] == ["PUT", "PUT"]

@@ -9,7 +9,7 @@ import socket
 
 import pytest
 
-from kvstore.server.http.admission.intake import Intake
+from kvstore.server.http.admission.intake import CREDIT, Intake
 from kvstore.server.http.connections import listening_sockets
 from kvstore.server.http.connections.listening_sockets import ListeningSockets
 from tests.integration.kvstore.server.http.probes import wait_until
@@ -55,7 +55,8 @@ async def test_burst_of_connections_is_accepted_within_a_few_loop_iterations() -
     assert len({iteration for iteration, _ in arrived}) <= 10
 
 
-async def test_health_check_overtakes_the_connections_of_a_flood() -> None:
+async def test_health_check_overtakes_the_connections_of_a_flood(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(listening_sockets, "CONNECTION_COST", CREDIT // 16)  # A real flood needs too many sockets.
     arrived = await arrivals([b"GET /v1/kv/a"] * CLIENTS + [b"GET /readyz"])
     [position] = [position for position, (_, data) in enumerate(arrived) if data == b"GET /readyz"]
     assert position < 0.75 * CLIENTS
