@@ -296,7 +296,7 @@ class OpenLoopLoad:
         total = int(self._rate * self.stats.seconds)
         while sent < total or self._waiting:
             now_s = time.perf_counter()
-            due = min(int((now_s - began_s) * self._rate), total)
+            due = min(int((now_s - began_s) * self._rate) + 1, total)
             for number in range(sent, due):
                 self._send(number, began_s + number / self._rate)
             if sent < due:

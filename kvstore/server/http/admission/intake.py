@@ -26,6 +26,11 @@ from kvstore.cluster.runtime.tasks import call_safely
 
 CREDIT = 512
 """The credit of one iteration. It is enough for 32 requests, which are a few milliseconds of work."""
+ITERATION_S = 0.075
+"""If iterations take longer than this, as on a slow or shared CPU, the credit shrinks. A renewal needs about twenty."""
+CREDIT_MIN = 48
+CREDIT_STEP_MAX = 1.25
+"""The largest factor by which the credit changes in one iteration, so that a single pause has little effect."""
 ARRIVAL_COST = 1
 """The cost of a cached rejection. It is below its true share, because a client that gets no response connects again."""
 REQUEST_COST = 15
@@ -70,6 +75,8 @@ class Intake:
     def __init__(self, is_overloaded: Callable[[], bool] = lambda: False) -> None:
         """While `is_overloaded` returns True, nothing counts as a burst."""
         self._is_overloaded = is_overloaded
+        self.full_credit = CREDIT
+        self._served_s = 0.0
         self.credit = CREDIT
         """New work may start while this is positive, and subtracts its cost. Otherwise it must call wait()."""
         self.waiting = 0
@@ -86,12 +93,13 @@ class Intake:
         queue.append((self._loop.time(), arrival))
         self.waiting += 1
         if self._waiting_since_s is None:
-            self._waiting_since_s = self._loop.time()
+            self._waiting_since_s = self._served_s = self._loop.time()
             self._loop.call_soon(self._serve)
 
     def _serve(self) -> None:
-        self.credit = CREDIT
         now_s = self._loop.time()
+        self._refill(now_s - self._served_s)
+        self._served_s = now_s
         assert self._waiting_since_s is not None
         is_burst = self.waiting <= BURST and now_s - self._waiting_since_s < BURST_S
         overdue_s = -math.inf if is_burst and not self._is_overloaded() else now_s - OVERDUE_S
@@ -107,6 +115,10 @@ class Intake:
             self._loop.call_soon(self._serve)
         else:
             self._waiting_since_s = None
+
+    def _refill(self, iteration_s: float) -> None:
+        factor = ITERATION_S / min(max(iteration_s, ITERATION_S / CREDIT_STEP_MAX), ITERATION_S * CREDIT_STEP_MAX)
+        self.credit = self.full_credit = min(max(round(self.full_credit * factor), CREDIT_MIN), CREDIT)
 
     def _serve_one(self, queue: deque[tuple[float, Arrival]], overdue_s: float) -> None:
         """Start one request of a queue. First spend as much credit on rejecting those from before `overdue_s`."""

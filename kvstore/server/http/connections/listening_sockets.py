@@ -107,7 +107,8 @@ class ListeningSockets:
             self._loop.add_reader(listening.fileno(), self._on_readable, listening)
 
     def _on_readable(self, listening: socket.socket) -> None:
-        self._accept(listening, min(BACKLOG, max(self._room(), 0) + SPARE_SOCKETS) - self._unstarted)
+        room = min(BACKLOG, max(self._room(), 0) + SPARE_SOCKETS) - self._unstarted
+        self._accept(listening, min(room, self._intake.full_credit))
 
     def _accept(self, listening: socket.socket, count_max: int) -> None:
         for _ in range(count_max):
