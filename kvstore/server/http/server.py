@@ -18,7 +18,6 @@ from kvstore.server.config.node_config import HostPort, NodeConfig
 from kvstore.server.http import server_metrics
 from kvstore.server.http.access.authorization import AccessControl
 from kvstore.server.http.access.guard import RequestGuard
-from kvstore.server.http.admission.intake import Intake
 from kvstore.server.http.admission.loop_lag import LoopLagMonitor
 from kvstore.server.http.admission.overload import OverloadController
 from kvstore.server.http.admission.rate_limits import RateLimiter
@@ -135,9 +134,7 @@ class HttpServer:
         self._listener: HttpListener = HttpListener(
             self._dispatcher, connections, sockets_max(), fast_path=not config.disable_http_fast_path
         )
-        self._connection_intake = Intake()
-        """New connections have a credit of their own, so that they cannot delay the responses that would free old ones.
-        """
+        self._connection_intake = overload.connection_intake
         self._sockets: ListeningSockets | None = None
         self._tls: PortTls | None = None
 

@@ -14,7 +14,7 @@ only if there are too many such renewals, because any client can mark a request 
    work of all its replicas, and leaves the client with an unknown outcome.
 4. It writes a key whose primary has just reported that too many writes are queued.
 5. Its body does not fit within the limit on request bodies (parsing/bodies.py).
-6. It has waited for too long before the node could even start it (intake.py).
+6. It has waited for too long before the node could even start it (intake.py), or many new connections wait.
 
 A rejected request gets 503 `overloaded` before any work is done, and Retry-After gives the current latency for its
 kind of request. The response is normally sent at once; rejection_delay.py describes the exception.
@@ -62,6 +62,10 @@ still connect to release their locks.
 """
 PARKED_SHARE = 0.95
 """The fraction of the client sockets that watches and lock waiters may use together. Neither ends by itself soon."""
+WAITING_CONNECTIONS_MAX = 200
+"""While more new connections than this wait for their turn, the node admits only YIELDING_COUNT requests of a kind.
+"""
+YIELDING_COUNT = 24
 HOT_S = 0.05
 """After a key's primary has rejected a write as overloaded, this node rejects writes to that key itself for at most
 this long.
@@ -110,6 +114,9 @@ class OverloadController:
         self._requests_max = requests_max
         self.lag = lag
         self.intake = Intake(lambda: self.reads.is_overloaded or self.writes.is_overloaded)
+        self.connection_intake = Intake()
+        """New connections have a credit of their own, so that they cannot delay the responses that would free old ones.
+        """
         controller = partial(AdmissionController, lag_s=lambda: lag.lag_s)
         self.reads = controller()
         self.writes = controller(bytes_in_flight=lambda: bodies.bytes_in_flight + bodies.bytes_expected)
@@ -159,6 +166,7 @@ class OverloadController:
         if kind == VITAL:
             return None
         admission = self.kinds.get(kind)
+        is_overdue = is_overdue or (admission is not None and self._must_yield_to_connections(admission))
         if is_overdue or self.active_requests(in_flight) > self._requests_max:
             reason = "queue" if is_overdue else "full"
             return self._reject_unless_renewal(kind, headers, now_s, reason, OverloadRejection(limit=admission))
@@ -175,6 +183,12 @@ class OverloadController:
             self.intake.credit -= PAGE_COST
         return admission
 
+    def _must_yield_to_connections(self, admission: AdmissionController) -> bool:
+        """Return True while clients are short of connections. A rejection frees one at once, and leaves time to start
+        others. A client that waits too long for its response would open yet another.
+        """
+        return self.connection_intake.waiting > WAITING_CONNECTIONS_MAX and admission.in_flight >= YIELDING_COUNT
+
     def _reject_unless_renewal(
         self, kind: str, headers: Headers, now_s: float, reason: str, rejection: OverloadRejection
     ) -> AdmissionController:
@@ -186,6 +200,7 @@ class OverloadController:
 
     def rejects_again(self, admission: AdmissionController, now_s: float, is_overdue: bool) -> bool:
         """Return whether another request of this kind can be rejected at once, and count the rejection if so."""
+        is_overdue = is_overdue or self._must_yield_to_connections(admission)
         if self.rejection_delay.delay_s or not (is_overdue or admission.is_full(now_s)):
             return False
         self.rejected["queue" if is_overdue else "slow"] += 1

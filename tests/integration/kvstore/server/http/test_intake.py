@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import socket
+import time
 from contextlib import ExitStack
 
 import pytest
 
 from kvstore.server.http import server
-from kvstore.server.http.admission import intake
+from kvstore.server.http.admission import intake, overload
 from tests.integration.kvstore.server.http.in_process_node import HttpNode
 from tests.integration.kvstore.server.http.probes import connections, metric, wait_until
 from tests.integration.kvstore.server.http.raw_http import LIVEZ, VERSION_AND_HOST, connect, put, read_response
@@ -69,3 +70,32 @@ async def test_watches_and_lock_waiters_leave_sockets_for_a_release(start_node, 
         assert (await node.request("DELETE", "/v1/locks/l", headers={"KV-Lock-Token": lock["token"]})).status == 200
     for waiter in waiters:
         waiter.cancel()
+
+
+async def test_requests_yield_while_many_new_connections_wait(node, monkeypatch):
+    monkeypatch.setattr(overload, "WAITING_CONNECTIONS_MAX", -1)
+    node.operations.hold_outcomes()
+    admitted = [asyncio.create_task(node.request("GET", "/v1/kv/k")) for _ in range(overload.YIELDING_COUNT)]
+    await node.operations.wait_for_calls(len(admitted))
+    assert (await node.request("GET", "/v1/kv/k")).status == 503
+    assert (await node.request("GET", "/readyz")).status == 200
+    node.resume()
+    assert {response.status for response in await asyncio.gather(*admitted)} == {404}
+
+
+async def test_credit_shrinks_while_iterations_are_slow(monkeypatch):
+    monkeypatch.setattr(intake, "ITERATION_S", 1e-6)
+    queue = intake.Intake()
+    credits = []
+
+    class Request:
+        def take_turn(self, is_overdue):
+            credits.append(queue.credit)
+            queue.credit = 0
+            time.sleep(0.002)
+
+    for _ in range(30):
+        queue.wait("client", Request())
+    await wait_until(lambda: not queue.waiting)
+    assert credits[0] > intake.CREDIT / 2
+    assert credits[-1] == intake.CREDIT_MIN
