@@ -26,7 +26,7 @@ from kvstore.cluster.runtime.tasks import call_safely
 
 CREDIT = 512
 """The credit of one iteration. It is enough for 32 requests, which are a few milliseconds of work."""
-ITERATION_S = 0.075
+ITERATION_S = 0.055
 """If iterations take longer than this, as on a slow or shared CPU, the credit shrinks. A renewal needs about twenty."""
 CREDIT_MIN = 48
 CREDIT_STEP_MAX = 1.25
