@@ -13,6 +13,7 @@ from functools import partial
 from typing import Any
 from urllib.parse import quote, urlencode
 
+from kvstore.cluster.membership.sickness import PROBATION_S_MAX
 from tests.support.cluster_harness import ClusterHarness, wait_until
 
 LEVELS = ("strong", "weak", "eventual")
@@ -185,6 +186,11 @@ def wait_all_alive(clients: Mapping[str, Client]) -> None:
 
 def key_with_primary(client: Client, name: str, prefix: str) -> str:
     """Return a key under the prefix whose primary is the named node."""
+
+    def is_well() -> bool:
+        return not any(member.get("sickness") for member in client.call("GET", "/v1/cluster").json()["members"])
+
+    wait_until(is_well, "the end of a probation, which repeated pauses cause", 2 * PROBATION_S_MAX)
     for number in range(5_000):
         if client.placement(key := f"{prefix}/{number}")["primary"] == name:
             return key

@@ -551,7 +551,8 @@ def test_file_that_another_process_is_still_creating_is_not_rejected(tmp_path: P
     Path(f"{path}-journal").write_bytes(b"being written")
 
     def finish() -> None:
-        path.write_bytes(complete)
+        with path.open("r+b") as file:  # SQLite does not truncate the file first, as write_bytes() would.
+            file.write(complete[:4096])
         Path(f"{path}-journal").write_bytes(bytes(512))
 
     finish_timer = threading.Timer(0.2, finish)
