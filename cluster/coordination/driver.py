@@ -9,7 +9,7 @@ protocol runs, so that no run needs its own timer.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Generator, Iterator
+from collections.abc import Callable, Generator, Iterable, Iterator
 from dataclasses import dataclass, field
 from functools import partial
 from random import Random
@@ -183,6 +183,8 @@ class ProtocolDriver(HasDeadline):
         self._on_end = on_end
         self._on_expire = on_expire
         self._round: _Round | None = None
+        self._were_slow: Iterable[int] = ()
+        """The replicas that an earlier round has given up on. No round lingers for them again."""
         self.on_accepted: Callable[[int], None] | None = None
         """Called with the id of each replica that grants the accept for which the algorithm is waiting."""
         self.on_late_reply: OnReply | None = None
@@ -231,6 +233,7 @@ class ProtocolDriver(HasDeadline):
         enough = round_.quorum.result is VoteResult.ACHIEVED
         if round_.step.hedge or (round_.step.linger and enough) or self._waits_in_vain(round_):
             self._wait_s *= 2
+            self._were_slow = self._missing(round_)
             self.advance(round_.replies)
 
     def _waits_in_vain(self, round_: _Round) -> bool:
@@ -239,8 +242,11 @@ class ProtocolDriver(HasDeadline):
         missing = self._missing(round_).difference(self._context.peer_health.sick)
         return is_refused and all(map(self._context.transport.is_quiet, missing))
 
-    def is_only_penalised_missing(self, round_: _Round) -> bool:
-        return all(map(self._context.peer_health.read_penalty, self._missing(round_)))
+    def are_only_slow_replicas_missing(self, round_: _Round) -> bool:
+        missing = self._missing(round_)
+        if round_.step.linger:
+            missing.difference_update(self._were_slow)
+        return all(map(self._context.peer_health.read_penalty, missing))
 
     def _missing(self, round_: _Round) -> set[int]:
         return set(round_.step.node_ids or self._node_ids).difference(node_id for node_id, _ in round_.replies)
@@ -305,6 +311,6 @@ class _Round:
                 self.driver.slow_after_s = float("-inf")
             return
         waits = self.step.linger if result is VoteResult.ACHIEVED else self.step.wait_for_all
-        if waits and self.quorum.outstanding and not self.driver.is_only_penalised_missing(self):
+        if waits and self.quorum.outstanding and not self.driver.are_only_slow_replicas_missing(self):
             return
         self.driver.advance(self.replies)
