@@ -45,6 +45,11 @@ HANDSHAKE_COST = 256
 """A TLS handshake takes between one and five milliseconds, depending on the machine and on OpenSSL."""
 OVERDUE_S = 0.1
 """A request is overdue once it has waited for this long, unless it is part of a burst."""
+PASSED_OVER_S = 2.0
+"""For this long, newer connections start before an overdue one whose client is still there.
+
+That client is probably about to give up and connect again, so starting the oldest first would keep a flood going.
+"""
 BURST_S = 2.0
 """Up to BURST waiting requests count as a burst, which drains by itself, until requests have waited for this long."""
 
@@ -63,6 +68,9 @@ class Arrival(Protocol):
     def take_turn(self, is_overdue: bool) -> None:
         """Start the work, unless the client has left. An overdue request should be rejected if it may be."""
 
+    def is_cheap_to_reject(self) -> bool:
+        """Return False if an overdue turn would cost as much as any other."""
+
 
 def kind_of(data: bytes) -> str | None:
     """Guess the kind of a request from its first bytes. The guess only chooses a queue, and grants nothing."""
@@ -72,8 +80,14 @@ def kind_of(data: bytes) -> str | None:
 
 
 class Intake:
-    def __init__(self, is_overloaded: Callable[[], bool] = lambda: False) -> None:
-        """While `is_overloaded` returns True, nothing counts as a burst."""
+    def __init__(self, is_overloaded: Callable[[], bool] = lambda: False, feeds: Intake | None = None) -> None:
+        """While `is_overloaded` returns True, nothing counts as a burst.
+
+        `feeds` is the intake in which the started work waits next. While that one is more than an iteration behind,
+        this one gets the least credit. Otherwise a node would start connections faster than it answers them, and their
+        clients would give up and connect again for as long as the flood lasts.
+        """
+        self._feeds = feeds
         self._is_overloaded = is_overloaded
         self.full_credit = CREDIT
         self._served_s = 0.0
@@ -119,11 +133,16 @@ class Intake:
     def _refill(self, iteration_s: float) -> None:
         factor = ITERATION_S / min(max(iteration_s, ITERATION_S / CREDIT_STEP_MAX), ITERATION_S * CREDIT_STEP_MAX)
         self.credit = self.full_credit = min(max(round(self.full_credit * factor), CREDIT_MIN), CREDIT)
+        if self._feeds is not None and self._feeds.waiting > self._feeds.full_credit:
+            self.credit = CREDIT_MIN
 
     def _serve_one(self, queue: deque[tuple[float, Arrival]], overdue_s: float) -> None:
         """Start one request of a queue. First spend as much credit on rejecting those from before `overdue_s`."""
         credit_left = self.credit - ARRIVAL_COST - REQUEST_COST
         while queue and queue[0][0] < overdue_s and self.credit > credit_left:
+            since_s, oldest = queue[0]
+            if since_s > overdue_s - PASSED_OVER_S and not oldest.is_cheap_to_reject():
+                break
             self.waiting -= 1
             call_safely(queue.popleft()[1].take_turn, True)
         if queue:

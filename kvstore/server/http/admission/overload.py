@@ -114,7 +114,7 @@ class OverloadController:
         self._requests_max = requests_max
         self.lag = lag
         self.intake = Intake(lambda: self.reads.is_overloaded or self.writes.is_overloaded)
-        self.connection_intake = Intake()
+        self.connection_intake = Intake(feeds=self.intake)
         """New connections have a credit of their own, so that they cannot delay the responses that would free old ones.
         """
         controller = partial(AdmissionController, lag_s=lambda: lag.lag_s)

@@ -202,6 +202,9 @@ class ServerConnection(web.RequestHandler):
             self.handle_bytes(data)
             self.client_info.is_overdue &= self.aiohttp_busy  # aiohttp admits its request in a later iteration.
 
+    def is_cheap_to_reject(self) -> bool:
+        return True
+
     def handle_bytes(self, data: bytes) -> None:
         """Handle bytes directly if they are one request with cached headers, or else pass them to aiohttp."""
         if data:

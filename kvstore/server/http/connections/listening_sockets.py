@@ -157,6 +157,9 @@ class _WaitingSocket:
     def take_turn(self, is_overdue: bool) -> None:
         self.owner.start(self.client, is_overdue)
 
+    def is_cheap_to_reject(self) -> bool:
+        return _has_client_left(self.client)
+
 
 def _peek(client: socket.socket) -> bytes:
     try:

@@ -39,3 +39,6 @@ class PacedTlsLayer(TlsServerLayer):
         if hello and not self.is_closing():
             self._intake.credit -= HANDSHAKE_COST
             super().data_received(hello)
+
+    def is_cheap_to_reject(self) -> bool:
+        return not self._hello or self.is_closing()

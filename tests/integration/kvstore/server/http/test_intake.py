@@ -19,6 +19,11 @@ FLOOD = 300
 RENEWAL = b"KV-Renewal: true\r\n"
 
 
+class CheapArrival:
+    def is_cheap_to_reject(self):
+        return True
+
+
 async def flood_before(node: HttpNode, request: bytes) -> tuple[int, list[int]]:
     """Send FLOOD puts and then the request, all before the node runs. Return its status and those of the puts."""
     await connect(node)
@@ -88,7 +93,7 @@ async def test_credit_shrinks_while_iterations_are_slow(monkeypatch):
     queue = intake.Intake()
     credits = []
 
-    class Request:
+    class Request(CheapArrival):
         def take_turn(self, is_overdue):
             credits.append(queue.credit)
             queue.credit = 0
@@ -99,3 +104,47 @@ async def test_credit_shrinks_while_iterations_are_slow(monkeypatch):
     await wait_until(lambda: not queue.waiting)
     assert credits[0] > intake.CREDIT / 2
     assert credits[-1] == intake.CREDIT_MIN
+
+
+async def test_new_connections_get_the_least_credit_while_requests_are_behind(monkeypatch):
+    monkeypatch.setattr(intake, "ITERATION_S", 3600.0)
+    requests = intake.Intake()
+    sockets = intake.Intake(feeds=requests)
+    credits = []
+
+    class Request(CheapArrival):
+        def take_turn(self, is_overdue):
+            requests.credit -= intake.ARRIVAL_COST
+
+    class Socket(CheapArrival):
+        def take_turn(self, is_overdue):
+            credits.append(sockets.credit)
+            sockets.credit = 0
+
+    for _ in range(4 * intake.CREDIT):
+        requests.wait("client", Request())
+    for _ in range(10):
+        sockets.wait("client", Socket())
+    await wait_until(lambda: not sockets.waiting)
+    assert credits[0] == intake.CREDIT_MIN
+    assert intake.CREDIT in credits
+
+
+@pytest.mark.parametrize(("passed_over_s", "order"), [(3600.0, [0, 3, 2, 1]), (0.0, [0, 1, 2, 3])])
+async def test_newest_connection_starts_first_until_others_have_waited_long(monkeypatch, passed_over_s, order):
+    monkeypatch.setattr(intake, "OVERDUE_S", -1.0)
+    monkeypatch.setattr(intake, "PASSED_OVER_S", passed_over_s)
+    sockets = intake.Intake(lambda: True)
+    started = []
+
+    class Socket(int):
+        def take_turn(self, is_overdue):
+            started.append(self)
+
+        def is_cheap_to_reject(self):
+            return self == 0  # Its client has left.
+
+    for number in range(4):
+        sockets.wait("client", Socket(number))
+    await wait_until(lambda: not sockets.waiting)
+    assert started == order
