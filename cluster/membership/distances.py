@@ -36,7 +36,7 @@ class Distances:
     def record(self, node_id: int, round_trip_s: float, lag_s: float = 0.0) -> None:
         """Record a round trip. `lag_s` is the sum of the average event loop lags of the two nodes."""
         samples = self._samples[node_id]
-        if samples and LAGS_PER_ROUND_TRIP * lag_s > round_trip_s - min(samples) > 0:
+        if len(samples) >= SAMPLES_MIN and LAGS_PER_ROUND_TRIP * lag_s > round_trip_s - min(samples) > 0:
             return
         samples.append(min(round_trip_s, ROUND_TRIP_S_MAX))
         recent_s = min(islice(reversed(samples), RECENT_SAMPLES))
