@@ -25,6 +25,7 @@ from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.coordination.superseded_writes import SupersededWrites
 from kvstore.cluster.coordination.write_gate import WriteGate
 from kvstore.cluster.coordination.writing.fast_path_rules import FastPathRules
+from kvstore.cluster.coordination.writing.fence_guard import FenceGuard
 from kvstore.cluster.coordination.writing.forwarding import ForwardHandler
 from kvstore.cluster.coordination.writing.primary import Primary
 from kvstore.cluster.coordination.writing.primary_handoff import PrimaryHandoff
@@ -50,6 +51,7 @@ from kvstore.cluster.rebalancing.topology_register import TopologyRegister
 from kvstore.cluster.recovery.state_loss import StateLossDetector
 from kvstore.cluster.repair.anti_entropy.loop import INTERVAL_S, AntiEntropy
 from kvstore.cluster.repair.tombstone_gc.collector import PURGE_AFTER_S, TombstoneCollector
+from kvstore.cluster.repair.tombstone_gc.fences import FenceRetirer
 from kvstore.cluster.repair.tombstone_gc.participant import GcParticipant
 from kvstore.cluster.replica.hash_trees import HashTrees
 from kvstore.cluster.replica.replica import Replica
@@ -189,6 +191,8 @@ class NodeComponents(ABC):
     def _build_coordinator(self) -> None:
         coordinator = Coordinator(self.services, WeakWriter(self.weak_writes), self.primary)
         self.coordinator = coordinator
+        self.fence_guard = FenceGuard(self.services, coordinator.granted_fences, self.primary)
+        self.hooks.guard_fenced = self.fence_guard.submit
         self.write_gate = WriteGate(self.clock, self.hooks, coordinator.running)
         self.context.submit = coordinator.submit_one
         self.primary_handoff = PrimaryHandoff(self.services, self.primary, coordinator.submit)
@@ -248,11 +252,12 @@ class NodeComponents(ABC):
             "a running weak write": self.weak_writes.oldest_version,
             "a running backup": self.preimages.oldest,
         }
-        self.gc_participant = GcParticipant(self.services, oldest_versions)
+        self.gc_participant = GcParticipant(self.services, oldest_versions, self.fence_guard)
         self.anti_entropy = AntiEntropy(
             self.services, self.anti_entropy_interval_s, self.gc_participant.adopt_watermark
         )
-        self.tombstone_gc = TombstoneCollector(self.services, self.anti_entropy.comparer, self.purge_after_s)
+        retirer = FenceRetirer(self.services, self.coordinator.reader, self.locks.registers.of)
+        self.tombstone_gc = TombstoneCollector(self.services, self.anti_entropy.comparer, retirer, self.purge_after_s)
 
     def _build_watches(self) -> None:
         peer_requests = WatchRequester(self.services, self.coordinator.read, self.sizes)

@@ -72,6 +72,7 @@ class ClusterNode(NodeComponents):
         self.tasks.spawn(self.anti_entropy.run(), "run anti-entropy")
         self.tasks.spawn(self.tombstone_gc.run(), "collect tombstones")
         self.tasks.spawn(self.locks.manager.run(), "expire lock leases")
+        self.tasks.spawn(self.locks.sweeper.run(), "sweep the locks")
         self.tasks.spawn(self.heartbeats.run(self._before_heartbeat), "send heartbeats")
         self.tasks.spawn(self.relays.run(), "find routes around broken links")
         self.tasks.spawn(self.rebalancer.run(), "run membership changes")

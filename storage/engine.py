@@ -103,6 +103,16 @@ class RowPage:
     """False if the range has more rows after this page."""
 
 
+class DeadRow(msgspec.Struct, frozen=True, gc=False):
+    """A tombstone or an expired value that has fencing tokens."""
+
+    key: bytes
+    promised: int
+    record: Record
+    """The record without its value. It has an expiry time unless it is a tombstone."""
+    size: int
+
+
 @dataclass(frozen=True, slots=True)
 class HintPage:
     """One page of stored hints (writes kept for unreachable replicas), by hint number and in order of arrival."""
@@ -371,10 +381,29 @@ class StorageEngine(Protocol):
         """Return the keys that garbage collection may purge, up to `limit` for each range [start, end) of key hashes.
 
         These are tombstones, values that expired before `expired_before_ms`, and rows with only a promise. Neither
-        their ballot nor their promise exceeds `ballot_max`. Keys with fencing tokens are excluded, because the tokens
-        must outlive the key. A row whose header is corrupt is excluded too.
+        their ballot nor their promise exceeds `ballot_max`. Keys with fencing tokens are left to `dead_fenced`. A row
+        whose header is corrupt is excluded too.
 
         The result maps each key to the ballot of its record, or to NONE if it has no record. It is not sorted.
+        """
+
+    async def expired(self, hashes: tuple[int, int], since_ms: int, before_ms: int, limit: int) -> dict[bytes, int]:
+        """Return the sizes of up to `limit` expired values without fencing tokens in a range of key hashes.
+
+        A value is listed if the later of its expiry time and its ballot's time is in [since_ms, before_ms). Checksums
+        are not verified, so the result says only which keys are worth reading. Raises StorageError.
+        """
+
+    async def count_fenced(self, hashes: tuple[int, int]) -> int:
+        """Estimate how many rows `dead_fenced` examines: those with fencing tokens, and with a TTL or no value."""
+
+    async def dead_fenced(
+        self, hashes: tuple[int, int], version_max: int, expired_before_ms: int, limit: int
+    ) -> list[DeadRow]:
+        """Return the first `limit` dead rows with fencing tokens in a range of key hashes, in the order of the hashes.
+
+        These are tombstones with a version up to `version_max`, and values that expired before `expired_before_ms`.
+        Rows with a corrupt header are left out, and recent writes may be. Raises StorageError.
         """
 
     async def hints(self, after: int, limit: int, value_bytes_max: int) -> HintPage:

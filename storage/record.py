@@ -63,7 +63,7 @@ class Record(msgspec.Struct, frozen=True, array_like=True, gc=False):
     fences: dict[str, NonNegativeInt64] | None = None
     """The highest fencing token that this key has seen for each lock name, or None if it has seen none.
 
-    The tokens belong to the key and not to one write: they only increase, and they remain after the key is deleted.
+    The tokens belong to the key and not to one write: they only increase, and outlast a delete by a day or more.
     """
     lineage: Lineage | None = None
     """The versions of the writes from which an atomic operation computed this value, or None for a plain overwrite."""

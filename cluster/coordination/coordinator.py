@@ -73,7 +73,7 @@ class Coordinator:
         self.running: set[RunningWrites] = set()
         self.reader = KeyReader(services, self.deferred)
         self.read = self.reader.read
-        self._granted_fences = GrantedFences(self.read, lambda: services.topology().majority)
+        self.granted_fences = GrantedFences(services, self.read)
         self.forwarded = 0
         """The number of writes that this node has forwarded to another node, because that node is the key's primary."""
 
@@ -273,7 +273,11 @@ class Coordinator:
         A fencing token that passes this check can still be rejected later, if the key has seen a higher one. If the
         token was never granted and the key has also seen a higher one, the rejection is a Conflict (stale token).
         """
-        rejection = await self._granted_fences.check(fence, timeout_s)
+        deadline_s = self._context.clock.monotonic_s() + timeout_s
+        rejection = await self.granted_fences.check(fence, timeout_s)
+        if isinstance(rejection, InvalidFence) and rejection.is_stale:
+            lowest = FencingToken(fence.lock, max(rejection.lowest_usable, fence.number + 1))
+            return await self.granted_fences.shut_out(key, lowest, deadline_s)
         if isinstance(rejection, InvalidFence) and fence.number < rejection.highest:
             found = await self.read(ReadRequest(key, Level.STRONG, self._topology().majority, timeout_s))
             if isinstance(found, ReadOk) and (seen := highest_fence_seen(found.record, fence)) > fence.number:

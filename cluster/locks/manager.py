@@ -21,6 +21,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Coroutine
+from contextlib import suppress
 from functools import partial
 from heapq import heappop, heappush
 from itertools import islice
@@ -298,6 +299,13 @@ class LockManager:
             await sleep_to_tick(self._context.clock, LEASE_CHECK_S)
             self._expire_leases()
             self._forget_lost_partitions()
+
+    async def time_leases(self, key: bytes, timeout_s: float) -> None:
+        """Make sure that the leases of a lock expire, even if no client ever asks for the lock again."""
+        if key not in self._scheduled_keys:
+            with suppress(RegisterError):
+                await RegisterLock(key, self._registers.of(key), self._leases).read_state(timeout_s)
+                self.schedule_expiry(key)
 
     def _expire_leases(self) -> None:
         now_s = self._clock.monotonic_s()

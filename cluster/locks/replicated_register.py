@@ -16,6 +16,8 @@ from kvstore.cluster.coordination.internal_keys import InternalKeys
 from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.coordination.writing.primary import Primary
 from kvstore.cluster.model.changes import Compute, ComputeResult, PutChange
+from kvstore.cluster.model.locks import state
+from kvstore.cluster.model.locks.forgetting import lock_expiry_ms
 from kvstore.cluster.model.locks.register import (
     MayBeChanged,
     NotChanged,
@@ -36,6 +38,7 @@ from kvstore.cluster.model.requests import (
 from kvstore.cluster.protocol.messages.replication import ChangeOutcome
 from kvstore.cluster.runtime.tasks import set_result_once
 from kvstore.cluster.write_path.batch import Witness, batch_of_one
+from kvstore.storage.ballot import unix_ms_of
 
 CONTENT_TYPE = "application/x-kvstore-register"
 RETRY_AFTER_S = 1.0
@@ -116,25 +119,34 @@ class ReplicatedRegister:
                     raise NotChanged(ReplicasUnavailable(error.reason.needed, error.reason.got, ())) from None
                 raise
             before = record.value if record is not None else None
-            after = function(before, self._context.ballots.now_ms())
+            now_ms = max(self._context.ballots.now_ms(), 0 if record is None else unix_ms_of(record.version))
+            after = function(before, now_ms)
             if after is None:
                 return RegisterResult(before, is_new=False)
+            # Only a ballot is certainly later than the tokens of a forgotten lock, so such a lock gets a version first.
+            is_placeholder = before is None and self.key.startswith(state.LOCK_PREFIX)
+            if is_placeholder:
+                after = state.encode(state.LockState())
             condition = Condition(ConditionKind.IF_ABSENT)
             if record is not None and before is not None:
                 condition = Condition(ConditionKind.IF_VERSION, record.version)
-            put = PutChange(after, CONTENT_TYPE, condition)
+            put = PutChange(after, CONTENT_TYPE, condition, self._expiry_of(after, now_ms))
             outcome = await self._registers.services.propose(self.key, put, deadline_s)
-            if isinstance(outcome, WriteOk):
+            if isinstance(outcome, WriteOk) and not is_placeholder:
                 return RegisterResult(after, is_new=True)
-            if not isinstance(outcome, Conflict):
+            if not isinstance(outcome, WriteOk | Conflict):
                 raise _register_error(outcome)
         raise NotChanged(NodeOverloaded(RETRY_AFTER_S))  # Every attempt lost to a concurrent change.
+
+    def _expiry_of(self, value: bytes, now_ms: int) -> int:
+        """Return the time at which a new value of this register expires, or 0 if it does not."""
+        return lock_expiry_ms(state.decode(value), now_ms) if self.key.startswith(state.LOCK_PREFIX) else 0
 
     async def _compute(self, function: RegisterFunction, deadline_s: float) -> RegisterResult:
         witness = self._witness
         if witness is not None:
             function, witness = _reporting_both_values(function, witness)
-        compute = Compute(function, self._context.ballots.now_ms(), CONTENT_TYPE)
+        compute = Compute(function, self._context.ballots.now_ms(), CONTENT_TYPE, self._expiry_of)
         future: asyncio.Future[ProposalOutcome] = asyncio.get_running_loop().create_future()
         batch = batch_of_one(self.key, compute, self._registers.majority, deadline_s, partial(set_result_once, future))
         batch.witness = witness

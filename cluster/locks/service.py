@@ -13,9 +13,11 @@ from collections.abc import Collection, Sequence
 from kvstore.cluster.coordination.internal_keys import InternalKeys
 from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.coordination.writing.primary import Primary
+from kvstore.cluster.locks.listing import LockLister
 from kvstore.cluster.locks.manager import LockManager
 from kvstore.cluster.locks.proxy import FIRST_REPLY_SHARE, LockProxy, ProxyRequest
 from kvstore.cluster.locks.replicated_register import ReplicatedRegisters, change_failure_of
+from kvstore.cluster.locks.sweeper import LockSweeper
 from kvstore.cluster.model.locks import outcomes
 from kvstore.cluster.model.locks.lease_tracker import LeaseTracker
 from kvstore.cluster.model.locks.lock import RegisterLock
@@ -26,6 +28,7 @@ from kvstore.cluster.model.requests import NodeOverloaded, ReplicasUnavailable, 
 from kvstore.cluster.protocol.messages.locks import (
     InspectLocks,
     InspectLocksReply,
+    ListHeldLocks,
     LockAcquire,
     LockPeerRequest,
     LockStep,
@@ -40,8 +43,6 @@ LIST_INSPECT_TIMEOUT_S = 1.5
 It is longer than for a single lock, because an operator who looks for a stuck lock needs the reply of a slow manager
 too.
 """
-PAGE_KEYS = 500
-"""The number of locks that are read from storage in one page when listing locks."""
 
 _Inspection = tuple[int, dict[int, float], Sequence[outcomes.WaiterStatus]]
 """A lock manager's report on one lock.
@@ -58,10 +59,11 @@ class ClusterLocks:
         self._services = services
         self._context = services.context
         self._topology = services.topology
-        self._keys = keys
+        self._lister = LockLister(services, keys)
         self.registers = ReplicatedRegisters(services, primary, keys)
         self.proxy = LockProxy(services)
         self.manager = LockManager(services, self.registers)
+        self.sweeper = LockSweeper(services, self.registers, self.manager)
 
     def handle(
         self, request: LockPeerRequest, age_ms: int, rejection_reason: str | None, respond: Respond, token: int
@@ -71,6 +73,9 @@ class ClusterLocks:
         `rejection_reason` says why this node cannot propose changes now. If it is set, requests for the lock manager
         get an Unhealthy reply.
         """
+        if isinstance(request, ListHeldLocks):
+            respond(token, self._lister.handle(request))
+            return
         if isinstance(request, ProxyRequest):
             self.proxy.handle(request, respond, token)
             return
@@ -166,13 +171,11 @@ class ClusterLocks:
             if left_s <= 0:
                 return TimedOut(self._topology().majority, 0, ())
             try:
-                listed = await self._keys.page(lock_key(prefix), after_key, left_s, limit=PAGE_KEYS)
+                values, after_key = await self._lister.page(lock_key(prefix), after_key, left_s)
             except NotChanged as error:
                 return _read_failure_of(error)
-            values = [(entry.key, entry.value or b"") for entry in listed.entries]
             inspect_timeout_s = max(INSPECT_TIMEOUT_S, min(LIST_INSPECT_TIMEOUT_S, left_s / 3))
             held += [status for status in await self._statuses(values, inspect_timeout_s) if status.holders]
-            after_key = listed.next_after
             if len(held) > limit or (len(held) == limit and after_key is not None):
                 return outcomes.LockList(held[:limit], held[limit - 1].name)
             if after_key is None:

@@ -171,25 +171,34 @@ class Compute:
     for each. A function cannot be sent to another node, so the local node is always the proposer.
     """
 
-    __slots__ = ("_content_type", "_function", "_now_ms")
+    __slots__ = ("_content_type", "_expiry_of", "_function", "_now_ms")
     now_ms = 0
 
-    def __init__(self, function: Callable[[bytes | None, int], bytes | None], now_ms: int, content_type: str) -> None:
+    def __init__(
+        self,
+        function: Callable[[bytes | None, int], bytes | None],
+        now_ms: int,
+        content_type: str,
+        expiry_of: Callable[[bytes, int], int] = lambda value, now_ms: 0,
+    ) -> None:
         """Create an update that applies `function` to a key's value. `now_ms` is this node's current time.
 
         The function receives the later of `now_ms` and the timestamp of the Paxos ballot. The ballot alone would not
-        do, because it may have been promised a minute earlier.
+        do, because it may have been promised a minute earlier. `expiry_of` receives the new value and the same time.
         """
         self._function = function
         self._now_ms = now_ms
         self._content_type = content_type
+        self._expiry_of = expiry_of
 
     def apply(self, base: Record | None, ballot: int) -> Record | None:
         """Return the record to propose under `ballot`, or None if the function leaves the value unchanged."""
-        value = self._function(base.value if base is not None else None, max(self._now_ms, unix_ms_of(ballot)))
+        now_ms = max(self._now_ms, unix_ms_of(ballot))
+        value = self._function(base.value if base is not None else None, now_ms)
         if value is None:
             return None
-        return Record(ballot, ballot, False, value, self._content_type, 0, base.fences if base is not None else None)
+        fences = base.fences if base is not None else None
+        return Record(ballot, ballot, False, value, self._content_type, self._expiry_of(value, now_ms), fences)
 
 
 class ComputeResult(msgspec.Struct, frozen=True, gc=False):

@@ -211,6 +211,10 @@ class InvalidFence(msgspec.Struct, frozen=True, gc=False):
     """The highest fencing token that the lock has granted, or 0 if the lock was never acquired."""
     is_before_restore: bool = False
     """True if the fencing token dates from before this cluster was restored from a backup."""
+    lowest_usable: int = 0
+    """The lock's tokens below this one are retired (locks/forgetting.py)."""
+    is_stale: bool = False
+    """True if the lock may have granted the token after all, but so long ago that it is retired or forgotten."""
 
 
 class ReplicasUnavailable(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=3):

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from msgspec import Struct, msgpack
+from msgspec import UNSET, Struct, UnsetType, msgpack
+from msgspec.structs import replace
 
 from kvstore.cluster.model.keys import REGISTER_PREFIX, Key
 from kvstore.storage.ballot import Ballot
@@ -42,13 +43,30 @@ class SnapshotEntry(Struct, frozen=True, array_like=True, gc=False):
 
 
 class RestoreMarker(Struct, frozen=True):
-    """Describes the most recent restore from a backup that was started. It is stored under RESTORE_KEY."""
+    """Describes the most recent restore from a backup that was started. It is stored under RESTORE_KEY.
+
+    The marker also says which fencing tokens are retired (locks/forgetting.py). Older releases refuse the tokens below
+    `fence` too, so a rollback admits no stale holder.
+    """
 
     backup: str = ""
     fence: int = 0
-    """Fencing tokens below this number were granted before the restore."""
+    """Fencing tokens below this number were granted before the restore, or are retired."""
     began_ms: int = 0
     is_done: bool = True
+    original_fence: int | UnsetType = UNSET
+    """The value that the restore gave `fence`, if that has been raised since."""
+
+    @property
+    def restore_fence(self) -> int:
+        """Fencing tokens below this number were granted before the restore."""
+        return self.fence if self.original_fence is UNSET else self.original_fence
+
+    def retiring(self, below: int) -> RestoreMarker:
+        """Return the marker that retires the tokens below a number. An unfinished restore keeps its marker."""
+        if below <= self.fence or not self.is_done:
+            return self
+        return replace(self, fence=below, original_fence=self.restore_fence)
 
     @classmethod
     def decode(cls, value: bytes | None) -> RestoreMarker:

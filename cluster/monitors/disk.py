@@ -17,7 +17,7 @@ import structlog
 from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.membership.health import READ_BLOCKING_FLAGS, HealthFlag
 from kvstore.cluster.membership.sickness import Sickness
-from kvstore.cluster.monitors.disk_advice import advise, describe_shortage
+from kvstore.cluster.monitors.disk_advice import advise, describe_absent_members, describe_shortage
 from kvstore.cluster.runtime.tasks import call_safely
 from kvstore.storage.disk_usage import DiskUsage
 from kvstore.storage.engine import CommitFailed, OutOfDiskSpace, StorageError, WriteLocked
@@ -84,6 +84,7 @@ class DiskMonitor:
     """Sets and clears this node's READ_ONLY and STUCK health flags according to the state of its disk."""
 
     def __init__(self, services: NodeServices, reserve_bytes: int) -> None:
+        self._services = services
         self._engine = services.engine
         self._commits = services.commits
         self._health = services.health
@@ -199,6 +200,9 @@ class DiskMonitor:
             can_delete=can_delete,
             is_log_held=self._large_wal_checks >= LARGE_WAL_CHECKS,
         )
+        topology = self._services.topology()
+        if down := topology.names(self._services.down_members(topology)):
+            advice += f". {describe_absent_members(down)}"
         serves = " It serves reads and deletes." if can_delete and not self._health.flags & READ_BLOCKING_FLAGS else ""
         return f"{describe_shortage(self.free_bytes, resume_bytes)}.{serves} {advice}. No restart is needed"
 

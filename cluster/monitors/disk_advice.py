@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
 
 from kvstore.storage.disk_usage import DiskUsage, mebibytes
 
@@ -37,3 +38,11 @@ def advise(usage: DiskUsage, used_bytes: int, missing_bytes: float, *, can_delet
             f"{'You can also free' if advice else 'Free'} space outside the database, or enlarge the disk"
         )
     return ". ".join(advice)
+
+
+def describe_absent_members(names: Sequence[str]) -> str:
+    """Say what no delete can free while these members are down."""
+    return (
+        f"Each deleted or expired key keeps a tombstone while a member is down. To free those, bring back "
+        f"{', '.join(names)}, or remove what is lost with `kvstore cluster leave` or `kvstore cluster replace`"
+    )

@@ -42,4 +42,6 @@ BATCH_PROTOCOL = 16
 """The protocol version from which a primary can add the new value to an intent, as a batch of transactions needs."""
 TOKEN_ROTATION_PROTOCOL = 17
 """The protocol version from which nodes revoke all secrets of an access token together. The version adds no message."""
-LATEST_PROTOCOL = TOKEN_ROTATION_PROTOCOL
+FORGETTING_PROTOCOL = 18
+"""The protocol version from which nodes purge tombstones with fencing tokens, and list the locks that are held."""
+LATEST_PROTOCOL = FORGETTING_PROTOCOL

@@ -4,6 +4,7 @@ it.
 
 from __future__ import annotations
 
+from kvstore.cluster.protocol.messages.repair import RetiredFences
 from kvstore.cluster.replica.hash_trees import digest
 from kvstore.cluster.replica.loading import RecordLoader
 from kvstore.cluster.replica.purging import Purger
@@ -80,13 +81,16 @@ class PartitionOperations:
         await commits.wait(commits.ticket)
         return len(rows)
 
-    async def purge(self, partition: int, watermark: int, expired_before_ms: int) -> tuple[int, int]:
+    async def purge(
+        self, partition: int, watermark: int, expired_before_ms: int, retired: RetiredFences | None = None
+    ) -> tuple[int, int]:
         """Permanently delete the partition's tombstones and expired rows up to the ballot `watermark`.
 
         That ballot is first stored on disk as the partition's GC watermark. A row that is in use is left for the next
-        purge. Return the number of deleted rows and the number of the last disk commit, which has already finished.
+        purge, and so is one with fencing tokens that `retired` does not cover. Return the number of deleted rows and
+        the number of the last disk commit, which has already finished.
         """
-        return await self._purger.purge(partition, watermark, expired_before_ms), self._commits.committed
+        return await self._purger.purge(partition, watermark, expired_before_ms, retired), self._commits.committed
 
     def is_purging(self, partition: int) -> bool:
         """Return True if a purge of the partition has been requested and has not finished."""

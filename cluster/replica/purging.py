@@ -12,9 +12,12 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from operator import itemgetter
 
+from kvstore.cluster.protocol.messages.repair import RetiredFences
+from kvstore.cluster.replica.fenced_rows import may_purge, read_dead_fenced
 from kvstore.cluster.replica.loading import RecordLoader
 from kvstore.cluster.replica.states import KeyStates
 from kvstore.storage.engine import PURGEABLE_KEYS_MAX, StorageEngine, StorageError
+from kvstore.storage.fences import fences_digest
 from kvstore.storage.keyspace import slices_of
 from kvstore.storage.record import ReplicaState
 
@@ -30,8 +33,11 @@ class _Purge:
     partition: int
     watermark: int
     expired_before_ms: int
+    retired: RetiredFences | None
     changed_keys: set[bytes] = field(default_factory=set)
     """The keys that were written since the purge was requested. Their rows may differ from what the purge has read."""
+    fences: dict[bytes, int] = field(default_factory=dict)
+    """The digest of the fencing tokens of each row to delete that has any."""
     deleted: int = 0
     error: StorageError | None = None
     finished: asyncio.Event = field(default_factory=asyncio.Event)
@@ -57,11 +63,11 @@ class Purger:
         """The purges that are running or waiting for the next group, by partition."""
         self._group_lock = asyncio.Lock()
 
-    async def purge(self, partition: int, watermark: int, expired_before_ms: int) -> int:
+    async def purge(self, partition: int, watermark: int, expired_before_ms: int, retired: RetiredFences | None) -> int:
         """Purge a partition as PartitionOperations.purge describes, and return the number of deleted rows."""
         if partition in self._purges:
             return 0
-        purge = self._purges[partition] = _Purge(partition, watermark, expired_before_ms)
+        purge = self._purges[partition] = _Purge(partition, watermark, expired_before_ms, retired)
         self._states.purging[partition] = purge.changed_keys
         try:
             await asyncio.sleep(0)  # Requests that have arrived together join the same group.
@@ -94,6 +100,7 @@ class Purger:
             for purge in group:
                 by_age.setdefault((purge.watermark, purge.expired_before_ms), []).append(purge)
             rows = [row for purges in by_age.values() for row in await self._find_rows(purges, limit)]
+            rows += [row for purge in group for row in await self._find_fenced_rows(purge)]
             for purge in group:
                 if purge.error is None:
                     self._raise_watermark(purge.partition, purge.watermark)
@@ -127,6 +134,19 @@ class Purger:
         purge_of_key = map(by_partition.__getitem__, slices_of(ballots, trees.partitions))
         return list(zip(ballots, ballots.values(), purge_of_key, strict=True))
 
+    async def _find_fenced_rows(self, purge: _Purge) -> list[_Row]:
+        """Return the rows whose fencing tokens are no longer needed, on the first call for a purge."""
+        retired, purge.retired = purge.retired, None
+        if retired is None or purge.error is not None:
+            return []
+        try:
+            found = await read_dead_fenced(self._engine, retired.hashes, purge.watermark)
+        except StorageError:
+            return []  # The other rows can still go, and anti-entropy repairs the difference that this leaves.
+        rows = [row for row in found if may_purge(row, purge.watermark, retired)]
+        purge.fences = {row.key: fences_digest(row.record.fences) for row in rows}
+        return [(row.key, row.record.ballot, purge) for row in rows]
+
     async def _delete(self, rows: Sequence[_Row]) -> None:
         """Delete those of the rows that are not in use, and wait until the deletion is on disk.
 
@@ -138,6 +158,7 @@ class Purger:
         cache = states.cache
         placeholders = {}
         ballots = {}
+        fences = {}
         for key, ballot, purge in rows:
             if key in purge.changed_keys or key in self._loader or key in states.corrupt:
                 continue
@@ -147,10 +168,12 @@ class Purger:
                 cache.remove(key)
             placeholders[key] = states.watermarks.apply(key, ReplicaState())
             ballots[key] = ballot
+            if key in purge.fences:
+                fences[key] = purge.fences[key]
             purge.deleted += 1
         if not ballots:
             return
-        ticket = states.drop_unfenced(ballots)
+        ticket = states.drop_all(ballots, fences)
         for entry in cache.add_loaded(placeholders).values():
             entry.ticket = ticket
         await self._commits.wait(ticket)

@@ -10,9 +10,11 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
 
+from kvstore.cluster.model.locks.state import LOCK_PREFIX
 from kvstore.cluster.protocol.acceptor import AcceptorDecision
 from kvstore.cluster.replica import hash_trees
 from kvstore.cluster.replica.hash_trees import HashTrees, digest_of_record
+from kvstore.cluster.replica.held_locks import HeldLocks
 from kvstore.cluster.replica.record_cache import CacheEntry, RecordCache
 from kvstore.cluster.replica.watermarks import PartitionWatermarks
 from kvstore.cluster.write_path.hooks import WriteHooks
@@ -38,6 +40,7 @@ class KeyStates:
 
     def __post_init__(self) -> None:
         self.cache = RecordCache(self.cache_bytes_max)
+        self.held_locks = HeldLocks()
         self.corrupt: dict[bytes, str] = {}
         """The keys whose checksum did not match, each with an error message. The replica rejects requests for them."""
         self.purging: dict[int, set[bytes]] = {}
@@ -62,6 +65,8 @@ class KeyStates:
         ticket = self.commits.put(key, state)
         digest = None if entry is None else entry.digest
         if state.record is not before:
+            if not key[0] and key.startswith(LOCK_PREFIX):  # The first test is much cheaper, and fails for most keys.
+                self.held_locks.note_write(key, state.record)
             for on_change in hooks.on_change:
                 on_change(((key, before, state.record),))
             if hooks.on_accepted and entry is not None and state.record is not None:
@@ -113,13 +118,16 @@ class KeyStates:
             self.commits.set_leaf(*self.trees.replace_digest(hash_of(key), digest_of_record(key, record), 0))
         return self.commits.drop(key)
 
-    def drop_unfenced(self, ballots: Mapping[bytes, int]) -> int:
-        """Delete rows without fencing tokens in the next disk commit, and return that commit's number.
+    def drop_all(self, ballots: Mapping[bytes, int], fences: Mapping[bytes, int]) -> int:
+        """Delete rows in the next disk commit, and return that commit's number.
 
-        `ballots` has the ballot of each key's record, or NONE if there is no record. The caller must update the cache.
+        `ballots` has the ballot of each key's record, or NONE if there is no record. `fences` has the digest of the
+        fencing tokens of each key that has any. The caller must update the cache.
         """
         leaf_sums = dict(
-            self.trees.replace_digest(hash_of(key), hash_trees.digest(key, ballot) if ballot else 0, 0)
+            self.trees.replace_digest(
+                hash_of(key), hash_trees.digest(key, ballot, fences.get(key, 0)) if ballot else 0, 0
+            )
             for key, ballot in ballots.items()
         )
         return self.commits.drop_all(ballots, leaf_sums)

@@ -60,6 +60,8 @@ class ChangeBatch(msgspec.Struct, eq=False):
     """The lowest ballot of a new key, under which this node may propose the batch's only write without a prepare. It is
     used once, and never forwarded (transactions/first_ballots.py).
     """
+    is_guarded: bool = False
+    """True if this node's FenceGuard has passed the batch's only write."""
 
     @property
     def is_hintable(self) -> bool:

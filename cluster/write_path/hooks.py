@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 
+from kvstore.cluster.model.requests import FencingToken
 from kvstore.cluster.protocol.acceptor import AcceptorDecision
 from kvstore.cluster.protocol.messages.replication import Accept
 from kvstore.cluster.write_path.batch import PendingWrite, RunningWrites
@@ -36,6 +37,8 @@ class WriteHooks:
 
     # -- on the primary ----------------------------------------------------------------------------------------------
 
+    guard_fenced: Callable[[PendingWrite, Sequence[FencingToken]], None] | None = None
+    """Takes each new write that has fencing tokens, and submits it again (coordination/writing/fence_guard.py)."""
     may_propose: Callable[[PendingWrite], bool] | None = None
     """Returns False to take a write away from the primary, and must then resume the write or release its key. It is
     attached while the primary role moves between nodes (coordination/writing/primary_handoff.py).

@@ -57,9 +57,19 @@ def conflict_error(outcome: Conflict | InvalidFence, verb: str, condition: Condi
             "Acquire the lock again."
         )
         return errors.Fenced(detail, version=None, fence=outcome.highest)
+    if isinstance(outcome, InvalidFence) and outcome.is_stale:
+        detail = (
+            f"Stale fencing token: it is more than a day old, and its holder has lost the lock. Nothing was {verb}. "
+            "Stop the work that you began under the old token, and acquire the lock again."
+        )
+        return errors.Fenced(detail, version=None, fence=max(outcome.highest, outcome.lowest_usable))
     if isinstance(outcome, InvalidFence):
         highest = outcome.highest
-        problem = f"has never issued this token (its latest is {highest})" if highest else "has never been acquired"
+        problem = (
+            f"has never issued this token (its latest is {highest})"
+            if highest
+            else "has never been acquired, or not for a day"
+        )
         detail = (
             f"Invalid fencing token: the lock {problem}. Nothing was {verb}. "
             "Use the fencing token that you received when you acquired the lock."
@@ -68,7 +78,8 @@ def conflict_error(outcome: Conflict | InvalidFence, verb: str, condition: Condi
     version = None if outcome.version is None else version_text(outcome.version)
     if outcome.fence is not None:
         detail = (
-            f"Stale fencing token: a later holder of the lock has already used this key with token {outcome.fence}. "
+            f"Stale fencing token: this key accepts no token of the lock below {outcome.fence}, because a later "
+            "holder has used the key, or because the token is over a day old and no longer held. "
             f"Nothing was {verb}. Stop the work that you began under the old token, and acquire the lock again."
         )
         return errors.Fenced(detail, version=version, fence=outcome.fence)

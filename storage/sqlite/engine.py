@@ -13,7 +13,7 @@ from functools import partial
 from pathlib import Path
 from typing import TypeVar
 
-from kvstore.storage.ballot import NONE
+from kvstore.storage.ballot import EPOCH_MS, NONE, ballot_of
 from kvstore.storage.disk_usage import DiskUsage
 from kvstore.storage.engine import (
     LOG_TRUNCATED_METADATA,
@@ -24,6 +24,7 @@ from kvstore.storage.engine import (
     CorruptState,
     DataDirectoryCorrupt,
     DataDirectoryUnusable,
+    DeadRow,
     HintPage,
     Pause,
     RepairFailed,
@@ -38,6 +39,7 @@ from kvstore.storage.engine import (
 )
 from kvstore.storage.ranges import KeyRange, RangeBlock, RangeQuery
 from kvstore.storage.record import Record, ReplicaState
+from kvstore.storage.sqlite import schema
 from kvstore.storage.sqlite.data_directory import DataDirectory
 from kvstore.storage.sqlite.errors import is_malformed
 from kvstore.storage.sqlite.journals.flusher import JournalFlusher
@@ -47,7 +49,7 @@ from kvstore.storage.sqlite.log_inspection import log_bytes
 from kvstore.storage.sqlite.ranges.preparation import SummaryPreparer
 from kvstore.storage.sqlite.ranges.scanner import RangeScanner
 from kvstore.storage.sqlite.ranges.summary_updates import SummaryChange, apply_commit, plan_changes, read_old_rows
-from kvstore.storage.sqlite.reading.purgeable import find_purgeable
+from kvstore.storage.sqlite.reading.purgeable import find_dead_fenced, find_purgeable
 from kvstore.storage.sqlite.reading.reader import SqliteReader, overlay_journal
 from kvstore.storage.sqlite.scrub import scrub_step
 from kvstore.storage.sqlite.thread import OnDone, WorkerThread
@@ -339,6 +341,22 @@ class SqliteEngine:
             await self.flush_journal()
             found = await find_purgeable(self._usable_reader().fetch_step, *query)
         return found
+
+    async def expired(self, hashes: tuple[int, int], since_ms: int, before_ms: int, limit: int) -> dict[bytes, int]:
+        if self._journal.may_promise_up_to(ballot_of(max(before_ms, EPOCH_MS + 1), 0, 0)):
+            await self._flush_for_read(None)
+        return dict(await self._usable_reader().fetch_step(schema.EXPIRED, (*hashes, since_ms, before_ms, limit)))
+
+    async def count_fenced(self, hashes: tuple[int, int]) -> int:
+        ((count,),) = await self._usable_reader().fetch_step(schema.COUNT_FENCED, hashes)
+        return int(count)
+
+    async def dead_fenced(
+        self, hashes: tuple[int, int], version_max: int, expired_before_ms: int, limit: int
+    ) -> list[DeadRow]:
+        journalled = self._journal.key_views()  # A state may move from the journal to the table during the query.
+        rows = await find_dead_fenced(self._usable_reader().fetch_step, hashes, version_max, expired_before_ms, limit)
+        return [row for row in rows if not any(row.key in keys for keys in journalled)]
 
     async def hints(self, after: int, limit: int, value_bytes_max: int) -> HintPage:
         """Return the next page of stored hints (writes kept for unreachable replicas), in order of arrival."""

@@ -43,8 +43,8 @@ too, so it must not change.
 def _purge_time(row: str = "") -> str:
     """Return the SQL expression for the Unix time in ms from which a row may be purged. `row` prefixes the columns.
 
-    The time is NULL for a row with fencing tokens, which is never purged. It leaves out the promise, so that raising a
-    promise on a full disk does not move an index entry.
+    The time is NULL for a row with fencing tokens, whose purge depends on its locks. It leaves out the promise, so that
+    raising a promise on a full disk does not move an index entry.
     """
     written_ms = f"({row}ballot >> {COUNTER_BITS + NODE_ID_BITS}) + {EPOCH_MS}"
     expiry_ms = f"CASE typeof({row}value) WHEN 'null' THEN 0 ELSE {row}expires_at_ms END"
@@ -76,11 +76,16 @@ IN_ANY_SHARD = f"shard IN ({', '.join(map(str, range(SHARDS)))}) AND "
 """The start of a WHERE clause that searches `records_by_place` for a range of hashes."""
 
 _BUCKETS = ", ".join(f"({bucket})" for bucket in range(1 << _BUCKET_BITS))
-IS_DUE_FOR_PURGE = (
+_IN_BUCKETS = (
     f"place >> {_BUCKET_SHIFT} IN (SELECT column1 FROM (VALUES {_BUCKETS}) "
-    f"WHERE column1 BETWEEN ?1 >> {_BUCKET_SHIFT} AND (?2 - 1) >> {_BUCKET_SHIFT}) "
-    f"AND {_purge_time()} <= max((?3 >> {COUNTER_BITS + NODE_ID_BITS}) + {EPOCH_MS}, ?4) AND "
+    f"WHERE column1 BETWEEN ?1 >> {_BUCKET_SHIFT} AND (?2 - 1) >> {_BUCKET_SHIFT})"
 )
+PURGE_TIME = _purge_time()
+BY_PURGE_TIME = f"""FROM records INDEXED BY records_to_purge
+    WHERE {_IN_BUCKETS} AND {MAY_BE_PURGED} AND place >= ?1 AND place < ?2"""
+"""The middle of a query that searches the hashes [?1, ?2) in `records_to_purge`. A condition on PURGE_TIME follows."""
+IN_INDEX_ORDER = f"ORDER BY place >> {_BUCKET_SHIFT}, {PURGE_TIME}, place"
+IS_DUE_FOR_PURGE = f"{_IN_BUCKETS} AND {PURGE_TIME} <= max((?3 >> {COUNTER_BITS + NODE_ID_BITS}) + {EPOCH_MS}, ?4) AND "
 """The start of a WHERE clause that searches `records_to_purge`. It uses the parameters of schema.PURGEABLE."""
 
 HAS_SAME_SHARD = f"found.shard = looked_at.shard AND looked_at.shard & {SHARDS - 1} = looked_at.shard AND "

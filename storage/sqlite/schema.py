@@ -20,11 +20,14 @@ from itertools import chain
 from typing import Any, NamedTuple
 
 from kvstore.storage.sqlite.indexes import (
+    BY_PURGE_TIME,
     HAS_SAME_PURGE_TIME,
     HAS_SAME_SHARD,
     IN_ANY_SHARD,
+    IN_INDEX_ORDER,
     IS_DUE_FOR_PURGE,
     MAY_BE_PURGED,
+    PURGE_TIME,
 )
 
 SCHEMA_VERSION = 4
@@ -345,6 +348,13 @@ IS_PURGEABLE = "max(ballot, promised) <= ?3 AND (typeof(value) = 'null' OR expir
 PURGEABLE = f"""SELECT rowid AS id FROM records INDEXED BY records_to_purge
     WHERE {IS_DUE_FOR_PURGE}{MAY_BE_PURGED} AND place >= ?1 AND place < ?2 AND {IS_PURGEABLE} LIMIT ?5"""
 """Lists rows that may be purged. Parameters: start hash, end hash, highest ballot, expiry cutoff in Unix ms, limit."""
+
+EXPIRED = f"""SELECT key, length(value) {BY_PURGE_TIME} AND {PURGE_TIME} >= ?3 AND {PURGE_TIME} < ?4
+    AND typeof(key) = 'blob' AND typeof(value) = 'blob' LIMIT ?5"""
+COUNT_FENCED = f"SELECT count(*) {BY_PURGE_TIME} AND {PURGE_TIME} IS NULL"
+DEAD_FENCED = f"""SELECT {_HEADER} {BY_PURGE_TIME} AND {PURGE_TIME} IS NULL
+    AND CASE typeof(value) WHEN 'null' THEN origin <= ?3 ELSE expires_at_ms < ?4 END {IN_INDEX_ORDER} LIMIT ?5"""
+"""These three take the parameters of the StorageEngine methods of the same names."""
 
 _DISPLACED_COLUMNS = tuple(column for column in _COLUMNS if column != "promised")
 PUT_DISPLACED = f"INSERT OR REPLACE {_into('kept_aside', _DISPLACED_COLUMNS, 1)}"

@@ -246,6 +246,8 @@ def _check_fencing(world: SimulatedWorld, key: str, operations: list[ClientOpera
                 f"{operation.process} wrote {operation.value} with the fencing token {operation.fence} after the "
                 f"key had seen {max(higher)}"
             )
+    if world.options.retention_s:
+        return  # The key may have forgotten its tokens.
     final, _ = world.final_record(key)
     if known and final is not None:
         lock = key.removeprefix("under-")

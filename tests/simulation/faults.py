@@ -20,6 +20,7 @@ from unittest.mock import AsyncMock, patch
 
 from kvstore.cluster.coordination.displaced_writes import DisplacedWrites
 from kvstore.cluster.coordination.driver import ProtocolDriver
+from kvstore.cluster.coordination.granted_fences import GrantedFences
 from kvstore.cluster.coordination.hints import HintedHandoff
 from kvstore.cluster.coordination.reading.key_reader import _ReadRun
 from kvstore.cluster.coordination.reading.listing import KeyLister
@@ -53,6 +54,7 @@ from kvstore.cluster.rebalancing.topology_register import TopologyRegister
 from kvstore.cluster.recovery.startup_check import StartupCheck
 from kvstore.cluster.recovery.state_loss import StateLossDetector
 from kvstore.cluster.repair.tombstone_gc.collector import TombstoneCollector
+from kvstore.cluster.repair.tombstone_gc.fences import FenceRetirer
 from kvstore.cluster.replica.key_filter import KeyFilter
 from kvstore.cluster.replica.partition_operations import PartitionOperations
 from kvstore.cluster.replica.replica import Replica
@@ -74,7 +76,7 @@ from tests.simulation import (
 )
 from tests.simulation.history import Violation
 from tests.simulation.liveness.shapes import EQUALLY_SLOW, RECOVERY, draw_liveness_options
-from tests.simulation.options import SimulationOptions, draw_partition_options
+from tests.simulation.options import SimulationOptions, draw_partition_options, with_forgetting
 from tests.simulation.runner import run_seed
 from tests.simulation.world import Script
 
@@ -926,6 +928,23 @@ MUTANTS = (
         "the other members keep all the work",
         lambda: [patch.multiple(sickness, PROBATION_S=inf, PROBATION_S_MAX=inf)],
         draw_liveness_options(22, RECOVERY),
+    ),
+    Mutant(
+        "forgetting-retires-nothing",
+        "a key forgets a fencing token only after all lower ones are retired",
+        "a stale holder writes a key whose tombstone was purged",
+        lambda: [
+            patch.object(FenceRetirer, "_raise_marker", AsyncMock(return_value=True)),
+            patch("kvstore.cluster.repair.tombstone_gc.fences.without_retired_fences", lambda state, _: state),
+        ],
+        with_forgetting(SimulationOptions(clients=0, think_s=0.2)),
+    ),
+    Mutant(
+        "forgetting-keeps-cached-tokens",
+        "every member checks old fencing tokens again after a purge",
+        "a stale holder writes through a node that it has used before",
+        lambda: [patch.object(GrantedFences, "evict_below", lambda self, number: None)],
+        with_forgetting(SimulationOptions(clients=0, think_s=0.2)),
     ),
 )
 BY_NAME = {mutant.name: mutant for mutant in MUTANTS}

@@ -128,6 +128,19 @@ class LockClient(SimulatedClient):
         return renewed
 
 
+class ReturningLockClient(LockClient):
+    """A lock client that deletes keys under its token, and comes back to them with earlier tokens much later."""
+
+    async def _fenced_access(self, fence: FencingToken) -> None:
+        key = f"under-{fence.lock}-{self.random.randrange(8)}"
+        await self.write(self.name, self.node(), key, None, fence=fence)
+        earlier = [each for each in self.history.operations if each.fence and each.key.startswith(key[:-1])]
+        deleted = self.random.choice(earlier)
+        if lower := [each.fence for each in earlier if each.fence < deleted.fence]:
+            stale = FencingToken(fence.lock, max(lower))
+            await self.write(self.name, self.node(), deleted.key, self._new_value(), fence=stale)
+
+
 class VoteClient(SimulatedClient):
     """A client that keeps proposing itself in a few votes, and reads their results."""
 

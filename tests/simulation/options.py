@@ -139,6 +139,8 @@ class SimulationOptions:
     purge_after_s: float = 180.0
     aggressive_gc: bool = False
     """Raise GC watermarks about once a second, to a few seconds ago. Tombstone GC must be safe with any timing."""
+    retention_s: float = 0.0
+    """If set, free locks and old fencing tokens are forgotten after this long, and lock clients reuse old tokens."""
     sweep_every_s: float = 600.0
     """How often a node looks for transaction records that were left open."""
     in_order_keys_max: int = 12
@@ -182,6 +184,8 @@ def draw_options(seed: int) -> SimulationOptions:
     if seed % 10 == 9:
         return draw_partition_options(seed, "progress" if seed % 20 == 9 else "later write")
     options = _draw_options_without_history(seed)
+    if seed % 20 in (3, 17):
+        return with_forgetting(options)
     if seed % 4 == 0:
         moved = max(options.move_bytes_per_s, 20_000)
         return replace(options, outbox_clients=3, move_bytes_per_s=moved, sweep_every_s=min(options.sweep_every_s, 10))
@@ -197,6 +201,11 @@ def draw_options(seed: int) -> SimulationOptions:
         move_bytes_per_s=max(options.move_bytes_per_s, 20_000),  # Histories have large values to move.
         sweep_every_s=min(options.sweep_every_s, 10.0),
     )
+
+
+def with_forgetting(options: SimulationOptions) -> SimulationOptions:
+    quick_purges = replace(options, retention_s=1.0, aggressive_gc=True, purge_after_s=1.0, duration_s=30.0)
+    return replace(quick_purges, clients=options.clients // 2, lock_clients=2, fenced=1.0, late_holders=0.6)
 
 
 def draw_partition_options(seed: int, client: str) -> SimulationOptions:

@@ -126,6 +126,9 @@ def _product_patches(world: SimulatedWorld) -> list[Any]:
             patch("kvstore.cluster.repair.tombstone_gc.collector.FULL_PASS_EVERY", 3),
             patch("kvstore.cluster.repair.tombstone_gc.collector.shortest_purge_after_s", lambda _: 0.0),
         ]
+    if options.retention_s:
+        modules = ("model.locks.forgetting", "replica.fenced_rows", "coordination.writing.fence_guard")
+        patches += [patch(f"kvstore.cluster.{each}.RETENTION_MS", int(1000 * options.retention_s)) for each in modules]
     return patches
 
 

@@ -42,7 +42,7 @@ from tests.simulation.fault_injector import FaultInjector
 from tests.simulation.history import OperationHistory, Violation
 from tests.simulation.history_clients import HistoryClient
 from tests.simulation.liveness.scenario import RUN_S_MAX, LivenessScenario
-from tests.simulation.lock_clients import LockClient, VoteClient
+from tests.simulation.lock_clients import LockClient, ReturningLockClient, VoteClient
 from tests.simulation.loop import SimulationLoop, current_lifetime
 from tests.simulation.machine import CLUSTER_NAME, PLENTY_BYTES, Machine
 from tests.simulation.network import ADDRESS, FIRST_PORT, LinkConditions, SimulatedNetwork, host_of
@@ -248,8 +248,9 @@ class SimulatedWorld:
         self.faults_end_s = self.loop.time() + options.duration_s
         self.load_ends_s = self.faults_end_s + 1.0
         self.injector = FaultInjector(self, self._random.getrandbits(64))
+        plain_holder = ReturningLockClient if options.retention_s else LockClient
         holders = islice(
-            cycle((LockClient, TransactingLockClient if options.transaction_clients else LockClient)),
+            cycle((plain_holder, TransactingLockClient if options.transaction_clients else plain_holder)),
             options.lock_clients,
         )
         clients: list[SimulatedClient] = [

@@ -13,7 +13,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from types import MappingProxyType
 
-from kvstore.storage.ballot import NONE
+from kvstore.storage.ballot import NONE, unix_ms_of
 from kvstore.storage.disk_usage import DiskUsage
 from kvstore.storage.engine import (
     LOG_TRUNCATED_METADATA,
@@ -24,6 +24,7 @@ from kvstore.storage.engine import (
     CorruptState,
     DataDirectoryCorrupt,
     DataDirectoryLocked,
+    DeadRow,
     HintPage,
     OutOfDiskSpace,
     Pause,
@@ -321,6 +322,38 @@ class MemoryEngine:
             ]
             ballots.update(found[:limit])
         return ballots
+
+    def _intact_records(self, hashes: tuple[int, int], *, fenced: bool) -> list[tuple[bytes, Record]]:
+        """Return the tombstones and the values with a TTL in a range of hashes, in the order of the hashes."""
+        self._check_usable()
+        found = [
+            (key, record)
+            for key, state in self.directory.states.items()
+            if (record := state.record) and bool(record.fences) == fenced
+            if (record.value is None or record.expires_at_ms) and hashes[0] <= hash_of(key) < hashes[1]
+            if key not in self.directory.corrupt_rows
+        ]
+        return sorted(found, key=lambda item: hash_of(item[0]))
+
+    async def expired(self, hashes: tuple[int, int], since_ms: int, before_ms: int, limit: int) -> dict[bytes, int]:
+        found = [
+            (key, len(record.value))
+            for key, record in self._intact_records(hashes, fenced=False)
+            if record.value is not None and since_ms <= max(record.expires_at_ms, unix_ms_of(record.ballot)) < before_ms
+        ]
+        return dict(found[:limit])
+
+    async def count_fenced(self, hashes: tuple[int, int]) -> int:
+        return len(self._intact_records(hashes, fenced=True))
+
+    async def dead_fenced(
+        self, hashes: tuple[int, int], version_max: int, expired_before_ms: int, limit: int
+    ) -> list[DeadRow]:
+        return [
+            DeadRow(key, self.directory.states[key].promised, record.without_value(), len(record.value or b""))
+            for key, record in self._intact_records(hashes, fenced=True)
+            if (record.version <= version_max if record.value is None else record.expires_at_ms < expired_before_ms)
+        ][:limit]
 
     async def hints(self, after: int, limit: int, value_bytes_max: int) -> HintPage:
         self._check_usable()

@@ -54,9 +54,9 @@ from kvstore.cluster.model.changes import (
     is_plain_put,
     is_unconditional_put,
 )
-from kvstore.cluster.model.intents import ResolveIntent, blocks_other_writes
+from kvstore.cluster.model.intents import ResolveIntent, WriteIntent, blocks_other_writes
 from kvstore.cluster.model.operations import AtomicOperation, OperationResult
-from kvstore.cluster.model.requests import NodeOverloaded, ReplicasUnavailable, Unknown, WriteOk
+from kvstore.cluster.model.requests import FencingToken, NodeOverloaded, ReplicasUnavailable, Unknown, WriteOk
 from kvstore.cluster.protocol.messages.replication import Accept, Change, ChangeOutcome, Prepare, PrepareMany
 from kvstore.cluster.protocol.prepared import PreparedBallot
 from kvstore.cluster.protocol.writes import retries
@@ -119,6 +119,9 @@ class Primary:
         for index in indexes:
             key, change = changes[index]
             write = PendingWrite(batch, index, key, change, deadline_s)
+            if (fences := _fences_of(change)) and not batch.is_guarded and self._hooks.guard_fenced is not None:
+                self._hooks.guard_fenced(write, fences)
+                continue
             if is_new_single and not self._admit(write):
                 return
             if is_new_single and not is_unconditional_put(change) and (cas_change := cas_change_in(change)):
@@ -445,3 +448,9 @@ class Primary:
         queue.served += len(conflicting)
         for write in conflicting:
             write.report(cast(PutChange, write.change).conflict(committed, names))
+
+
+def _fences_of(change: Change | Compute) -> Sequence[FencingToken]:
+    if isinstance(change, (PutChange, AtomicOperation, ReadBack)):
+        return () if change.fence is None else (change.fence,)
+    return [each.fence for each in change.operations if each.fence] if isinstance(change, WriteIntent) else ()

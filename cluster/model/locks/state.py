@@ -5,7 +5,7 @@
   expired.
 - The *fencing token* (`fence`) increases with every grant. A store that has seen a higher token rejects writes with a
   lower one, so a holder that was paused cannot write. The token stays in the register when the lock is released. It is
-  also at least the current time in milliseconds, so it still increases if the register is lost with its disk.
+  also at least the current time in milliseconds, so it still increases after the register is gone (forgetting.py).
 - The *token* is a secret that identifies the holder. Only its digest is stored, so reading the disk does not let anyone
   act as the holder.
 - *Permits* is the maximum number of simultaneous holders: 1 for a lock, more for a semaphore (Dijkstra, 1965).
@@ -37,7 +37,7 @@ TOKEN_DIGEST_BYTES = 16
 RECENT_MAX = 32
 """The number of recent fencing tokens that a lock stores. Each adds 9 bytes to every write of the lock's state."""
 
-_KEY_PREFIX = b"\0lock/"
+LOCK_PREFIX = b"\0lock/"
 """The prefix of the internal keys that store locks. Application keys cannot contain NUL, so they never collide with
 these keys and always sort after them.
 """
@@ -93,6 +93,10 @@ class LockState(msgspec.Struct, frozen=True, array_like=True, gc=False):
         """Return True if the lock has no holder."""
         return not self.grants
 
+    def is_current(self, fence: int) -> bool:
+        """Return True if this fencing token belongs to a holder, or is the last one that the lock has issued."""
+        return fence in self.recent[-1:] or any(grant.fence == fence for grant in self.grants)
+
     def may_have_granted(self, fence: int) -> bool:
         """Return True if the lock granted this fencing token, or if the token is too old to be checked."""
         return fence in self.recent or (len(self.recent) == RECENT_MAX and fence < self.recent[0])
@@ -103,12 +107,12 @@ _decoder = msgspec.msgpack.Decoder(LockState)
 
 def lock_key(name: str) -> bytes:
     """Return the internal key under which the named lock is stored."""
-    return _KEY_PREFIX + name.encode()
+    return LOCK_PREFIX + name.encode()
 
 
 def lock_name_of(key: bytes) -> str:
     """Return the name of the lock that is stored under the internal `key`."""
-    return key[len(_KEY_PREFIX) :].decode()
+    return key[len(LOCK_PREFIX) :].decode()
 
 
 def token_digest(token: str) -> bytes:

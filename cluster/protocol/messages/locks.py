@@ -23,6 +23,7 @@ from kvstore.cluster.model.locks.outcomes import (
 )
 from kvstore.cluster.model.locks.state import LockRequest
 from kvstore.cluster.model.requests import NodeOverloaded, ReplicasUnavailable, Unknown
+from kvstore.storage.ranges import KeyRange
 
 LockKey = Annotated[bytes, msgspec.Meta(min_length=1, max_length=1_024)]
 LockStepOutcome = (
@@ -160,7 +161,30 @@ class CollectWaiters(msgspec.Struct, frozen=True, array_like=True, gc=False, tag
     partition: int
 
 
+class ListHeldLocks(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=49):
+    """Asks a replica for the first keys in a range that it knows as held locks."""
+
+    keys: KeyRange
+    limit: int
+
+
+class HeldLockKeys(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=58):
+    """The reply to ListHeldLocks, in key order."""
+
+    keys: list[LockKey]
+
+
 LockPeerRequest = (
-    LockAcquire | LockStep | RegisterWaiters | LockWithdraw | InspectLocks | LockConfirm | LockOffer | CollectWaiters
+    LockAcquire
+    | LockStep
+    | RegisterWaiters
+    | LockWithdraw
+    | InspectLocks
+    | LockConfirm
+    | LockOffer
+    | CollectWaiters
+    | ListHeldLocks
 )
-LockPeerReply = LockStepReply | LockQueueReply | LockWaiterReply | CollectWaitersReply | InspectLocksReply
+LockPeerReply = (
+    LockStepReply | LockQueueReply | LockWaiterReply | CollectWaitersReply | InspectLocksReply | HeldLockKeys
+)

@@ -11,6 +11,7 @@ import msgspec
 
 from kvstore.storage.ballot import Ballot
 from kvstore.storage.engine import RowSummary
+from kvstore.storage.fences import Fences
 
 # -- anti-entropy ----------------------------------------------------------------------------------------------
 
@@ -125,6 +126,8 @@ class RaiseBarrier(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1
 
     partition: int
     watermark: Ballot
+    retired_below: int = 0
+    """If set, the purge will forget fencing tokens, so the member must check those below this number again."""
 
 
 class ConfirmBarrier(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=15):
@@ -140,6 +143,19 @@ class Purged(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=35):
     rows: int
 
 
+class RetiredFences(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """Says which rows with fencing tokens a purge may delete."""
+
+    hashes: tuple[int, int]
+    """The range of key hashes that the sender has examined."""
+    lowest_usable: dict[str, int]
+    """For each lock, the token below which all are retired."""
+
+    def covers(self, fences: Fences) -> bool:
+        """Return True if every token that a key with these tokens would refuse is retired."""
+        return all(number <= self.lowest_usable.get(lock, -1) for lock, number in fences.items())
+
+
 class Purge(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=16):
     """Tells a replica to delete a partition's tombstones up to the ballot `watermark`, and to remember that ballot.
 
@@ -149,6 +165,7 @@ class Purge(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=16):
 
     partition: int
     watermark: Ballot
+    retired: RetiredFences | None = None
 
 
 # -- recovery after state loss ---------------------------------------------------------------------------------

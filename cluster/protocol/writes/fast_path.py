@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from kvstore.cluster.model.changes import LOWEST_BALLOT, Compute, PutChange, is_unconditional_put
 from kvstore.cluster.model.intents import AllowExpiry, TransactionStep, WriteIntent
+from kvstore.cluster.model.locks.state import LOCK_PREFIX
 from kvstore.cluster.model.operations import AtomicOperation
 from kvstore.cluster.protocol.messages.replication import (
     Accept,
@@ -16,7 +17,7 @@ from kvstore.cluster.protocol.messages.replication import (
 )
 from kvstore.cluster.protocol.prepared import PreparedBallot
 from kvstore.cluster.protocol.writes import retries
-from kvstore.storage.ballot import NONE
+from kvstore.storage.ballot import NONE, unix_ms_of
 from kvstore.storage.record import Record
 
 _FAST_PATH_CHANGES = PutChange | Compute | TransactionStep
@@ -32,7 +33,7 @@ def fast_path_accept(key: bytes, change: Change | Compute, prepared: PreparedBal
         return None
     if base is None:
         base = tombstone_for_absent_key(change, prepared.ballot, prepared.watermark)
-    elif base.expires_at_ms and not is_unconditional_put(change):
+    elif base.expires_at_ms and not is_unconditional_put(change) and may_expire_under(prepared.ballot, key, base):
         return None  # Only a full protocol run can decide whether the value has expired.
     request_id = retries.request_id_of(change)
     if (
@@ -44,6 +45,15 @@ def fast_path_accept(key: bytes, change: Change | Compute, prepared: PreparedBal
     if type(change) is AllowExpiry:
         next_ballot = NONE  # This is the last write of a transaction record.
     return None if record is None else Accept(key, retries.with_request_log(change, base, record), next_ballot)
+
+
+def may_expire_under(ballot: int, key: bytes, record: Record) -> bool:
+    """Return False if a proposal under this ballot must keep a value with a TTL, whatever the clocks say.
+
+    A free lock expires only under a ballot that is later than all its fencing tokens. Its next token is at least the
+    time of a still higher ballot, so tokens rise even if the clocks are set back.
+    """
+    return not key.startswith(LOCK_PREFIX) or record.is_expired(unix_ms_of(ballot))
 
 
 def is_plain_promise(reply: PeerReply) -> bool:

@@ -65,7 +65,7 @@ from kvstore.cluster.protocol.prepared import PreparedBallots
 from kvstore.cluster.protocol.quorum import VoteCounter
 from kvstore.cluster.protocol.steps import Backoff, Replies, SendRequest
 from kvstore.cluster.protocol.writes import retries
-from kvstore.cluster.protocol.writes.fast_path import tombstone_for_absent_key
+from kvstore.cluster.protocol.writes.fast_path import may_expire_under, tombstone_for_absent_key
 from kvstore.storage.ballot import NONE
 from kvstore.storage.record import Record, is_intent
 
@@ -201,7 +201,8 @@ class Proposer:
             if self.is_uncertain(base):
                 return Uncertain(self.sent or NONE, ())
             reported = base
-            base = self.with_reader_fence(self.with_expiry_applied(base), ballot)
+            may_expire = base is not None and may_expire_under(ballot, self.key, base)
+            base = self.with_reader_fence(self.with_expiry_applied(base) if may_expire else base, ballot)
             if isinstance(step := self._apply_once(base, ballot), retries.RequestStatus):
                 return Uncertain(
                     NONE, (), is_id_reused=step is retries.RequestStatus.REUSED and not self.may_be_applied

@@ -3,7 +3,7 @@
 A key differs if its accepted ballots differ. The record with the higher ballot is the newer one, whichever replica
 holds it, and the acceptor applies the same rule. There is one exception. If one replica has a tombstone at or below the
 GC watermark and the other has nothing, the second replica has already purged the tombstone and the first soon will.
-Tombstones that carry fencing tokens are never purged, so the exception does not apply to them.
+The watermark does not show whether a tombstone with fencing tokens may be purged, so such a tombstone is repaired.
 
 A key also differs if both replicas have the same ballot but different fencing tokens. Neither record is newer then, and
 the repair gives both replicas the tokens of both.

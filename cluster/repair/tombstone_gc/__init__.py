@@ -15,7 +15,10 @@ operation is as old. There are four steps:
    up to T are deleted, and finally the committed barrier is removed. Only a replica with a committed barrier purges.
 
 From then on, an absent key counts as having promise T and version T. It is still not a record, so it never wins over
-one. A tombstone that carries fencing tokens is never purged.
+one.
+
+A row with fencing tokens needs two more steps. Before step 1, the tokens that it refuses are retired (fences.py). In
+step 1, each member finishes the proposals that may not know that (coordination/writing/fence_guard.py).
 
 Each step prevents a specific fault:
 
@@ -28,7 +31,8 @@ Each step prevents a specific fault:
 
 Failures along the way are handled as follows:
 
-- While a member is down or unhealthy, the watermark is not raised.
+- While a member is down or unhealthy, the watermark is not raised. Expired values then become tombstones instead
+  (expired_values.py).
 - A member that restarts loses its barriers, and with them its confirmation. It may adopt the watermark from other
   replicas, but keeps its tombstones until the next watermark, because it may have accepted old writes in between.
 - If two nodes raise the watermark at once, the later barrier replaces the earlier one, whose confirmation then fails.

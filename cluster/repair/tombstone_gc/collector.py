@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
+from dataclasses import dataclass
 from functools import partial
 
 import structlog
@@ -18,11 +19,14 @@ from kvstore.cluster.protocol.messages.replication import PeerResult, Unhealthy
 from kvstore.cluster.repair.anti_entropy.comparison import ReplicaComparer
 from kvstore.cluster.repair.anti_entropy.peer_session import PeerSession
 from kvstore.cluster.repair.anti_entropy.stats import ComparisonCounters
+from kvstore.cluster.repair.tombstone_gc.expired_values import ExpiredValues
+from kvstore.cluster.repair.tombstone_gc.fences import FenceRetirer
 from kvstore.cluster.repair.tombstone_gc.participant import MEMBERSHIP_CHANGING, count_purgeable
 from kvstore.cluster.repair.tombstone_gc.safe_watermark import blocks_watermark, shortest_purge_after_s
+from kvstore.cluster.replica.fenced_rows import is_due, may_purge, retirement_horizon
 from kvstore.cluster.runtime.workers import batched
 from kvstore.storage.ballot import EPOCH_MS, ballot_of, unix_ms_of
-from kvstore.storage.engine import StorageError
+from kvstore.storage.engine import DeadRow, StorageError
 
 PURGE_AFTER_S = 180.0
 """The default age at which a tombstone is purged."""
@@ -49,13 +53,35 @@ class _GcBlocked(Exception):
     """Tombstone GC cannot purge a partition's tombstones in this pass. The message says why."""
 
 
+@dataclass(slots=True)
+class _Attempt:
+    """One attempt to raise the GC watermark of a partition."""
+
+    partition: int
+    watermark: int
+    node_ids: tuple[int, ...]
+    fenced_rows: Sequence[DeadRow] = ()
+    purge: Purge | None = None
+
+    def remaining_fenced_values(self) -> dict[bytes, int]:
+        """Return the sizes of the expired values that stay because of their fencing tokens."""
+        retired = self.purge and self.purge.retired
+        return {
+            row.key: row.size
+            for row in self.fenced_rows
+            if row.record.expires_at_ms and not (retired and may_purge(row, self.watermark, retired))
+        }
+
+
 class TombstoneCollector:
     """Periodically has old tombstones purged in the partitions of which this node is the first healthy replica.
 
     It does so by raising each partition's GC watermark, the ballot up to which tombstones may be purged.
     """
 
-    def __init__(self, services: NodeServices, comparer: ReplicaComparer, purge_after_s: float) -> None:
+    def __init__(
+        self, services: NodeServices, comparer: ReplicaComparer, retirer: FenceRetirer, purge_after_s: float
+    ) -> None:
         """Set up the collector. Raises ValueError if `purge_after_s` is below `shortest_purge_after_s()`."""
         shortest_s = shortest_purge_after_s(services.clock_offset_max_s)
         if purge_after_s < shortest_s:
@@ -64,6 +90,8 @@ class TombstoneCollector:
             )
         self._services = services
         self._comparer = comparer
+        self._retirer = retirer
+        self._expired = ExpiredValues(services)
         self._purge_after_s = purge_after_s
         self._passes = 0
         self.blocked_by: dict[int, str] = {}
@@ -106,19 +134,22 @@ class TombstoneCollector:
         watermark = self._next_watermark()  # A replica reads the rows of partitions with the same watermark together.
         if watermark is None:
             return 0
-        purges = (Purge(partition, watermark) for partition in partitions)
-        attempts = (self._try_to_confirm(purge, replica_ids[purge.partition], is_full_pass) for purge in purges)
-        confirmed = [purge for purge in await asyncio.gather(*attempts) if purge is not None]
+        attempts = [_Attempt(partition, watermark, replica_ids[partition]) for partition in partitions]
+        await asyncio.gather(*(self._try_to_confirm(attempt, is_full_pass) for attempt in attempts))
+        confirmed = [(attempt.node_ids, attempt.purge) for attempt in attempts if attempt.purge is not None]
         if self._services.topology() is not topology:  # A new replica has not taken part in the comparison.
-            self.blocked_by |= {purge.partition: MEMBERSHIP_CHANGING for purge in confirmed}
+            self.blocked_by |= {purge.partition: MEMBERSHIP_CHANGING for _, purge in confirmed}
             return 0
-        return sum(await asyncio.gather(*(self._purge(replica_ids[purge.partition], purge) for purge in confirmed)))
+        purged = sum(await asyncio.gather(*(self._purge(node_ids, purge) for node_ids, purge in confirmed)))
+        for attempt in attempts:
+            await self._free_expired_values(attempt)
+        return purged
 
-    async def _try_to_confirm(self, purge: Purge, node_ids: tuple[int, ...], is_full_pass: bool) -> Purge | None:
-        """Return `purge` if all members confirm it. If it is blocked, record the reason in `blocked_by`."""
-        partition = purge.partition
+    async def _try_to_confirm(self, attempt: _Attempt, is_full_pass: bool) -> None:
+        """Set `attempt.purge` if all members confirm it. If it is blocked, record the reason in `blocked_by`."""
+        partition = attempt.partition
         try:
-            is_confirmed = await self._confirm(partition, purge.watermark, node_ids, is_full_pass)
+            attempt.purge = await self._confirm(attempt, is_full_pass)
         except _GcBlocked as blocked:
             self.blocked_by[partition] = str(blocked)
         except StorageError as error:
@@ -126,8 +157,19 @@ class TombstoneCollector:
             log.error("Tombstone GC failed to raise a partition's watermark", partition=partition, error=str(error))
         else:
             self.blocked_by.pop(partition, None)
-            return purge if is_confirmed else None
-        return None
+
+    async def _free_expired_values(self, attempt: _Attempt) -> None:
+        """Replace the expired values that an attempt has left with tombstones. A full disk need not wait for GC."""
+        await self._expired.replace(attempt.remaining_fenced_values())
+        context = self._services.context
+        writable = partial(context.peer_health.writable, attempt.node_ids)
+        is_disk_full = len(writable(needs_space=True)) < len(writable(needs_space=False))
+        if is_disk_full or attempt.partition in self.blocked_by:
+            before_ms = context.ballots.now_ms() if is_disk_full else unix_ms_of(attempt.watermark)
+            try:
+                await self._expired.sweep(attempt.partition, before_ms)
+            except StorageError as error:
+                log.error("Failed to find a partition's expired values", partition=attempt.partition, error=str(error))
 
     def watermark_age_s(self, partition: int) -> float | None:
         """Return the age in seconds of a partition's GC watermark, the point up to which tombstones have been purged.
@@ -146,30 +188,43 @@ class TombstoneCollector:
         ms = self._services.context.ballots.now_ms() - int(self._purge_after_s * 1000)
         return ballot_of(ms, 0, self._services.node_id) if ms > EPOCH_MS else None
 
-    async def _confirm(self, partition: int, watermark: int, node_ids: tuple[int, ...], is_full_pass: bool) -> bool:
-        """Have all members confirm a higher GC watermark for a partition.
+    async def _confirm(self, attempt: _Attempt, is_full_pass: bool) -> Purge | None:
+        """Have all members confirm a higher GC watermark for a partition, and return the request that purges it.
 
-        Return False if there is nothing to purge. Raises _GcBlocked if the watermark cannot be raised now.
+        Return None if there is nothing to purge. Raises _GcBlocked if the watermark cannot be raised now.
         """
         services = self._services
+        partition, watermark = attempt.partition, attempt.watermark
         if watermark <= services.watermarks.gc_watermarks.get(partition, 0):
-            return False
-        if not is_full_pass and not await count_purgeable(services, partition, watermark):
-            return False
-        topology = services.topology()
-        if topology.change is not None or topology.replica_ids[partition] != node_ids:
-            raise _GcBlocked(MEMBERSHIP_CHANGING)
-        members = list(topology.by_node_id)
-        is_healthy = partial(services.context.peer_health.is_writable, needs_space=False)
-        if unavailable := [self._name(node_id) for node_id in members if not is_healthy(node_id)]:
-            raise _GcBlocked(f"{', '.join(unavailable)} cannot take part in tombstone GC (down or unhealthy)")
-        if not await self._send_barrier_request(members, RaiseBarrier(partition, watermark)):
-            return False
-        for node_id in node_ids:
+            return None
+        is_needed = is_full_pass or await count_purgeable(services, partition, watermark)
+        attempt.fenced_rows = await self._retirer.next_rows(partition, watermark)
+        if not is_needed and not any(is_due(row, watermark) for row in attempt.fenced_rows):
+            return None
+        members = self._healthy_members(attempt)
+        retired = await self._retirer.retire(attempt.fenced_rows, watermark)
+        barrier = RaiseBarrier(partition, watermark, retirement_horizon(watermark) if retired else 0)
+        if not await self._send_barrier_request(members, barrier) and retired is None:
+            return None
+        for node_id in attempt.node_ids:
             if node_id != services.node_id:
                 await self._compare(node_id, partition, watermark)
         await self._send_barrier_request(members, ConfirmBarrier(partition, watermark))
-        return True
+        # A member may have been rolled back to an older release since the tokens were retired.
+        return Purge(partition, watermark, retired if self._retirer.is_supported() else None)
+
+    def _healthy_members(self, attempt: _Attempt) -> list[int]:
+        """Return the ids of all members. Raises _GcBlocked if one is unhealthy, or if the members are changing."""
+        topology = self._services.topology()
+        if topology.change is not None or topology.replica_ids[attempt.partition] != attempt.node_ids:
+            raise _GcBlocked(MEMBERSHIP_CHANGING)
+        is_healthy = partial(self._services.context.peer_health.is_writable, needs_space=False)
+        if unavailable := [self._name(node_id) for node_id in topology.by_node_id if not is_healthy(node_id)]:
+            raise _GcBlocked(
+                f"{', '.join(unavailable)} cannot take part in tombstone GC (down or unhealthy), which resumes only "
+                "when every member is back or has been removed"
+            )
+        return list(topology.by_node_id)
 
     async def _send_barrier_request(self, members: list[int], request: RaiseBarrier | ConfirmBarrier) -> int:
         """Ask all members to raise or confirm a barrier, which guards against old writes while tombstones are purged.

@@ -7,6 +7,7 @@ from collections.abc import Callable, Mapping
 import structlog
 
 from kvstore.cluster.coordination.services import NodeServices
+from kvstore.cluster.coordination.writing.fence_guard import FenceGuard
 from kvstore.cluster.monitors.disk import SpaceReclaimer
 from kvstore.cluster.protocol.messages.repair import BarrierReply, ConfirmBarrier, Purge, Purged, RaiseBarrier
 from kvstore.cluster.protocol.messages.replication import PeerReply, Respond, Unhealthy
@@ -39,7 +40,8 @@ class GcParticipant:
     the replicas were compared.
     """
 
-    def __init__(self, services: NodeServices, oldest_versions: OldestVersions) -> None:
+    def __init__(self, services: NodeServices, oldest_versions: OldestVersions, fence_guard: FenceGuard) -> None:
+        self._fence_guard = fence_guard
         self._services = services
         self._oldest_versions = oldest_versions
         self._barriers = services.replica.barriers
@@ -114,6 +116,8 @@ class GcParticipant:
         await self._services.commits.wait(self._services.commits.ticket)
         await self._services.ballots_durable()
         reason = self._blocking_reason(request.partition, request.watermark)
+        if request.retired_below and not await self._fence_guard.drain_below(request.retired_below):
+            reason = "a request with an old fencing token is still running"
         purgeable = 0
         if reason is None and self._services.holds_partition(request.partition):
             try:
@@ -155,7 +159,9 @@ class GcParticipant:
         watermark = purge.watermark
         self._purging.add(partition)
         try:
-            rows, _ = await self._services.replica.partitions.purge(partition, watermark, unix_ms_of(watermark))
+            rows, _ = await self._services.replica.partitions.purge(
+                partition, watermark, unix_ms_of(watermark), purge.retired
+            )
         except StorageError as error:
             log.error("Failed to purge a partition's tombstones", partition=partition, error=str(error))
             respond(token, Unhealthy(str(error)))

@@ -50,7 +50,6 @@ FRAME_BYTES_MAX = 64 << 20
 """The most bytes to read or decompress for one block of a backup, so that a corrupt file cannot exhaust memory."""
 ENTRY_BYTES = 64
 """The estimated size of one key's metadata in a backup, in addition to the key and the value themselves."""
-_LOCKS = state.lock_key("")
 
 entry_key = attrgetter("key")
 OnProgress = Callable[[float], None]
@@ -103,7 +102,7 @@ class BackupTrailer(Struct, tag="tail"):
         self.fence = max([self.fence, *[max(entry.fences.values()) for entry in entries if entry.fences]])
         internal = bisect_left(entries, AFTER_INTERNAL_KEYS, key=entry_key)
         for entry in entries[:internal]:
-            if entry.key.startswith(_LOCKS):
+            if entry.key.startswith(state.LOCK_PREFIX):
                 self.fence = max(self.fence, state.decode(entry.value).fence)
             elif entry.key == RESTORE_KEY:
                 self.fence = max(self.fence, RestoreMarker.decode(entry.value).fence)

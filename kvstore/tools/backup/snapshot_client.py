@@ -16,10 +16,12 @@ from kvstore.backends.cluster.encoding.responses import decode_response
 from kvstore.backends.cluster.nodes import Nodes, Request
 from kvstore.backends.cluster.older_nodes import send_skipping_older_nodes
 from kvstore.backends.cluster.transport.messages import NodeResponse
+from kvstore.cluster.model.locks.forgetting import RETENTION_MS
 from kvstore.cluster.model.snapshot_bodies import RestorePart, Snapshot
 from kvstore.cluster.model.snapshot_entries import SnapshotEntry
 from kvstore.cluster.runtime.workers import for_each_concurrently
 from kvstore.errors import KvstoreError
+from kvstore.storage.ballot import EPOCH_MS, ballot_of
 from kvstore.tools.backup.chain import chain_entries, in_blocks
 from kvstore.tools.backup.file import Backup, OnProgress
 
@@ -95,6 +97,9 @@ async def restore(nodes: Nodes, chain: Sequence[Backup], on_written: Callable[[S
     """
     maxima = [(backup.trailer.version, backup.trailer.fence, backup.trailer.value_bytes) for backup in chain]
     version, fence, value_bytes = map(max, zip(*maxima, strict=True))
+    # The backup lacks the locks that were forgotten. Their tokens are older than this, and new ones exceed `version`.
+    forgotten_ms = max(chain[-1].header.moment_ms - RETENTION_MS, EPOCH_MS) + 1
+    version, fence = max(version, ballot_of(forgotten_ms, 0, 0)), max(fence, forgotten_ms)
     part = RestorePart(chain[-1].header.name, version, fence, value_bytes)
 
     async def send(entries: Sequence[SnapshotEntry], timeout_s: float = STEP_TIMEOUT_S) -> None:

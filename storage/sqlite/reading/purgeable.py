@@ -3,21 +3,23 @@
 The rows of one partition are spread thinly over the table. This module therefore takes the rowids from the purge index
 first, and then reads all rows in table order, so that each page is read once.
 
-Each query returns a single row of concatenated columns. Fetching a row for each key would make the reading thread
-compete with the event loop for the GIL once for each key.
+For rows without fencing tokens, each query returns a single row of concatenated columns. Fetching a row for each key
+would make the reading thread compete with the event loop for the GIL once for each key.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 
-from kvstore.storage.keyspace import hashes_of
+from kvstore.storage.engine import DeadRow
+from kvstore.storage.keyspace import hash_of, hashes_of
+from kvstore.storage.record import ReplicaState
 from kvstore.storage.sqlite.indexes import IS_DUE_FOR_PURGE, MAY_BE_PURGED
 from kvstore.storage.sqlite.integrity import ABSENT, header_checksums
 from kvstore.storage.sqlite.ranges.columns import numbers_of
 from kvstore.storage.sqlite.ranges.pieces import Fetch
-from kvstore.storage.sqlite.rows import SqlRow
-from kvstore.storage.sqlite.schema import IS_PURGEABLE, PURGEABLE
+from kvstore.storage.sqlite.rows import SIZE, SqlRow, state_of
+from kvstore.storage.sqlite.schema import DEAD_FENCED, IS_PURGEABLE, PURGEABLE
 
 ROWS_PER_QUERY = 960
 """The number of rowids that one query takes. Older versions of SQLite allow at most 999 parameters."""
@@ -64,6 +66,17 @@ async def find_purgeable(
         (result,) = await fetch(sql, (0, 0, ballot_max, expired_before_ms, *chunk, *padding))
         ballots |= _ballots_of_intact_rows(result)
     return ballots
+
+
+async def find_dead_fenced(
+    fetch: Fetch, hashes: tuple[int, int], version_max: int, expired_before_ms: int, limit: int
+) -> list[DeadRow]:
+    """Return the result of StorageEngine.dead_fenced, as far as the records table has it. Raises StorageError."""
+    return [
+        DeadRow(row[0], state.promised, state.record, row[SIZE] or 0)
+        for row in await fetch(DEAD_FENCED, (*hashes, version_max, expired_before_ms, limit))
+        if isinstance(state := state_of(row), ReplicaState) and state.record and hash_of(row[0]) in range(*hashes)
+    ]
 
 
 def _ballots_of_intact_rows(result: SqlRow) -> dict[bytes, int]:

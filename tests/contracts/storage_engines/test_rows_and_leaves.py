@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from kvstore.storage.ballot import NONE
+from kvstore.storage.ballot import EPOCH_MS, NONE
 from kvstore.storage.engine import RowPage, RowSummary, StorageBatch, StorageEngine, StorageError
 from kvstore.storage.fences import fences_digest
 from kvstore.storage.keyspace import hash_of, hash_range_of
@@ -130,7 +130,7 @@ async def test_fence_digest_depends_on_the_tokens_but_not_their_order(engine: St
     assert rows[b"4"] not in (rows[b"1"], 0)
 
 
-async def test_key_with_a_fencing_token_is_never_purgeable(engine: StorageEngine) -> None:
+async def test_key_with_a_fencing_token_is_listed_apart_from_the_purgeable_ones(engine: StorageEngine) -> None:
     fenced = {"fences": {"lock": 7}}
     deleted = ReplicaState(5, Record(5, 5, False, None))
     await engine.write(
@@ -144,6 +144,25 @@ async def test_key_with_a_fencing_token_is_never_purgeable(engine: StorageEngine
         )
     )
     assert sorted(await engine.purgeable([(0, HASH_SPACE)], 9, 10)) == [b"deleted", b"expired"]
+    hashes = (0, HASH_SPACE)
+    assert await engine.count_fenced(hashes) == 2
+    both = sorted([b"deleted, fenced", b"expired, fenced"], key=hash_of)
+    for arguments, expected in [
+        ((hashes, 5, 10, 9), both),
+        ((hashes, 5, 10, 1), both[:1]),
+        (((hash_of(both[1]), HASH_SPACE), 5, 10, 9), both[1:]),
+        ((hashes, 4, 10, 9), [b"expired, fenced"]),
+        ((hashes, 5, 9, 9), [b"deleted, fenced"]),
+    ]:
+        found = await engine.dead_fenced(*arguments)
+        assert [(row.key, row.promised, row.record.fences) for row in found] == [(k, 5, {"lock": 7}) for k in expected]
+
+
+async def test_expired_values_are_listed_by_the_time_of_their_expiry(engine: StorageEngine) -> None:
+    written = {b"%d" % ms: ReplicaState(5, Record(5, 5, False, b"abc", "", EPOCH_MS + ms)) for ms in (1, 2, 3)}
+    await engine.write(StorageBatch(written | {b"deleted": ReplicaState(5, Record(5, 5, False, None))}))
+    assert await engine.expired((0, HASH_SPACE), EPOCH_MS + 2, EPOCH_MS + 3, 9) == {b"2": 3}
+    assert await engine.expired((0, HASH_SPACE), 0, EPOCH_MS + 3, 9) == {b"1": 3, b"2": 3}
 
 
 async def test_corrupt_row_is_still_listed(directories: EngineDirectories) -> None:

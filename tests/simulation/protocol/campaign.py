@@ -17,6 +17,7 @@ from tests.simulation.protocol import (
     wrong_clock_model,
 )
 from tests.simulation.protocol.fast_path_proposers import FastPathProposer, PlainPromiseProposer
+from tests.simulation.protocol.forgetting_model import ForgettingModel
 from tests.simulation.protocol.listing_model import ListingModel
 from tests.simulation.protocol.register_model import Rules
 
@@ -45,6 +46,7 @@ def main(seeds: int = 20_000, first: int = 0) -> int:
     schedules += [("one clock far ahead", partial(wrong_clock_model.is_correct, rules=Rules()))]
     schedules += [("snapshot listings", lambda seed: ListingModel(seed).is_serializable())]
     schedules += [("prepared ballots and hidden weak writes", later_write_model.is_correct)]
+    schedules += [("forgotten locks and tokens", lambda seed: ForgettingModel(seed).is_correct())]
     for name, is_correct in schedules:
         bad = [seed for seed in range(first, first + seeds) if not is_correct(seed)]
         found += len(bad)
