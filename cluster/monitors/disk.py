@@ -45,6 +45,8 @@ RESUME_FACTOR = 1.25
 
 The margin keeps a node at the limit from switching back and forth.
 """
+RECLAIM_AFTER_FULL_S = 60.0
+"""For this long after a disk was full, freed space is still returned at once, because more is probably being freed."""
 USAGE_INTERVAL_S = 1.0
 """The shortest time between two measurements of the data directory, which take several system calls."""
 
@@ -91,6 +93,7 @@ class DiskMonitor:
         self._peer_health = services.context.peer_health
         self._reclaimer = SpaceReclaimer(services, NEARLY_FULL_INTERVAL_S, URGENT_STEP_BYTES)
         self._is_nearly_full = False
+        self._reclaim_until_s = float("-inf")
         self.reserve_bytes = reserve_bytes
         """The node becomes read-only below this much free space, or below 5% of the disk if that is less."""
         self._logged_error = ""
@@ -178,8 +181,11 @@ class DiskMonitor:
             if self.is_read_only:
                 self._health.clear_flag(HealthFlag.READ_ONLY)
                 log.warning("disk space is available again; this node accepts writes", free_bytes=self.free_bytes)
+            if self._now_s() < self._reclaim_until_s:
+                self._reclaimer.start()
             self._logged_error = ""
             return
+        self._reclaim_until_s = self._now_s() + RECLAIM_AFTER_FULL_S
         self._reclaimer.start()
         was_read_only = self.is_read_only
         reason = self._describe_full_disk(total, reserve * RESUME_FACTOR)

@@ -11,7 +11,9 @@ from collections.abc import Mapping
 
 from kvstore.cluster.coordination.expiry import new_read_back
 from kvstore.cluster.coordination.services import NodeServices
+from kvstore.cluster.monitors.disk import SpaceReclaimer
 from kvstore.cluster.protocol.messages.replication import ReadBackResult
+from kvstore.cluster.repair.tombstone_gc.participant import RECLAIM_DELAY_S
 from kvstore.cluster.runtime.workers import in_batches
 
 PAGE_KEYS = 2_000
@@ -27,6 +29,7 @@ TIMEOUT_S = 5.0
 class ExpiredValues:
     def __init__(self, services: NodeServices) -> None:
         self._services = services
+        self._reclaimer = SpaceReclaimer(services, delay_s=RECLAIM_DELAY_S)
         self._swept_until_ms: dict[int, int] = {}
         """Up to when each partition has only tombstones, which the next search need not read again."""
 
@@ -47,6 +50,7 @@ class ExpiredValues:
             change = new_read_back(services.context)
             deadline_s = services.context.clock.monotonic_s() + TIMEOUT_S
             outcomes = await asyncio.gather(*(services.propose(key, change, deadline_s) for key in keys))
+            self._reclaimer.start()
             if not all(isinstance(outcome, ReadBackResult) for outcome in outcomes):
                 return False
         return True

@@ -205,7 +205,8 @@ async def test_write_with_a_fence_that_was_never_granted_is_rejected() -> None:
 
 async def test_granted_fence_is_cached() -> None:
     cluster = await with_granted_fences()
-    assert isinstance(await cluster.put(0, KEY, b"mine", fence=CURRENT), WriteOk)
+    for key in (KEY, b"other key"):  # The token is so old that each primary checks it too.
+        assert isinstance(await cluster.put(0, key, b"mine", fence=CURRENT), WriteOk)
     lock_reads: list[int] = []
     cluster.network.add_rule(Delivery.DELIVERED, ReadRecord, on_match=lambda: lock_reads.append(1))
     for key in (KEY, b"other key"):
@@ -239,10 +240,10 @@ async def test_cache_of_granted_fences_is_bounded(monkeypatch: pytest.MonkeyPatc
         record = Record(1, 1, False, encode(LockState(5, recent=(5,))))
         return ReadOk(record, 2, ("n0", "n1"))
 
-    granted = GrantedFences(read, lambda: 2)
-    for lock in ("a", "b", "a", "c", "a", "b"):
+    granted = GrantedFences((await form_cluster()).nodes[0].services, read)
+    for lock in ("a", "b", "a", "c", "b", "a"):
         assert await granted.check(FencingToken(lock, 5), 1.0) is None
-    assert read_keys == [lock_key(lock) for lock in ("a", "b", "c", "b")]
+    assert read_keys == [lock_key(lock) for lock in ("a", "b", "c", "a")]
 
 
 async def test_number_between_two_granted_fences_is_invalid() -> None:
