@@ -35,7 +35,7 @@ class MixedCluster(ClusterHarness):
         with self._log(name).open("ab") as log:
             process = subprocess.Popen(
                 [sys.executable, "-P", "-m", self._module, "serve", *self._arguments(name)],
-                env=clean_environment(PYTHONPATH=str(self._source)),
+                env=clean_environment(PYTHONPATH=str(self._source), **self.node_environment.get(name, {})),
                 stdout=log,
                 stderr=log,
                 preexec_fn=die_with_parent_hook(os.getpid()),  # noqa: PLW1509 - it takes no lock
