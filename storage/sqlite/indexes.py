@@ -84,7 +84,7 @@ PURGE_TIME = _purge_time()
 BY_PURGE_TIME = f"""FROM records INDEXED BY records_to_purge
     WHERE {_IN_BUCKETS} AND {MAY_BE_PURGED} AND place >= ?1 AND place < ?2"""
 """The middle of a query that searches the hashes [?1, ?2) in `records_to_purge`. A condition on PURGE_TIME follows."""
-IN_INDEX_ORDER = f"ORDER BY place >> {_BUCKET_SHIFT}, {PURGE_TIME}, place"
+IN_INDEX_ORDER = f"ORDER BY place >> {_BUCKET_SHIFT}, place"
 IS_DUE_FOR_PURGE = f"{_IN_BUCKETS} AND {PURGE_TIME} <= max((?3 >> {COUNTER_BITS + NODE_ID_BITS}) + {EPOCH_MS}, ?4) AND "
 """The start of a WHERE clause that searches `records_to_purge`. It uses the parameters of schema.PURGEABLE."""
 
