@@ -43,6 +43,7 @@ from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.monitors.clock_skew import ClockSkewMonitor
 from kvstore.cluster.monitors.disk import RESERVE_BYTES, DiskMonitor
 from kvstore.cluster.monitors.sickness import SicknessMonitor
+from kvstore.cluster.outbox.sweeper import MarkerSweeper
 from kvstore.cluster.rebalancing.admin import MembershipAdmin
 from kvstore.cluster.rebalancing.first_balance import FirstBalance
 from kvstore.cluster.rebalancing.rebalancer import Rebalancer
@@ -210,6 +211,7 @@ class NodeComponents(ABC):
             self.services, self.coordinator, self.transactions, self.policies, self.hints_bytes_max
         )
         self.outbox = self.router.outbox
+        self.marker_sweeper = MarkerSweeper(self.locks.registers)
 
     def _build_recovery(self) -> None:
         self.topology_register = TopologyRegister(self.services, self.adopt_topology)

@@ -13,6 +13,7 @@ from kvstore.cluster.model.policies import POLICIES_KEY
 from kvstore.cluster.model.stats import StatsSample
 from kvstore.cluster.protocol.messages.heartbeats import Heartbeat
 from kvstore.cluster.protocol.messages.locks import LockPeerRequest
+from kvstore.cluster.protocol.messages.outbox import InspectOutbox
 from kvstore.cluster.protocol.messages.policies import AdoptPolicies
 from kvstore.cluster.protocol.messages.ranges import ReadRange
 from kvstore.cluster.protocol.messages.rebalancing import PrimaryHandoffRequest, ProgressRequest, StreamRequest
@@ -106,6 +107,7 @@ class RequestDispatcher:
             (Heartbeat, _inline(node.heartbeats.handle)),
             (Relay, relays.handle),
             (LockPeerRequest, self._handle_lock_request),
+            (InspectOutbox, self._in_task(node.outbox.handle, "summarise the outbox")),
             (IsTxnRunning, _inline(node.transactions.abandoned.handle)),
             (ReadChangeLog | ListExpiringKeys, self._in_task(node.watches.handle, "serve a peer's watch request")),
             (RaisePromise | Inventory, _inline(partial(serve_recovery, node.services))),

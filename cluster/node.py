@@ -82,6 +82,7 @@ class ClusterNode(NodeComponents):
         self.tasks.spawn(self.history.cleaner.run(), "remove old history entries")
         self.tasks.spawn(self.outbox.delivery.run(), "deliver the outbox")
         self.tasks.spawn(self.outbox.delivery.forget_bases(), "forget delivered changes")
+        self.tasks.spawn(self.marker_sweeper.run(), "delete old outbox markers")
         self.rebalancer.on_new_topology()
 
     def _before_heartbeat(self) -> None:

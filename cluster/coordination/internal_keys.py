@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import AsyncIterator
+
 from kvstore.cluster.coordination.coordinator import Coordinator
 from kvstore.cluster.coordination.reading.listing import ListFunction
 from kvstore.cluster.coordination.services import NodeServices
@@ -20,6 +22,7 @@ from kvstore.cluster.model.requests import (
     WriteOk,
     WriteRequest,
 )
+from kvstore.storage.live_row import LiveRow
 from kvstore.storage.record import Record
 
 PAGE_KEYS = 256
@@ -61,6 +64,16 @@ class InternalKeys:
         if not isinstance(found := await self._page(request), ListOk):
             raise NotChanged(found)
         return found
+
+    async def rows(self, prefix: bytes, timeout_s: float) -> AsyncIterator[LiveRow]:
+        """Yield all keys with a prefix, in order. The timeout applies to each page."""
+        after = None
+        while True:
+            found = await self.page(prefix, after, timeout_s)
+            for row in found.entries:
+                yield row
+            if (after := found.next_after) is None:
+                return
 
     async def write(self, key: bytes, value: bytes | None, version: int | None, timeout_s: float) -> int:
         """Write or delete a key, if it has the given version. Return the new version, or 0 if the key has changed."""

@@ -1,6 +1,6 @@
 """Weak increments and appends, which wait in a node's outbox (cluster/outbox) until a transaction applies them.
 
-WaitingChange and Base are stored formats.
+WaitingChange, Base and RetiredRuns are stored formats.
 """
 
 from __future__ import annotations
@@ -8,14 +8,18 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import groupby
 
-from msgspec import Struct
+from msgspec import Struct, msgpack
 from msgspec.structs import replace
 
 from kvstore.cluster.model.consistency import Level
+from kvstore.cluster.model.keys import REGISTER_PREFIX
 from kvstore.cluster.model.operations import AddAction, AppendAction, AtomicOperation, Evaluated, evaluate
-from kvstore.storage.ballot import NONE
+from kvstore.storage.ballot import NONE, unix_ms_of
 from kvstore.storage.record import Record
 
+RETIRED_RUNS_KEY = REGISTER_PREFIX + b"outbox-retired"
+RETIRED_RUNS_MAX = 100
+"""The record of this many runs fits the 4 KiB that a full disk still accepts."""
 WINDOW_SLACK_MS = 1_000
 """By how much a delivery and the nodes' clocks can shift the time at which a key seems to have been created."""
 
@@ -58,6 +62,11 @@ class WaitingChange(Struct, frozen=True, array_like=True, gc=False):
     value_bytes: int = 0
     """The size of the key's value with this change, as far as the node knew."""
 
+    @property
+    def taken_ms(self) -> int:
+        """The time of the provisional version, which does not go back with the node's clock."""
+        return unix_ms_of(self.version) if self.version else self.created_ms
+
     def is_overdue(self, now_ms: int) -> bool:
         return 0 < self.expires_at_ms <= now_ms
 
@@ -89,6 +98,42 @@ class Base(Struct, frozen=True, array_like=True, gc=False):
         if current is None or (self.record is not None and current.version < self.record.version):
             return self.record
         return self.record if self.is_in_doubt and current.root_version != current.version else current
+
+
+class RetiredRun(Struct, frozen=True, array_like=True, gc=False):
+    last_number: int
+    """The highest value of the run's markers."""
+    before_ms: int
+    """A time after the run's deliveries. When the run was retired, no member had a change from before that time."""
+
+
+class RetiredRuns(Struct, frozen=True, array_like=True):
+    """Stands in for the deleted markers of ended processes, if an old copy of a data directory comes back."""
+
+    runs: dict[int, RetiredRun] = {}
+    before_ms: int = 0
+    """The latest `before_ms` of the runs that were evicted to make room for others."""
+
+    @classmethod
+    def decode(cls, value: bytes | None) -> RetiredRuns:
+        return msgpack.decode(value, type=cls) if value else cls()
+
+    def encode(self) -> bytes:
+        return msgpack.encode(self)
+
+    def covers(self, change: WaitingChange) -> bool:
+        """Return True if a change that has no marker has left its node's outbox before."""
+        run = self.runs.get(change.run)
+        return (run is not None and change.number <= run.last_number) or change.taken_ms < self.before_ms
+
+    def including(self, run: int, retired: RetiredRun) -> RetiredRuns:
+        known = self.runs.get(run, retired)  # An interrupted sweep may have deleted some of the markers.
+        merged = RetiredRun(max(known.last_number, retired.last_number), max(known.before_ms, retired.before_ms))
+        runs = self.runs | {run: merged}
+        if len(runs) <= RETIRED_RUNS_MAX:
+            return RetiredRuns(runs, self.before_ms)
+        evicted = runs.pop(min(runs, key=lambda each: runs[each].before_ms))
+        return RetiredRuns(runs, max(self.before_ms, evicted.before_ms))
 
 
 def unexpired(record: Record | None, now_ms: int) -> Record | None:

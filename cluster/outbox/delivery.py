@@ -5,6 +5,8 @@ the last delivered change of each process that took some. One transaction compar
 and raises the marker. After any failure or restart, the marker therefore says what has been applied, and a delayed
 transaction cannot apply it again. Partitions share transactions, but an unavailable one delays no other.
 
+If the marker of an earlier process is absent, sweeper.py may have deleted it, and RetiredRuns then takes its place.
+
 A change that is dropped stays in the outbox until the markers have passed it, because a session may wait for it.
 """
 
@@ -26,7 +28,15 @@ from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.intents import TxnApplied
 from kvstore.cluster.model.keys import REGISTER_PREFIX
 from kvstore.cluster.model.operations import AtomicOperation, OperationFailed, OperationResult, SetAction, evaluate
-from kvstore.cluster.model.outbox import Base, WaitingChange, combined, unexpired, with_changes
+from kvstore.cluster.model.outbox import (
+    RETIRED_RUNS_KEY,
+    Base,
+    RetiredRuns,
+    WaitingChange,
+    combined,
+    unexpired,
+    with_changes,
+)
 from kvstore.cluster.model.requests import Condition, ConditionKind, ReadOk, ReadRequest, WriteOk
 from kvstore.cluster.outbox.dropped import TOO_LATE, DroppedChanges
 from kvstore.cluster.outbox.progress import has_majority, progress_key
@@ -90,6 +100,7 @@ class Delivery:
         self._transact = transact
         self._limit_growth = limit_growth
         self._now_ms = services.context.ballots.now_ms
+        self._run_id = run_id
         self._markers = {(run_id, partition): 0 for partition in range(services.topology().partitions)}
         """The value of each marker that is known for certain, by process and partition."""
         self._busy: set[int] = set()
@@ -115,7 +126,7 @@ class Delivery:
         store = self._store
         batch = _Batch()
         idle = [partition for partition in store.by_partition if partition not in self._busy]
-        available = [partition for partition in idle if has_majority(self._services, partition)]
+        available = [partition for partition in idle if self._is_available(partition)]
         for partition in sorted(available, key=lambda one: next(iter(store.by_partition[one]))):
             if self._batches >= BATCHES_MAX:
                 break
@@ -125,6 +136,14 @@ class Delivery:
                 batch = _Batch()
         if batch.changes:
             yield batch
+
+    def _is_available(self, partition: int) -> bool:
+        services = self._services
+        run = next(iter(self._store.by_partition[partition].values())).run
+        may_be_retired = run != self._run_id and (run, partition) not in self._markers
+        if may_be_retired and not has_majority(services, services.trees.partition_of(RETIRED_RUNS_KEY)):
+            return False
+        return has_majority(services, partition)
 
     def _fill(self, batch: _Batch, partition: int) -> None:
         waiting = self._store.by_partition[partition].values()
@@ -179,11 +198,13 @@ class Delivery:
         unknown = [marker for marker in ids if marker not in self._markers]
         records = await self._read([self._marker_key(*marker) for marker in unknown], Level.STRONG)
         found = {marker: int((record and record.value) or 0) for marker, record in zip(unknown, records, strict=True)}
+        absent = {(run, partition) for (run, partition), number in found.items() if not number and run != self._run_id}
+        retired = await self._read_retired_runs() if absent else RetiredRuns()
         delivered = [
             change
             for (run, partition), number in found.items()
             for change in self._store.by_partition.get(partition, {}).values()
-            if change.run == run and change.number <= number
+            if change.run == run and (retired.covers(change) if (run, partition) in absent else change.number <= number)
         ]
         keys = list(dict.fromkeys(change.key for change in delivered))
         current = zip(keys, await self._read(keys, Level.STRONG), strict=True)
@@ -192,6 +213,11 @@ class Delivery:
         )
         self._markers |= found
         return bool(delivered)
+
+    async def _read_retired_runs(self) -> RetiredRuns:
+        """Call this after reading the markers, because a run is retired before its markers are deleted."""
+        (record,) = await self._read([RETIRED_RUNS_KEY], Level.STRONG)
+        return RetiredRuns.decode(record.value if record else None)
 
     async def _apply(self, batch: _Batch) -> None:
         await self._store_bases(list(batch.by_key))

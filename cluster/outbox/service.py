@@ -21,6 +21,8 @@ from kvstore.cluster.model.requests import PolicyViolation, ReadOk, ReadRequest,
 from kvstore.cluster.outbox.delivery import Delivery
 from kvstore.cluster.outbox.progress import POLL_S, DeliveryProgress
 from kvstore.cluster.outbox.store import KeyOutbox, OutboxStore
+from kvstore.cluster.protocol.messages.outbox import InspectOutbox, OutboxSummary
+from kvstore.cluster.protocol.messages.replication import Respond
 from kvstore.cluster.transactions.outcomes import TransactionOutcome, TransactionRequest
 from kvstore.storage.ballot import NONE
 from kvstore.storage.record import Record, ReplicaState
@@ -60,6 +62,17 @@ class Outbox:
     def acknowledged_count(self) -> int:
         """Return the number of waiting changes that may have been acknowledged."""
         return sum(map(len, self.store.by_partition.values())) - len(self.store.on_removed)
+
+    async def handle(self, request: InspectOutbox, respond: Respond, token: int) -> None:
+        """Reply once a restart can bring back neither a removed change nor an earlier ballot."""
+        services = self._services
+        changes = [change for waiting in self.store.by_partition.values() for change in waiting.values()]
+        runs = frozenset({self._run_id, *(change.run for change in changes)})
+        earliest_ms = min([self._ballots.now_ms(), *(change.taken_ms for change in changes)])
+        self._ballots.check_next_durable()
+        await services.ballots_durable()
+        await services.commits.wait(services.commits.ticket)
+        respond(token, OutboxSummary(services.topology().epoch, runs, earliest_ms))
 
     def is_full(self) -> bool:
         """Return True if the outbox rejects changes for lack of space."""

@@ -44,4 +44,6 @@ TOKEN_ROTATION_PROTOCOL = 17
 """The protocol version from which nodes revoke all secrets of an access token together. The version adds no message."""
 FORGETTING_PROTOCOL = 18
 """The protocol version from which nodes purge tombstones with fencing tokens, and list the locks that are held."""
+RETIRED_RUNS_PROTOCOL = 18
+"""The protocol version from which nodes report the runs in their outboxes, and expect markers to be deleted."""
 LATEST_PROTOCOL = FORGETTING_PROTOCOL

@@ -38,12 +38,13 @@ from kvstore.cluster.model.changes import Merge, PutChange
 from kvstore.cluster.model.coverage import Coverage
 from kvstore.cluster.model.history import History, PreparedChange
 from kvstore.cluster.model.intents import ResolveIntent
-from kvstore.cluster.model.outbox import Base
+from kvstore.cluster.model.outbox import Base, RetiredRuns
 from kvstore.cluster.model.requests import ALWAYS
 from kvstore.cluster.outbox import delivery
 from kvstore.cluster.outbox.progress import DeliveryProgress
 from kvstore.cluster.outbox.service import Outbox
 from kvstore.cluster.outbox.store import KeyOutbox, OutboxStore
+from kvstore.cluster.outbox.sweeper import MarkerSweeper
 from kvstore.cluster.protocol.acceptor import Acceptor
 from kvstore.cluster.protocol.prepared import BallotExpiry, PreparedBallots
 from kvstore.cluster.protocol.quorum import JointVotes
@@ -70,6 +71,7 @@ from tests.simulation import (
     large_sites,
     mutant_patches,
     outbox_clients,
+    outbox_markers,
     partitions,
     scenarios,
     weak_races,
@@ -862,6 +864,50 @@ MUTANTS = (
         "A session misses a change that another node has delivered.",
         lambda: [patch.object(KeyOutbox, "hides", lambda *_: False)],
         _OUTBOX,
+    ),
+    Mutant(
+        "outbox-retired-run-not-recorded",
+        "A run is recorded as retired before its markers are deleted.",
+        "An old copy of a data directory applies its changes again.",
+        lambda: [patch.object(RetiredRuns, "including", lambda self, *_: self)],
+        outbox_markers.OPTIONS,
+        outbox_markers.old_copy_returns,
+    ),
+    Mutant(
+        "outbox-evicted-run-forgotten",
+        "A time stands in for the retired runs that the record has no room for.",
+        "A very old copy of a data directory applies its changes again.",
+        lambda: [patch.object(RetiredRuns, "covers", lambda self, change: change.run in self.runs)],
+        outbox_markers.OPTIONS,
+        outbox_markers.very_old_copy_returns,
+    ),
+    Mutant(
+        "outbox-retired-without-all-members",
+        "A run is retired only after every member has reported its outbox.",
+        "A member that was down loses a waiting change.",
+        lambda: [
+            patch.multiple(
+                MarkerSweeper, _can_ask_all_members=lambda _: True, _ask_all_members=AsyncMock(return_value=[])
+            )
+        ],
+        outbox_markers.OPTIONS,
+        outbox_markers.member_returns_after_a_week,
+    ),
+    Mutant(
+        "outbox-retired-past-waiting-change",
+        "No run is retired while an older change waits anywhere.",
+        "That change counts as delivered once the run is evicted.",
+        lambda: [mutant_patches.outbox_summary_with(earliest_ms=1 << 62)],
+        outbox_markers.OPTIONS,
+        outbox_markers.change_outlasts_many_runs,
+    ),
+    Mutant(
+        "outbox-idle-run-retired",
+        "A running process keeps its markers.",
+        "A delayed transaction applies a change again.",
+        lambda: [mutant_patches.outbox_summary_with(runs=frozenset())],
+        outbox_markers.OPTIONS,
+        outbox_markers.idle_run_continues,
     ),
     Mutant(
         "outbox-left-behind",

@@ -7,8 +7,10 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Generator, Sequence
 from typing import Any
+from unittest.mock import patch
 
 from msgspec import structs
+from msgspec.structs import replace
 
 from kvstore.cluster.coordination.hints import HintedHandoff
 from kvstore.cluster.coordination.reading.key_reader import _ReadRun
@@ -28,6 +30,7 @@ from kvstore.cluster.model.listing_snapshot import ListingSnapshot
 from kvstore.cluster.model.locks.state import LockState, after_acquire, after_release
 from kvstore.cluster.model.requests import ReplicasUnavailable
 from kvstore.cluster.protocol.acceptor import Acceptor, newest
+from kvstore.cluster.protocol.messages.outbox import OutboxSummary
 from kvstore.cluster.protocol.messages.replication import Accept, Accepted, NoReply, PeerResult
 from kvstore.cluster.protocol.prepared import PreparedBallot, PreparedBallots, prepared_from
 from kvstore.cluster.protocol.quorum import JointVotes
@@ -344,6 +347,13 @@ async def learn_markers_only(self: Any, batch: Any) -> bool:
 
 def request_without_lower_bound(*fields: Any, above: int) -> TransactionRequest:
     return TransactionRequest(*fields)
+
+
+def outbox_summary_with(**fields: Any) -> Any:
+    def summary(*true_fields: Any) -> OutboxSummary:
+        return replace(OutboxSummary(*true_fields), **fields)
+
+    return patch("kvstore.cluster.outbox.service.OutboxSummary", summary)
 
 
 def marker_of_the_node(self: Any, run: int, partition: int) -> bytes:

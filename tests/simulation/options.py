@@ -141,6 +141,8 @@ class SimulationOptions:
     """Raise GC watermarks about once a second, to a few seconds ago. Tombstone GC must be safe with any timing."""
     retention_s: float = 0.0
     """If set, free locks and old fencing tokens are forgotten after this long, and lock clients reuse old tokens."""
+    marker_retention_s: float = 0.0
+    """If set, outbox markers are deleted after this long."""
     sweep_every_s: float = 600.0
     """How often a node looks for transaction records that were left open."""
     in_order_keys_max: int = 12
@@ -188,6 +190,7 @@ def draw_options(seed: int) -> SimulationOptions:
         return with_forgetting(options)
     if seed % 4 == 0:
         moved = max(options.move_bytes_per_s, 20_000)
+        options = replace(options, marker_retention_s=0.5 if seed % 8 else 0.0)
         return replace(options, outbox_clients=3, move_bytes_per_s=moved, sweep_every_s=min(options.sweep_every_s, 10))
     if seed % 4 != 2:
         return options

@@ -126,6 +126,11 @@ def _product_patches(world: SimulatedWorld) -> list[Any]:
             patch("kvstore.cluster.repair.tombstone_gc.collector.FULL_PASS_EVERY", 3),
             patch("kvstore.cluster.repair.tombstone_gc.collector.shortest_purge_after_s", lambda _: 0.0),
         ]
+    if options.marker_retention_s:
+        patches += [
+            patch("kvstore.cluster.outbox.sweeper.RETENTION_MS", int(1000 * options.marker_retention_s)),
+            patch.multiple("kvstore.cluster.runtime.sweeps", SWEEP_EVERY_MS=0, PAUSE_S=options.marker_retention_s),
+        ]
     if options.retention_s:
         modules = ("model.locks.forgetting", "replica.fenced_rows", "coordination.writing.fence_guard")
         patches += [patch(f"kvstore.cluster.{each}.RETENTION_MS", int(1000 * options.retention_s)) for each in modules]

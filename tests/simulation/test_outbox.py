@@ -24,6 +24,9 @@ from kvstore.cluster.outbox.store import CACHE_BYTES_MAX, OVERHEAD_BYTES
 from kvstore.cluster.transactions.outcomes import TransactionRequest
 from tests.simulation.faults import BY_NAME, catch
 from tests.simulation.outbox_clients import change_at
+from tests.simulation.outbox_markers import member_is_replaced
+from tests.simulation.runner import run_seed
+from tests.simulation.scenarios import ONE_SPARE
 from tests.simulation.test_sites import HERE, LOCAL_S, Site, at_sites
 
 STORED = {
@@ -284,3 +287,7 @@ def test_stored_changes_are_delivered_once_even_from_an_old_copy() -> None:
             assert await site.get("k") == expected
 
     at_sites(script)
+
+
+def test_removed_member_leaves_no_markers() -> None:
+    run_seed(0, ONE_SPARE, script=member_is_replaced)

@@ -22,6 +22,7 @@ from kvstore.cluster.model.operations import AtomicOperation, InvalidValue, Oper
 from kvstore.cluster.model.requests import Conflict, NodeOverloaded, ReplicasUnavailable, Unknown, WriteOk
 from kvstore.cluster.protocol.messages.heartbeats import Heartbeat, HeartbeatReply
 from kvstore.cluster.protocol.messages.locks import LockPeerReply, LockPeerRequest, LockStepReply
+from kvstore.cluster.protocol.messages.outbox import InspectOutbox, OutboxSummary
 from kvstore.cluster.protocol.messages.policies import AdoptPolicies, PoliciesAdopted
 from kvstore.cluster.protocol.messages.ranges import RangeReply, ReadRange
 from kvstore.cluster.protocol.messages.rebalancing import RebalancingReply, RebalancingRequest
@@ -331,6 +332,7 @@ PeerRequest = (
     | Heartbeat
     | IsTxnRunning
     | StatsRequest
+    | InspectOutbox
     | AdoptPolicies
     | FetchSpans
     | ReadChangeLog
@@ -361,6 +363,7 @@ PeerReply = (
     | HeartbeatReply
     | TxnRunningReply
     | StatsReply
+    | OutboxSummary
     | PoliciesAdopted
     | FetchSpansReply
     | ChangeLogPage

@@ -1,0 +1,18 @@
+"""The message with which a node finds out which outbox markers the members still need."""
+
+from __future__ import annotations
+
+import msgspec
+
+
+class InspectOutbox(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=102):
+    """Asks a member for an OutboxSummary that will stay true after a crash."""
+
+
+class OutboxSummary(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=102):
+    epoch: int
+    """The member's topology epoch, which shows whether the sender may have missed a new member."""
+    runs: frozenset[int]
+    """The member's current run, and the earlier ones that still have waiting changes."""
+    earliest_ms: int
+    """No waiting or future change of the member's data directory has an earlier `taken_ms`."""
