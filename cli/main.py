@@ -154,6 +154,7 @@ def kvstore(context: click.Context, endpoints: str, output: str | None) -> None:
       cluster recover --accept-data-loss
 
     The variables of the options that only `consul` has start with KVSTORE_CONSUL_, such as KVSTORE_CONSUL_LISTEN.
+    The variable of `vote --ttl` is KVSTORE_VOTE_TTL.
 
     KVSTORE_FILE selects an embedded store, but `put`, `get`, `list`, `delete KEY`, `import`, `export` and `health`
     ignore it and use the endpoints. To use an embedded store with all data commands, set KVSTORE_ENDPOINTS=file:PATH

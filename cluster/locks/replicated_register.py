@@ -16,7 +16,7 @@ from kvstore.cluster.coordination.internal_keys import InternalKeys
 from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.coordination.writing.primary import Primary
 from kvstore.cluster.model.changes import Compute, ComputeResult, PutChange
-from kvstore.cluster.model.locks import state
+from kvstore.cluster.model.locks import state, vote
 from kvstore.cluster.model.locks.forgetting import lock_expiry_ms
 from kvstore.cluster.model.locks.register import (
     MayBeChanged,
@@ -140,6 +140,8 @@ class ReplicatedRegister:
 
     def _expiry_of(self, value: bytes, now_ms: int) -> int:
         """Return the time at which a new value of this register expires, or 0 if it does not."""
+        if self.key.startswith(vote.VOTE_PREFIX):
+            return vote.expiry_ms(value)
         return lock_expiry_ms(state.decode(value), now_ms) if self.key.startswith(state.LOCK_PREFIX) else 0
 
     async def _compute(self, function: RegisterFunction, deadline_s: float) -> RegisterResult:

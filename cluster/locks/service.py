@@ -204,13 +204,15 @@ class ClusterLocks:
         inspections = zip(locks, reply.queues, reply.first_waiters or [[] for _ in locks], strict=False)
         return {key: (waiters, dict(remaining), first) for (key, _), (waiters, remaining), first in inspections}
 
-    async def propose(self, name: str, proposal: Proposal, timeout_s: float) -> VoteOutcome | outcomes.LockFailure:
+    async def propose(
+        self, name: str, proposal: Proposal, timeout_s: float, ttl_ms: int = 0
+    ) -> VoteOutcome | outcomes.LockFailure:
         """Propose a value for a vote, a decision that is made only once.
 
         The proposal wins unless the vote is decided.
         """
         try:
-            return await Vote(self.registers.of(vote_key(name))).propose(proposal, timeout_s)
+            return await Vote(self.registers.of(vote_key(name))).propose(proposal, timeout_s, ttl_ms)
         except RegisterError as failure:
             return change_failure_of(failure)
 

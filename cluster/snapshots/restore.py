@@ -29,7 +29,7 @@ from kvstore.cluster.model.keys import REGISTER_PREFIX
 from kvstore.cluster.model.locks import state
 from kvstore.cluster.model.locks.register import RegisterError
 from kvstore.cluster.model.locks.state import LOCK_PREFIX
-from kvstore.cluster.model.locks.vote import vote_key
+from kvstore.cluster.model.locks.vote import VOTE_PREFIX
 from kvstore.cluster.model.snapshot_bodies import ENTRIES_MAX, RestorePart
 from kvstore.cluster.model.snapshot_entries import RESTORE_KEY, RestoreMarker, SnapshotEntry
 from kvstore.cluster.protocol.messages.replication import Accept, AcceptedMany, AcceptMany, PeerResult
@@ -39,7 +39,6 @@ from kvstore.cluster.snapshots.restore_status import RestoreStatus
 from kvstore.storage.ballot import NONE
 from kvstore.storage.record import Record
 
-VOTE_PREFIX = vote_key("")
 REGISTERS_AT_ONCE = 32
 """The number of locks and votes that are restored concurrently."""
 STEP_TIMEOUT_S = 10.0

@@ -303,7 +303,8 @@ def vote_result(name: str, decision: vote.VoteDecision, is_new: bool) -> values.
     """Convert the stored decision of a vote to the type that the client returns."""
     winner = decision.winner
     decided_at = rfc3339(decision.decided_ms)
-    return values.Decision(name, winner.candidate, msgspec.json.decode(winner.value), is_new, decided_at)
+    expires_at = rfc3339(decision.expires_at_ms) if decision.expires_at_ms else None
+    return values.Decision(name, winner.candidate, msgspec.json.decode(winner.value), is_new, decided_at, expires_at)
 
 
 # -- idempotency records -----------------------------------------------------------------------------------------------

@@ -231,10 +231,12 @@ class Store(Protocol):
     async def locks(self, prefix: str, *, timeout_s: float | None) -> list[values.LockInfo]:
         """Return all held locks whose names start with `prefix`, in byte order."""
 
-    async def propose(self, name: str, candidate: str, value: Any, *, timeout_s: float | None) -> values.Decision:
-        """Propose a candidate in a vote, and return the vote's result. The first proposal wins permanently.
+    async def propose(
+        self, name: str, candidate: str, value: Any, *, ttl_s: float | None = None, timeout_s: float | None
+    ) -> values.Decision:
+        """Propose a candidate in a vote, and return the vote's result. The first proposal wins.
 
-        `value` must be serializable as JSON.
+        `value` must be serializable as JSON. The decision expires after the winner's `ttl_s`, if that is given.
         """
 
     async def decision(self, name: str, *, timeout_s: float | None) -> values.Decision | None:

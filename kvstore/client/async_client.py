@@ -313,16 +313,26 @@ class AsyncClient(AsyncHistory, AsyncBatches, AsyncPrefixes):
         timeout_s = optional(to_seconds, "timeout", timeout)
         return await (await self._open_store()).lock_info(name, timeout_s=timeout_s)
 
-    async def vote(self, name: str, candidate: str, value: Any = None, *, timeout: Duration | None = None) -> Decision:
+    async def vote(
+        self,
+        name: str,
+        candidate: str,
+        value: Any = None,
+        *,
+        ttl: Duration | None = None,
+        timeout: Duration | None = None,
+    ) -> Decision:
         """Propose a candidate in a vote, which is a one-time decision between clients.
 
-        The first candidate wins permanently, and every caller gets that same winner.
+        The first candidate wins, and every caller gets that same winner.
 
         Args:
             name: The name of the vote, 1 to 256 bytes of UTF-8 without NUL. Use a new name for each decision.
             candidate: The candidate to propose, 1 to 256 bytes of UTF-8 without NUL.
             value: Data to store with the vote's result if this candidate wins. It must be serializable as at most 64
                 KiB of JSON.
+            ttl: The seconds for which the decision lasts if this candidate wins, from 0.1 to ten years. The vote is
+                then undecided again, and another candidate can win it. By default the decision is permanent.
             timeout: The time limit in seconds, including retries. The default is the client's timeout.
 
         Returns:
@@ -337,8 +347,9 @@ class AsyncClient(AsyncHistory, AsyncBatches, AsyncPrefixes):
         name = to_text("a vote's name", name)
         candidate = to_owner("a candidate", candidate)
         value = to_json_value(value)
+        ttl_s = optional(to_seconds, "ttl", ttl)
         timeout_s = optional(to_seconds, "timeout", timeout)
-        return await (await self._open_store()).propose(name, candidate, value, timeout_s=timeout_s)
+        return await (await self._open_store()).propose(name, candidate, value, ttl_s=ttl_s, timeout_s=timeout_s)
 
     async def vote_result(self, name: str, *, timeout: Duration | None = None) -> Decision | None:
         """Look up the decision of a vote, without proposing a candidate.
@@ -348,7 +359,7 @@ class AsyncClient(AsyncHistory, AsyncBatches, AsyncPrefixes):
             timeout: The time limit in seconds, including retries. The default is the client's timeout.
 
         Returns:
-            The result of the vote, or None if no candidate has been proposed yet.
+            The result of the vote, or None if no candidate has been proposed yet or the decision has expired.
 
         Raises:
             NotApplied: The request is invalid or not permitted, or the store is unavailable.

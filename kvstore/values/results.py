@@ -218,7 +218,7 @@ class LockInfo(msgspec.Struct, frozen=True):
 
 
 class Decision(msgspec.Struct, frozen=True):
-    """The permanent result of a vote, as returned by `vote()` and `vote_result()`."""
+    """The result of a vote, as returned by `vote()` and `vote_result()`."""
 
     name: str
     """The name of the vote."""
@@ -233,6 +233,8 @@ class Decision(msgspec.Struct, frozen=True):
     """
     decided_at: str | None = None
     """The time at which the vote was decided, as an RFC 3339 timestamp in UTC."""
+    expires_at: str | None = None
+    """The time at which the decision expires, in the same format, or None if it is permanent."""
 
 
 class Leader(msgspec.Struct, frozen=True):

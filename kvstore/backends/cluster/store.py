@@ -17,7 +17,9 @@ from msgspec import convert
 from msgspec.structs import replace
 
 from kvstore import values
+from kvstore.api import validation
 from kvstore.api.addresses import parse_endpoints
+from kvstore.api.durations import duration_text
 from kvstore.api.limits import LIST_LIMIT_MAX
 from kvstore.api.paths import BATCH, HELD_LOCKS, LISTING, is_generated_key
 from kvstore.api.rate_limits import is_rate_limited
@@ -380,11 +382,16 @@ class HttpStore:
 
     # -- votes -----------------------------------------------------------------------------------------------------
 
-    async def propose(self, name: str, candidate: str, value: Any, *, timeout_s: float | None) -> values.Decision:
+    async def propose(
+        self, name: str, candidate: str, value: Any, *, ttl_s: float | None = None, timeout_s: float | None
+    ) -> values.Decision:
         """Propose a candidate for a vote, and return the vote's result. The first proposal wins, so a retry is
         harmless.
         """
-        body = msgspec.json.encode({"candidate": candidate, "value": value})  # orjson rejects very large integers
+        fields = {"candidate": candidate, "value": value}
+        if ttl_s is not None:
+            fields["ttl"] = duration_text(validation.ttl_ms(ttl_s * 1000) / 1000)
+        body = msgspec.json.encode(fields)  # orjson rejects very large integers
         request = Request("POST", _path("votes", name), {}, JSON, body, may_repeat=True)
         return await self._send(request, timeout_s, responses.decision_of)
 

@@ -24,12 +24,12 @@ from kvstore.api.operations import returns_stored_value
 from kvstore.api.paths import GENERATED_KEY_PREFIX, is_generated_key
 from kvstore.backends import local_ops
 from kvstore.backends.credentials import Credentials
-from kvstore.backends.engines import layout, locks, watch
+from kvstore.backends.engines import layout, locks, votes, watch
 from kvstore.backends.engines.address import resolve_engine
 from kvstore.backends.engines.batches import EngineBatch
 from kvstore.backends.engines.calls import EngineCall, contention_error
 from kvstore.backends.engines.copy_state import EngineCopyState
-from kvstore.backends.engines.engine import Engine, Write
+from kvstore.backends.engines.engine import Engine
 from kvstore.backends.engines.idempotency import IdempotencyRecord
 from kvstore.backends.engines.layout_version import LayoutVersion
 from kvstore.backends.engines.leases import LeaseCache
@@ -47,7 +47,6 @@ from kvstore.backends.scheduling.tasks import wait_until_ended
 from kvstore.backends.store import TEMPORARY_ERRORS, BatchResults, CallOptions, PageCount
 from kvstore.backends.version_filter import VersionFilter
 from kvstore.cluster.model.consistency import Level
-from kvstore.cluster.model.locks import vote
 from kvstore.cluster.model.locks.outcomes import BreakResult
 from kvstore.cluster.model.locks.state import LockGrant, LockRequest, token_digest
 
@@ -329,23 +328,19 @@ class EngineStore(LocalStore):
 
     # -- votes -----------------------------------------------------------------------------------------------------
 
-    async def propose(self, name: str, candidate: str, value: Any, *, timeout_s: float | None) -> values.Decision:
-        """Propose a candidate in a vote, and return the vote's result. The first proposal wins permanently."""
+    async def propose(
+        self, name: str, candidate: str, value: Any, *, ttl_s: float | None = None, timeout_s: float | None
+    ) -> values.Decision:
+        """Propose a candidate in a vote, and return the vote's result. The first proposal wins."""
         proposal = validation.proposal(validation.owner("candidate", candidate), msgspec.json.encode(value))
-        key = _vote_key(name)
-        call = self._call(timeout_s)
-        proposed = vote.VoteDecision(proposal, wall_ms())
-        with call.writing():
-            while (found := await call.read_cell(key)) is None:
-                if await call.commit({key: 0}, [Write(key, msgspec.json.encode(proposed))]):
-                    return local_ops.vote_result(name, proposed, True)
-        decided = layout.decode(found, vote.VoteDecision)
-        return local_ops.vote_result(name, decided, call.is_outcome_unknown and decided == proposed)
+        ttl_ms = 0 if ttl_s is None else validation.ttl_ms(ttl_s * 1000)
+        voted = await votes.propose(self._call(timeout_s), _vote_key(name), proposal, ttl_ms)
+        return local_ops.vote_result(name, voted.decision, voted.is_new)
 
     async def decision(self, name: str, *, timeout_s: float | None) -> values.Decision | None:
         """Return the result of a vote, or None if no candidate has been proposed yet."""
-        found = await self._call(timeout_s, is_read=True).read_cell(_vote_key(name))
-        return None if found is None else local_ops.vote_result(name, layout.decode(found, vote.VoteDecision), False)
+        found = await votes.decision(self._call(timeout_s, is_read=True), _vote_key(name))
+        return None if found is None else local_ops.vote_result(name, found, False)
 
     # -- call options ----------------------------------------------------------------------------------------------
 

@@ -10,6 +10,7 @@ import math
 
 from kvstore.backends.file.calls import FileCall
 from kvstore.backends.file.lock_metadata import LockMetadata, decode_metadata, encode_metadata
+from kvstore.cluster.model.locks import vote
 from kvstore.cluster.model.locks.lease_tracker import LeaseTracker
 from kvstore.cluster.model.locks.register import MayBeChanged, NotChanged, RegisterFunction, RegisterResult
 from kvstore.cluster.model.locks.state import LockRequest, LockState
@@ -70,6 +71,22 @@ class FileRegister:
             return RegisterResult(before, False)
         file.put_register(self.key, RegisterRow(value))
         return RegisterResult(value, True)
+
+
+class VoteRegister(FileRegister):
+    """The row of a vote. An expired one is deleted before it is reported as absent, as the clock may be set back."""
+
+    async def read(self, timeout_s: float) -> bytes | None:
+        value = await super().read(timeout_s)
+        return (await self.change(lambda *_: None, timeout_s)).value if self._is_expired(value) else value
+
+    def _apply(self, file: WriteTransaction, function: RegisterFunction) -> RegisterResult:
+        if self._is_expired(file.register(self.key).value):
+            file.drop_register(self.key)
+        return super()._apply(file, function)
+
+    def _is_expired(self, value: bytes | None) -> bool:
+        return 0 < vote.expiry_ms(value) <= self._call.clock.wall_ms()
 
 
 class LockRegister(FileRegister):

@@ -35,7 +35,7 @@ from kvstore.backends.file.history import FileHistory
 from kvstore.backends.file.legacy import validate_file_operation, with_legacy_fingerprints
 from kvstore.backends.file.lock_waiter import FileLockWaiter
 from kvstore.backends.file.policies import WriteScope, blame_history
-from kvstore.backends.file.register import FileLeaseTracker, FileRegister, LockRegister
+from kvstore.backends.file.register import FileLeaseTracker, LockRegister, VoteRegister
 from kvstore.backends.file.transaction_runner import TransactionRunner
 from kvstore.backends.list_cursor import ListCursor, end_of_subtree
 from kvstore.backends.local_ops import BatchItem, ValidatedOp
@@ -360,12 +360,15 @@ class FileStore(LocalStore):
 
     # -- votes -----------------------------------------------------------------------------------------------------
 
-    async def propose(self, name: str, candidate: str, value: Any, *, timeout_s: float | None) -> values.Decision:
-        """Propose a candidate in a vote, and return the vote's result. The first proposal wins permanently."""
+    async def propose(
+        self, name: str, candidate: str, value: Any, *, ttl_s: float | None = None, timeout_s: float | None
+    ) -> values.Decision:
+        """Propose a candidate in a vote, and return the vote's result. The first proposal wins."""
         proposal = validation.proposal(validation.owner("candidate", candidate), msgspec.json.encode(value))
+        ttl_ms = 0 if ttl_s is None else validation.ttl_ms(ttl_s * 1000)
         call = self._call(timeout_s)
         with client_errors(is_read=False):
-            voted = await _vote(call, name).propose(proposal, call.timeout_s)
+            voted = await _vote(call, name).propose(proposal, call.timeout_s, ttl_ms)
         return local_ops.vote_result(name, voted.decision, voted.is_new)
 
     async def decision(self, name: str, *, timeout_s: float | None) -> values.Decision | None:
@@ -377,4 +380,4 @@ class FileStore(LocalStore):
 
 
 def _vote(call: FileCall, name: str) -> Vote:
-    return Vote(FileRegister(vote_key(validation.lock_name(name.encode())), call))
+    return Vote(VoteRegister(vote_key(validation.lock_name(name.encode())), call))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from dataclasses import dataclass, field
+from math import inf
 from typing import Any, NamedTuple
 
 from tests.specification.model.keys import Keys
@@ -28,6 +29,14 @@ class Locks(Keys):
         super().__init__(now)
         self.locks: dict[str, Lock] = defaultdict(Lock)
         self.votes: dict[str, dict[str, Any]] = {}
+        self.vote_expiries: dict[str, float | None] = {}
+
+    def move_clock(self, now: float) -> None:
+        super().move_clock(now)
+        self.votes = {name: vote for name, vote in self.votes.items() if now < (self.vote_expiries[name] or inf)}
+
+    def deadlines(self) -> set[float]:
+        return super().deadlines() | {*self.vote_expiries.values()} - {None}
 
     def check_acquire(self, name: str, permits: int) -> None:
         """The first holder sets the number of permits."""
@@ -76,8 +85,10 @@ class Locks(Keys):
         info = self.lock_info(name)
         return info and {"name": name, "leader": info["holder"], "term": info["holders"][0]["fence"]}
 
-    def vote(self, name: str, candidate: str, value: Any) -> dict[str, Any]:
-        is_new = self.vote_result(name) is None
+    def vote(self, name: str, candidate: str, value: Any, ttl: float | None = None) -> dict[str, Any]:
+        """Only the TTL of the winning proposal counts."""
+        if is_new := self.vote_result(name) is None:
+            self.vote_expiries[name] = ttl and self.now + ttl
         return self.votes.setdefault(name, {"name": name, "winner": candidate, "value": value}) | {"is_new": is_new}
 
     def vote_result(self, name: str) -> dict[str, Any] | None:

@@ -40,7 +40,8 @@ class BackupRules(WriteRules):
             return
         if not self.model.votes:
             with self.as_root() as client:
-                self.check(lambda: self.model.vote("a0", "x", 0), client.vote, "a0", "x", 0)
+                ttl = self.dice.one_of(None, self.dice.ttl(), 8.0)
+                self.check(lambda: self.model.vote("a0", "x", 0, ttl), client.vote, "a0", "x", 0, ttl=ttl)
         is_incremental = self.store.is_cluster and self.chain and self.dice.chance(0.8)
         for _ in range(self.dice.randint(1, 3) if is_incremental else 0):
             self.run_within_step(self.dice.one_of("put", "delete", "delete", "atomic_operation"))
@@ -172,5 +173,5 @@ class BackupRules(WriteRules):
             self.command("copy", backup.path, self.store.address, *backup.options, "-o", "json")
         self.model.restore(self.environment.now())
         self.compare("the restored policies", self.model.policies(), self.call(self.client.policies))
-        for name in self.model.votes:
+        for name in self.model.vote_expiries:
             self.check(lambda: self.model.vote_result(name), self.client.vote_result, name)  # noqa: B023

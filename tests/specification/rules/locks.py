@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 from copy import deepcopy
 from dataclasses import replace
+from datetime import datetime
+from functools import partial
 from typing import Any, NamedTuple
 
 import kvstore
@@ -311,7 +313,21 @@ class LockRules(WriteRules):
     def vote(self) -> None:
         name, candidate, value = self.dice.choice(NAMES), self.dice.choice("xy"), self.dice.one_of(None, 0, {"é": [1]})
         self.check(lambda: self.model.vote_result(name), self.client.vote_result, name)
-        self.check(lambda: self.model.vote(name, candidate, value), self.client.vote, name, candidate, value)
+        ttl = self.dice.ttl()
+        expected = partial(self.model.vote, name, candidate, value, ttl)
+        decision = self.check(expected, self.client.vote, name, candidate, value, ttl=ttl)
+        if isinstance(decision, kvstore.Decision):
+            expires_at = decision.expires_at and datetime.fromisoformat(decision.expires_at)
+            self.compare("the expiry of a vote", self.model.vote_expiries[name], expires_at)
+
+    @step("Client.vote", when=lambda self: self.dice.has_short_ttls, weight=0.5)
+    def outlive_vote(self) -> None:
+        name = self.dice.choice(IDLE_NAMES)
+        for candidate, ttl, wait_s in ("x", SHORT_TTL_S, 0), ("y", 100.0, SHORT_TTL_S), ("z", SHORT_TTL_S, 0):
+            self.check(partial(self.model.vote, name, candidate, None, ttl), self.client.vote, name, candidate, ttl=ttl)
+            self.settle(wait_s)
+            if self.dice.chance(0.5):
+                self.check(lambda: self.model.vote_result(name), self.client.vote_result, name)
 
 
 def _release_method(holder: Any) -> Any:

@@ -24,7 +24,7 @@ SMALL = {
     "cluster.coordination.reading.page_builder": ("BLOCK_ROWS_MIN", "COUNTED_ROWS"),
     "cluster.history.enforcement": ("GROUP_KEYS_MAX",),
     "cluster.history.service": ("PAGE_CHANGES", "READS_AT_ONCE"),
-    "cluster.locks.service": ("PAGE_KEYS",),
+    "cluster.locks.listing": ("PAGE_KEYS",),
     "cluster.model.history": ("HEAD_ENTRIES_MAX", "PAGE_ENTRIES_MAX"),
     "cluster.outbox.delivery": ("BATCH_KEYS_MAX", "BATCH_CHANGES_MAX"),
     "cluster.snapshots.preimages": ("PAGE_KEYS",),

@@ -231,7 +231,8 @@ def lock_infos_of(response: NodeResponse) -> tuple[list[LockInfo], str | None]:
 def decision_of(response: NodeResponse) -> Decision:
     """Decode the result of a vote. Status 201 means that this request's proposal decided the vote."""
     body = response.json()
-    return Decision(body["name"], body["winner"], body.get("value"), response.status == 201, body.get("decided_at"))
+    times = body.get("decided_at"), body.get("expires_at")
+    return Decision(body["name"], body["winner"], body.get("value"), response.status == 201, *times)
 
 
 _ERROR_CLASS_BY_STATUS: dict[int, type[KvstoreError]] = {

@@ -261,8 +261,8 @@ ELECTIONS = LeaseHandlers(lock_bodies.parse_campaign, "leader", "term", _describ
 
 async def propose_in_vote(context: RequestContext) -> Response:
     """Handle POST of a vote: respond with 201 if this proposal won, and with 200 if the vote was already decided."""
-    proposal = await context.read_json(lock_bodies.VOTE_BODY_BYTES_MAX, lock_bodies.parse_proposal)
-    outcome = await context.service.locks.propose(context.name, proposal, context.params.timeout_s)
+    proposal, ttl_ms = await context.read_json(lock_bodies.VOTE_BODY_BYTES_MAX, lock_bodies.parse_proposal)
+    outcome = await context.service.locks.propose(context.name, proposal, context.params.timeout_s, ttl_ms)
     if not isinstance(outcome, VoteOutcome):
         raise failure_problem(outcome, "changed", unknown_advice=PROPOSE_UNKNOWN)
     return json_response(_describe_decision(context.name, outcome.decision), 201 if outcome.is_new else 200)
@@ -288,4 +288,5 @@ def _describe_decision(name: str, decision: VoteDecision) -> JsonObject:
         "candidate": winner.candidate,
         "value": Raw(winner.value),
         "decided_at": rfc3339(decision.decided_ms),
+        **({"expires_at": rfc3339(decision.expires_at_ms)} if decision.expires_at_ms else {}),
     }

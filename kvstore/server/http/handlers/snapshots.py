@@ -17,11 +17,12 @@ from kvstore.cluster.model.intents import TXN_RECORD_PREFIX, txn_record_of
 from kvstore.cluster.model.keys import AFTER_INTERNAL_KEYS, KEY_BYTES_MAX, REGISTER_PREFIX, TOKENS_KEY
 from kvstore.cluster.model.locks.register import NotChanged, RegisterError
 from kvstore.cluster.model.locks.state import LOCK_PREFIX
+from kvstore.cluster.model.locks.vote import VOTE_PREFIX
 from kvstore.cluster.model.policies import POLICIES_KEY, PolicyTable
 from kvstore.cluster.model.snapshot_bodies import RestorePart
 from kvstore.cluster.model.snapshot_entries import RESTORE_KEY, RestoreMarker, SnapshotEntry
 from kvstore.cluster.snapshots.errors import SnapshotError, SnapshotGone, TooFewReplicas
-from kvstore.cluster.snapshots.restore import STEP_TIMEOUT_S, VOTE_PREFIX
+from kvstore.cluster.snapshots.restore import STEP_TIMEOUT_S
 from kvstore.cluster.snapshots.service import PAGE_KEYS
 from kvstore.server.auth import tokens
 from kvstore.server.auth.permissions import Permission

@@ -9,7 +9,7 @@ import re
 import secrets
 from typing import Annotated, Any
 
-from msgspec import Meta, Raw, Struct, field
+from msgspec import UNSET, Meta, Raw, Struct, field
 from multidict import istr
 
 from kvstore.api import validation
@@ -97,6 +97,14 @@ class ProposalBody(Struct, forbid_unknown_fields=True):
     candidate: Annotated[str, documented("The proposed winner of the vote, up to 256 bytes.", use="owner")]
     # msgspec cannot put a Raw default into a schema.
     value: Annotated[Raw, documented(use="vote value")] = field(default_factory=lambda: Raw(b"null"))
+    ttl: Annotated[
+        Any,
+        documented(
+            "How long the decision lasts if this proposal wins, from `100ms` to ten years. The vote is then undecided "
+            "again. By default the decision is permanent.",
+            use="time to live",
+        ),
+    ] = UNSET
 
 
 def parse_acquire(body: bytes) -> LeaseRequest:
@@ -121,11 +129,15 @@ def parse_break(body: bytes) -> list[int]:
     return decode_strictly(body, BreakBody).fences
 
 
-def parse_proposal(body: bytes) -> Proposal:
-    """Parse the body of a vote proposal: `{"candidate", "value"}`. The value is kept verbatim. Raises BadRequest."""
+def parse_proposal(body: bytes) -> tuple[Proposal, int]:
+    """Parse `{"candidate", "value", "ttl"}`, and return the proposal and its TTL in milliseconds, or 0 for none.
+
+    The value is kept verbatim. Raises BadRequest.
+    """
     fields = decode_strictly(body, ProposalBody)
     decode_json(fields.value, object)  # msgspec only skips over a Raw field. An undecodable value must not win a vote.
-    return validation.proposal(validation.owner("candidate", fields.candidate), bytes(fields.value))
+    ttl_ms = 0 if fields.ttl is UNSET else validation.ttl_ms(duration_ms("ttl", fields.ttl))
+    return validation.proposal(validation.owner("candidate", fields.candidate), bytes(fields.value)), ttl_ms
 
 
 def token_from_header(headers: Headers) -> str:

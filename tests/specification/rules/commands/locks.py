@@ -82,8 +82,10 @@ class LockCommandRules(CommandClient, LeaseRules):
                 self.predict(lambda: without(found(self.model.vote_result(name)), "is_new")), "vote", name
             )
         else:
-            expected = self.predict(lambda: self.model.vote(name, candidate, value))
-            self.check_command(expected, "vote", name, candidate, *flags(value=value is not None and json.dumps(value)))
+            ttl = self.dice.ttl()
+            expected = self.predict(lambda: self.model.vote(name, candidate, value, ttl))
+            options = flags(value=value is not None and json.dumps(value), ttl=ttl and f"{ttl:g}s")
+            self.check_command(expected, "vote", name, candidate, *options)
 
     @step(when=has_tokens)
     def whoami_command(self) -> None:

@@ -90,8 +90,9 @@ class LockRequestRules(HttpClient, LeaseRules):
         name, candidate, value = self.lock_name(), self.dice.choice("xy"), self.dice.one_of(None, 0, [1, "é"])
         path, result = f"/v1/votes/{name}", self.predict(lambda: self.model.vote_result(name)) or Refused("Absent")
         self.check_request(result if isinstance(result, Refused) else without(result, "is_new"), Request("GET", path))
-        request = json_request("POST", path, present(candidate=candidate, value=value))
-        result = self.predict(lambda: self.model.vote(name, candidate, value))
+        ttl = self.dice.ttl()
+        request = json_request("POST", path, present(candidate=candidate, value=value, ttl=ttl and f"{ttl:g}s"))
+        result = self.predict(lambda: self.model.vote(name, candidate, value, ttl))
         if isinstance(result, Refused):
             self.check_request(result, request)
         else:
