@@ -13,7 +13,8 @@ The life of a hint:
    target rejects the hint, the write is re-proposed to all replicas as a displaced write (displaced_writes.py).
    The same happens if this node leaves the cluster, or if the partition of an only-copy hint moves to other replicas.
 4. It is deleted when its last target no longer needs it. At the size limit, the oldest hints are dropped undelivered,
-   because anti-entropy also delivers their writes. An only-copy hint is never dropped.
+   because anti-entropy also delivers their writes. So are hints whose values have expired while their targets are
+   down. An only-copy hint is never dropped, because its write must still supersede the key's older value.
 
 The targets of the hints are kept in memory, and the values only on disk. The disk does not always record that some of a
 hint's targets are finished. After a restart those targets get the hint again, which has no effect.
@@ -35,7 +36,9 @@ from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.protocol.messages.replication import Accept, Accepted, PeerResult, Refused
 from kvstore.cluster.protocol.writes.weak_write import is_acknowledged
 from kvstore.cluster.runtime.clock import sleep_to_tick
+from kvstore.cluster.runtime.sweeps import sweep_regularly
 from kvstore.cluster.runtime.tasks import call_safely, poll_until, set_result_once
+from kvstore.cluster.runtime.workers import batched
 from kvstore.storage.ballot import NONE, unix_ms_of
 from kvstore.storage.engine import HintPage, StorageError
 from kvstore.storage.record import Hint, Record
@@ -54,6 +57,10 @@ REPLY_TIMEOUT_S = 5.0
 """How long hinted handoff waits for a replica's reply. After a timeout, delivery to that replica is retried later."""
 MERGES_MAX = 10_000
 """Hinted handoff pauses while this many rejected weak writes wait to be proposed again, as they are held in memory."""
+EXPIRED_KEPT_MS = 60_000
+"""How long a hint outlasts its value, so that a restarted replica gets it, and how often expired hints are dropped."""
+EXPIRED_BATCH = 2_000
+"""Dropping more hints at once would block the event loop."""
 
 MERGED = -1
 """A placeholder for a hint's target node id. It means that the hint's write must be proposed through the key's primary
@@ -65,13 +72,14 @@ log = structlog.get_logger()
 class _HintEntry:
     """The in-memory entry of a hint. The hint's key and value are only on disk."""
 
-    __slots__ = ("is_displaced", "is_only_copy", "partition", "size", "targets", "version")
+    __slots__ = ("expires_at_ms", "is_displaced", "is_only_copy", "partition", "size", "targets", "version")
 
     def __init__(self, hint: Hint, partition: int) -> None:
         self.targets = hint.targets
         self.is_only_copy = hint.is_only_copy
         self.partition = partition
         self.version = hint.record.version
+        self.expires_at_ms = hint.record.expires_at_ms
         self.size = stored_size(hint.key, hint.record)
         self.is_displaced = False
 
@@ -223,6 +231,20 @@ class HintedHandoff:
             if node_id in self._waiting:
                 self._waiting[node_id].pop(number, None)
         self._commits.drop_hint(number)
+
+    async def sweep_expired(self) -> None:
+        """Drop the hints of expired values until cancelled. A wrong clock only leaves more work to anti-entropy."""
+        await sweep_regularly(self._drop_expired, self._context.ballots.now_ms, EXPIRED_KEPT_MS)
+
+    async def _drop_expired(self) -> bool:
+        before_ms = self._context.ballots.now_ms() - EXPIRED_KEPT_MS
+        for numbers in batched(list(self._droppable), EXPIRED_BATCH):
+            for number in numbers:
+                entry = self._entries.get(number)
+                if entry and 0 < entry.expires_at_ms <= before_ms and not any(map(self._is_available, entry.targets)):
+                    self._remove(number)
+            await asyncio.sleep(0)
+        return True
 
     def _drop_corrupt(self, page: HintPage) -> None:
         for number, reason in page.corrupt.items():

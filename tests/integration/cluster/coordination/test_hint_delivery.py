@@ -8,7 +8,7 @@ import pytest
 
 from kvstore.cluster.coordination import hints as hints_module
 from kvstore.cluster.coordination.displaced_writes import stored_size
-from kvstore.cluster.coordination.hints import IN_FLIGHT, RATE_PER_S, REPLY_TIMEOUT_S
+from kvstore.cluster.coordination.hints import EXPIRED_KEPT_MS, IN_FLIGHT, RATE_PER_S, REPLY_TIMEOUT_S
 from kvstore.cluster.coordination.outages import POLL_S
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.requests import ReadOk, ReplicasUnavailable, Unknown, WriteOk
@@ -17,6 +17,7 @@ from kvstore.cluster.protocol.messages.replication import (
     Prepare,
     Promised,
 )
+from kvstore.cluster.runtime.sweeps import PAUSE_S
 from kvstore.storage.record import Record
 from tests.integration.cluster.coordination.hint_helpers import (
     DELIVERY_WAIT_S,
@@ -33,7 +34,7 @@ from tests.integration.cluster.coordination.hint_helpers import (
     with_nodes_down,
 )
 from tests.integration.cluster.request_helpers import reject_as_overloaded
-from tests.support.in_process_cluster import MANY_KEYS, Delivery, Node, form_cluster
+from tests.support.in_process_cluster import MANY_KEYS, Cluster, Delivery, Node, form_cluster, until
 
 # -- Delivery ----------------------------------------------------------------------------------------------------------
 
@@ -453,3 +454,29 @@ async def test_weak_write_stops_counting_as_in_flight_however_it_ends(ending: st
     node.disk_ready.set()
     await asyncio.sleep(0.1)
     assert node.weak_writes.oldest_version(node.trees.partition_of(key)) is None
+
+
+async def outlive_expired_hints(cluster: Cluster) -> None:
+    for node in cluster.nodes:
+        node.clock.wall_step_ms = 2 * EXPIRED_KEPT_MS
+        node.ballots.sync_with_wall_clock(0, is_shared=True)
+    await asyncio.sleep(PAUSE_S + 1)
+
+
+async def test_hint_of_an_expired_value_is_dropped_and_the_older_value_does_not_return() -> None:
+    cluster = await form_cluster(anti_entropy_interval_s=5.0)
+    await cluster.put(0, KEY, b"old", needed=3)
+    take_down(cluster, 2)
+    for key, ttl_ms in {KEY: 1_000, b"long": 3_600_000, b"permanent": 0}.items():
+        assert_hinted(await cluster.put(0, key, b"new", level=Level.WEAK, ttl_ms=ttl_ms))
+    await outlive_expired_hints(cluster)
+    assert [key for key, *_ in hints_on_disk(cluster.nodes[0])] == [b"long", b"permanent"]
+    cluster.network.heal()
+    await until(lambda: b"old" not in cluster.values_on_disk(KEY), 60.0)
+
+
+async def test_only_copy_of_an_expired_value_is_kept() -> None:
+    cluster, key, holder = await with_all_replicas_down(count=4)
+    assert_hinted(await cluster.put(holder.node_id, key, b"new", level=Level.EVENTUAL, ttl_ms=1_000))
+    await outlive_expired_hints(cluster)
+    assert len(hints_on_disk(holder)) == 1
