@@ -69,6 +69,13 @@ class ClockSkewMonitor:
         offsets = {node_id: self._clocks.offset_ms(node_id, base_ms) for node_id in self._peers()}
         return {node_id: offset_ms / 1000 for node_id, offset_ms in offsets.items() if offset_ms is not None}
 
+    def majority_time_ms(self) -> int:
+        """Return a Unix time that this node's wall clock and those of a majority have reached, or 0 if unknown."""
+        now_ms = self._clock.wall_ms()
+        offsets_s = sorted([0.0, *self.offsets_s().values()], reverse=True)
+        needed = majority(1 + len(self._peers()))
+        return now_ms + int(1000 * min(offsets_s[needed - 1], 0.0)) if len(offsets_s) >= needed else 0
+
     def _assess(self) -> None:
         was_skewed = self.is_skewed
         base_ms = self._base_ms()

@@ -76,7 +76,7 @@ class MarkerSweeper:
             return False
         if any(run in summary.runs for summary in summaries):
             return True
-        retired = RetiredRun(max(int(marker.value) for marker in markers), _kept_until_ms(markers))
+        retired = RetiredRun(max(int(marker.value or 0) for marker in markers), _kept_until_ms(markers))
         if any(summary.earliest_ms < retired.before_ms for summary in summaries):
             return False
         await self._registers.of(RETIRED_RUNS_KEY).change(

@@ -20,8 +20,11 @@ from kvstore.errors import ConditionFailed
 
 MARKS_KEY = b"copy-marks"
 """The key of a store's MarkTable. Each backend puts its prefix for internal keys in front."""
+TOKEN_MARKS_PREFIX = MARKS_KEY + b"/"
 PROMOTION_KEY = b"copy-promotion"
 RECORDS_PREFIX = b"copy-sources/"
+NO_RECORDS = b"{}"
+"""The value of a key whose last source record has been removed. Such a key can be deleted."""
 PROMOTED = "promoted"
 """The error code with which a promoted store rejects the write of a copy."""
 COPIES_MAX = 100
@@ -145,7 +148,7 @@ def records_key(prefix: str) -> bytes:
 
 def token_marks_key(token: str) -> bytes:
     """Return the key of the MarkTable of the access token with this name."""
-    return b"%b/%b" % (MARKS_KEY, _digest(token))
+    return TOKEN_MARKS_PREFIX + _digest(token)
 
 
 def _digest(text: str) -> bytes:

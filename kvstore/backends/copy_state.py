@@ -49,6 +49,9 @@ class LocalCopyState(ABC):
 
     async def save_record(self, copy_id: str, record: str) -> None:
         await self._update(self._records_key, partial(with_record, copy_id, record))
+        if not record:  # Older releases have left an empty key for each prefix.
+            for key in await self._keys(self._internal_prefix + copy_state.RECORDS_PREFIX):
+                await self._update(key, lambda stored: b"" if stored == copy_state.NO_RECORDS else None)
 
     async def set_promoted(self, is_promoted: bool) -> None:
         internal = self._internal_prefix
@@ -64,4 +67,7 @@ class LocalCopyState(ABC):
 
     @abstractmethod
     async def _update(self, key: bytes, change: Callable[[bytes | None], bytes | None]) -> None:
-        """Atomically replace the value of an internal key with the result of `change`, unless that is None."""
+        """Atomically replace the value of an internal key with the result of `change`, unless that is None.
+
+        An empty result deletes the key.
+        """

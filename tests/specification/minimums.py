@@ -59,6 +59,7 @@ ONLY_ON_NODES = {
     "revoke_token",
     "outlive_token",
     "renew_token",
+    "abandon_token",
     "operation_on_all_replicas",
     "restore_over_keys",
     "whoami_command",

@@ -71,5 +71,5 @@ class EngineCopyState(LocalCopyState):
             while True:
                 cell = await call.read_cell(key)
                 value = change(cell.value if cell else None)
-                if value is None or await call.commit({key: cell.revision if cell else 0}, [Write(key, value)]):
+                if value is None or await call.commit({key: cell.revision if cell else 0}, [Write(key, value or None)]):
                     return

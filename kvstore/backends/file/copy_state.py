@@ -70,7 +70,9 @@ class FileCopyState(LocalCopyState):
 
     async def _update(self, key: bytes, change: Callable[[bytes | None], bytes | None]) -> None:
         def update(file: WriteTransaction) -> None:
-            if (value := change(file.register(key).value)) is not None:
+            if value := change(file.register(key).value):
                 file.put_register(key, RegisterRow(value))
+            elif value is not None:
+                file.drop_register(key)
 
         await self._call.write(update)

@@ -8,15 +8,13 @@ from typing import NamedTuple
 import structlog
 
 from kvstore.api.error_mapping import rfc3339
-from kvstore.server.auth.tokens import Token, TokenRecord
+from kvstore.server.auth.tokens import EXPIRED_KEPT_MS, Token, TokenRecord
 
 DAY_MS = 86_400_000
 NOTICE_MS_MAX = 30 * DAY_MS
 """The notice for a long-lived token, which is the same as for a certificate."""
 NOTICE_DIVISOR = 3
 """The notice is at most a third of the lifetime, so that renewing a token always ends the warning."""
-AFTER_EXPIRY_MS_MAX = 7 * DAY_MS
-"""A warning must outlast the start of the outage that it predicts, but an abandoned token must not warn for ever."""
 LIFETIME_MS_MIN = DAY_MS
 """A token with a shorter lifetime is meant to expire, and causes no warning."""
 REPORTED_TOKENS_MAX = 100
@@ -38,7 +36,7 @@ def expiry_of(token: TokenRecord, now_ms: int) -> Expiry | None:
         return None
     lifetime_ms = token.lifetime_ms or token.expires_ms - token.created_ms
     notice_ms = min(lifetime_ms // NOTICE_DIVISOR, NOTICE_MS_MAX)
-    if lifetime_ms < LIFETIME_MS_MIN or now_ms >= token.expires_ms + min(notice_ms, AFTER_EXPIRY_MS_MAX):
+    if lifetime_ms < LIFETIME_MS_MIN or now_ms >= token.expires_ms + min(notice_ms, EXPIRED_KEPT_MS):
         return None
     return Expiry(token.name, token.expires_ms, now_ms >= token.expires_ms - notice_ms)
 

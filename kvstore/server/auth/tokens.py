@@ -5,6 +5,9 @@ add security.
 
 The table has one row for each secret. The first row with a name is the token's current secret, and the others are old
 secrets, which expire at the end of their grace periods. Older releases therefore accept all of them.
+
+A token is removed only by `majority_ms`, a time that the clocks of a majority have reached, so that one wrong clock
+cannot remove a valid token.
 """
 
 from __future__ import annotations
@@ -25,6 +28,8 @@ TABLE_BYTES_MAX = 512 << 10
 """The maximum encoded size of the token table, which is enough for a few thousand tokens. The table must stay small
 because every node reads it twice a second.
 """
+EXPIRED_KEPT_MS = 7 * 86_400_000
+"""How long an expired token is kept, so that the operator can see why its application fails, and can extend it."""
 SECRET = re.compile("kvs_[0-9a-f]{64}")
 """Matches the tokens that kvstore generates. The fixed prefix lets secret scanners recognize a leaked token."""
 ROOT = "root"
@@ -138,12 +143,27 @@ def encode(tokens: Iterable[Token], now_ms: int) -> bytes:
     return msgspec.msgpack.encode(rows)
 
 
+def _encode_with_room(others: Iterable[Token], token: Token, now_ms: int, majority_ms: int) -> bytes:
+    """Encode the table with `token`. If it is too large, leave out other tokens that have expired, oldest first."""
+    kept = {other.current.name: other for other in others} | {token.current.name: token}
+    table = encode(kept.values(), now_ms)
+    excess_bytes = len(table) - TABLE_BYTES_MAX
+    if excess_bytes <= 0:
+        return table
+    expired = (other.current for other in kept.values() if other is not token and other.current.is_expired(majority_ms))
+    for row in sorted(expired, key=lambda row: row.expires_ms or 0):
+        del kept[row.name]
+        if (excess_bytes := excess_bytes - len(msgspec.msgpack.encode(row))) <= 0:
+            break
+    return encode(kept.values(), now_ms)
+
+
 async def read(register: Register, timeout_s: float) -> dict[str, Token]:
     """Return all tokens by name. Raises RegisterError if the token table cannot be read."""
     return by_name(decode(await register.read(timeout_s)))
 
 
-async def add(register: Register, token: TokenRecord, timeout_s: float) -> None:
+async def add(register: Register, token: TokenRecord, majority_ms: int, timeout_s: float) -> None:
     """Add a token to the token table.
 
     Raises:
@@ -154,7 +174,7 @@ async def add(register: Register, token: TokenRecord, timeout_s: float) -> None:
 
     def with_token(table: bytes | None, now_ms: int) -> bytes | None:
         existing = by_name(decode(table))
-        new_table = encode([*existing.values(), Token(token)], now_ms)
+        new_table = _encode_with_room(existing.values(), Token(token), now_ms, majority_ms)
         return None if len(new_table) > TABLE_BYTES_MAX or token.name in existing else new_table
 
     rows = decode((await register.change(with_token, timeout_s)).value)
@@ -181,7 +201,9 @@ async def add_missing(register: Register, incoming: list[TokenRecord], timeout_s
     await register.change(merged, timeout_s)
 
 
-async def update(register: Register, name: str, change: Callable[[Token | None], Token], timeout_s: float) -> Token:
+async def update(
+    register: Register, name: str, change: Callable[[Token | None], Token], majority_ms: int, timeout_s: float
+) -> Token:
     """Replace the token that has this name with the result of `change`, and return that result.
 
     `change` may be called several times. It gets None if there is no such token, and raises KvstoreError to refuse.
@@ -195,7 +217,7 @@ async def update(register: Register, name: str, change: Callable[[Token | None],
         existing = by_name(decode(table))
         before = existing.get(name)
         after = change(before)
-        new_table = encode((existing | {name: after}).values(), now_ms)
+        new_table = _encode_with_room(existing.values(), after, now_ms, majority_ms)
         if len(new_table) > TABLE_BYTES_MAX and before is not None and len(after.old) > len(before.old):
             raise _table_full("Nothing was changed")
         return new_table
@@ -226,6 +248,28 @@ async def remove(register: Register, token: TokenRecord, timeout_s: float) -> No
         return encode(existing.values(), now_ms) if is_same else None
 
     await register.change(without_token, timeout_s)
+
+
+async def remove_expired(register: Register, majority_ms: int, timeout_s: float) -> list[str]:
+    """Remove the old secrets that have ended, and the tokens that have been expired for EXPIRED_KEPT_MS.
+
+    Return the names of those tokens. Raises RegisterError if the token table cannot be read or updated.
+    """
+
+    def without_expired(table: bytes | None, _now_ms: int = 0) -> bytes | None:
+        existing = list(by_name(decode(table)).values())
+        kept = [
+            token.without_ended_secrets(majority_ms)
+            for token in existing
+            if not token.current.is_expired(majority_ms - EXPIRED_KEPT_MS)
+        ]
+        return None if kept == existing else encode(kept, majority_ms)
+
+    before = await register.read(timeout_s)
+    if without_expired(before) is None:  # Even a change that writes nothing would store a promise on each replica.
+        return []
+    after = (await register.change(without_expired, timeout_s)).value
+    return sorted(by_name(decode(before)).keys() - by_name(decode(after)).keys())
 
 
 def _table_full(outcome: str) -> TooLarge:

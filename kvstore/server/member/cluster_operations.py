@@ -100,6 +100,7 @@ class ClusterOperations:
         self._not_serving = _NotServing(state)
         self.admin = cluster.admin
         self.token_store = NodeTokenStore(state, cluster)
+        self.majority_time_ms = cluster.clock_monitor.majority_time_ms
         self.limit_append = cluster.router.enforcer.limit_append
         self.violation_of = cluster.router.enforcer.violation_of
         self.write_above = cluster.router.write_above

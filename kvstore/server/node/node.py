@@ -37,6 +37,7 @@ from kvstore.server.http.slow_requests import RequestTracer
 from kvstore.server.member.cluster_operations import STILL_FORMING, ClusterOperations
 from kvstore.server.member.cluster_view import ClusterView
 from kvstore.server.member.membership_state import MembershipState
+from kvstore.server.member.sweeper import TokenAndCopySweeper
 from kvstore.server.metrics import Metrics
 from kvstore.server.node.database import NodeDatabase
 from kvstore.server.node.metrics import NodeParts, register_node_metrics
@@ -234,6 +235,7 @@ class Node:
             await poll_until(lambda: state.topology().is_changed, 3 * FOUNDER_RETRY_S_MAX)
         if not state.is_joining:
             await self._cluster.start()
+            self._tasks.spawn(TokenAndCopySweeper(state, self._cluster).run(), "remove expired tokens and copy marks")
             if self._state.is_founding:
                 self._cluster.first_balance.start()
         self._view.mark_started()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -9,6 +10,7 @@ import pytest
 
 import kvstore
 from kvstore import Delete, Put
+from kvstore.api.copy_state import NO_RECORDS, RECORDS_PREFIX, records_key
 from tests.e2e.cli.copy_sources import Source, running_source
 from tests.e2e.cli.test_copy import contents, finish, following, write
 from tests.e2e.cli.test_copy_metrics import monitored_copy
@@ -114,3 +116,17 @@ def test_target_file_that_is_overwritten_in_place_is_filled_again(cli: Cli, main
             path.write_bytes(old)
         wait_until_equal(main, target)
         finish(copy)
+
+
+@pytest.mark.parametrize("target", quick_first(1, ["file", "etcd"]), indirect=True)
+def test_complete_copy_leaves_only_the_records_of_repeated_copies(cli: Cli, main: Source, target: Source) -> None:
+    async def check() -> None:
+        async with kvstore.connect_async(target.address) as client:
+            state = client._store.copy_state("left-by-an-older-release/", 60)
+            await state._update(state._records_key, lambda _: NO_RECORDS)
+            for options in (["--delete"], ["--prefix=once/"]):
+                assert cli("copy", main.address, target.address, *options).code == 0
+            internal = state._internal_prefix
+            assert await state._keys(internal + RECORDS_PREFIX) == [internal + records_key("")]
+
+    asyncio.run(check())

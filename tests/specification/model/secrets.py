@@ -13,6 +13,9 @@ class Secrets:
     def valid(self, now: float) -> set[str]:
         return {secret for secret, end in self.ends.items() if now < end}
 
+    def is_kept(self, now: float, expired_kept_s: float) -> bool:
+        return now < self.ends[self.current] + expired_kept_s
+
     def extend(self, now: float, lifetime_s: float | None, grace_s: float | None) -> None:
         """An expired token works again, but an old secret that has ended does not."""
         if lifetime_s is not None:

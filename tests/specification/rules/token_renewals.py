@@ -1,4 +1,4 @@
-"""The rules for extending and rotating an access token."""
+"""The rules for extending, rotating and removing an access token."""
 
 from __future__ import annotations
 
@@ -9,13 +9,41 @@ from tests.specification.machine import step
 from tests.specification.model.secrets import Secrets
 from tests.specification.model.state import Refused
 from tests.specification.rules.tokens import TokenRules, has_tokens
+from tests.specification.stores import sizes
 
 GRANTS = {("read", "a/b/")}
 CACHE_S = 1.0
 """Every connected node has read a change of the tokens after this time."""
+EXPIRED_KEPT_S = 30
+"""Stands in for the seven days for which an expired token is kept."""
+SWEEP_S = 6
 
 
 class TokenRenewalRules(TokenRules):
+    def begin(self) -> None:
+        super().begin()
+        sizes.set_constant(self.environment.replace, "server.auth.tokens", "EXPIRED_KEPT_MS", 1000 * EXPIRED_KEPT_S)
+        sizes.set_constant(self.environment.replace, "cluster.runtime.sweeps", "SWEEP_EVERY_MS", 0)
+
+    @step(when=lambda self: has_tokens(self) and self.environment.is_virtual, weight=0.5, has_caller=False)
+    def abandon_token(self) -> None:
+        """An expired token is listed for a while. After that, it is gone and its name is free."""
+        with self.as_root():
+            name = self._create(GRANTS, "--expires=1s")
+            del self.model.tokens[name]
+            secrets = Secrets(self.subject.secrets.pop(name), self.environment.now() + 1)
+            for wait_s in (EXPIRED_KEPT_S - SWEEP_S, 2 * SWEEP_S + 1):
+                self.settle(wait_s)
+                listed = [each["name"] for each in self.command("token", "list", "-o", "json").json["tokens"]]
+                self.compare(
+                    "whether an expired token is listed",
+                    secrets.is_kept(self.model.now, EXPIRED_KEPT_S),
+                    name in listed,
+                )
+            self.command("token", "extend", name, "--expires=1h", code=Refused("NotFound"))
+            self.command("token", "create", name, "--expires=5s", "-o", "json")
+            self._try_secrets(name, secrets, CACHE_S)
+
     @step(when=lambda self: has_tokens(self) and self.environment.is_virtual, weight=1)
     def renew_token(self) -> None:
         """Change a token a few times, and try each of its secrets after every change."""

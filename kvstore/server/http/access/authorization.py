@@ -306,7 +306,8 @@ class AccessControl:
             may_be_new = SECRET.fullmatch(secret) and not context.token_refresh_succeeded
             if may_be_new and context.caller.name is None and not self.keyring.is_revoked(secret):
                 raise self._cannot_verify(context, CREATE_OFFLINE)
-            raise self._invalid_token(context, "wrong", "the token is unknown to this cluster, or was revoked")
+            reason = "the token is unknown to this cluster, was revoked, or was removed after its expiry"
+            raise self._invalid_token(context, "wrong", reason)
         if len(self.keyring.callers_by_header) < CACHED_HEADERS_MAX:
             self.keyring.callers_by_header[header] = caller
         return caller

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from typing import Annotated
 
@@ -13,6 +14,7 @@ from kvstore.api import copy_state
 from kvstore.api.copy_state import RECORD_LENGTH_MAX, CopyId, Mark, MarkTable, Promotion, TokenMark
 from kvstore.api.paths import COPY
 from kvstore.cluster.model.keys import REGISTER_PREFIX
+from kvstore.cluster.model.locks.register import RegisterError
 from kvstore.errors import ConditionFailed
 from kvstore.server.http.parsing.json_bodies import decode_strictly
 from kvstore.server.http.pipeline.context import RequestContext
@@ -56,6 +58,14 @@ async def add_mark(context: RequestContext) -> Response:
         previous[copy_state.token_marks_key(token)] = own.mark if own and own.token == token else Mark(body.copy_id)
     changes = [_change(context, key, partial(copy_state.with_next_mark, mark)) for key, mark in previous.items()]
     return _lineage_response(context, *await asyncio.gather(_read(context, copy_state.PROMOTION_KEY), *changes))
+
+
+async def touch_token_marks(context: RequestContext, token: str) -> None:
+    """Restart the time for which the marks of a revoked token are kept. An idle copy may have left none for months."""
+    with suppress(RegisterError):
+        register = context.service.cluster.register(REGISTER_PREFIX + copy_state.token_marks_key(token))
+        if await register.read(context.params.timeout_s):
+            await register.change(lambda stored, _: stored, context.params.timeout_s)
 
 
 def _lineage_response(

@@ -24,6 +24,7 @@ from kvstore.server.auth.keyring import Caller
 from kvstore.server.auth.permissions import Permission, PermissionGrant
 from kvstore.server.auth.rates import RATE_PATTERN, parse_rate, rate_text
 from kvstore.server.auth.tokens import Token, TokenRecord
+from kvstore.server.http.handlers.copies import touch_token_marks
 from kvstore.server.http.parsing.json_bodies import decode_strictly, documented
 from kvstore.server.http.parsing.parameters import duration_ms, parse_field
 from kvstore.server.http.pipeline.context import RequestContext
@@ -154,7 +155,8 @@ async def create(context: RequestContext) -> Response:
     expires_ms = renewal.earliest(caller.expires_ms, requested_ms)
     token = TokenRecord(name, tokens.digest_of(secret), grants, now_ms, caller.name, expires_ms, offline_ms, rate_per_s)
     with register_errors("changed", CREATE_UNKNOWN):
-        await tokens.add(context.service.cluster.register(TOKENS_KEY), token, context.params.timeout_s)
+        cluster = context.service.cluster
+        await tokens.add(cluster.register(TOKENS_KEY), token, cluster.majority_time_ms(), context.params.timeout_s)
     return json_response(_describe_token(Token(token), now_ms) | {"token": secret}, 201)
 
 
@@ -227,7 +229,8 @@ async def _renew(
         return change(token, now_ms, had_expired).without_ended_secrets(now_ms)
 
     with register_errors("changed", unknown_advice):
-        token = await tokens.update(service.cluster.register(TOKENS_KEY), name, renewed, context.params.timeout_s)
+        register, majority_ms = service.cluster.register(TOKENS_KEY), service.cluster.majority_time_ms()
+        token = await tokens.update(register, name, renewed, majority_ms, context.params.timeout_s)
     if service.access is not None:
         await service.access.keyring.request_refresh()
     return _describe_token(token, now_ms)
@@ -244,6 +247,7 @@ async def revoke(context: RequestContext) -> Response:
         if token is None or not _manages(context.caller, token):
             raise _not_found()
         await tokens.remove(register, token.current, context.params.timeout_s)
+    service.tasks.spawn(touch_token_marks(context, name), "keep the copy marks of a revoked token")
     if service.access is not None:
         await service.access.keyring.request_refresh()
     return json_response(_describe_token(token, service.wall_ms()))
@@ -307,7 +311,11 @@ def _cannot_grant(context: RequestContext, excess: str, outcome: str) -> Problem
 
 
 def _not_found() -> Problem:
-    return Problem("not-found", "Token not found. Run `kvstore token list` to see the tokens you can manage.")
+    detail = (
+        "Token not found. Run `kvstore token list` to see the tokens you can manage. "
+        "If it has expired and was removed, create it again."
+    )
+    return Problem("not-found", detail)
 
 
 def _require_rotation_support(context: RequestContext) -> None:

@@ -49,6 +49,14 @@ async def wait_for_heartbeats() -> None:
 # -- A wrong wall clock ------------------------------------------------------------------------------------------------
 
 
+async def test_majority_time_does_not_follow_one_clock_that_is_ahead() -> None:
+    cluster = await form_cluster(wall_steps_ms={0: HOUR_MS})
+    await wait_for_heartbeats()
+    cluster.nodes[0].clock.wall_step_ms += HOUR_MS
+    right = pytest.approx(cluster.nodes[1].clock.wall_ms(), abs=100)
+    assert [node.clock_monitor.majority_time_ms() for node in cluster.nodes] == [right] * 3
+
+
 @pytest.mark.parametrize("step_ms", [HOUR_MS, -HOUR_MS, 5_100, -5_100])
 @pytest.mark.parametrize("when", ["at the start", "while it runs"])
 async def test_node_with_a_bad_clock_rejects_writes_until_the_clock_is_corrected(step_ms: int, when: str) -> None:
