@@ -44,6 +44,8 @@ from kvstore.cluster.monitors.clock_skew import ClockSkewMonitor
 from kvstore.cluster.monitors.disk import RESERVE_BYTES, DiskMonitor
 from kvstore.cluster.monitors.sickness import SicknessMonitor
 from kvstore.cluster.outbox.sweeper import MarkerSweeper
+from kvstore.cluster.quotas.guard import QuotaGuard
+from kvstore.cluster.quotas.ledger import QuotaLedger
 from kvstore.cluster.rebalancing.admin import MembershipAdmin
 from kvstore.cluster.rebalancing.first_balance import FirstBalance
 from kvstore.cluster.rebalancing.rebalancer import Rebalancer
@@ -204,11 +206,12 @@ class NodeComponents(ABC):
         self.locks = ClusterLocks(self.services, self.primary, internal_keys)
 
     def _build_routing(self) -> None:
-        # History dates an unrecorded write by its version, which must therefore not be older than the last policy.
-        self.policies = Policies(self.services, self.locks.registers, on_change=self.prepared.clear)
+        self.policies = Policies(self.services, self.locks.registers, on_change=self._on_policies_changed)
+        self.quotas = QuotaLedger(self.services, self.policies.table)
+        guard = QuotaGuard(self.services, self.coordinator, self.sizes, self.quotas)
         self.history = HistoryService(self.services, self.policies, self.locks.registers.keys)
         self.router = RequestRouter(
-            self.services, self.coordinator, self.transactions, self.policies, self.hints_bytes_max
+            self.services, self.coordinator, self.transactions, self.policies, guard, self.hints_bytes_max
         )
         self.outbox = self.router.outbox
         self.marker_sweeper = MarkerSweeper(self.locks.registers)
@@ -286,6 +289,11 @@ class NodeComponents(ABC):
     def _store_clock_ceiling(self, ceiling_ms: int, on_durable: Callable[[], None]) -> None:
         ticket = self.commits.set_metadata(CLOCK_CEILING, str(ceiling_ms).encode())
         self.commits.on_durable(ticket, on_durable)
+
+    def _on_policies_changed(self) -> None:
+        # History dates an unrecorded write by its version, which must therefore not be older than the last policy.
+        self.prepared.clear()
+        self.quotas.adopt(self.policies.table)
 
     def _on_replies(self, node_id: int, boot: int, commit_sequence: int) -> None:
         self.state_loss.peers.note_commit_sequence(node_id, boot, commit_sequence)

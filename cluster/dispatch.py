@@ -14,7 +14,7 @@ from kvstore.cluster.model.stats import StatsSample
 from kvstore.cluster.protocol.messages.heartbeats import Heartbeat
 from kvstore.cluster.protocol.messages.locks import LockPeerRequest
 from kvstore.cluster.protocol.messages.outbox import InspectOutbox
-from kvstore.cluster.protocol.messages.policies import AdoptPolicies
+from kvstore.cluster.protocol.messages.policies import AdoptPolicies, ReadQuotaUsage
 from kvstore.cluster.protocol.messages.ranges import ReadRange
 from kvstore.cluster.protocol.messages.rebalancing import PrimaryHandoffRequest, ProgressRequest, StreamRequest
 from kvstore.cluster.protocol.messages.relays import Relay
@@ -121,6 +121,7 @@ class RequestDispatcher:
             (PrimaryHandoffRequest, self._in_task(node.primary_handoff.handle, "hand off the primary role")),
             (StreamRequest, self._in_task(node.rebalancer.source.handle, "serve a partition transfer")),
             (AdoptPolicies, self._in_task(node.policies.handle, "adopt the policies")),
+            (ReadQuotaUsage, _inline(node.quotas.handle)),
             (StatsRequest, self._in_task(self._send_stats, "send statistics")),
             (FetchSpans, self._in_task(node.tracer.handle, "send trace spans")),
         ]

@@ -80,6 +80,7 @@ class ClusterNode(NodeComponents):
         self.tasks.spawn(self.transactions.abandoned.run(), "finish abandoned transactions")
         self.tasks.spawn(self.restorer.follow_marker(), "follow the restore marker")
         self.tasks.spawn(self.policies.run(), "refresh the policies")
+        self.tasks.spawn(self.quotas.run(), "exchange the usage of quotas")
         self.tasks.spawn(self.history.cleaner.run(), "remove old history entries")
         self.tasks.spawn(self.outbox.delivery.run(), "deliver the outbox")
         self.tasks.spawn(self.outbox.delivery.forget_bases(), "forget delivered changes")

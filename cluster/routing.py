@@ -11,13 +11,15 @@ from msgspec.structs import replace
 from kvstore.cluster.coordination.coordinator import Coordinator
 from kvstore.cluster.coordination.reading.at_least import read_at_least
 from kvstore.cluster.coordination.services import NodeServices
-from kvstore.cluster.history.enforcement import PolicyEnforcer
+from kvstore.cluster.history.enforcement import PolicyEnforcer, operation_of
 from kvstore.cluster.history.policies import Policies
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.history import Author
 from kvstore.cluster.model.outbox import ChangeRequest
 from kvstore.cluster.model.requests import FencedReadOutcome, ReadRequest, WriteOutcome, WriteRequest
 from kvstore.cluster.outbox.service import Outbox
+from kvstore.cluster.quotas.guard import QuotaGuard
+from kvstore.cluster.quotas.ledger import Charge
 from kvstore.cluster.runtime.tasks import await_callback
 from kvstore.cluster.transactions.outcomes import TransactionOutcome, TransactionRequest
 from kvstore.cluster.transactions.service import TransactionService
@@ -38,14 +40,20 @@ class RequestRouter:
         coordinator: Coordinator,
         transactions: TransactionService,
         policies: Policies,
+        guard: QuotaGuard,
         outbox_bytes_max: int,
     ) -> None:
         self._services = services
         self._coordinator = coordinator
         self._transactions = transactions
         self._policies = policies
+        self._guard = guard
+        self._quotas = guard.ledger
+        self._now_s = services.context.clock.monotonic_s
         self.enforcer = PolicyEnforcer(services, policies, coordinator, self._execute)
-        self.outbox = Outbox(services, coordinator, policies, self.enforcer, self.transact, outbox_bytes_max)
+        self.outbox = Outbox(
+            services, coordinator, policies, self.enforcer, self._quotas, self._transact_admitted, outbox_bytes_max
+        )
         self._outbox_keys = self.outbox.store.by_key
 
     async def read(self, request: ReadRequest) -> FencedReadOutcome:
@@ -79,6 +87,23 @@ class RequestRouter:
 
     async def write(self, request: WriteRequest, author: Author | None = None) -> WriteOutcome:
         """Write or delete a key, honouring its policy and the request's consistency level and fencing token."""
+        if not request.key.startswith(self._quotas.prefixes):
+            return await self._write_admitted(request, author)
+        deadline_s = self._now_s() + request.timeout_s
+        as_transaction = TransactionRequest([(request.key, operation_of(request))], request.needed, request.timeout_s)
+        charge = self._guard.try_admit(as_transaction.operations, author) or await self._guard.admit(
+            as_transaction, request.level, author
+        )
+        if not isinstance(charge, Charge):
+            return charge
+        outcome = None
+        try:
+            outcome = await self._write_admitted(replace(request, timeout_s=deadline_s - self._now_s()), author)
+        finally:
+            self._guard.finish_write(charge, request.key, outcome)
+        return outcome
+
+    async def _write_admitted(self, request: WriteRequest, author: Author | None) -> WriteOutcome:
         if request.key.startswith(self._policies.prefixes) and self.enforcer.needs_enforcing(request):
             (outcome,) = await self.enforcer.write([request], request.timeout_s, author)
             return outcome
@@ -88,8 +113,10 @@ class RequestRouter:
         self, request: WriteRequest, on_outcome: Callable[[Any], None], author: Author | None = None
     ) -> None:
         """Start a write. `on_outcome` gets the outcome or an exception once, possibly before this method returns."""
-        if request.fence is None and not (
-            request.key.startswith(self._policies.prefixes) and self.enforcer.needs_enforcing(request)
+        if (
+            request.fence is None
+            and not request.key.startswith(self._quotas.prefixes)
+            and not (request.key.startswith(self._policies.prefixes) and self.enforcer.needs_enforcing(request))
         ):
             self._coordinator.begin_writes((request,), request.timeout_s, partial(report_single, on_outcome))
         else:
@@ -103,6 +130,31 @@ class RequestRouter:
         The writes are independent, and have no fencing tokens. `on_outcomes` is called as they finish, and reports each
         write exactly once. All of them time out `timeout_s` from now, regardless of their own timeouts.
         """
+        prefixes = self._quotas.prefixes
+        if not (prefixes and any(request.key.startswith(prefixes) for request in requests)):
+            self._begin_admitted(requests, timeout_s, on_outcomes, author)
+            return
+        admitted: list[tuple[int, Charge]] = []
+        for index, request in enumerate(requests):
+            if charge := self._guard.try_admit([(request.key, operation_of(request))], author):
+                admitted.append((index, charge))
+            else:
+                self.begin_write(
+                    replace(request, timeout_s=timeout_s), partial(_report_one, index, on_outcomes), author
+                )
+
+        def report(outcomes: Sequence[tuple[int, Any]]) -> None:
+            for position, outcome in outcomes:
+                index, charge = admitted[position]
+                self._guard.finish_write(charge, requests[index].key, outcome)
+            on_outcomes([(admitted[position][0], outcome) for position, outcome in outcomes])
+
+        if admitted:
+            self._begin_admitted([requests[index] for index, _ in admitted], timeout_s, report, author)
+
+    def _begin_admitted(
+        self, requests: Sequence[WriteRequest], timeout_s: float, on_outcomes: OnOutcomes, author: Author | None
+    ) -> None:
         prefixes = self._policies.prefixes
         enforced = prefixes and [
             index
@@ -129,6 +181,21 @@ class RequestRouter:
 
     async def transact(self, request: TransactionRequest, author: Author | None = None) -> TransactionOutcome:
         """Run a transaction or an atomic operation under the policies of its keys."""
+        prefixes = self._quotas.prefixes
+        if not (prefixes and any(key.startswith(prefixes) for key, _ in request.operations)) or request.rejection:
+            return await self._transact_admitted(request, author)
+        deadline_s = self._now_s() + request.timeout_s
+        charge = self._guard.try_admit(request.operations, author) or await self._guard.admit(
+            request, Level.STRONG, author
+        )
+        if not isinstance(charge, Charge):
+            return charge
+        try:
+            return await self._transact_admitted(replace(request, timeout_s=deadline_s - self._now_s()), author)
+        finally:
+            charge.finish()
+
+    async def _transact_admitted(self, request: TransactionRequest, author: Author | None = None) -> TransactionOutcome:
         if (prefixes := self._policies.prefixes) and any(key.startswith(prefixes) for key, _ in request.operations):
             return await self.enforcer.transact(request, author)
         return await self._execute(request)
@@ -151,6 +218,10 @@ class RequestRouter:
             return 0
         ballots.absorb(version)
         return version
+
+
+def _report_one(index: int, on_outcomes: OnOutcomes, outcome: Any) -> None:
+    on_outcomes([(index, outcome)])
 
 
 def _report_group(indexes: Sequence[int], on_outcomes: OnOutcomes, result: Sequence[Any] | Exception) -> None:

@@ -45,7 +45,7 @@ _EXPORTS_BY_MODULE = {
         *("BadFence", "BadRequest", "ConditionFailed", "DiskFull", "Exists", "Fenced", "KvstoreError", "LockHeld"),
         *("LockLost", "NeedsStrong", "NoNodeReachable", "NotAllowed", "NotApplied", "OutcomeUnknown", "Overloaded"),
         *("QuorumUnavailable", "ReadFailed", "ReadTimedOut", "TooLarge", "Unavailable", "VersionMismatch"),
-        *("NotANumber", "NotFound", "OutOfRange", "Unsupported", "ValueMismatch", "VersionLost"),
+        *("NotANumber", "NotFound", "OutOfRange", "QuotaExceeded", "Unsupported", "ValueMismatch", "VersionLost"),
     ),
 }
 _MODULE_BY_NAME = {name: module for module, names in _EXPORTS_BY_MODULE.items() for name in names}

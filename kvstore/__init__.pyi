@@ -1,5 +1,6 @@
 """The public names of the package, for type checkers. At run time, __init__.py imports each name on first use."""
 
+from kvstore.errors import QuotaExceeded as QuotaExceeded
 from kvstore.backends.events import Event as Event
 from kvstore.backends.events import PutEvent as PutEvent
 from kvstore.backends.events import RemovalEvent as RemovalEvent

@@ -10,6 +10,7 @@ KvstoreError
 │   │   ├── BadFence            the fencing token is malformed or was never issued
 │   │   ├── Unsupported         the engine, such as etcd, or an older node lacks the feature
 │   │   └── TooLarge            a value, a batch, a transaction or a snapshot exceeds a size limit
+│   ├── QuotaExceeded           the write would exceed the quota of a prefix
 │   ├── NotAllowed              authentication failed, or a permission is missing
 │   ├── Unavailable             a temporary failure; a later retry may succeed
 │   │   ├── QuorumUnavailable   too few replicas are reachable
@@ -152,6 +153,32 @@ class TooLarge(BadRequest):
     @property
     def limit(self) -> int | None:
         """The limit that was exceeded, as a number of bytes, operations or keys."""
+        return self._typed_field("limit", int)
+
+
+class QuotaExceeded(NotApplied):
+    """The write would exceed the quota of a prefix. A retry helps only after space is freed or the quota is raised."""
+
+    code = "quota-exceeded"
+
+    @property
+    def prefix(self) -> str | None:
+        """The prefix that has the quota."""
+        return self._typed_field("prefix", str)
+
+    @property
+    def unit(self) -> str | None:
+        """The unit of `usage` and `limit`, which is "keys" or "bytes"."""
+        return self._typed_field("unit", str)
+
+    @property
+    def usage(self) -> int | None:
+        """What the prefix holds without the write."""
+        return self._typed_field("usage", int)
+
+    @property
+    def limit(self) -> int | None:
+        """What the prefix may hold."""
         return self._typed_field("limit", int)
 
 

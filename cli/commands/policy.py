@@ -1,4 +1,4 @@
-"""The `policy` commands, which turn on history and limit the size of values for a prefix."""
+"""The `policy` commands, which turn on history, limit the size of values and set a quota for a prefix."""
 
 from __future__ import annotations
 
@@ -7,7 +7,6 @@ from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Any
 
 import click
-from msgspec.structs import asdict
 
 from kvstore.api.durations import parse_duration, shortest_duration_text
 from kvstore.api.limits import VALUE_BYTES_CEILING
@@ -17,16 +16,20 @@ from kvstore.cli.common.global_options import CliOptions
 from kvstore.cli.common.options import KEY, DashArgumentCommand, ParsedType, store_options, timed_store_options
 from kvstore.cli.common.terminal.output import escape_unprintable, note, show_fields, show_rows
 from kvstore.cli.common.terminal.progress import showing_client_log
+from kvstore.cluster.model.policies import QUOTA_MAX
 from kvstore.values import Policy
 
 if TYPE_CHECKING:
     from kvstore import AsyncClient
 
+_QUOTA_FIELDS = ("keys_max", "bytes_max", "keys_used", "bytes_used")
+"""The fields that are shown only if there is a quota."""
+
 
 @click.group("policy")
 @store_options
 def policy_command() -> None:
-    """Turn on history or limit the size of values for a prefix.
+    """Set the history, value size limit and quota of a prefix.
 
     Managing a policy requires the admin permission for its prefix. To change one, all members must be up.
     """
@@ -46,7 +49,13 @@ def _setting_options(command: Callable[..., None]) -> Callable[..., None]:
         type=ParsedType("size", size(1, VALUE_BYTES_CEILING)),
         help="Reject larger values, such as 64KiB.",
     )
-    return keep_versions(keep_for(value_bytes_max(command)))
+    keys_max = click.option("--keys-max", type=int, help="The most keys that the prefix may hold.")
+    bytes_max = click.option(
+        "--bytes-max",
+        type=ParsedType("size", size(1, QUOTA_MAX)),
+        help="The most bytes of keys, values and history that the prefix may hold, such as 2GiB.",
+    )
+    return keep_versions(keep_for(value_bytes_max(keys_max(bytes_max(command)))))
 
 
 @policy_command.command("set", cls=DashArgumentCommand)
@@ -62,7 +71,9 @@ def set_command(options: CliOptions, /, prefix: str, **settings: Any) -> None:
     writes.
     """
     if all(value is None for value in settings.values()):
-        raise click.UsageError("Give --keep-versions, --keep-for or --value-bytes-max. Nothing was changed.")
+        raise click.UsageError(
+            "Give --keep-versions, --keep-for, --value-bytes-max, --keys-max or --bytes-max. Nothing was changed."
+        )
     _change(options, lambda client: client.set_policy(prefix, **settings, timeout=options.timeout), "setting")
 
 
@@ -71,10 +82,10 @@ def set_command(options: CliOptions, /, prefix: str, **settings: Any) -> None:
 @_setting_options
 @click.option(
     "--unset",
-    type=click.Choice(["keep-versions", "keep-for", "value-bytes-max"]),
+    type=click.Choice(["keep-versions", "keep-for", "value-bytes-max", "keys-max", "bytes-max"]),
     metavar="SETTING",
     multiple=True,
-    help="Remove keep-versions, keep-for or value-bytes-max. May be repeated.",
+    help="Remove keep-versions, keep-for, value-bytes-max, keys-max or bytes-max. May be repeated.",
 )
 @timed_store_options
 @click.pass_obj
@@ -88,23 +99,27 @@ def update_command(options: CliOptions, /, prefix: str, unset: tuple[str, ...], 
         if changes.setdefault(setting.replace("-", "_"), None) is not None:
             raise click.UsageError(f"Give either --{setting} or --unset {setting}. Nothing was changed.")
     if not changes:
-        raise click.UsageError("Give --keep-versions, --keep-for, --value-bytes-max or --unset. Nothing was changed.")
+        raise click.UsageError(
+            "Give --keep-versions, --keep-for, --value-bytes-max, --keys-max, --bytes-max or --unset. "
+            "Nothing was changed."
+        )
     _change(options, lambda client: client.update_policy(prefix, **changes, timeout=options.timeout), "updating")
 
 
 def _change(options: CliOptions, call: Callable[[AsyncClient], Awaitable[Policy]], verb: str) -> None:
     with showing_client_log(lambda text: note(f"kvstore: warning: {escape_unprintable(text)}"), logging.WARNING):
         policy = with_client(options, call, f"{verb} the policy")
-    show_fields(_policy_fields(policy), options.output)
+    show_fields(_policy_fields(policy, _columns([policy])), options.output)
 
 
 @policy_command.command("list")
 @timed_store_options
 @click.pass_obj
 def list_command(options: CliOptions) -> None:
-    """List the policies of the prefixes that you administer."""
+    """List the policies of the prefixes that you administer, and the usage of their quotas."""
     policies = with_client(options, lambda client: client.policies(timeout=options.timeout))
-    show_rows("policies", [*map(_policy_fields, policies)], Policy.__struct_fields__, options.output)
+    columns = _columns(policies)
+    show_rows("policies", [_policy_fields(policy, columns) for policy in policies], columns, options.output)
 
 
 @policy_command.command("remove", cls=DashArgumentCommand)
@@ -122,5 +137,11 @@ def remove_command(options: CliOptions, prefix: str) -> None:
     show_fields({"prefix": prefix, "removed": removed}, options.output)
 
 
-def _policy_fields(policy: Policy) -> dict[str, Any]:
-    return asdict(policy) | {"keep_for": policy.keep_for and shortest_duration_text(policy.keep_for)}
+def _columns(policies: list[Policy]) -> list[str]:
+    has_quota = any(policy.keys_max or policy.bytes_max for policy in policies)
+    return [name for name in Policy.__struct_fields__ if has_quota or name not in _QUOTA_FIELDS]
+
+
+def _policy_fields(policy: Policy, columns: list[str]) -> dict[str, Any]:
+    fields = {name: getattr(policy, name) for name in columns}
+    return fields | {"keep_for": policy.keep_for and shortest_duration_text(policy.keep_for)}

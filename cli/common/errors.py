@@ -59,6 +59,7 @@ EXIT_CODE_BY_ERROR: tuple[tuple[type[errors.KvstoreError], ExitCode], ...] = (
     (errors.BadRequest, ExitCode.USAGE),
     (errors.NotAllowed, ExitCode.NOT_ALLOWED),
     (errors.Unavailable, ExitCode.NOT_APPLIED),
+    (errors.QuotaExceeded, ExitCode.NOT_APPLIED),
     (errors.ConditionFailed, ExitCode.CONDITION_FAILED),
     (errors.LockHeld, ExitCode.CONDITION_FAILED),
     (errors.LockLost, ExitCode.CONDITION_FAILED),

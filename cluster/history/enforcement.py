@@ -118,7 +118,7 @@ class PolicyEnforcer:
         if not is_strong:
             policy = self._policies.table.policy_of(first.key)
             return [PolicyViolation(first.key, 0 if policy.keep_versions else policy.value_bytes_max)]
-        operations = [(request.key, _operation_of(request)) for request in requests]
+        operations = [(request.key, operation_of(request)) for request in requests]
         match await self.transact(TransactionRequest(operations, first.needed, timeout_s), author):
             case TxnCompleted(TxnApplied(results), replicas):
                 return [WriteOk(result.version, len(replicas), replicas) for result in results]
@@ -212,8 +212,7 @@ class PolicyEnforcer:
                 return TxnCompleted(applied, found.replicas)
             if (status := retries.look_up(found.record, request_id)) is not retries.RequestStatus.NEW:
                 return Unknown(request.needed, 0, (), None, is_id_reused=status is retries.RequestStatus.REUSED)
-        name = msgpack.encode((key, request_id.client, request_id.number))
-        idempotency_key = TxnIdempotencyKey(name, msgpack.encode(request_id), True, created_ms=request_id.created_ms)
+        idempotency_key = idempotency_key_of(key, request_id)
         operations = [(key, replace(operation, request_id=None))]
         outcome = await self._transact(replace(request, operations=operations, idempotency_key=idempotency_key))
         return Unknown(request.needed, 0, (), None, is_id_reused=True) if isinstance(outcome, TxnKeyReused) else outcome
@@ -227,7 +226,13 @@ def _is_in_own_range(operation: AtomicOperation, number: str) -> bool:
     return int(action.minimum or total) <= total <= int(action.maximum or total)
 
 
-def _operation_of(request: WriteRequest) -> AtomicOperation:
+def idempotency_key_of(key: bytes, request_id: RequestId) -> TxnIdempotencyKey:
+    """Return the idempotency key of a single write that runs as a transaction."""
+    name = msgpack.encode((key, request_id.client, request_id.number))
+    return TxnIdempotencyKey(name, msgpack.encode(request_id), True, created_ms=request_id.created_ms)
+
+
+def operation_of(request: WriteRequest) -> AtomicOperation:
     action = SetAction(request.value, request.content_type)
     return AtomicOperation(
         action, request.condition, None, request.fence, request.ttl_ms, request_id=request.request_id

@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterable
 from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.locks.replicated_register import ReplicatedRegisters
 from kvstore.cluster.model.locks.register import NotChanged
-from kvstore.cluster.model.policies import POLICIES_KEY, POLICIES_MAX, PolicyChange, PolicyTable
+from kvstore.cluster.model.policies import NO_POLICY, POLICIES_KEY, POLICIES_MAX, PolicyChange, PolicyTable
 from kvstore.cluster.protocol.messages.policies import AdoptPolicies, PoliciesAdopted
 from kvstore.cluster.protocol.messages.replication import Respond, Unhealthy
 
@@ -67,7 +67,7 @@ class Policies:
         self._saved = services.engine.metadata.get(SAVED_POLICIES)
         self.table = PolicyTable.decode(self._saved)
         self.prefixes: tuple[bytes, ...] = ()
-        """Writes to other keys need no attention."""
+        """Writes to other keys need no attention, except from their quotas."""
         self._update_prefixes()
 
     @property
@@ -76,7 +76,8 @@ class Policies:
 
     def _update_prefixes(self) -> None:
         changed = self.table.recent_changes(self._services.context.ballots.now_ms())
-        self.prefixes = (*{*self.table.by_prefix, *changed},) if self.is_current else (b"",)
+        enforced = (prefix for prefix, policy in self.table.by_prefix.items() if policy.without_quota() != NO_POLICY)
+        self.prefixes = (*{*enforced, *changed},) if self.is_current else (b"",)
 
     async def refresh(self, timeout_s: float = READ_TIMEOUT_S) -> bool:
         """Read the table and adopt it. Return False if no majority of its replicas replied."""

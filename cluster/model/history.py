@@ -128,7 +128,7 @@ class Span(Struct, frozen=True, array_like=True):
     """True if the entry was made later from the key's value, so that `since_ms` is only the time in its version."""
 
 
-class Page(Struct, frozen=True, array_like=True):
+class Page(Struct, frozen=True, array_like=True, omit_defaults=True):
     """Describes some consecutive entries that are stored under History.page_key()."""
 
     newest: int
@@ -137,6 +137,8 @@ class Page(Struct, frozen=True, array_like=True):
     length: int
     replaced_ms: int
     """The time of the entry that follows the page."""
+    size: int | None = None
+    """The History.size_of() the entries. Releases before peer protocol 18 drop this field."""
 
 
 class History(Struct, frozen=True, array_like=True):
@@ -241,6 +243,10 @@ class History(Struct, frozen=True, array_like=True):
     def stored_count(self) -> int:
         return len(self.entries) + sum(page.length for page in self.pages)
 
+    def size_of(self, entries: Sequence[Entry]) -> int:
+        """Return the bytes that entries count toward a quota: the key and the value of each that is no deletion."""
+        return sum(len(self.key) + entry.size for entry in entries if entry.size is not None)
+
     def trimmed(self, coverage: Coverage, now_ms: int) -> History:
         """Return the head without the entries and the whole pages that have exceeded a limit, or itself if none has."""
         if not self.entries:
@@ -298,7 +304,7 @@ class History(Struct, frozen=True, array_like=True):
         first = max(HEAD_ENTRIES_MIN, len(self.entries) - PAGE_ENTRIES_MAX)
         moved = self.entries[first:]
         oldest = min(entry.version for entry in moved)
-        page = Page(moved[0].version, oldest, len(moved), self.entries[first - 1].time_ms)
+        page = Page(moved[0].version, oldest, len(moved), self.entries[first - 1].time_ms, self.size_of(moved))
         is_whole = self.is_complete or self.pages_are_complete
         history = replace(
             self,

@@ -1,10 +1,11 @@
-"""Policies, which turn on history or limit the size of values for all keys that start with a prefix."""
+"""Policies, which turn on history, limit the size of values or set a quota for the keys with a prefix."""
 
 from __future__ import annotations
 
 from functools import lru_cache
 
 from msgspec import Struct, msgpack
+from msgspec.structs import replace
 
 from kvstore.cluster.model.coverage import FOREVER, Coverage, Period
 from kvstore.cluster.model.keys import REGISTER_PREFIX
@@ -13,6 +14,8 @@ POLICIES_KEY = REGISTER_PREFIX + b"policies"
 """The internal key that stores the PolicyTable."""
 POLICIES_MAX = 256
 KEEP_VERSIONS_MAX = 1_000
+QUOTA_MAX = 1 << 52
+"""The highest limit on keys or bytes. Every JSON parser reads it exactly."""
 ENDED_PERIODS_MAX = 256
 """How many earlier policies the table remembers. A rollback knows less about the time of those that it forgets."""
 _coverage_of = lru_cache(1_024)(Coverage.of)
@@ -33,6 +36,16 @@ class Policy(Struct, frozen=True):
     keep_for_ms: int = 0
     """How long an entry is kept after a newer one has replaced it."""
     value_bytes_max: int = 0
+    keys_max: int = 0
+    """This field and the next are the quota. Releases before peer protocol 18 drop them when they change any policy."""
+    bytes_max: int = 0
+
+    @property
+    def has_quota(self) -> bool:
+        return bool(self.keys_max or self.bytes_max)
+
+    def without_quota(self) -> Policy:
+        return replace(self, keys_max=0, bytes_max=0)
 
     def is_too_large(self, value: bytes | None) -> bool:
         return 0 < self.value_bytes_max < len(value or b"")
@@ -47,6 +60,8 @@ class PolicyUpdate(Struct, frozen=True):
     keep_versions: int | None = None
     keep_for_ms: int | None = None
     value_bytes_max: int | None = None
+    keys_max: int | None = None
+    bytes_max: int | None = None
 
 
 PolicyChange = Policy | PolicyUpdate | None
@@ -56,7 +71,7 @@ PolicyChange = Policy | PolicyUpdate | None
 class PolicyTable(Struct, frozen=True):
     by_prefix: dict[bytes, Policy] = {}
     changed_ms: dict[bytes, int] = {}
-    """When the policy of each prefix was last set or removed, if that was recently."""
+    """When the policy of each prefix was last set or removed, if that was recently. A quota does not count."""
     since_ms: dict[bytes, int] = {}
     """Since when each prefix has kept history under its current limits. Release 0.2 drops this and the next field."""
     ended: tuple[Period, ...] = ()
@@ -69,15 +84,32 @@ class PolicyTable(Struct, frozen=True):
         return msgpack.encode(self)
 
     def policy_of(self, key: bytes) -> Policy:
-        """Return the settings for a key. History and the size limit each come from the longest prefix that sets it."""
+        """Return the settings for a key. History and the size limit each come from the longest prefix that sets it.
+
+        The quotas of all its prefixes apply to a key, and the result has their lowest limits.
+        """
         if key.startswith(REGISTER_PREFIX):  # The empty prefix must not match an idempotency record.
             return NO_POLICY
         history = limit = NO_POLICY
+        keys_max = bytes_max = 0
         for prefix in sorted(filter(key.startswith, self.by_prefix)):
             policy = self.by_prefix[prefix]
             history = policy if policy.keep_versions else history
             limit = policy if policy.value_bytes_max else limit
-        return Policy(history.keep_versions, history.keep_for_ms, limit.value_bytes_max)
+            keys_max = min(keys_max, policy.keys_max) or keys_max or policy.keys_max
+            bytes_max = min(bytes_max, policy.bytes_max) or bytes_max or policy.bytes_max
+        return Policy(history.keep_versions, history.keep_for_ms, limit.value_bytes_max, keys_max, bytes_max)
+
+    def quotas(self) -> dict[bytes, Policy]:
+        return {prefix: policy for prefix, policy in self.by_prefix.items() if policy.has_quota}
+
+    def history_limits_under(self, prefix: bytes) -> dict[bytes, tuple[int, int]]:
+        """Return `keep_versions` and `keep_for_ms` of each policy that keeps the history of keys with this prefix."""
+        return {
+            other: (policy.keep_versions, policy.keep_for_ms)
+            for other, policy in self.by_prefix.items()
+            if policy.keep_versions and (other.startswith(prefix) or prefix.startswith(other))
+        }
 
     def periods(self, key: bytes | None = None) -> list[Period]:
         """Return the past and present periods of history, of all prefixes or only those of a key."""
@@ -112,8 +144,7 @@ class PolicyTable(Struct, frozen=True):
 
     def has_history_under(self, prefix: bytes) -> bool:
         """Return True if the changes of any key with this prefix are recorded."""
-        overlapping = (other for other in self.by_prefix if other.startswith(prefix) or prefix.startswith(other))
-        return any(self.by_prefix[other].keep_versions for other in overlapping)
+        return bool(self.history_limits_under(prefix))
 
     def _updated(self, prefix: bytes, update: PolicyUpdate) -> Policy | None:
         """Return the prefix's policy after an update, or None if no setting is left.
@@ -125,7 +156,10 @@ class PolicyTable(Struct, frozen=True):
         keep_versions = history.keep_versions if update.keep_versions is None else update.keep_versions
         keep_for_ms = history.keep_for_ms if update.keep_for_ms is None else update.keep_for_ms
         value_bytes_max = own.value_bytes_max if update.value_bytes_max is None else update.value_bytes_max
-        policy = Policy(keep_versions or (keep_for_ms and KEEP_VERSIONS_MAX), keep_for_ms, value_bytes_max)
+        keys_max = own.keys_max if update.keys_max is None else update.keys_max
+        bytes_max = own.bytes_max if update.bytes_max is None else update.bytes_max
+        keep_versions = keep_versions or (keep_for_ms and KEEP_VERSIONS_MAX)
+        policy = Policy(keep_versions, keep_for_ms, value_bytes_max, keys_max, bytes_max)
         return None if policy == NO_POLICY else policy
 
     def with_policy(self, prefix: bytes, change: PolicyChange, now_ms: int) -> PolicyTable:
@@ -145,7 +179,9 @@ class PolicyTable(Struct, frozen=True):
                 ended = (*ended, period)[-ENDED_PERIODS_MAX:]
             if new.keep_versions:
                 since_ms[prefix] = at_ms
-        changed_ms = self.recent_changes(now_ms) | {prefix: now_ms}
+        changed_ms = self.recent_changes(now_ms)
+        if old.without_quota() != new.without_quota():
+            changed_ms[prefix] = now_ms
         return PolicyTable(dict(sorted(by_prefix.items())), changed_ms, since_ms, ended)
 
     def recent_changes(self, now_ms: int) -> dict[bytes, int]:

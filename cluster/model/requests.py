@@ -11,6 +11,7 @@ outcome is the only evidence of whether the write was applied:
     ├── NodeOverloaded        No. Too many requests are already waiting.
     ├── NoDiskSpace           No. The coordinator's disk is full.
     ├── PolicyViolation       No. The key's policy forbids the write.
+    ├── OverQuota             No. The write would exceed the quota of a prefix.
     └── Unknown               Possibly, now or later.
 
     ReadOutcome, ListOutcome
@@ -26,6 +27,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from enum import IntEnum
+from typing import Literal
 
 import msgspec
 
@@ -258,6 +260,16 @@ class PolicyViolation(msgspec.Struct, frozen=True, gc=False):
     """The limit that the value exceeds, or 0 if the key has history and the write was not strong."""
 
 
+class OverQuota(msgspec.Struct, frozen=True, gc=False):
+    """Reports that a write would exceed the quota of a prefix, and was not applied."""
+
+    prefix: bytes
+    unit: Literal["keys", "bytes"]
+    usage: int
+    limit: int
+    growth: int
+
+
 class Unknown(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=5):
     """Reports that the outcome of a write is unknown: it may have been applied, or may still be applied later.
 
@@ -297,7 +309,15 @@ class ListOk(msgspec.Struct, frozen=True, gc=False):
 
 
 WriteOutcome = (
-    WriteOk | Conflict | InvalidFence | ReplicasUnavailable | NodeOverloaded | NoDiskSpace | PolicyViolation | Unknown
+    WriteOk
+    | Conflict
+    | InvalidFence
+    | ReplicasUnavailable
+    | NodeOverloaded
+    | NoDiskSpace
+    | PolicyViolation
+    | OverQuota
+    | Unknown
 )
 WriteOutcomes = Sequence[tuple[int, WriteOutcome]]
 """The outcomes of some of the writes in a batch, as (index in the batch, outcome) pairs."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial
+from operator import contains
 from typing import Any
 
 from msgspec.structs import replace
@@ -15,14 +16,16 @@ from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.history.enforcement import PolicyEnforcer
 from kvstore.cluster.history.policies import Policies
 from kvstore.cluster.model.intents import visible_record
-from kvstore.cluster.model.operations import AddAction, AtomicOperation, OperationFailed, evaluate
+from kvstore.cluster.model.operations import AddAction, AtomicOperation, OperationFailed, OperationResult, evaluate
 from kvstore.cluster.model.outbox import ChangeRequest, OutboxFull, WaitingChange, expiry_of
+from kvstore.cluster.model.quotas import Growth, growth_of, usage_of
 from kvstore.cluster.model.requests import PolicyViolation, ReadOk, ReadRequest, ReplicasUnavailable, TimedOut, Unknown
 from kvstore.cluster.outbox.delivery import Delivery
 from kvstore.cluster.outbox.progress import POLL_S, DeliveryProgress
 from kvstore.cluster.outbox.store import KeyOutbox, OutboxStore
 from kvstore.cluster.protocol.messages.outbox import InspectOutbox, OutboxSummary
 from kvstore.cluster.protocol.messages.replication import Respond
+from kvstore.cluster.quotas.ledger import WAIT_SHARE, Charge, QuotaLedger
 from kvstore.cluster.transactions.outcomes import TransactionOutcome, TransactionRequest
 from kvstore.storage.ballot import NONE
 from kvstore.storage.record import Record, ReplicaState
@@ -44,6 +47,7 @@ class Outbox:
         coordinator: Coordinator,
         policies: Policies,
         enforcer: PolicyEnforcer,
+        quotas: QuotaLedger,
         transact: Callable[[TransactionRequest], Awaitable[TransactionOutcome]],
         bytes_max: int,
     ) -> None:
@@ -53,6 +57,7 @@ class Outbox:
         self._deferred = coordinator.deferred
         self._policies = policies
         self._enforcer = enforcer
+        self._quotas = quotas
         self._run_id = services.context.random.getrandbits(63)
         self._swept_ms = 0
         self.store = OutboxStore(services, bytes_max)
@@ -80,7 +85,7 @@ class Outbox:
             self._discard_expired()
         return self.store.is_full
 
-    def begin_change(self, request: ChangeRequest, on_outcome: OnOutcome) -> None:
+    def begin_change(self, request: ChangeRequest, on_outcome: OnOutcome, charge: Charge | None = None) -> None:
         """Store a change, and pass an OperationResult with this node's estimate, or a failure, to `on_outcome`."""
         key = request.key
         health = self._services.health
@@ -91,10 +96,10 @@ class Outbox:
             on_outcome(PolicyViolation(key, 0))
         elif not health.flags and (state := self._own_state(key)) is not None:
             # The state may not be on disk yet, but it gets there no later than the change.
-            self._add(request, deadline_s, None, on_outcome, ReadOk(visible_record(state.record), 1, ()))
+            self._add(request, deadline_s, None, on_outcome, ReadOk(visible_record(state.record), 1, ()), charge)
         else:
             read = ReadRequest(key, request.level, 1, min(READ_TIMEOUT_S, request.timeout_s / 2), ignores_intent=True)
-            on_read = partial(self._add, request, deadline_s, self.store.by_key.get(key), on_outcome)
+            on_read = partial(self._add, request, deadline_s, self.store.by_key.get(key), on_outcome, charge=charge)
             self._coordinator.reader.begin_read(read, on_read)
 
     def _own_state(self, key: bytes) -> ReplicaState | None:
@@ -109,7 +114,13 @@ class Outbox:
         return rejection or (reason and ReplicasUnavailable(1, 0, (), reason))
 
     def _add(
-        self, request: ChangeRequest, deadline_s: float, earlier: KeyOutbox | None, on_outcome: OnOutcome, found: object
+        self,
+        request: ChangeRequest,
+        deadline_s: float,
+        earlier: KeyOutbox | None,
+        on_outcome: OnOutcome,
+        found: object,
+        charge: Charge | None = None,
     ) -> None:
         key = request.key
         now_ms = self._ballots.now_ms()
@@ -126,6 +137,15 @@ class Outbox:
         if isinstance(evaluated, OperationFailed):
             on_outcome(self._enforcer.violation_of(key, operation, evaluated.reason) or evaluated.reason)
             return
+        if charge is None and key.startswith(self._quotas.prefixes):
+            old = usage_of(key, None if before is None or before.value is None else len(before.value))
+            growth = growth_of([(key, usage_of(key, evaluated.results[0].size) - old)], self._quotas.quotas)
+            if (charge := self._quotas.try_charge(growth)) is None:
+                self._services.tasks.spawn(
+                    self._wait_for_quota(request, growth, deadline_s, on_outcome), "check a quota"
+                )
+                return
+            charge.finish()  # The outbox may be full.
         topology = self._services.topology()
         node_id = self._services.node_id
         may_leave = topology.last_change is not None and topology.is_transient(node_id)
@@ -147,6 +167,8 @@ class Outbox:
                 on_outcome(OutboxFull())
                 return
             outbox = stored
+        if charge is not None:
+            charge.finish(partial(contains, outbox.changes, next(reversed(outbox.changes))))
         self.store.cache(key, outbox, (outbox.start_from(current), evaluated.record))
         result = replace(result, version=outbox.version, replicas=(topology.name_of(node_id),))
         response = _Response(self._services, deadline_s, on_outcome, result, _UNKNOWN)
@@ -154,6 +176,23 @@ class Outbox:
             self.store.on_removed[self.store.last_number] = response.send
         else:
             self._services.commits.on_durable(outbox.ticket, response.send)
+
+    async def _wait_for_quota(
+        self, request: ChangeRequest, growth: Growth, deadline_s: float, on_outcome: OnOutcome
+    ) -> None:
+        """Begin a change again once its quotas have admitted it, because the key may have changed by then."""
+        verdict = await self._quotas.charge(growth, request.timeout_s * WAIT_SHARE)
+        if not isinstance(verdict, Charge):
+            on_outcome(verdict)
+            return
+
+        def report(outcome: object) -> None:
+            if not isinstance(outcome, OperationResult):
+                verdict.finish()
+            on_outcome(outcome)
+
+        left_s = deadline_s - self._services.context.clock.monotonic_s()
+        self.begin_change(replace(request, timeout_s=left_s), report, verdict)
 
     def _store(self, change: WaitingChange) -> KeyOutbox | None:
         if (stored := self.store.add(change)) is not None:

@@ -46,4 +46,6 @@ FORGETTING_PROTOCOL = 18
 """The protocol version from which nodes purge tombstones with fencing tokens, and list the locks that are held."""
 RETIRED_RUNS_PROTOCOL = 18
 """The protocol version from which nodes report the runs in their outboxes, and expect markers to be deleted."""
+QUOTA_PROTOCOL = 18
+"""The protocol version from which nodes enforce quotas, and report their usage to each other."""
 LATEST_PROTOCOL = FORGETTING_PROTOCOL

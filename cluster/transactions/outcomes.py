@@ -17,6 +17,7 @@ from kvstore.cluster.model.requests import (
     InvalidFence,
     NodeOverloaded,
     NoDiskSpace,
+    OverQuota,
     PolicyViolation,
     ReplicasUnavailable,
     Unknown,
@@ -176,5 +177,6 @@ TransactionOutcome = (
     | NodeOverloaded
     | NoDiskSpace
     | PolicyViolation
+    | OverQuota
     | Unknown
 )

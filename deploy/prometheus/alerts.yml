@@ -235,6 +235,15 @@ groups:
           description: After the certificate expires, clients or peers will refuse to connect.
           action: Replace the certificate files as described in docs/guides/encryption.md#renew-certificates. No restart is needed.
 
+      - alert: KvstoreQuotaFills
+        expr: max by (job, prefix, unit) (kvstore_quota_usage / kvstore_quota_limit) >= 0.8
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "Quota almost full: the prefix '{{ $labels.prefix }}' uses at least 80% of its {{ $labels.unit }}"
+          description: At 100%, every write that adds to the prefix is refused.
+          action: Free space or raise the quota, as described in docs/guides/quotas.md#when-a-quota-is-full.
+
       - alert: KvstoreTokenExpires
         expr: max by (job, token) (kvstore_token_needs_renewal) > 0
         labels: {severity: warning}

@@ -14,7 +14,16 @@ from kvstore import errors
 from kvstore.api.durations import seconds_until
 from kvstore.api.size_limits import too_large_error
 from kvstore.cluster.model.operations import AtomicOperation, InvalidValue
-from kvstore.cluster.model.requests import ALWAYS, FENCES_MAX, Condition, ConditionKind, Conflict, InvalidFence
+from kvstore.cluster.model.requests import (
+    ALWAYS,
+    FENCES_MAX,
+    Condition,
+    ConditionKind,
+    Conflict,
+    InvalidFence,
+    OverQuota,
+)
+from kvstore.errors import QuotaExceeded
 from kvstore.storage.ballot import version_text
 from kvstore.storage.live_row import LiveRow
 from kvstore.storage.record import Record
@@ -145,3 +154,13 @@ def rfc3339(unix_ms: int) -> str:
     """Format a Unix time in milliseconds as an RFC 3339 timestamp in UTC."""
     seconds, ms = divmod(unix_ms, 1_000)
     return f"{datetime.fromtimestamp(seconds, UTC):%Y-%m-%dT%H:%M:%S}.{ms:03}Z"
+
+
+def quota_error(excess: OverQuota) -> QuotaExceeded:
+    prefix = excess.prefix.decode()
+    advice = "Delete keys" if excess.unit == "keys" else "Delete keys, erase their history"
+    detail = (
+        f"Quota exceeded: the prefix {prefix!r} uses {excess.usage:,} of {excess.limit:,} {excess.unit}, and the write "
+        f"needs {excess.growth:,} more. Nothing was written. {advice} or raise the quota with `kvstore policy update`."
+    )
+    return QuotaExceeded(detail, prefix=prefix, unit=excess.unit, usage=excess.usage, limit=excess.limit)

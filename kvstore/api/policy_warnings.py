@@ -14,7 +14,17 @@ _ADVICE = "To change some settings and keep the others, use `kvstore policy upda
 
 def policy_warnings(before: PolicyTable, after: PolicyTable, prefix: bytes, change: Policy | PolicyUpdate) -> list[str]:
     given = _given_settings(change)
-    return [*_side_effects(before, after, prefix, given), *_hidden_by_longer_prefixes(after, prefix, given)]
+    return [
+        *_side_effects(before, after, prefix, given),
+        *_removed_quotas(before, prefix, change),
+        *_hidden_by_longer_prefixes(after, prefix, given),
+    ]
+
+
+def _removed_quotas(before: PolicyTable, prefix: bytes, change: Policy | PolicyUpdate) -> Iterator[str]:
+    for name in ("keys_max", "bytes_max") if isinstance(change, Policy) else ():
+        if (limit := getattr(before.by_prefix.get(prefix, NO_POLICY), name)) and not getattr(change, name):
+            yield f"The setting {name} is now off for {prefix.decode()!r}. It was {limit:,}. {_ADVICE}"
 
 
 def _given_settings(change: Policy | PolicyUpdate) -> set[str]:

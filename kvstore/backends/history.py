@@ -10,6 +10,7 @@ from kvstore import values
 from kvstore.backends.store import Store
 from kvstore.cluster.model import ownership
 from kvstore.cluster.model.policies import Policy, PolicyUpdate
+from kvstore.cluster.model.quotas import Usage
 from kvstore.errors import ConditionFailed, Unsupported
 
 HistoryPage = tuple[list[values.HistoryEntry], str | None]
@@ -90,6 +91,8 @@ def owned_key_error(key: str) -> ConditionFailed:
     return ConditionFailed(detail, key=key)
 
 
-def to_public_policy(prefix: str, policy: Policy) -> values.Policy:
+def to_public_policy(prefix: str, policy: Policy, usage: Usage | None = None) -> values.Policy:
     keep_for = policy.keep_for_ms / 1000 or None
-    return values.Policy(prefix, policy.keep_versions or None, keep_for, policy.value_bytes_max or None)
+    limits = policy.value_bytes_max or None, policy.keys_max or None, policy.bytes_max or None
+    used = (usage.keys, usage.size) if usage else (None, None)
+    return values.Policy(prefix, policy.keep_versions or None, keep_for, *limits, *used)

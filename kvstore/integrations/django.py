@@ -70,6 +70,8 @@ QUORUM_RECHECK_S = 5.0
 """How long a weak cache then does without such writes."""
 
 _MISSING = object()
+_DOES_NOT_FIT = (kvstore.TooLarge, kvstore.QuotaExceeded)
+"""A value that is too large for what a quota has left is treated like one that is too large for the store."""
 _log = logging.getLogger(__name__)
 _saved_session: ContextVar[str | None] = ContextVar("saved_session", default=None)
 """The cache key that SessionStore is saving. Django's `set()` has no argument for a conditional write."""
@@ -159,7 +161,7 @@ class KvstoreCache(BaseCache):  # type: ignore[misc]
             _write_with_ttl(lambda ttl: self._client.put(stored_key, data, ttl=ttl, create=True, timeout=wait_s), ttl)
         except kvstore.Exists:
             return False
-        except kvstore.TooLarge as error:
+        except _DOES_NOT_FIT as error:
             if _is_only_copy_of_session(key):
                 raise
             self._report_too_large(data, error)
@@ -242,7 +244,7 @@ class KvstoreCache(BaseCache):  # type: ignore[misc]
         try:
             _write_with_ttl(lambda ttl: self._client.put_many(entries.values(), ttl=ttl), ttl)
         except kvstore.KvstoreError as error:
-            if not isinstance(error, kvstore.TooLarge) and not isinstance(error.__cause__, kvstore.TooLarge):
+            if not isinstance(error, _DOES_NOT_FIT) and not isinstance(error.__cause__, _DOES_NOT_FIT):
                 raise
             if self._raise_too_large:
                 self.delete_many(data, version)
@@ -331,7 +333,7 @@ class KvstoreCache(BaseCache):  # type: ignore[misc]
         """Store a value. If it is too large, delete the outdated value and return False."""
         try:
             _write_with_ttl(lambda ttl: self._client.put(stored_key, data, ttl=ttl), ttl)
-        except kvstore.TooLarge as error:
+        except _DOES_NOT_FIT as error:
             if _is_only_copy_of_session(key):
                 raise
             self._client.delete(stored_key)
@@ -339,7 +341,7 @@ class KvstoreCache(BaseCache):  # type: ignore[misc]
             return False
         return True
 
-    def _report_too_large(self, data: bytes, error: kvstore.TooLarge) -> None:
+    def _report_too_large(self, data: bytes, error: kvstore.NotApplied) -> None:
         if self._raise_too_large:
             raise error
         # The key is left out, because it can contain a session id.

@@ -127,7 +127,7 @@ class RollbackStep(msgspec.Struct, frozen=True):
 
 
 class Policy(msgspec.Struct, frozen=True):
-    """The history settings and the size limit of a prefix, as returned by `set_policy()` and `policies()`."""
+    """The history settings, size limit and quota of a prefix, as returned by `set_policy()` and `policies()`."""
 
     prefix: str
     """The policy applies to the keys that start with this text."""
@@ -137,6 +137,14 @@ class Policy(msgspec.Struct, frozen=True):
     """The seconds for which an entry is kept after a newer one has replaced it, or None for no time limit."""
     value_bytes_max: int | None = None
     """The maximum size of a value in bytes, or None if the policy does not limit it."""
+    keys_max: int | None = None
+    """The most keys that the prefix may hold, or None for no limit."""
+    bytes_max: int | None = None
+    """The most bytes of keys, values and history that the prefix may hold, or None for no limit."""
+    keys_used: int | None = None
+    """The number of keys with the prefix, or None if the policy has no quota."""
+    bytes_used: int | None = None
+    """The bytes that count toward `bytes_max`, or None if the policy has no quota."""
 
 
 Policies = list[Policy]

@@ -14,6 +14,7 @@ from kvstore.storage.record import Record
 from kvstore.storage.shared_file import schema
 from kvstore.storage.shared_file.changes import FileChange, FileChangeLog
 from kvstore.storage.shared_file.errors import EntryCorrupt
+from kvstore.storage.shared_file.quota_sums import QuotaSums
 from kvstore.storage.shared_file.rows import (
     EXPIRES_AT,
     FENCES,
@@ -28,7 +29,7 @@ from kvstore.storage.shared_file.rows import (
     verified_row,
     verify_headers,
 )
-from kvstore.storage.sqlite.rows import SqlRow
+from kvstore.storage.sqlite.rows import SIZE, SqlRow
 
 T = TypeVar("T")
 
@@ -56,6 +57,11 @@ class ReadTransaction:
         """The file's change log, which watches read."""
         return FileChangeLog(self._connection)
 
+    @property
+    def quota_sums(self) -> QuotaSums:
+        """The usage of the file's quotas, which only a write transaction may change."""
+        return QuotaSums(self._connection)
+
     def entry(self, key: bytes) -> Record | None:
         """Return a key's record with its value, or None if the key has no row. Raises EntryCorrupt."""
         row = self._connection.execute(schema.SELECT_ENTRY, (key,)).fetchone()
@@ -68,6 +74,11 @@ class ReadTransaction:
         """
         row = self._connection.execute(schema.SELECT_HEADER, (key,)).fetchone()
         return None if row is None else decode_entry_row(row)
+
+    def value_size(self, key: bytes) -> int | None:
+        """Return the size of a key's value without verifying its row, or None if the key has no value."""
+        row = self._connection.execute(schema.SELECT_HEADER, (key,)).fetchone()
+        return None if row is None else row[SIZE]
 
     def rows(self, first: bytes, end: bytes, *, values: bool = False, reverse: bool = False) -> Generator[SqlRow]:
         """Yield the rows of the non-deleted keys in [first, end), in byte order or in reverse.

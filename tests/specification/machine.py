@@ -27,7 +27,7 @@ from tests.specification.world import KEYS, Dice
 TOKEN_SHARE = 0.35
 SYNC_SHARE = 0.5
 WAITING_METHODS = ("next", "acquire")
-UNRECORDED_ERRORS = {"NotAllowed", "TooLarge", "LockHeld", "BadRequest"}
+UNRECORDED_ERRORS = {"NotAllowed", "TooLarge", "QuotaExceeded", "LockHeld", "BadRequest"}
 """As the response to a retry, these say nothing about the first attempt."""
 EXIT_CODES = {"NotAllowed": 7, "NotFound": 3, "BadRequest": 2, "ConditionFailed": 4}
 """The exit code of a command for each class of error."""

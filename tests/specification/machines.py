@@ -16,6 +16,7 @@ from tests.specification.rules.limits import LimitRules
 from tests.specification.rules.listings import ListingRules
 from tests.specification.rules.locks import LockRules
 from tests.specification.rules.outages import RestartRules, SiteRules
+from tests.specification.rules.quotas import QuotaRules
 from tests.specification.rules.rate_limits import RateLimitRules
 from tests.specification.rules.registrations import RegistrationRules
 from tests.specification.rules.retries import RetryRules
@@ -39,6 +40,7 @@ AREAS = {
     "commands": (CommandRules,),
     "http": (HttpRules,),
     "tokens": (TokenRenewalRules,),
+    "quotas": (QuotaRules, RestartRules),
     "everything": (
         *(RollbackRules, RetryRules, WeakChangeRules, ListingRules, LockRules, WatchRules, RegistrationRules),
         *(TransferRules, BackupRules, RestartRules),

@@ -29,6 +29,7 @@ RESULTS = {
     "roll_back_registered_key": {"plan must say owned": 3},
     "prefix_history": {"gap off": 5, "gap trimmed": 5, "gap erased": 3},
     "lengthen_history": {"long history": 20},
+    "set_quota": {"result QuotaExceeded": 15},
     "acquire": {"result LockHeld": 10, "result LockLost": 10},
     "return_as_stale_holder": {"result Fenced": 10},
     "watch_a_key_disappear": {"event put": 100, "event delete": 20, "event expire": 10},

@@ -1,8 +1,10 @@
-"""The message with which a node puts a changed policy into force on another member."""
+"""The messages with which nodes put a changed policy into force, and exchange the usage of quotas."""
 
 from __future__ import annotations
 
 import msgspec
+
+from kvstore.cluster.model.quotas import Usage
 
 
 class PoliciesAdopted(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=121):
@@ -14,3 +16,18 @@ class PoliciesAdopted(msgspec.Struct, frozen=True, array_like=True, gc=False, ta
 
 class AdoptPolicies(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=121):
     """Asks a member to read the policies, and to reply once it enforces them and has them on its disk."""
+
+
+class ReadQuotaUsage(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=90):
+    """Asks a member what its replica holds under each prefix with a quota."""
+
+
+class QuotaUsage(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=90):
+    """The reply to ReadQuotaUsage."""
+
+    partitions: list[int]
+    """The partitions of which the member has a complete replica."""
+    by_prefix: dict[bytes, dict[int, Usage]]
+    """The usage in each partition that has some."""
+    counting: list[bytes]
+    """The prefixes whose usage is too low, because the member is still counting their keys."""

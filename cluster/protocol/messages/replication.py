@@ -23,7 +23,7 @@ from kvstore.cluster.model.requests import Conflict, NodeOverloaded, ReplicasUna
 from kvstore.cluster.protocol.messages.heartbeats import Heartbeat, HeartbeatReply
 from kvstore.cluster.protocol.messages.locks import LockPeerReply, LockPeerRequest, LockStepReply
 from kvstore.cluster.protocol.messages.outbox import InspectOutbox, OutboxSummary
-from kvstore.cluster.protocol.messages.policies import AdoptPolicies, PoliciesAdopted
+from kvstore.cluster.protocol.messages.policies import AdoptPolicies, PoliciesAdopted, QuotaUsage, ReadQuotaUsage
 from kvstore.cluster.protocol.messages.ranges import RangeReply, ReadRange
 from kvstore.cluster.protocol.messages.rebalancing import RebalancingReply, RebalancingRequest
 from kvstore.cluster.protocol.messages.relays import Relay, RelayedReply, RelayFailed
@@ -334,6 +334,7 @@ PeerRequest = (
     | StatsRequest
     | InspectOutbox
     | AdoptPolicies
+    | ReadQuotaUsage
     | FetchSpans
     | ReadChangeLog
     | ListExpiringKeys
@@ -365,6 +366,7 @@ PeerReply = (
     | StatsReply
     | OutboxSummary
     | PoliciesAdopted
+    | QuotaUsage
     | FetchSpansReply
     | ChangeLogPage
     | ExpiringKeys

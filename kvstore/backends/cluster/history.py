@@ -92,7 +92,7 @@ class HttpHistory:
         except NotApplied as error:
             if _is_unknown_route(error) or error.code == OLDER_MEMBER:
                 detail = (
-                    "Unsupported feature: a node runs an older release that lacks this part of history. "
+                    "Unsupported feature: a node runs an older release that lacks this part of history or policies. "
                     "Nothing was done. Upgrade all nodes."
                 )
                 raise Unsupported(detail, status=error.status, feature="history") from error
@@ -103,7 +103,8 @@ class HttpHistory:
 
 
 def _is_unknown_route(error: KvstoreError) -> bool:
-    return "is_unknown_path" in error.fields or error.code == "method-not-allowed"
+    """The client has validated the body, so a node that rejects it does not know one of its settings."""
+    return "is_unknown_path" in error.fields or error.code in ("method-not-allowed", "bad-json")
 
 
 def _path(key: str) -> str:
@@ -148,4 +149,6 @@ def _settings_of(change: Policy | PolicyUpdate) -> dict[str, int | str | None]:
         "keep_versions": change.keep_versions,
         "keep_for": change.keep_for_ms and duration_text(change.keep_for_ms / 1000),
         "value_bytes_max": change.value_bytes_max,
+        "keys_max": change.keys_max,
+        "bytes_max": change.bytes_max,
     }

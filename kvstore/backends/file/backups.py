@@ -8,6 +8,8 @@ from functools import partial
 
 from kvstore.api.limits import LIST_LIMIT_MAX, VALUE_BYTES_MAX
 from kvstore.backends.file.calls import FileCall, client_errors
+from kvstore.backends.file.policies import read_policies
+from kvstore.backends.file.quotas import update_sums
 from kvstore.backends.list_cursor import ListCursor, end_of_subtree
 from kvstore.cluster.model.history import POLICY_AND_HISTORY_KEYS
 from kvstore.cluster.model.snapshot_entries import SnapshotEntry
@@ -87,6 +89,7 @@ class FileBackups:
                 record = Record(version, version, False, entry.value, entry.content_type, entry.expires_at_ms, fences)
                 file.put(entry.key, record)
                 restored += 1
+        update_sums(file, read_policies(file), now_ms)
         return restored
 
 

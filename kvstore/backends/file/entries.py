@@ -21,15 +21,16 @@ from kvstore.api.error_mapping import expires_in_s
 from kvstore.backends import local_ops
 from kvstore.backends.file.calls import NeedsWriteTransaction, to_client_error, writable
 from kvstore.backends.file.policies import needs_strong_error, read_policies
+from kvstore.backends.file.quotas import check_quotas
 from kvstore.backends.local_ops import BatchItem, ReadView, ValidatedOp
 from kvstore.backends.store import BatchResults
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.history import Author
 from kvstore.cluster.model.locks.state import decode, lock_key
-from kvstore.cluster.model.operations import SetAction
+from kvstore.cluster.model.operations import SetAction, is_touch_only
 from kvstore.cluster.model.policies import NO_POLICY
 from kvstore.cluster.model.requests import ALWAYS
-from kvstore.errors import BadRequest, KvstoreError, TooLarge
+from kvstore.errors import BadRequest, KvstoreError, QuotaExceeded, TooLarge
 from kvstore.storage.ballot import NONE, unix_ms_of, version_text
 from kvstore.storage.record import Record
 from kvstore.storage.shared_file.errors import EntryCorrupt
@@ -68,7 +69,7 @@ def run_operations(
                 result = writer.run(item)
             else:
                 result = to_value(item.key, live_record(file, item.key, now_ms), level, now_ms)
-        except BadRequest as error:
+        except (BadRequest, QuotaExceeded) as error:
             if not is_batch:
                 raise
             result = error
@@ -105,7 +106,7 @@ class _Writer:
         """Run a write or a fenced get, and return its result or its error.
 
         The caller must commit even after an error, because an expired value may have been deleted. Raise BadRequest if
-        the key's policy forbids the write.
+        the key's policy forbids the write, and QuotaExceeded if it does not fit.
         """
         key, edit, _ = operation
         file = self._file
@@ -123,8 +124,14 @@ class _Writer:
         result, record = local_ops.evaluate_operation(key, edit, base, view, "written" if edit.writes else "read")
         if record is not None:
             self.policies.check_size(operation, record)
+            self.check_quotas([operation], {key: record})
             self.put({key: record}, version)
         return result
+
+    def check_quotas(self, operations: Sequence[ValidatedOp], records: Mapping[bytes, Record]) -> None:
+        if self.policies.quotas:
+            resized = {key: records[key] for key, edit, _ in operations if key in records and not is_touch_only([edit])}
+            check_quotas(self._file, self.policies, resized, self._now_ms, self._author)
 
     def put(self, records: Mapping[bytes, Record], version: int) -> None:
         """Store changed records, and add those that have the new `version` to the histories of their keys."""
@@ -155,7 +162,7 @@ def run_transaction(operations: Sequence[ValidatedOp], file: WriteTransaction, n
     """Run a transaction. Return one result per operation, or only the error that aborted the transaction.
 
     Expired values stay deleted in both cases. Raise EntryCorrupt if a row that the transaction reads is corrupt,
-    and TooLarge if a value exceeds the limit of its policy.
+    and TooLarge or QuotaExceeded if it exceeds a limit of a policy.
     """
     sweep(file, now_ms, SWEEP_MAX)
     for key in {operation.key for operation in operations}:
@@ -165,6 +172,7 @@ def run_transaction(operations: Sequence[ValidatedOp], file: WriteTransaction, n
         return local_ops.evaluate(operations, view)[0]
     writer = _Writer(file, Level.STRONG, now_ms)
     results, changed = local_ops.evaluate(operations, view, writer.policies.check_size)
+    writer.check_quotas(operations, changed)
     writer.put(changed, view.version)
     return results
 

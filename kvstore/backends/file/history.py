@@ -17,6 +17,7 @@ from kvstore.backends.file.calls import FileCall
 from kvstore.backends.file.entries import live_record
 from kvstore.backends.file.listing import PAGE_VALUE_BYTES_MAX
 from kvstore.backends.file.policies import read_history, read_policies, write_history
+from kvstore.backends.file.quotas import read_usage, update_sums
 from kvstore.backends.history import (
     ChangesPage,
     HistoryPage,
@@ -38,6 +39,7 @@ from kvstore.cluster.model.policies import (
     PolicyTable,
     PolicyUpdate,
 )
+from kvstore.cluster.model.quotas import Usage
 from kvstore.cluster.model.timeline import Timeline, may_have_changed_unrecorded
 from kvstore.errors import KvstoreError, NotFound
 from kvstore.storage.ballot import version_text
@@ -209,25 +211,32 @@ class FileHistory:
         return values.RollbackStep(key, step.action, version, entry, step.ttl_s(self._now_ms()), step.reason)
 
     async def policies(self) -> list[values.Policy]:
-        table = (await self._call.read(read_policies)).table
-        return [to_public_policy(prefix.decode(), policy) for prefix, policy in table.by_prefix.items()]
+        def read(file: ReadTransaction) -> list[values.Policy]:
+            policies = read_policies(file)
+            usage = read_usage(file, policies, self._now_ms())
+            listed = policies.table.by_prefix.items()
+            return [to_public_policy(prefix.decode(), policy, usage.get(prefix)) for prefix, policy in listed]
+
+        return await self._call.read(read)
 
     async def set_policy(self, prefix: str, policy: Policy | PolicyUpdate) -> PolicyResult:
-        before, after = await self._change_policy(encoded := prefix.encode(), policy)
-        stored = to_public_policy(prefix, after.by_prefix.get(encoded, NO_POLICY))
+        before, after, usage = await self._change_policy(encoded := prefix.encode(), policy)
+        stored = to_public_policy(prefix, after.by_prefix.get(encoded, NO_POLICY), usage)
         return stored, policy_warnings(before, after, encoded, policy)
 
     async def update_policy(self, prefix: str, update: PolicyUpdate) -> PolicyResult:
         return await self.set_policy(prefix, update)
 
     async def remove_policy(self, prefix: str) -> bool:
-        before, _ = await self._change_policy(prefix.encode(), None)
+        before, *_ = await self._change_policy(prefix.encode(), None)
         return prefix.encode() in before.by_prefix
 
-    async def _change_policy(self, prefix: bytes, change: PolicyChange) -> tuple[PolicyTable, PolicyTable]:
-        """Return the tables before and after the change."""
+    async def _change_policy(
+        self, prefix: bytes, change: PolicyChange
+    ) -> tuple[PolicyTable, PolicyTable, Usage | None]:
+        """Return the tables before and after the change, and the usage of the prefix's quota."""
 
-        def apply(file: WriteTransaction) -> tuple[PolicyTable, PolicyTable]:
+        def apply(file: WriteTransaction) -> tuple[PolicyTable, PolicyTable, Usage | None]:
             try:
                 table = read_policies(file).table
             except EntryCorrupt:  # A corrupt table blocks all writes, so it must be possible to replace it.
@@ -238,15 +247,20 @@ class FileHistory:
             if len(changed.by_prefix) > POLICIES_MAX:
                 raise invalid_parameter("prefix", f"the file already has {POLICIES_MAX} policies; remove one")
             file.put_register(POLICIES_KEY, RegisterRow(changed.encode()))
-            return table, changed
+            if file.quota_sums.prefixes() and table.history_limits_under(prefix) != changed.history_limits_under(
+                prefix
+            ):
+                file.quota_sums.mark_due(history_prefix(prefix))
+            update_sums(file, policies := read_policies(file), self._now_ms())
+            return table, changed, read_usage(file, policies, self._now_ms()).get(prefix)
 
         until_s = monotonic() + self._call.timeout_s * TIDY_SHARE
-        tables = await self._call.write(apply)
+        result = await self._call.write(apply)
         first: bytes | None = history_prefix(prefix)
         with suppress(KvstoreError):
             while first is not None and (left_s := until_s - monotonic()) > 0:
                 first = await replace(self._call, timeout_s=left_s).write(partial(self._tidy, prefix, first))
-        return tables
+        return result
 
     def _tidy(self, prefix: bytes, first: bytes, file: WriteTransaction) -> bytes | None:
         """Trim the histories under a prefix from the one named `first` on, and return where to go on."""

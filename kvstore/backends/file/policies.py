@@ -40,6 +40,7 @@ class FilePolicies:
     def __init__(self, stored: bytes | None) -> None:
         self.table = PolicyTable.decode(stored)
         self._prefixes = tuple(self.table.by_prefix)
+        self.quotas = self.table.quotas()
 
     def of(self, key: bytes) -> Policy:
         return self.table.policy_of(key) if key.startswith(self._prefixes) else NO_POLICY

@@ -244,14 +244,16 @@ class AsyncHistory(AsyncKeys):
         keep_versions: int | None = None,
         keep_for: Duration | None = None,
         value_bytes_max: int | None = None,
+        keys_max: int | None = None,
+        bytes_max: int | None = None,
         timeout: Duration | None = None,
     ) -> Policy:
-        """Turn on history or limit the size of values for the keys with a prefix, replacing the prefix's old policy.
+        """Turn on history, limit the size of values or set a quota for a prefix, replacing the prefix's old policy.
 
         The policy is stored with the data, and applies to every client's writes that start after the call returns. A
         key with history accepts only strong writes. If prefixes are nested, history and the size limit each come from
-        the longest prefix that sets them. In a cluster, the call needs the admin permission for the prefix, and all
-        members must be up.
+        the longest prefix that sets them, and all quotas apply. In a cluster, the call needs the admin permission for
+        the prefix, and all members must be up.
 
         The logger `kvstore.client` gets a warning if the call turns off a setting, or if nested policies hide each
         other's settings. To change some settings and keep the others, use `update_policy()`.
@@ -262,6 +264,8 @@ class AsyncHistory(AsyncKeys):
                 1,000 if `keep_for` is given. Otherwise the policy does not turn history on.
             keep_for: How long to keep an entry after a newer one has replaced it. By default there is no time limit.
             value_bytes_max: The maximum size of a value in bytes. A write of a larger value raises `TooLarge`.
+            keys_max: The most keys that the prefix may hold. A write beyond this quota raises `QuotaExceeded`.
+            bytes_max: The quota for the bytes of the prefix's keys, values and history.
             timeout: The time limit, as for `put()`.
 
         Returns:
@@ -278,6 +282,8 @@ class AsyncHistory(AsyncKeys):
             optional(to_int, "keep_versions", keep_versions),
             optional(_to_ms, "keep_for", keep_for),
             optional(to_int, "value_bytes_max", value_bytes_max),
+            optional(to_int, "keys_max", keys_max),
+            optional(to_int, "bytes_max", bytes_max),
         )
         return _log_warnings(await (await self._history_store(timeout)).set_policy(prefix, policy))
 
@@ -288,6 +294,8 @@ class AsyncHistory(AsyncKeys):
         keep_versions: int | UnsetType | None = UNSET,
         keep_for: Duration | UnsetType | None = UNSET,
         value_bytes_max: int | UnsetType | None = UNSET,
+        keys_max: int | UnsetType | None = UNSET,
+        bytes_max: int | UnsetType | None = UNSET,
         timeout: Duration | None = None,
     ) -> Policy:
         """Change the given settings of a prefix's policy, and keep the others. A value of None removes a setting.
@@ -301,6 +309,8 @@ class AsyncHistory(AsyncKeys):
             keep_versions: How many entries of each key to keep. None means 1,000 while `keep_for` is set.
             keep_for: How long to keep an entry after a newer one has replaced it.
             value_bytes_max: The maximum size of a value in bytes.
+            keys_max: The most keys that the prefix may hold.
+            bytes_max: The most bytes of keys, values and history that the prefix may hold.
             timeout: The time limit, as for `put()`.
 
         Returns:
@@ -314,6 +324,8 @@ class AsyncHistory(AsyncKeys):
             UNSET if keep_versions is UNSET else optional(to_int, "keep_versions", keep_versions),
             UNSET if keep_for is UNSET else optional(_to_ms, "keep_for", keep_for),
             UNSET if value_bytes_max is UNSET else optional(to_int, "value_bytes_max", value_bytes_max),
+            UNSET if keys_max is UNSET else optional(to_int, "keys_max", keys_max),
+            UNSET if bytes_max is UNSET else optional(to_int, "bytes_max", bytes_max),
         )
         return _log_warnings(await (await self._history_store(timeout)).update_policy(prefix, update))
 
@@ -324,7 +336,7 @@ class AsyncHistory(AsyncKeys):
             timeout: The time limit, as for `get()`.
 
         Returns:
-            The policies, in the byte order of their prefixes.
+            The policies, in the byte order of their prefixes. Those with a quota have its usage.
 
         Raises:
             Unsupported: The store is an engine such as etcd, or its nodes run an older release.

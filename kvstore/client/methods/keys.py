@@ -171,6 +171,7 @@ class AsyncKeys(AsyncAtomicOperations):
             Fenced: A later holder of the lock in `fence` has already used the key.
             LockLost: The lock in `fence` is no longer held.
             TooLarge: The value exceeds the size limit.
+            QuotaExceeded: The write would exceed the quota of a prefix.
             NotApplied: The write was rejected or the store was unavailable, and nothing was written.
             OutcomeUnknown: The write may or may not have been applied, for example after a timeout.
         """

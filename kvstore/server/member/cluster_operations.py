@@ -99,6 +99,7 @@ class ClusterOperations:
         self._cluster = cluster
         self._not_serving = _NotServing(state)
         self.admin = cluster.admin
+        self.quota_usage = cluster.quotas.current_usage
         self.token_store = NodeTokenStore(state, cluster)
         self.majority_time_ms = cluster.clock_monitor.majority_time_ms
         self.limit_append = cluster.router.enforcer.limit_append

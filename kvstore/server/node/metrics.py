@@ -140,6 +140,28 @@ def kvstore_set_aside_bytes(node: NodeParts) -> float:
     return node.cluster.disk_monitor.usage.set_aside_bytes
 
 
+# -- quotas ------------------------------------------------------------------------------------------------------------
+
+
+@gauge("The keys or bytes that a prefix with a quota holds in the whole cluster.", "prefix", "unit")
+def kvstore_quota_usage(node: NodeParts) -> ValuesByLabel:
+    return {
+        (prefix.decode(), unit): amount
+        for prefix, usage in node.cluster.quotas.usage().items()
+        for unit, amount in (("keys", usage.keys), ("bytes", usage.size))
+    }
+
+
+@gauge("The keys or bytes that the quota of a prefix allows.", "prefix", "unit")
+def kvstore_quota_limit(node: NodeParts) -> ValuesByLabel:
+    return {
+        (prefix.decode(), unit): limit
+        for prefix, quota in node.cluster.quotas.quotas.items()
+        for unit, limit in (("keys", quota.keys_max), ("bytes", quota.bytes_max))
+        if limit
+    }
+
+
 # -- undelivered weak writes -------------------------------------------------------------------------------------------
 
 

@@ -37,7 +37,7 @@ ATTEMPT_TIMEOUT_S = 20.0
 """The maximum timeout of a single attempt."""
 RETRY_PAUSE_S = 0.2
 TRANSIENT_ERRORS = (errors.Unavailable, errors.NoNodeReachable, errors.OutcomeUnknown, errors.ReadFailed)
-REJECTIONS = (errors.BadRequest, errors.NotAllowed)
+REJECTIONS = (errors.BadRequest, errors.NotAllowed, errors.QuotaExceeded)
 """The errors with which a store permanently rejects a key."""
 PROBE_REJECTIONS = (*REJECTIONS, errors.DiskFull)
 """The errors after which a copy gives up writing a temporary test key (a probe) to a store."""
@@ -310,4 +310,10 @@ def _item(entry: Entry | Value) -> KeyState:
 
 
 def _policy(listed: values.Policy) -> Policy:
-    return Policy(listed.keep_versions or 0, round(1000 * (listed.keep_for or 0)), listed.value_bytes_max or 0)
+    return Policy(
+        listed.keep_versions or 0,
+        round(1000 * (listed.keep_for or 0)),
+        listed.value_bytes_max or 0,
+        listed.keys_max or 0,
+        listed.bytes_max or 0,
+    )

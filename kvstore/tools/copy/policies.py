@@ -9,9 +9,10 @@ import asyncio
 from collections.abc import Callable
 from functools import partial
 from math import inf
+from operator import gt
 from typing import NamedTuple
 
-from kvstore.cluster.model.policies import Policy, PolicyTable
+from kvstore.cluster.model.policies import Policy
 from kvstore.tools.backup.prefix_filter import policies_under
 from kvstore.tools.copy.backup_source import CopySource
 from kvstore.tools.copy.endpoint import ATTEMPT_TIMEOUT_S, StoreEndpoint
@@ -25,7 +26,7 @@ class PolicyChange(NamedTuple):
     wanted: Policy | None
     found: Policy | None
     raises_limit: bool
-    """Whether the source accepts larger values under the prefix than the target does."""
+    """Whether the source accepts more or larger values under the prefix than the target does."""
 
     @property
     def difference(self) -> str:
@@ -44,17 +45,21 @@ async def compare_policies(source: CopySource, target: CopySource, report: CopyR
     if target_table.policy_of(prefix) == wanted.get(prefix):  # The target may inherit it from a shorter prefix too.
         found[prefix] = wanted[prefix]
 
-    def limit(table: PolicyTable, key: bytes) -> float:
-        return table.policy_of(key).value_bytes_max or inf
+    def raises_limit(key: bytes) -> bool:
+        return any(map(gt, _limits(source_table.policy_of(key)), _limits(target_table.policy_of(key))))
 
     changes = [
-        PolicyChange(key.decode(), wanted.get(key), found.get(key), limit(source_table, key) > limit(target_table, key))
+        PolicyChange(key.decode(), wanted.get(key), found.get(key), raises_limit(key))
         for key in [*sorted(found.keys() - wanted.keys()), *wanted]
         if wanted.get(key) != found.get(key)
     ]
     report.policies = len(wanted)
     report.different_policies = {change.prefix: change.difference for change in changes}
     return changes
+
+
+def _limits(policy: Policy) -> list[float]:
+    return [limit or inf for limit in (policy.value_bytes_max, policy.keys_max, policy.bytes_max)]
 
 
 class PolicyCopier:
@@ -93,5 +98,5 @@ class PolicyCopier:
                 await self._target.retry(partial(self.apply, [change]))
 
     async def raise_limits(self) -> None:
-        """Make only the changes that let the target accept larger values."""
+        """Make only the changes that let the target accept more or larger values."""
         await self.copy(lambda change: change.raises_limit)

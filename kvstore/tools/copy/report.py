@@ -5,20 +5,20 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from kvstore.errors import KvstoreError, TooLarge
+from kvstore.errors import KvstoreError, QuotaExceeded, TooLarge
 from kvstore.tools.copy.pairs import KeyPair
 
 EXAMPLES_MAX = 100
 REFUSED_MAX = 10_000
 """A copy stops when the target has rejected more keys than this, which points to a problem with the whole store."""
 SIZE_LIMIT_ADVICE = (
-    "a size limit in TO rejects even the values that FROM stored before it had that limit; if the limit is a policy's, "
-    "remove the policy in TO and run the copy again, with --policies to set FROM's policies after the keys"
+    "a quota or a size limit in TO rejects even the values that FROM stored before it had that limit; if the limit is "
+    "a policy's, remove the policy in TO and run the copy again, with --policies to set FROM's policies after the keys"
 )
 
 
 def is_too_large(error: KvstoreError) -> bool:
-    return isinstance(error, TooLarge)
+    return isinstance(error, TooLarge | QuotaExceeded)
 
 
 @dataclass

@@ -6,6 +6,7 @@ Read state.py first. After that, each subject can be read alone:
     locks     locks.py, and registrations.py for registered keys
     watches   watches.py
     history   policies.py, history.py, then rollbacks.py and gaps.py
+    quotas    quotas.py
     outages   site.py
     copies    copies.py
 

@@ -88,6 +88,7 @@ class Keys(Timeline):
             if operation.kind != "compare":
                 is_provisional = level != "strong" and operation.kind == "append"
                 results.append({"key": key} if is_provisional else self._result(operation, old, changes.get(key)))
+        refusals += self.quota_refusals(operations, None if refusals else changes)
         if refusals:
             self.doubtful_fences |= {(*name, number) for name, number in fences.items()}
             raise refusals[0] if len(refusals) == 1 else Refused(*(error for each in refusals for error in each.args))
@@ -97,6 +98,10 @@ class Keys(Timeline):
         if changes := {key: new for key, new in changes.items() if new.value is not None or self.current(key)}:
             self.commit(changes)
         return results
+
+    def quota_refusals(self, operations: list[Operation], changes: dict[str, Change] | None) -> list[Refused]:
+        """quotas.py overrides this. `changes` is None if the request fails for another reason."""
+        return []
 
     def batch(self, operations: list[Operation], level: str = "strong") -> list[Any]:
         """Run each operation by itself. The result of one that fails is its error."""

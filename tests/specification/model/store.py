@@ -7,13 +7,14 @@ from dataclasses import replace
 from tests.specification.model.gaps import Gaps
 from tests.specification.model.listings import Listings
 from tests.specification.model.locks import Locks
+from tests.specification.model.quotas import Quotas
 from tests.specification.model.registrations import Registrations
 from tests.specification.model.retries import Retries
 from tests.specification.model.rollbacks import Rollbacks
 from tests.specification.model.state import Commit, Event
 
 
-class Model(Listings, Retries, Locks, Registrations, Rollbacks, Gaps):
+class Model(Quotas, Listings, Retries, Locks, Registrations, Rollbacks, Gaps):
     def restore(self, now: float) -> None:
         """Turn a copy of the model that was taken as a backup into the model of the restored store.
 

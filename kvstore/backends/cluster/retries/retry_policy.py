@@ -41,6 +41,7 @@ from kvstore.errors import (
     NotApplied,
     OutcomeUnknown,
     Overloaded,
+    QuotaExceeded,
     ReadFailed,
     ReadTimedOut,
     Unavailable,
@@ -186,7 +187,9 @@ class RetryPolicy:
             if self.may_be_applied and request.done_if is not None and isinstance(error, request.done_if):
                 raise AlreadyApplied from error
             is_rejection = isinstance(error, NotApplied) and is_foreign(error)
-            if self.may_be_applied and (is_rejection or isinstance(error, (NotAllowed, request.unknown_if or ()))):
+            if self.may_be_applied and (
+                is_rejection or isinstance(error, (NotAllowed, QuotaExceeded, request.unknown_if or ()))
+            ):
                 detail = (
                     "Outcome unknown: a response was lost, so the write may or may not have been applied. "
                     f"The retry failed with: {error}"

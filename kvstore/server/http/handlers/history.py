@@ -24,13 +24,14 @@ from kvstore.cluster.model.policies import (
     NO_POLICY,
     POLICIES_KEY,
     POLICIES_MAX,
+    QUOTA_MAX,
     Policy,
     PolicyChange,
     PolicyTable,
     PolicyUpdate,
 )
 from kvstore.cluster.model.timeline import RollbackStep
-from kvstore.cluster.protocol.versions import POLICY_PROTOCOL
+from kvstore.cluster.protocol.versions import POLICY_PROTOCOL, QUOTA_PROTOCOL
 from kvstore.server.auth.permissions import NameRange, Permission
 from kvstore.server.http.handlers.copies import reject_copy_if_promoted
 from kvstore.server.http.parsing.json_bodies import decode_strictly, documented
@@ -42,7 +43,7 @@ from kvstore.server.http.responses.response import Response, json_response
 from kvstore.storage.ballot import version_text
 
 BODY_BYTES_MAX = 1_024
-NO_SETTING = "set at least one of keep_versions, keep_for and value_bytes_max"
+NO_SETTING = "set at least one of keep_versions, keep_for, value_bytes_max, keys_max and bytes_max"
 REPEAT = "It is safe to repeat the request."
 
 
@@ -65,6 +66,14 @@ class PolicyBody(Struct, forbid_unknown_fields=True):
         Annotated[int, Meta(ge=1, le=VALUE_BYTES_CEILING)] | None,
         documented("The largest value that may be written. The node's own limit applies too."),
     ] = None
+    keys_max: Annotated[
+        Annotated[int, Meta(ge=1, le=QUOTA_MAX)] | None,
+        documented("The most keys that the prefix may hold."),
+    ] = None
+    bytes_max: Annotated[
+        Annotated[int, Meta(ge=1, le=QUOTA_MAX)] | None,
+        documented("The most bytes of keys, values and history that the prefix may hold."),
+    ] = None
 
 
 class PolicyUpdateBody(Struct, forbid_unknown_fields=True):
@@ -85,6 +94,14 @@ class PolicyUpdateBody(Struct, forbid_unknown_fields=True):
         Annotated[int, Meta(ge=1, le=VALUE_BYTES_CEILING)] | UnsetType | None,
         documented("The largest value that may be written, or null to remove the limit."),
     ] = UNSET
+    keys_max: Annotated[
+        Annotated[int, Meta(ge=1, le=QUOTA_MAX)] | UnsetType | None,
+        documented("The most keys that the prefix may hold, or null to remove the limit."),
+    ] = UNSET
+    bytes_max: Annotated[
+        Annotated[int, Meta(ge=1, le=QUOTA_MAX)] | UnsetType | None,
+        documented("The most bytes of keys, values and history that the prefix may hold, or null to remove the limit."),
+    ] = UNSET
 
 
 async def list_policies(context: RequestContext) -> Response:
@@ -92,7 +109,7 @@ async def list_policies(context: RequestContext) -> Response:
         table = PolicyTable.decode(await context.service.cluster.register(POLICIES_KEY).read(context.params.timeout_s))
     ranges = context.caller.permissions.permitted_ranges
     visible = [item for item in table.by_prefix.items() if ranges(Permission.ADMIN, item[0]) == [NameRange(item[0])]]
-    return json_response({"policies": [_describe_policy(*item) for item in visible]})
+    return json_response({"policies": await _describe_with_usage(context, dict(visible))})
 
 
 async def set_policy(context: RequestContext) -> Response:
@@ -100,7 +117,13 @@ async def set_policy(context: RequestContext) -> Response:
     keep_for_ms = _keep_for_ms(body.keep_for)
     if body == PolicyBody():
         raise invalid_parameter("body", NO_SETTING)
-    policy = Policy(body.keep_versions or (keep_for_ms and KEEP_VERSIONS_MAX), keep_for_ms, body.value_bytes_max or 0)
+    policy = Policy(
+        body.keep_versions or (keep_for_ms and KEEP_VERSIONS_MAX),
+        keep_for_ms,
+        body.value_bytes_max or 0,
+        body.keys_max or 0,
+        body.bytes_max or 0,
+    )
     context.audit_entries = [_describe_policy(context.params.prefix.encode(), policy)]
     return await _store_policy(context, policy)
 
@@ -113,6 +136,8 @@ async def update_policy(context: RequestContext) -> Response:
         None if body.keep_versions is UNSET else body.keep_versions or 0,
         None if body.keep_for is UNSET else _keep_for_ms(body.keep_for),
         None if body.value_bytes_max is UNSET else body.value_bytes_max or 0,
+        None if body.keys_max is UNSET else body.keys_max or 0,
+        None if body.bytes_max is UNSET else body.bytes_max or 0,
     )
     context.audit_entries = [{"prefix": context.params.prefix, **to_builtins(body)}]
     return await _store_policy(context, update)
@@ -128,7 +153,7 @@ def _keep_for_ms(text: str | None) -> int:
 async def _store_policy(context: RequestContext, change: Policy | PolicyUpdate) -> Response:
     prefix = context.params.prefix.encode()
     before, after = await _change_policy(context, change)
-    described = _describe_policy(prefix, after.by_prefix.get(prefix, NO_POLICY))
+    (described,) = await _describe_with_usage(context, {prefix: after.by_prefix.get(prefix, NO_POLICY)})
     warnings = policy_warnings(before, after, prefix, change)
     return json_response(described | ({"warnings": warnings} if warnings else {}))
 
@@ -150,7 +175,8 @@ async def _change_policy(context: RequestContext, change: PolicyChange) -> tuple
     context.exclude_from_latency()
     with _errors("changed"):
         policies = cluster.policies
-        down, older = await cluster.members_without(POLICY_PROTOCOL)
+        sets_quota = change is not None and (change.keys_max or change.bytes_max)
+        down, older = await cluster.members_without(QUOTA_PROTOCOL if sets_quota else POLICY_PROTOCOL)
         if older:
             detail = f"an older release is running on {', '.join(older)}. Nothing was changed. Upgrade all nodes first."
             raise Problem("not-yet-supported", f"Not supported yet: {detail}")
@@ -259,7 +285,19 @@ def _describe_policy(prefix: bytes, policy: Policy) -> dict[str, Any]:
         "keep_versions": policy.keep_versions or None,
         "keep_for": shortest_duration_text(policy.keep_for_ms / 1000) if policy.keep_for_ms else None,
         "value_bytes_max": policy.value_bytes_max or None,
+        **({"keys_max": policy.keys_max or None, "bytes_max": policy.bytes_max or None} if policy.has_quota else {}),
     }
+
+
+async def _describe_with_usage(context: RequestContext, policies: dict[bytes, Policy]) -> list[dict[str, Any]]:
+    described = {prefix: _describe_policy(prefix, policy) for prefix, policy in policies.items()}
+    if limited := [prefix for prefix, policy in policies.items() if policy.has_quota]:
+        context.exclude_from_latency()
+        usage = await context.service.cluster.quota_usage(context.params.timeout_s / 4)
+        for prefix in limited:
+            used = usage.get(prefix)
+            described[prefix] |= {"keys_used": used and used.keys, "bytes_used": used and used.size}
+    return list(described.values())
 
 
 def _describe_step(step: RollbackStep, now_ms: int) -> dict[str, Any]:

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any, assert_never
 
-from kvstore.api.error_mapping import conflict_error
+from kvstore.api.error_mapping import conflict_error, quota_error
 from kvstore.api.sessions import version_lost_error
 from kvstore.api.validation import invalid_parameter
 from kvstore.cluster.model import requests
@@ -23,6 +23,7 @@ _NotApplied = (
     | requests.InvalidFence
     | requests.NodeOverloaded
     | requests.NoDiskSpace
+    | requests.OverQuota
     | requests.PolicyViolation
     | requests.ReplicasUnavailable
     | OutboxFull
@@ -66,7 +67,7 @@ def failure_problem(
         case requests.NoDiskSpace(reason=reason):
             detail = f"{reason}. Nothing was {verb}. Other nodes may have free disk space."
             return Problem("disk-full", detail, outcome=no_change)
-        case requests.PolicyViolation():
+        case requests.PolicyViolation() | requests.OverQuota():
             return _policy_problem(outcome)
         case requests.ReplicasUnavailable():
             return _unavailable_problem(outcome, verb, no_change)
@@ -127,7 +128,9 @@ def _unknown_problem(outcome: requests.Unknown, verb: str, advice: str) -> Probl
     return problem
 
 
-def _policy_problem(violation: requests.PolicyViolation) -> Problem:
+def _policy_problem(violation: requests.PolicyViolation | requests.OverQuota) -> Problem:
+    if isinstance(violation, requests.OverQuota):
+        return Problem.from_error(quota_error(violation))
     if not (limit := violation.value_bytes_max):
         return Problem.from_error(invalid_parameter("consistency", NEEDS_STRONG))
     detail = f"Value too large: a policy limits {violation.key.decode()!r:.80} to {limit:,} bytes. Nothing was written."

@@ -9,7 +9,7 @@ import orjson
 from aiohttp import web
 
 from kvstore.api.rate_limits import is_rate_limited
-from kvstore.errors import BadRequest, KvstoreError, NotAllowed, OutcomeUnknown, TooLarge
+from kvstore.errors import BadRequest, KvstoreError, NotAllowed, OutcomeUnknown, QuotaExceeded, TooLarge
 from kvstore.tools.consul.errors import GatewayError
 from kvstore.tools.consul.store.entries import KeyEntry
 
@@ -58,6 +58,8 @@ def error_response(error: GatewayError | KvstoreError) -> web.Response:
             status, text = 403, f"Permission denied: kvstore rejected the gateway's access token. {error}"
         case TooLarge():
             status, text = 413, f"Request too large for kvstore. {error}"
+        case QuotaExceeded():
+            status, text = 413, str(error)
         case BadRequest():
             status, text = 400, str(error)
         case OutcomeUnknown():

@@ -24,6 +24,7 @@ def test_every_public_error_class_has_the_expected_exit_code() -> None:
         "Unsupported": 2,
         "NotAllowed": 7,
         "VersionLost": 5,
+        "QuotaExceeded": 5,
         "Overloaded": 5,
         "DiskFull": 5,
         "VersionMismatch": 4,

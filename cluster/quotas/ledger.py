@@ -1,0 +1,226 @@
+"""Keeps this node's view of the usage of each quota, and hands out the room that is left.
+
+The view is the result of the last *exchange*, in which the node asks all members for their tallies, plus a *charge* for
+each write that it has admitted and that the exchange may have missed. A write that fits a cautious estimate is admitted
+at once. Any other waits for another exchange, so an estimate never causes a refusal.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import defaultdict
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from dataclasses import dataclass, field
+from statistics import median_high
+
+from kvstore.cluster.coordination.services import NodeServices
+from kvstore.cluster.model.policies import Policy, PolicyTable
+from kvstore.cluster.model.quotas import NOTHING, Growth, Usage, excess_of
+from kvstore.cluster.model.requests import OverQuota
+from kvstore.cluster.protocol.messages.policies import QuotaUsage, ReadQuotaUsage
+from kvstore.cluster.protocol.messages.replication import Respond
+from kvstore.cluster.protocol.versions import QUOTA_PROTOCOL
+from kvstore.cluster.quotas.tally import Tallies
+from kvstore.cluster.runtime.tasks import poll_until
+
+EXCHANGE_INTERVAL_S = 1.0
+EXCHANGE_PAUSE_S = 0.02
+"""The shortest time between two exchanges, which limits the cost of an application that keeps hitting its quota."""
+EXCHANGE_TIMEOUT_S = 1.0
+WAIT_SHARE = 0.4
+"""The fraction of its timeout that a request may wait for an exchange."""
+RUNNING_WAIT_S = 1.0
+"""Before a refusal, an admitted write gets this long to finish, because an exchange during it may count it twice."""
+FIRST_COUNT_WAIT_S = 5.0
+"""How long after a start or a new quota writes wait for the first count. After that, what has been counted decides."""
+
+
+@dataclass(eq=False, slots=True)
+class Charge:
+    """The room that an admitted write takes until the tallies include it."""
+
+    began_s: float = 0.0
+    is_uncounted: Callable[[], bool] = lambda: True
+
+    def finish(self, is_undelivered: Callable[[], bool] = lambda: False) -> None:
+        """Note that the write has its outcome. A weak write may still be waiting at this node."""
+        self.is_uncounted = is_undelivered
+
+
+@dataclass(eq=False)
+class _Account:
+    wait_until_s: float
+    """Until when writes wait for the first count. It is 0 once that has ended."""
+    by_partition: dict[int, Usage] = field(default_factory=dict)
+    counted: Usage = NOTHING
+    charges: dict[Charge, Usage] = field(default_factory=dict)
+    charged: Usage = NOTHING
+    written: Usage = NOTHING
+    """Tallies.written() at the start of the last exchange."""
+    waiters: int = 0
+
+    def merge(self, prefix: bytes, reports: Iterable[QuotaUsage], partitions: int) -> None:
+        """Take the median of each partition's replicas, which ignores one that lags. Without any, keep the figure."""
+        complete: defaultdict[int, list[Usage]] = defaultdict(list)
+        for report in reports:
+            is_counting = prefix in report.counting
+            for partition in report.partitions if prefix in report.by_prefix else ():
+                usage = report.by_prefix[prefix].get(partition, NOTHING)
+                if is_counting:
+                    self.by_partition[partition] = usage.at_least(self.by_partition.get(partition, NOTHING))
+                else:
+                    complete[partition].append(usage)
+        for partition, found in complete.items():
+            keys, sizes = [each.keys for each in found], [each.size for each in found]
+            self.by_partition[partition] = Usage(median_high(keys), median_high(sizes))
+        self.counted = sum(self.by_partition.values(), NOTHING)
+        if len(complete) == partitions:
+            self.wait_until_s = 0.0
+
+
+class QuotaLedger:
+    def __init__(self, services: NodeServices, table: PolicyTable) -> None:
+        self._services = services
+        self._now_s = services.context.clock.monotonic_s
+        self._tallies = Tallies(services)
+        self._accounts: dict[bytes, _Account] = {}
+        self._waiting: dict[asyncio.Future[Charge | OverQuota], Growth] = {}
+        self._wants_exchange = asyncio.Event()
+        self.adopt(table)
+
+    def adopt(self, table: PolicyTable) -> None:
+        self.table = table
+        self.quotas: dict[bytes, Policy] = table.quotas()
+        self.prefixes = tuple(self.quotas)
+        self._accounts = {
+            prefix: self._accounts.get(prefix) or _Account(self._now_s() + FIRST_COUNT_WAIT_S) for prefix in self.quotas
+        }
+        self._wants_exchange.set()
+
+    def usage(self) -> dict[bytes, Usage]:
+        """Return the usage of each quota at the last exchange."""
+        return {prefix: account.counted for prefix, account in self._accounts.items()}
+
+    async def current_usage(self, timeout_s: float) -> dict[bytes, Usage]:
+        if self.quotas:
+            await self._after_exchange(dict.fromkeys(self.quotas, NOTHING), timeout_s)
+        return self.usage()
+
+    def handle(self, request: ReadQuotaUsage, respond: Respond, token: int) -> None:
+        respond(token, self._tallies.report())
+
+    # -- admission ---------------------------------------------------------------------------------------------------
+
+    def try_charge(self, growth: Growth) -> Charge | None:
+        """Admit a write if it clearly fits."""
+        for prefix, account in self._accounts_of(growth).items():
+            if account.waiters or self._now_s() < account.wait_until_s:
+                return None
+            quota, recent = self.quotas[prefix], self._recent_growth(prefix, account)
+            if excess_of(prefix, quota, account.counted + recent * 2, growth[prefix]):
+                self._wants_exchange.set()  # An early exchange usually ends before a write has to wait for it.
+                if excess_of(prefix, quota, account.counted + recent, growth[prefix]):
+                    return None
+        return self._charge(growth)
+
+    def _recent_growth(self, prefix: bytes, account: _Account) -> Usage:
+        """Estimate what all members have admitted since the last exchange, from this node's charges and its replica."""
+        topology = self._services.topology()
+        members = len(topology.by_node_id)
+        stored = (self._tallies.written(prefix) - account.written) * -(-members // topology.n)
+        return (account.charged + stored).at_least(account.charged * members)
+
+    async def charge(self, growth: Growth, timeout_s: float) -> Charge | OverQuota:
+        """Admit or refuse a write after a new exchange, or at the timeout with what is known by then."""
+        accounts = self._accounts_of(growth).values()
+        for account in accounts:
+            account.waiters += 1
+        try:
+            return await self._after_exchange(growth, timeout_s)
+        finally:
+            for account in accounts:
+                account.waiters -= 1
+
+    async def _after_exchange(self, growth: Growth, timeout_s: float) -> Charge | OverQuota:
+        decided: asyncio.Future[Charge | OverQuota] = asyncio.get_running_loop().create_future()
+        self._waiting[decided] = growth
+        self._wants_exchange.set()
+        try:
+            await asyncio.wait([decided], timeout=timeout_s)
+        except asyncio.CancelledError:
+            if decided.done() and isinstance(charge := decided.result(), Charge):
+                charge.finish()
+            raise
+        finally:
+            self._waiting.pop(decided, None)
+        return decided.result() if decided.done() else self.decide(growth)
+
+    def decide(self, growth: Growth) -> Charge | OverQuota:
+        for prefix, account in self._accounts_of(growth).items():
+            if excess := excess_of(prefix, self.quotas[prefix], account.counted + account.charged, growth[prefix]):
+                return excess
+        return self._charge(growth)
+
+    def _charge(self, growth: Growth) -> Charge:
+        charge = Charge(self._now_s())
+        for prefix, account in self._accounts_of(growth).items():
+            if growth[prefix] != NOTHING:
+                account.charges[charge] = growth[prefix]
+                account.charged += growth[prefix]
+        return charge
+
+    def _accounts_of(self, prefixes: Iterable[bytes]) -> dict[bytes, _Account]:
+        """Leave out the quotas that were removed while the write was waiting."""
+        return {prefix: self._accounts[prefix] for prefix in prefixes if prefix in self._accounts}
+
+    # -- exchanges ---------------------------------------------------------------------------------------------------
+
+    async def run(self) -> None:
+        while True:
+            self._wants_exchange.clear()
+            self._tallies.update(self.table)
+            if self.quotas or self._waiting:
+                await poll_until(self._are_writes_finished, RUNNING_WAIT_S, EXCHANGE_PAUSE_S)
+                waiting = list(self._waiting)
+                await self._exchange()
+                for decided in waiting:
+                    if decided in self._waiting and not self._awaits_first_count(self._waiting[decided]):
+                        decided.set_result(self.decide(self._waiting.pop(decided)))
+                await asyncio.sleep(EXCHANGE_PAUSE_S)
+            if not (self._waiting or self._awaits_first_count(self.quotas)):
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(EXCHANGE_INTERVAL_S if self.quotas else None):
+                        await self._wants_exchange.wait()
+
+    def _awaits_first_count(self, prefixes: Iterable[bytes]) -> bool:
+        return any(self._now_s() < account.wait_until_s for account in self._accounts_of(prefixes).values())
+
+    def _are_writes_finished(self) -> bool:
+        since_s = self._now_s() - RUNNING_WAIT_S
+        charges = (charge for account in self._accounts.values() if account.waiters for charge in account.charges)
+        return not any(charge.began_s > since_s and charge.is_uncounted() for charge in charges)
+
+    async def _exchange(self) -> None:
+        services = self._services
+        before = [
+            (
+                prefix,
+                account,
+                self._tallies.written(prefix),
+                [each for each in account.charges if not each.is_uncounted()],
+            )
+            for prefix, account in self._accounts.items()
+        ]
+        peers = [
+            node_id
+            for node_id in services.topology().by_node_id
+            if node_id != services.node_id and services.can_serve(node_id, QUOTA_PROTOCOL)
+        ]
+        replies = await services.broadcast(peers, ReadQuotaUsage(), EXCHANGE_TIMEOUT_S) if peers else {}
+        reports = [self._tallies.report(), *(reply for reply in replies.values() if isinstance(reply, QuotaUsage))]
+        for prefix, account, written, counted in before:
+            account.merge(prefix, reports, services.trees.partitions)
+            account.written = written
+            for charge in counted:
+                account.charged -= account.charges.pop(charge)

@@ -1,0 +1,57 @@
+"""Quotas, as docs/guides/quotas.md describes them for one writer."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from tests.specification.model.history import History
+from tests.specification.model.keys import Operation
+from tests.specification.model.state import Change, Refused, require_allowed
+
+
+class Quotas(History):
+    def __init__(self, now: float) -> None:
+        super().__init__(now)
+        self.quotas: dict[tuple[str, str], int] = {}
+        """The limit for each prefix and unit."""
+
+    def set_quota(self, prefix: str, unit: str, limit: int | None) -> dict[str, Any]:
+        require_allowed(self.may_all("admin", prefix))
+        self.quotas = {name: each for name, each in (self.quotas | {(prefix, unit): limit}).items() if each}
+        return self.described_quota(prefix)
+
+    def described_quota(self, prefix: str) -> dict[str, Any]:
+        limits = {f"{unit}_max": self.quotas.get((prefix, unit)) for unit in ("keys", "bytes")}
+        used = {f"{unit}_used": self.quota_usage(prefix, unit) for unit in ("keys", "bytes")}
+        return {"prefix": prefix, **limits, **(used if any(limits.values()) else dict.fromkeys(used))}
+
+    def quota_usage(self, prefix: str, unit: str) -> int:
+        live = [self.current(key) for key in self.live_keys() if key.startswith(prefix)]
+        recorded = [entry for key, each in self.histories.items() if key.startswith(prefix) for entry in each.recorded]
+        return len(live) if unit == "keys" else _bytes_of(*live, *recorded)
+
+    def quota_refusals(self, operations: list[Operation], changes: dict[str, Change] | None) -> list[Refused]:
+        written = {each.key for each in operations if each.writes and each.kind != "touch"}
+        refusals = []
+        for (prefix, unit), limit in self.quotas.items():
+            keys, usage = [key for key in written if key.startswith(prefix)], self.quota_usage(prefix, unit)
+            if changes is None:  # A request that fails anyway may get either error.
+                refusals += [Refused("QuotaExceeded")] * bool(keys)
+            elif sum(self._growth(key, changes[key], unit) for key in keys) > max(limit - usage, 0):
+                refusals.append(Refused("QuotaExceeded", prefix=prefix, unit=unit, usage=usage, limit=limit))
+        return refusals
+
+    def _growth(self, key: str, new: Change, unit: str) -> int:
+        old = self.current(key)
+        if unit == "keys":
+            return (new.value is not None) - (old is not None)
+        growth = _bytes_of(new) - _bytes_of(old)
+        if not (policy := self.state.history_policy(key)) or (old is None and new.value is None):
+            return growth
+        entries = [new, *self.entries(key)][: policy.keep_versions]
+        with_history = growth + _bytes_of(*entries) - _bytes_of(*self.histories[key].recorded)
+        return min(with_history, 0) if growth < 0 else with_history
+
+
+def _bytes_of(*changes: Change | None) -> int:
+    return sum(len(each.version.key.encode()) + len(each.value) for each in changes if each and each.value is not None)
