@@ -128,7 +128,7 @@ class Span(Struct, frozen=True, array_like=True):
     """True if the entry was made later from the key's value, so that `since_ms` is only the time in its version."""
 
 
-class Page(Struct, frozen=True, array_like=True, omit_defaults=True):
+class Page(Struct, frozen=True, array_like=True):
     """Describes some consecutive entries that are stored under History.page_key()."""
 
     newest: int

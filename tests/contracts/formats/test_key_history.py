@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from msgspec import msgpack
+
 from kvstore.cluster.model.history import Before, Entry, History, Page, Span, decode_page, history_key
 from kvstore.cluster.model.policies import POLICIES_KEY, Policy, PolicyTable
 from kvstore.storage.record import Record
@@ -39,6 +41,10 @@ POLICIES_WITH_PERIODS = bytes.fromhex(
     "6d617800aa6368616e6765645f6d7382c402612fcf000001a0c4506c01c400cf000001a0c4506c02a873696e63655f6d7381c400cf000001"
     "a0c4506c02a5656e6465649196c402612fcf000001a0c4506c00cf000001a0c4506c010232c3"
 )
+POLICIES_WITH_QUOTA = bytes.fromhex(
+    "84a962795f70726566697881c402612f85ad6b6565705f76657273696f6e7300ab6b6565705f666f725f6d7300af76616c75655f62797465"
+    "735f6d617800a86b6579735f6d617805a962797465735f6d617809aa6368616e6765645f6d7380a873696e63655f6d7380a5656e64656490"
+)
 
 
 def test_pinned_policies_are_decoded() -> None:
@@ -66,8 +72,18 @@ def test_internal_keys_of_a_history_keep_their_names() -> None:
 
 
 def test_formats_of_release_0_3_are_pinned() -> None:
-    assert (History.decode(b"", PAGED_HEAD), HEAD.encode(), decode_page(PAGE)) == (HEAD, PAGED_HEAD, (ENTRY,))
+    assert (History.decode(b"", PAGED_HEAD), decode_page(PAGE)) == (HEAD, (ENTRY,))
+    head, table = msgpack.decode(PAGED_HEAD), msgpack.decode(POLICIES_WITH_PERIODS)
+    head[4][0].append(None)  # Quotas have added fields, which that release ignores.
+    table["by_prefix"][b""] |= {"keys_max": 0, "bytes_max": 0}
+    assert (HEAD.encode(), TABLE.encode()) == (msgpack.encode(head), msgpack.encode(table))
     erased = History.decode(b"", ERASED_HEAD)
     assert (erased.entries, erased.since_ms, HEAD.erased().encode()) == ((), T_MS, ERASED_HEAD)
-    assert (PolicyTable.decode(POLICIES_WITH_PERIODS), TABLE.encode()) == (TABLE, POLICIES_WITH_PERIODS)
+    assert PolicyTable.decode(POLICIES_WITH_PERIODS) == TABLE
     assert HEAD.page_key(HEAD.pages[0]) == HEAD.value_prefix + b"0000000000000006-page"
+
+
+def test_formats_of_quotas_are_pinned() -> None:
+    table = PolicyTable().with_policy(b"a/", Policy(keys_max=5, bytes_max=9), T_MS)
+    assert (PolicyTable.decode(POLICIES_WITH_QUOTA), table.encode()) == (table, POLICIES_WITH_QUOTA)
+    assert msgpack.encode(Page(6, 2, 4, 1, size=9)) == bytes.fromhex("950602040109")

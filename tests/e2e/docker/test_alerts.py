@@ -48,6 +48,8 @@ SERIES = {
     "kvstore_partitions_moving{}": ("9 9 0+0", "9+0", "ChangeLasts"),
     "kvstore_audit_lines_lost_total{}": ("0+0", "0+1", "AuditLinesLost"),
     "kvstore_tls_certificate_expiry_timestamp_seconds{}": ("1e7+0", "1e6+0", "CertificateExpires"),
+    'kvstore_quota_usage{prefix="shop/",unit="keys"}': ("79+0", "80+0", "QuotaFills"),
+    'kvstore_quota_limit{prefix="shop/",unit="keys"}': ("100+0", None, ""),
     'kvstore_token_needs_renewal{token="shop"}': ("0+0", "1+0", "TokenExpires"),
     'kvstore_token_old_secret_uses_total{token="shop"}': ("0+1x30 30+0", "0+1", "OldSecretInUse"),
 }

@@ -17,7 +17,7 @@ from kvstore.api.paths import REGISTRATION
 from kvstore.cluster.admission.controller import AdmissionController
 from kvstore.cluster.model.history import Author
 from kvstore.cluster.runtime.byte_pool import Reservation
-from kvstore.errors import KvstoreError
+from kvstore.errors import KvstoreError, QuotaExceeded
 from kvstore.server.auth.keyring import Caller
 from kvstore.server.http.access.authorization import InvalidToken, ProtectedRoute
 from kvstore.server.http.admission.value_budget import release_when_sent
@@ -383,6 +383,8 @@ class RequestContext:
             error.__traceback__ = None
         else:
             problem = unexpected_error_problem(error, request, self.request_id)
+        if problem.code == QuotaExceeded.code:  # It has waited for the other members' counts.
+            self.exclude_from_latency()
         view = self.service.view
         problem = adjust_for_overload(problem, view, self._dispatcher.clock() - self.started_s)
         is_final = problem.explicit_outcome == "unknown" or problem.code == "idempotency-key-reused"
