@@ -141,8 +141,10 @@ def kvstore(context: click.Context, endpoints: str, output: str | None) -> None:
       history --erase, history --all, history --yes
       rollback --prefix, rollback --to, rollback --dry-run, rollback --yes
       policy set --keep-versions, policy set --keep-for
+      policy set --keys-max, policy set --bytes-max
       policy set --value-bytes-max, policy update --value-bytes-max
       policy update --keep-versions, policy update --keep-for
+      policy update --keys-max, policy update --bytes-max
       policy update --unset
       lock break --fence
       import --format, import --encoding, import --exclude, export --format

@@ -1,6 +1,5 @@
 """The public names of the package, for type checkers. At run time, __init__.py imports each name on first use."""
 
-from kvstore.errors import QuotaExceeded as QuotaExceeded
 from kvstore.backends.events import Event as Event
 from kvstore.backends.events import PutEvent as PutEvent
 from kvstore.backends.events import RemovalEvent as RemovalEvent
@@ -39,6 +38,7 @@ from kvstore.errors import OutcomeUnknown as OutcomeUnknown
 from kvstore.errors import OutOfRange as OutOfRange
 from kvstore.errors import Overloaded as Overloaded
 from kvstore.errors import QuorumUnavailable as QuorumUnavailable
+from kvstore.errors import QuotaExceeded as QuotaExceeded
 from kvstore.errors import ReadFailed as ReadFailed
 from kvstore.errors import ReadTimedOut as ReadTimedOut
 from kvstore.errors import TooLarge as TooLarge

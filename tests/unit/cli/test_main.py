@@ -50,7 +50,7 @@ def test_every_option_has_an_environment_variable_except_the_listed_ones() -> No
     without_variable.remove("export --format")
     without_variable -= {f"history --{flag}" for flag in ("prefix", "since", "erase", "all", "yes")}
     without_variable -= {f"rollback --{flag}" for flag in ("prefix", "to", "dry-run", "yes")}
-    for flag in ("keep-versions", "keep-for", "value-bytes-max", "unset"):
+    for flag in ("keep-versions", "keep-for", "value-bytes-max", "keys-max", "bytes-max", "unset"):
         without_variable -= {f"policy set --{flag}", f"policy update --{flag}"}
     without_variable.discard("trace --write")  # a variable must not turn a read into a write
     without_variable -= {"incr --consistency", "append --consistency"}  # a default must not weaken them
