@@ -15,7 +15,7 @@ through this module while there are none. relay_handler.py has the part of the r
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from functools import partial
 from math import inf
@@ -150,6 +150,13 @@ class Relays:
         reached = {node_id: self._reached_since_s.get(node_id, now_s) for node_id in peers if node_id not in missing}
         self._reached_since_s = reached
         self.peer_health.is_unreachable = bool(reached) and all(self._cannot_connect(peer, now_s) for peer in reached)
+        self.peer_health.has_hidden_member = any(
+            self._is_reached_by_relay(target, reached) for target, route in missing.items() if route is None
+        )
+
+    def _is_reached_by_relay(self, target: int, peers: Iterable[int]) -> bool:
+        """Return True if a peer reaches the target through a relay. This node would need two, so it has no route."""
+        return any(self.links.missing_at(peer).get(target) is not None for peer in peers)
 
     def _cannot_connect(self, peer: int, now_s: float) -> bool:
         """Return True if a peer that this node reaches has had time to connect to it, and reports that it cannot.

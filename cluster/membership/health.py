@@ -128,6 +128,8 @@ class PeerHealth:
         """The most recent health flags of each peer, by node id."""
         self.delays: dict[int, Delays | None] = {}
         """The most recent delays of each peer, by node id. A peer of an older release reports None."""
+        self.has_hidden_member = False
+        """True if a peer reaches a member that this node cannot reach, not even through a relay."""
         self.sick: dict[int, Sickness] = {}
         """The members that are sick, which may include this node."""
         self.protocols = {own_id: LATEST_PROTOCOL}
@@ -211,7 +213,8 @@ class PeerHealth:
 
     def read_penalty(self, node_id: int) -> int:
         """Return a sort key that is 0 unless the node is sick, or is a peer that serves reads but misses writes."""
-        return self.sick.get(node_id) or (node_id in self._unwritable and node_id not in self._unreadable)
+        misses_writes = node_id in self._unwritable and node_id not in self._unreadable
+        return self.sick.get(node_id, 0) + (Sickness.HUNG_DISK if misses_writes else 0)
 
     def should_clients_leave(self, members: Collection[int]) -> bool:
         """Return True if this node is sick, and most live members are better. So a majority always stays in service."""

@@ -25,8 +25,11 @@ DELAYED_SHARE_MIN = 0.25
 """Delays count only if they take up this fraction of a time window, apart from the longest one."""
 WINDOWS_S = (1.5, 10.0)
 """The short window finds frequent delays quickly, and the long one finds pauses of a second or more that recur."""
-STALLED_COMMIT_S = 0.6
-"""A commit that is still running after this long counts by itself, because it may never end."""
+STALLED_COMMIT_S = 0.4
+"""A commit that is still running after this long counts by itself, because it may never end.
+
+Together with CONFIRM_S, this notices a disk that stalls for a second at a time.
+"""
 HUNG_S = 2.0
 """A disk counts as hung if a commit takes this long, and the other replicas can do without it."""
 ALWAYS_HUNG_S = 10.0

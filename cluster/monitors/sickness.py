@@ -57,7 +57,7 @@ class SicknessMonitor:
         self._cpu_s = cpu_s
         self._on_change = on_change
         self._judge = SicknessJudge()
-        self._disk_used_s = self._now_s()
+        self._disk_used_s = self._checked_s = self._now_s()
         self.lag_s = 0.0
         """A moving average of how late the timer fires."""
         self._peers: list[int] = []
@@ -78,7 +78,7 @@ class SicknessMonitor:
 
     async def run(self) -> None:
         commits, judge = self._commits, self._judge
-        judged_s = now_s = self._now_s()
+        now_s = self._now_s()
         for pause_s in cycle(TIMER_INTERVALS_S):
             due_s, cpu_s, committed = now_s + pause_s, self._cpu_s(), commits.committed
             was_committing = commits.ticket > committed
@@ -96,8 +96,7 @@ class SicknessMonitor:
                 judge.end_commit(now_s)
             elif was_committing:
                 judge.running_commit_s += pause_s
-            if now_s - judged_s >= JUDGE_INTERVAL_S:
-                judged_s = now_s
+            if now_s - self._checked_s >= JUDGE_INTERVAL_S:
                 self._check(now_s, stalled_s > HEARTBEAT_INTERVAL_S)
 
     def _check(self, now_s: float, has_stalled: bool) -> None:
@@ -106,9 +105,10 @@ class SicknessMonitor:
         peer_health.forget_departed(members)
         is_alive = services.context.transport.is_alive
         # After a stall of this node, its peers seem to be down until it has read their messages.
-        if not has_stalled:
-            self._peers = [node_id for node_id in members if node_id != services.node_id and is_alive(node_id)]
-        peers = self._peers
+        heard = (node_id for node_id, heard_s in peer_health.last_heartbeat_s.items() if heard_s >= self._checked_s)
+        presumed = {*self._peers, *heard} if has_stalled else ()
+        peers = [node for node in members if node != services.node_id and (is_alive(node) or node in presumed)]
+        self._peers, self._checked_s = peers, now_s
         others = [peer_health.delays[node_id] for node_id in peers if node_id in peer_health.delays]
         self._judge.judge(now_s, others, peer_health.distances.longest_s(peers), self._is_needed)
         if self._judge.sickness is not peer_health.own_sickness:

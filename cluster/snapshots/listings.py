@@ -157,9 +157,11 @@ class SnapshotListings:
         if (votes := votes_below_quorum(topology, asked, needed)) is not None:
             return ReplicasUnavailable(needed, votes, topology.names(asked))
         # The first replies choose the snapshot's replicas, and a node with a bad disk replies at once but reads slowly.
-        preferred = [node_id for node_id in asked if not context.peer_health.read_penalty(node_id)]
-        if votes_below_quorum(topology, preferred, needed) is None:
-            asked = preferred
+        penalties = {node_id: context.peer_health.read_penalty(node_id) for node_id in asked}
+        for penalty_max in sorted(set(penalties.values())):
+            asked = [node_id for node_id, penalty in penalties.items() if penalty <= penalty_max]
+            if votes_below_quorum(topology, asked, needed) is None:
+                break
         name = context.random.randbytes(12).hex()
         replies = await broadcast(
             context.transport,

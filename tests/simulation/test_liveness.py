@@ -26,6 +26,10 @@ PASSING = (
     (RECOVERY, 13),
     (EQUALLY_SLOW, 14),
     (DISTANT, 15),
+    ("some broken links", 130),  # Two members have no route to each other, and both act as primary.
+    ("stalling disk", 138),  # Each stall lasts only a second.
+    ("full disk", 214),  # Another member is on probation.
+    ("starved process", 305),  # The process is starved from its start.
 )
 
 

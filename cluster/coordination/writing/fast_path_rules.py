@@ -55,8 +55,8 @@ class FastPathRules:
         """When this node last saw a majority of replicas. A node that has never seen one is not cut off."""
 
     def check_isolation(self) -> None:
-        """Discard the prepared ballots if this node was out of contact long enough to be replaced as primary."""
-        if self._now_s() - self.majority_seen_s > ISOLATED_S:
+        """Discard the prepared ballots if a member that this node did not hear may have acted as the primary."""
+        if self._now_s() - self.majority_seen_s > ISOLATED_S or self._services.context.peer_health.has_hidden_member:
             self.discard_prepared()
 
     def discard_prepared(self) -> None:

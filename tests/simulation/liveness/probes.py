@@ -38,6 +38,8 @@ PROMPT_S = 0.02
 LATE_SHARE_MAX = 0.05
 ROUNDS_MAX = 10
 """Both limits also allow for this many round trips and commits."""
+TRANSACTION_ROUNDS_MAX = 20
+"""Even without a fault, a transaction starts again if the replicas of a key that it reads still differ."""
 CLEANUP_S = 2.0
 """The extra time for the first request to a key, which may have to resolve the intent of an abandoned transaction."""
 BACKGROUND_S = 1.0
@@ -143,13 +145,15 @@ class Probes:
         self._hosts = hosts
         self._keys = keys
         self._limit_s = RESPONSE_S + ROUNDS_MAX * round_s
+        self._transaction_limit_s = RESPONSE_S + TRANSACTION_ROUNDS_MAX * round_s
         self._prompt_s = PROMPT_S + ROUNDS_MAX * round_s
         self._timed: list[_Probe] = []
         self._timeout_s = world.options.timeout_s
         self._watchers: dict[int, _Watcher] = {}
 
     def _client(self, host: int, operation: str, kind: type[_Probe] = _Probe, extra_s: float = 0.0) -> Any:
-        client = kind(self._world, self._random.getrandbits(64), host, operation, self._limit_s + extra_s)
+        limit_s = self._limit_s if kind is _Probe else self._transaction_limit_s
+        client = kind(self._world, self._random.getrandbits(64), host, operation, limit_s + extra_s)
         if not extra_s:
             client.healthy_hosts = self._hosts
             self._timed.append(client)
