@@ -20,13 +20,14 @@ from kvstore.api.error_mapping import conflict_error, expires_in_s, operation_er
 from kvstore.api.idempotency import fingerprints, legacy_messages
 from kvstore.api.operations import Operands, spec_of, spec_of_action
 from kvstore.backends.arguments import integers_of, to_bytes, ttl_seconds
+from kvstore.backends.forgetting import fence_rejection
 from kvstore.cluster.model import operations as edits
 from kvstore.cluster.model.changes import LOWEST_BALLOT, highest_fence_seen, live_version
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.keys import KEY_BYTES_MAX
 from kvstore.cluster.model.locks import vote
 from kvstore.cluster.model.locks.state import LockGrant, LockState
-from kvstore.cluster.model.requests import ALWAYS, Condition, ConditionKind, Conflict, FencingToken, InvalidFence
+from kvstore.cluster.model.requests import ALWAYS, Condition, ConditionKind, Conflict, FencingToken
 from kvstore.cluster.runtime.clock import SystemClock
 from kvstore.errors import ERROR_CLASS_BY_CODE, KvstoreError, NotApplied
 from kvstore.storage.ballot import NONE, parse_version, version_text
@@ -171,6 +172,8 @@ class ReadView(msgspec.Struct, frozen=True):
     """Returns the record of a key. The backend must already have removed an expired value."""
     lock: Callable[[str], LockState]
     """Returns the state of the lock with a given name."""
+    retired_below: Callable[[], int]
+    """Returns the number below which the store has retired the fencing tokens that nobody holds."""
     version: int
     """The version that written values get."""
     now_ms: int
@@ -242,7 +245,7 @@ def evaluate_operation(
     is "read" or "written", for the error message. If `base` `is_uncommitted`, an error names the stored version.
     """
     base = base or _ABSENT
-    if edit.fence and (error := _check_fence_granted(view.lock(edit.fence.lock), base, edit.fence, verb)):
+    if edit.fence and (error := _check_fence_granted(view, base, edit.fence, verb)):
         return error, None
     evaluated = edits.evaluate([replace(edit, now_ms=view.now_ms)], base, view.version)
     if isinstance(evaluated, edits.OperationFailed):
@@ -254,17 +257,18 @@ def evaluate_operation(
     return result, None if evaluated.record == base else evaluated.record
 
 
-def _check_fence_granted(lock: LockState, base: Record, fence: FencingToken, verb: str) -> KvstoreError | None:
-    """Return an error if the lock has never granted this fencing token.
+def _check_fence_granted(view: ReadView, base: Record, fence: FencingToken, verb: str) -> KvstoreError | None:
+    """Return an error if the lock has never granted this fencing token, or if the token is retired.
 
     A token that is lower than one the key has already seen is reported as stale, whether or not it was ever granted.
     """
-    if lock.may_have_granted(fence.number):
+    rejection = fence_rejection(view.lock(fence.lock), fence.number, view.retired_below(), view.now_ms)
+    if rejection is None:
         return None
     if (highest := highest_fence_seen(base, fence)) > fence.number:
         version = None if base.value is None else base.version
         return conflict_error(Conflict(version, 0, (), fence=highest), verb)
-    return conflict_error(InvalidFence(lock.fence), verb)
+    return conflict_error(rejection, verb)
 
 
 def _to_result(

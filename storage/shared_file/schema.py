@@ -5,7 +5,7 @@ column serves as both ballot and version. A deleted key keeps a row without a va
 
 `registers` stores the state of locks and votes, the results kept under idempotency keys, the policies and the history
 of keys. Its column `beside` holds metadata that is not part of the value, such as lease timestamps and waiters. This
-package interprets neither column.
+package interprets neither column, except in the index of held locks.
 
 `file` has one row with the highest version ever assigned, so versions keep increasing across restarts and deletions.
 """
@@ -52,6 +52,13 @@ SETTINGS = (
 DIRECT_READ_SETTINGS = (*SHARED_SETTINGS, _CACHE_SIZE)
 """The settings of the read-only connections in direct.py."""
 
+_MAY_BE_HELD_LOCK = (
+    "substr(key, 1, 6) = x'006c6f636b2f' AND NOT (substr(value, 2, 1) = x'cf' AND substr(value, 12, 1) = x'90')"
+)
+"""Selects all locks but those whose MessagePack has a 64-bit fencing token, the permits and an empty list of grants."""
+INDEX_HELD_LOCKS = f"CREATE INDEX IF NOT EXISTS held_locks ON registers (key) WHERE {_MAY_BE_HELD_LOCK}"
+"""SQLite also maintains this index for older releases, which would not update a table."""
+
 TABLES = (
     """CREATE TABLE entries (
     key            BLOB    PRIMARY KEY NOT NULL,
@@ -70,6 +77,7 @@ TABLES = (
     beside   BLOB,
     value    BLOB
 )""",
+    INDEX_HELD_LOCKS,
     """CREATE TABLE file (
     only_row     INTEGER PRIMARY KEY CHECK (only_row = 1),
     last_version INTEGER NOT NULL,
@@ -95,11 +103,14 @@ ANY_ENTRY = f"SELECT 1 FROM entries WHERE {_LIVE_IN_RANGE} LIMIT 1"
 DROP_UNFENCED = "DELETE FROM entries WHERE key BETWEEN ? AND ? AND fences IS NULL"
 DROP_EXPIRED_UNFENCED = f"{DROP_UNFENCED} AND +expires_at_ms BETWEEN 1 AND ?"
 """The plus sign keeps SQLite from using the index of expiry times, which would visit keys outside the range."""
+SCAN_DELETED = "SELECT rowid, key, length(value) IS NULL FROM entries WHERE rowid >= ? ORDER BY rowid LIMIT ?"
 
 SELECT_REGISTER = "SELECT key, checksum, beside, value FROM registers WHERE key = ?"
 PUT_REGISTER = upsert("registers", ("key", "checksum", "beside", "value"), ("checksum", "beside", "value"))
 DROP_REGISTER = "DELETE FROM registers WHERE key = ?"
 SCAN_REGISTERS = "SELECT key, checksum, beside, value FROM registers WHERE key >= ? AND key < ? ORDER BY key LIMIT ?"
+SCAN_HELD_LOCKS = f"""SELECT key, checksum, beside, value FROM registers
+    WHERE key >= ? AND key < ? AND {_MAY_BE_HELD_LOCK} ORDER BY key LIMIT ?"""
 SCAN_REGISTER_KEYS = "SELECT key FROM registers WHERE key >= ? AND key < ? ORDER BY key LIMIT ?"
 
 INSERT_FILE = "INSERT INTO file (only_row, last_version, checksum) VALUES (1, ?, ?)"

@@ -125,6 +125,11 @@ class ReadTransaction:
         """Return up to `limit` keys whose TTL has run out at `now_ms`, earliest expiry first."""
         return [key for (key,) in self._connection.execute(schema.EXPIRED, (now_ms, limit)).fetchall()]
 
+    def deleted_keys(self, position: int, limit: int) -> tuple[list[bytes], int | None]:
+        """Return the deleted keys among `limit` rows, and the position of the next row if any. The first is at 0."""
+        rows = self._connection.execute(schema.SCAN_DELETED, (position, limit + 1)).fetchall()
+        return [key for _, key, is_deleted in rows[:limit] if is_deleted], rows[-1][0] if len(rows) > limit else None
+
     def next_expiry_ms(self, now_ms: int) -> int | None:
         """Return the earliest expiry time after `now_ms`, or None if no key expires later."""
         expires_at_ms: int | None = self._connection.execute(schema.NEXT_EXPIRY, (now_ms,)).fetchone()[0]
@@ -144,6 +149,26 @@ class ReadTransaction:
         """
         rows = self._connection.execute(schema.SCAN_REGISTERS, (first, bound, limit)).fetchall()
         return [(row[0], decode_register_row(row)) for row in rows]
+
+    def held_locks(self, first: bytes, bound: bytes, limit: int) -> list[tuple[bytes, RegisterRow]]:
+        """Like registers(), but return only the locks that may have holders."""
+        rows = self._connection.execute(schema.SCAN_HELD_LOCKS, (first, bound, limit)).fetchall()
+        return [(row[0], decode_register_row(row)) for row in rows]
+
+    def intact_registers(
+        self, first: bytes, bound: bytes, limit: int, bytes_max: int
+    ) -> tuple[list[tuple[bytes, RegisterRow]], bytes | None]:
+        """Like registers(), but skip corrupt records, and also return the key at which to continue, if any."""
+        found: list[tuple[bytes, RegisterRow]] = []
+        self._scans.append(cursor := self._connection.cursor())
+        with closing(cursor):
+            for count, row in enumerate(cursor.execute(schema.SCAN_REGISTERS, (first, bound, limit + 1))):
+                if count == limit or bytes_max <= 0:
+                    return found, row[0]
+                with suppress(EntryCorrupt):
+                    found.append((row[0], register := decode_register_row(row)))
+                    bytes_max -= len(register.value or b"")
+        return found, None
 
     def register_keys(self, first: bytes, bound: bytes, limit: int) -> list[bytes]:
         """Return the keys of the records that registers() would return, without reading or verifying those."""
@@ -241,6 +266,15 @@ class WriteTransaction(ReadTransaction):
         """Delete the internal record with this key, such as the state of a lock, if it exists."""
         self.is_dirty = True
         self._connection.execute(schema.DROP_REGISTER, (key,))
+
+    def index_held_locks(self) -> None:
+        """Add the index for held_locks(), which a file lacks if an older release has created it."""
+        self._connection.execute(schema.INDEX_HELD_LOCKS)
+
+    @property
+    def changed_rows(self) -> int:
+        """A running count of the rows that were written or deleted. Only differences have a meaning."""
+        return self._connection.total_changes
 
     def without_secure_delete(self, work: Callable[[WriteTransaction], T]) -> T:
         """Run `work` without overwriting the data that it deletes, as some builds of SQLite do by default.

@@ -10,6 +10,7 @@ from tests.specification.rules.commands import CommandRules
 from tests.specification.rules.consul import ConsulRules
 from tests.specification.rules.copies import CopyRules
 from tests.specification.rules.django_cache import DjangoRules
+from tests.specification.rules.forgetting import ForgettingRules
 from tests.specification.rules.history import HistoryRules
 from tests.specification.rules.http import HttpRules
 from tests.specification.rules.limits import LimitRules
@@ -31,6 +32,7 @@ AREAS = {
     "keys": (RetryRules, WeakChangeRules, ListingRules, LimitRules, RestartRules),
     "history": (RollbackRules, RegistrationRules, RestartRules),
     "locks": (LockRules, RegistrationRules, RestartRules),
+    "forgetting": (ForgettingRules, RestartRules),
     "watches": (WatchRules,),
     "copies": (CopyRules, TransferRules),
     "backups": (BackupRules, HistoryRules, LockRules),

@@ -24,7 +24,7 @@ class Proposal(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The proposed value, encoded as JSON."""
 
 
-class VoteDecision(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, gc=False):
+class VoteDecision(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The winning proposal of a vote and the time of the decision."""
 
     winner: Proposal

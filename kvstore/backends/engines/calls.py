@@ -57,6 +57,8 @@ class EngineCall:
     layout_version: LayoutVersion | None = None
     """Checks periodically that this release supports the format of the stored data. All calls of a store share it."""
     promotion: PromotionCondition | None = None
+    on_commit: Callable[[int], None] | None = None
+    """Is called with the number of writes after each successful commit()."""
 
     def __post_init__(self) -> None:
         self.is_outcome_unknown = False
@@ -146,7 +148,10 @@ class EngineCall:
             if self.remaining_s < self.timeout_s * GIVE_UP_FRACTION and not self.is_outcome_unknown:
                 raise contention_error()
             await self._back_off(contention_error())
-        elif self.layout_version is not None:
+            return None
+        if self.on_commit is not None:
+            self.on_commit(len(writes))
+        if self.layout_version is not None:
             await self.layout_version.record(self.engine, min(self._attempt_timeout_s, self.remaining_s))
         return revision
 

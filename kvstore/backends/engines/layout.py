@@ -22,6 +22,7 @@ from kvstore.api.copy_state import PROMOTION_KEY
 from kvstore.api.idempotency import legacy_messages
 from kvstore.api.limits import DEFAULT_CONTENT_TYPE
 from kvstore.backends.engines.engine import Cell
+from kvstore.cluster.model.locks.state import LockState
 from kvstore.errors import BadRequest, NotApplied, Unsupported
 from kvstore.storage.keyspace import end_of_prefix
 
@@ -35,6 +36,11 @@ FENCES = RESERVED + b"fences/"
 """The prefix under which the highest fencing tokens that a key has seen are stored, followed by that key."""
 LOCK = RESERVED + b"lock/"
 """The key prefix for locks. Each lock has one key for its state, and one key per holder or waiter."""
+HELD = RESERVED + b"held/"
+"""The prefix of the index of held locks. Each holder has an empty key here, with the name and lease of its claim."""
+RETIRED = RESERVED + b"retired"
+SWEEP = RESERVED + b"sweep"
+"""The key that says how far the current sweep has come."""
 VOTE = RESERVED + b"vote/"
 """The key prefix under which the winner of each vote is stored."""
 IDEMPOTENCY = RESERVED + b"once/"
@@ -56,6 +62,29 @@ class ValueMetadata(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 NO_METADATA = ValueMetadata()
+
+
+class StoredLock(LockState, frozen=True):
+    is_indexed: bool = False
+    """False if an older release has made the last grant. It skips this field, and writes no key under HELD."""
+
+
+class Retired(msgspec.Struct, frozen=True):
+    """The value of the key RETIRED. Each commit that depends on the absence of a lock or of tokens checks that key."""
+
+    below: int = 0
+    """The `retired_below` of backends/forgetting.py."""
+    horizon_ms: int = 0
+    """The horizon of the sweep that wrote the key."""
+
+
+def retired(cell: Cell | None) -> Retired:
+    return Retired() if cell is None else decode(cell, Retired)
+
+
+def held_key(key: bytes) -> bytes:
+    """Return the counterpart in the index of held locks for a key or a prefix under LOCK."""
+    return HELD + key.removeprefix(LOCK)
 
 
 def value_metadata(cell: Cell, other_cells: Mapping[bytes, Cell]) -> ValueMetadata:
@@ -92,8 +121,8 @@ def lock_key(name: str, token_digest: bytes = b"") -> bytes:
 
 
 def lock_name(cell: Cell) -> str:
-    """Return the name of the lock that a stored key belongs to, whether it is the state's, a holder's or a waiter's."""
-    return unquote(cell.key.removeprefix(LOCK).partition(b"#")[0])
+    """Return the name of the lock that a key under LOCK or HELD belongs to."""
+    return unquote(cell.key.split(b"/", 2)[2].partition(b"#")[0])
 
 
 def digest(data: bytes) -> str:

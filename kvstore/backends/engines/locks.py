@@ -20,8 +20,10 @@ from kvstore.api.error_mapping import lock_held_error
 from kvstore.backends.engines import layout
 from kvstore.backends.engines.calls import BACKOFF, EngineCall, map_concurrently
 from kvstore.backends.engines.engine import Cell, Write
+from kvstore.backends.engines.layout import StoredLock
 from kvstore.backends.engines.reads import scan_all
 from kvstore.backends.engines.server_clock import wall_ms
+from kvstore.backends.forgetting import state_to_store
 from kvstore.backends.local_ops import describe_lock
 from kvstore.backends.scheduling import timers
 from kvstore.backends.store import TEMPORARY_ERRORS
@@ -37,10 +39,29 @@ WAITER_RENEW_S = 1.0
 """The interval at which a client that waits for a lock renews the lease of its queue key and rereads the lock."""
 LEASES_MAX = 32
 """The maximum number of leases that a cancelled lock request revokes. Its older leases have no keys, and expire."""
+UNINDEXED_KEYS_MAX = 256
+"""A listing reads up to this many keys of locks without the index, which would cost more requests than it saves."""
 HOLDS = b'"holds"'
 """The value of a client's key under a lock while the client holds the lock."""
 WAITS = b'"waits"'
 """The value of a client's key under a lock while the client waits in the queue."""
+
+
+class TokenFloor:
+    """A client's copy of the lowest fencing token that it may grant. Each grant checks that the copy is current."""
+
+    def __init__(self) -> None:
+        self._cached: tuple[int, int] | None = None
+
+    async def read(self, call: EngineCall) -> tuple[int, int]:
+        """Return the floor and the revision of its key."""
+        if self._cached is None:
+            cell = await call.read_cell(layout.RETIRED)
+            self._cached = layout.retired(cell).below, cell.revision if cell else 0
+        return self._cached
+
+    def invalidate(self) -> None:
+        self._cached = None
 
 
 class LockSnapshot:
@@ -50,7 +71,7 @@ class LockSnapshot:
         self.name = name
         self.claims = {cell.key: cell for cell in cells}
         state_cell = self.claims.pop(layout.lock_key(name), None)
-        self.state = layout.decode(state_cell, LockState) if state_cell else LockState()
+        self.state = layout.decode(state_cell, StoredLock) if state_cell else StoredLock(is_indexed=True)
         self.revision = state_cell.revision if state_cell else 0
         grants = {layout.lock_key(name, grant.token): grant for grant in self.state.grants}
         holding = {key for key, claim in self.claims.items() if claim.value == HOLDS}
@@ -68,10 +89,35 @@ class LockSnapshot:
 
 async def list_held_locks(call: EngineCall, prefix: bytes) -> list[LockInfo]:
     """Return all held locks whose engine keys start with `prefix`, sorted by name."""
-    found = await call.retry(scan_all, call.engine, *layout.key_range(prefix))
-    locks = [LockSnapshot(name, cells) for name, cells in groupby(found.cells, layout.lock_name)]
+    locks = await _read_possibly_held(call, prefix)
     infos = await map_concurrently(lambda lock: lock.info(call), [lock for lock in locks if lock.held])
     return sorted(infos.values(), key=lambda info: info.name)
+
+
+async def _read_possibly_held(call: EngineCall, prefix: bytes) -> Iterable[LockSnapshot]:
+    """Read the locks in the index. Read all locks if they are few, or if the first ones show an older release."""
+    first, end = layout.key_range(prefix)
+    page = await call.retry(call.engine.scan, first, end, UNINDEXED_KEYS_MAX)
+    if page.next is None:
+        return _snapshots(page.cells)
+    if not all(lock.state.is_indexed for lock in _snapshots(page.cells)):
+        return _snapshots((await call.retry(scan_all, call.engine, first, end)).cells)
+    index = await call.retry(scan_all, call.engine, *layout.key_range(layout.held_key(prefix)))
+    return (await map_concurrently(partial(_read_lock, call), {*map(layout.lock_name, index.cells)})).values()
+
+
+def _snapshots(cells: Iterable[Cell]) -> list[LockSnapshot]:
+    return [LockSnapshot(name, own) for name, own in groupby(cells, layout.lock_name)]
+
+
+async def _read_lock(call: EngineCall, name: str) -> LockSnapshot:
+    found = await call.retry(scan_all, call.engine, *layout.key_range(layout.lock_key(name)))
+    return LockSnapshot(name, found.cells)
+
+
+def _encode(state: LockState, floor: int, *, is_indexed: bool) -> bytes:
+    state = state_to_store(state, floor)
+    return msgspec.json.encode(StoredLock(state.fence, state.permits, state.grants, state.recent, is_indexed))
 
 
 async def break_lock(call: EngineCall, name: str, fences: Collection[int]) -> BreakResult:
@@ -83,16 +129,17 @@ async def break_lock(call: EngineCall, name: str, fences: Collection[int]) -> Br
     broken: dict[bytes, LockGrant] = {}
     with call.writing():
         while True:
-            found = await call.retry(scan_all, call.engine, *layout.key_range(state_key))
-            lock = LockSnapshot(name, found.cells)
+            lock = await _read_lock(call, name)
+            floor, _ = await TokenFloor().read(call)
             targets = {key: grant for key, grant in lock.held.items() if grant.fence in fences}
             remaining = [grant for key, grant in lock.held.items() if key not in targets]
             broken |= targets
-            state = after_break(lock.state, [grant.fence for grant in targets.values()], wall_ms())
+            state = after_break(lock.state, [grant.fence for grant in targets.values()], max(wall_ms(), floor))
             if state is None:
                 return BreakResult.of(lock.state.fence, broken.values(), remaining)
             expected = {state_key: lock.revision} | {key: lock.claims[key].revision for key in targets}
-            writes = [Write(state_key, msgspec.json.encode(state)), *(Write(key, None) for key in targets)]
+            value = _encode(state, floor, is_indexed=lock.state.is_indexed)
+            writes = [Write(state_key, value), *(Write(key, None) for key in targets)]
             if await call.commit(expected, writes) is not None:
                 return BreakResult.of(state.fence, broken.values(), remaining)
 
@@ -100,11 +147,14 @@ async def break_lock(call: EngineCall, name: str, fences: Collection[int]) -> Br
 class EngineLockWaiter:
     """One request for a lock on an engine, from the first attempt until the lock is granted or the request ends."""
 
-    def __init__(self, call: EngineCall, name: str, request: LockRequest, wait_s: float, *, was_reached: bool) -> None:
+    def __init__(
+        self, call: EngineCall, floor: TokenFloor, name: str, request: LockRequest, wait_s: float, *, was_reached: bool
+    ) -> None:
         self.was_reached = was_reached
         """True if the engine is known to exist at its address. Only then does the wait continue through an outage."""
         self._call = call
         self._engine = call.engine
+        self._floor = floor
         self._name = name
         self._request = request
         self._deadline_s = monotonic() + wait_s
@@ -162,31 +212,45 @@ class EngineLockWaiter:
         if self._claim_key in lock.held:  # An earlier commit succeeded, but its response was lost.
             return lock.held[self._claim_key]
         ahead = [*takewhile(self._claim_key.__ne__, lock.queue)]
-        if not ahead and (state := after_acquire(lock.state, self._request, lock.ended_grants, wall_ms())):
-            return state.grants[-1] if await self._commit(lock, self._request.ttl_ms / 1000, state) else None
+        floor, floor_revision = await self._floor.read(self._call)
+        if not ahead and (state := after_acquire(lock.state, self._request, lock.ended_grants, max(wall_ms(), floor))):
+            return state.grants[-1] if await self._take(lock, state, floor, floor_revision) else None
         if self._remaining_s <= 0:
             return await self._lock_held_error(lock)
         if self._claim_key in lock.claims:
             await self._call.retry(self._engine.renew, lock.claims[self._claim_key].lease)
             await self._wait_for_change(ahead[-1:] or [*lock.held])
         else:
-            await self._commit(lock, WAITER_LEASE_S, None)
+            lease = await self._new_lease(WAITER_LEASE_S)
+            await self._call.commit({self._claim_key: 0}, [Write(self._claim_key, WAITS, lease)])
         return None
 
-    async def _commit(self, lock: LockSnapshot, ttl_s: float, state: LockState | None) -> bool:
-        """Write the key that queues this request for the lock, under a new lease.
+    async def _take(self, lock: LockSnapshot, state: LockState, floor: int, floor_revision: int) -> bool:
+        """Commit a state that grants this request. Return False if the lock or the floor has changed."""
+        lease = await self._new_lease(self._request.ttl_ms / 1000)
+        claim = lock.claims.get(self._claim_key)
+        expected = {
+            self._claim_key: claim.revision if claim else 0,
+            self._state_key: lock.revision,
+            layout.RETIRED: floor_revision,
+        }
+        writes = [
+            Write(self._claim_key, HOLDS, lease),
+            Write(layout.held_key(self._claim_key), b"", lease),
+            Write(self._state_key, _encode(state, floor, is_indexed=True)),
+        ]
+        revision = None
+        try:
+            revision = await self._call.commit(expected, writes)
+        finally:
+            if revision is None:
+                self._floor.invalidate()
+        return revision is not None
 
-        If `state` is given, take the lock instead, by also writing that new lock state.
-        """
+    async def _new_lease(self, ttl_s: float) -> int:
         lease = await self._call.retry(self._engine.lease, ttl_s)
         self._leases.append(lease.id)
-        claim = lock.claims.get(self._claim_key)
-        expected = {self._claim_key: claim.revision if claim else 0}
-        writes = [Write(self._claim_key, WAITS if state is None else HOLDS, lease.id)]
-        if state is not None:
-            expected[self._state_key] = lock.revision
-            writes.append(Write(self._state_key, msgspec.json.encode(state)))
-        return await self._call.commit(expected, writes) is not None
+        return lease.id
 
     async def _lock_held_error(self, lock: LockSnapshot) -> LockHeld:
         permits = self._request.permits

@@ -36,6 +36,7 @@ from kvstore.backends.engines.leases import LeaseCache
 from kvstore.backends.engines.promotion import PromotionCondition
 from kvstore.backends.engines.reads import Moment, PageScanner
 from kvstore.backends.engines.server_clock import wall_ms
+from kvstore.backends.engines.sweeper import EngineSweeper
 from kvstore.backends.engines.transactions import OptimisticTransaction, is_blind, replayed_results
 from kvstore.backends.events import EventBatch
 from kvstore.backends.list_cursor import ListCursor
@@ -80,6 +81,8 @@ class EngineStore(LocalStore):
         self._retries_unreachable = retry
         self._engine: Engine | None = None
         self._promotion: PromotionCondition | None = None
+        self._floor = locks.TokenFloor()
+        self._sweeper = EngineSweeper(self._call, self.cleanups)
 
     def __reduce__(self) -> tuple[Any, ...]:
         """Pickle only the constructor arguments, so that another process opens its own connections."""
@@ -275,7 +278,9 @@ class EngineStore(LocalStore):
     # -- locks -----------------------------------------------------------------------------------------------------
 
     async def _acquire(self, name: str, request: LockRequest, wait_s: float, timeout_s: float | None) -> LockGrant:
-        waiter = locks.EngineLockWaiter(self._call(timeout_s), name, request, wait_s, was_reached=self._was_reached)
+        waiter = locks.EngineLockWaiter(
+            self._call(timeout_s), self._floor, name, request, wait_s, was_reached=self._was_reached
+        )
         try:
             with advising(ACQUIRE_UNKNOWN):
                 return await waiter.acquire()
@@ -349,7 +354,14 @@ class EngineStore(LocalStore):
         timeout_s = self._timeout_or_default(timeout_s)
         name = self._address.name
         return EngineCall(
-            self._engine, name, timeout_s, self._retries_unreachable, is_read, self._layout_version, self._promotion
+            self._engine,
+            name,
+            timeout_s,
+            self._retries_unreachable,
+            is_read,
+            self._layout_version,
+            self._promotion,
+            self._sweeper.note_commit,
         )
 
     def _consistency_level(self, options: CallOptions) -> Level:

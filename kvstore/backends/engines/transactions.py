@@ -18,7 +18,7 @@ from kvstore.backends.engines import expiry, layout
 from kvstore.backends.engines.calls import EngineCall
 from kvstore.backends.engines.engine import Cell, Write
 from kvstore.backends.engines.idempotency import IdempotencyRecord
-from kvstore.backends.engines.layout import DELETED, FENCES, METADATA, NO_METADATA, ValueMetadata
+from kvstore.backends.engines.layout import DELETED, FENCES, METADATA, NO_METADATA, RETIRED, ValueMetadata
 from kvstore.backends.engines.leases import LeaseCache
 from kvstore.backends.engines.reads import build_records
 from kvstore.backends.local_ops import ValidatedOp, may_change
@@ -123,6 +123,8 @@ class OptimisticTransaction:
 
     async def _read(self) -> None:
         keys = [*self._guarded_keys, *(METADATA + key for key in self._read_keys), *map(layout.lock_key, self._locks)]
+        if self._locks:
+            keys.append(RETIRED)
         if not keys:
             return
         call = self._call
@@ -143,7 +145,10 @@ class OptimisticTransaction:
                 self._records[key] = self._record(key).with_fences(layout.decode(fences, dict[str, int]))
 
     def _expected(self) -> dict[bytes, int]:
-        return {key: self._cells[key].revision if key in self._cells else 0 for key in self._guarded_keys}
+        keys = self._guarded_keys
+        if any(FENCES + key not in self._cells for key in self._fenced_keys):
+            keys = [*keys, RETIRED]  # Before the commit, a later holder's token may be stored and forgotten again.
+        return {key: self._cells[key].revision if key in self._cells else 0 for key in keys}
 
     def _record(self, key: bytes) -> Record:
         return self._records.get(key, _ABSENT)
@@ -152,10 +157,15 @@ class OptimisticTransaction:
         cell = self._cells.get(layout.lock_key(name))
         return layout.decode(cell, LockState) if cell else LockState()
 
+    def _retired_below(self) -> int:
+        return layout.retired(self._cells.get(RETIRED)).below
+
     async def _evaluate(self) -> tuple[list[Any], list[Write]]:
         call = self._call
         now_ms = call.now_ms()
-        view = local_ops.ReadView(self._record, self._lock, PENDING, now_ms, call.receipt(self._level))
+        view = local_ops.ReadView(
+            self._record, self._lock, self._retired_below, PENDING, now_ms, call.receipt(self._level)
+        )
         evaluated = [local_ops.evaluate(group, view) for group in self._groups]
         changed = {key: record for _, records in evaluated for key, record in records.items()}
         ttls_s = {

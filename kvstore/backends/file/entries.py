@@ -22,6 +22,7 @@ from kvstore.backends import local_ops
 from kvstore.backends.file.calls import NeedsWriteTransaction, to_client_error, writable
 from kvstore.backends.file.policies import needs_strong_error, read_policies
 from kvstore.backends.file.quotas import check_quotas
+from kvstore.backends.file.retired_fences import read_retired_below
 from kvstore.backends.local_ops import BatchItem, ReadView, ValidatedOp
 from kvstore.backends.store import BatchResults
 from kvstore.cluster.model.consistency import Level
@@ -37,7 +38,7 @@ from kvstore.storage.shared_file.errors import EntryCorrupt
 from kvstore.storage.shared_file.transaction import ReadTransaction, WriteTransaction
 
 SWEEP_MAX = 4
-"""The number of expired rows that each write deletes in passing, so that rows that nobody reads do not stay forever."""
+"""The number of expired rows that each operation of a write deletes in passing. It is more than one can add."""
 REPLICAS = 1
 """The replica count of a local file, which is reported in results and is the limit for `r` and `w`."""
 _RECEIPTS = {level: values.Receipt(level=str(level), n=REPLICAS, needed=1, acks=1) for level in Level}
@@ -55,7 +56,7 @@ def run_operations(
     raise the error of a policy, so that it is not recorded under the call's idempotency key.
     """
     if isinstance(file, WriteTransaction):
-        sweep(file, now_ms, SWEEP_MAX)
+        sweep(file, now_ms, SWEEP_MAX * len(items))
     writer = None
     results: BatchResults = []
     limit = remaining_bytes = limits.BATCH_BYTES_MAX
@@ -164,7 +165,7 @@ def run_transaction(operations: Sequence[ValidatedOp], file: WriteTransaction, n
     Expired values stay deleted in both cases. Raise EntryCorrupt if a row that the transaction reads is corrupt,
     and TooLarge or QuotaExceeded if it exceeds a limit of a policy.
     """
-    sweep(file, now_ms, SWEEP_MAX)
+    sweep(file, now_ms, SWEEP_MAX * len(operations))
     for key in {operation.key for operation in operations}:
         _delete_if_expired(file, key, now_ms)
     view = _view(file, file.next_version(now_ms), now_ms, Level.STRONG)
@@ -190,7 +191,12 @@ def to_value(key: bytes, record: Record | None, level: Level, now_ms: int) -> va
 
 def _view(file: ReadTransaction, version: int, now_ms: int, level: Level) -> ReadView:
     return ReadView(
-        file.entry, lambda name: decode(file.register(lock_key(name)).value), version, now_ms, _RECEIPTS[level]
+        file.entry,
+        lambda name: decode(file.register(lock_key(name)).value),
+        lambda: read_retired_below(file),
+        version,
+        now_ms,
+        _RECEIPTS[level],
     )
 
 
@@ -206,8 +212,10 @@ def _delete_if_expired(file: WriteTransaction, key: bytes, now_ms: int) -> Recor
     return header
 
 
-def sweep(file: ReadTransaction, now_ms: int, limit: int) -> None:
-    """Delete up to `limit` expired values. Raises NeedsWriteTransaction."""
-    for key in file.expired(now_ms, limit):
+def sweep(file: ReadTransaction, now_ms: int, limit: int) -> list[bytes]:
+    """Delete up to `limit` expired values, and return their keys. Raises NeedsWriteTransaction."""
+    keys = file.expired(now_ms, limit)
+    for key in keys:
         with suppress(EntryCorrupt):  # A corrupt row is reported to the caller that requests its key.
             _delete_if_expired(writable(file), key, now_ms)
+    return keys

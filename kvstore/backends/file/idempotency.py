@@ -36,9 +36,7 @@ def run_once(idempotency_key: str, request: Fingerprints, work: Work, file: Writ
 
     Also delete a few expired records. Raise KvstoreError if the key was used for a different request.
     """
-    for expiry_key, _ in file.registers(_EXPIRY_PREFIX, _expiry_key(now_ms), SWEEP_MAX):
-        file.drop_register(expiry_key)
-        file.drop_register(_RECORD_PREFIX + expiry_key[-_DIGEST_BYTES:])
+    delete_expired(file, now_ms, SWEEP_MAX)
     if (results := recorded_results(idempotency_key, request, file)) is not None:
         return results
     results = work(file, now_ms)
@@ -47,6 +45,12 @@ def run_once(idempotency_key: str, request: Fingerprints, work: Work, file: Writ
         file.put_register(_RECORD_PREFIX + name, RegisterRow(content, request.legacy))
         file.put_register(_expiry_key(now_ms + OUTCOME_RETENTION_MS) + name, RegisterRow())
     return results
+
+
+def delete_expired(file: WriteTransaction, now_ms: int, limit: int) -> None:
+    for expiry_key in file.register_keys(_EXPIRY_PREFIX, _expiry_key(now_ms), limit):
+        file.drop_register(expiry_key)
+        file.drop_register(_RECORD_PREFIX + expiry_key[-_DIGEST_BYTES:])
 
 
 def recorded_results(idempotency_key: str, request: Fingerprints, file: ReadTransaction) -> list[Any] | None:

@@ -6,8 +6,8 @@ process that starts every minute and tries only once would never get the lock.
 The queue makes the lock fair. Without it, a process that releases a lock and requests it again would nearly always win.
 
 Mutual exclusion does not depend on the queue, or on start times being present. The lock is granted only if a permit is
-free or a lease has expired, so lost metadata or a queue of dead waiters only costs time. All times are readings of one
-monotonic clock, and metadata from a different clock is discarded.
+free or a lease has expired, so lost metadata or a queue of dead waiters only costs time. Start times and heartbeats are
+readings of one monotonic clock, and those from a different clock are discarded.
 """
 
 from __future__ import annotations
@@ -38,11 +38,13 @@ class LockMetadata(msgspec.Struct, frozen=True, array_like=True):
     """The lease start times and the queue of waiters of one lock in a shared file."""
 
     clock_id: str = ""
-    """The id of the monotonic clock that all times in this metadata were read from."""
+    """The id of the monotonic clock that the start times and heartbeats were read from."""
     lease_starts: tuple[tuple[int, int, int], ...] = ()
     """One tuple per lock holder: its fencing token, its number of renewals, and its lease's start in milliseconds."""
     queue: tuple[QueuedWaiter, ...] = ()
     """The waiters, in order of arrival."""
+    changed_ms: int = 0
+    """The Unix time of the last grant, renewal or release, or 0 if an older release has written the row."""
 
     def lease_starts_ms(self) -> Mapping[GrantId, int]:
         """Return the start time of each lock holder's lease, keyed by its fencing token and number of renewals."""
@@ -87,10 +89,10 @@ _decoder = msgspec.msgpack.Decoder(LockMetadata)
 def decode_metadata(encoded: bytes | None, clock_id: str, now_ms: int) -> LockMetadata:
     """Decode a lock's metadata and drop the waiters that have timed out.
 
-    Metadata whose times come from another monotonic clock, as after a reboot, is discarded.
+    Times that come from another monotonic clock, as after a reboot, are discarded.
     """
     metadata = LockMetadata() if encoded is None else _decoder.decode(encoded)
     if metadata.clock_id != clock_id:
-        return LockMetadata(clock_id)
+        return LockMetadata(clock_id, changed_ms=metadata.changed_ms)
     alive = tuple(waiter for waiter in metadata.queue if now_ms - waiter.heartbeat_ms <= WAITER_TIMEOUT_MS)
     return replace(metadata, queue=alive)

@@ -8,12 +8,16 @@ from __future__ import annotations
 
 import math
 
+from msgspec.structs import replace
+
 from kvstore.backends.file.calls import FileCall
 from kvstore.backends.file.lock_metadata import LockMetadata, decode_metadata, encode_metadata
+from kvstore.backends.file.retired_fences import read_retired_below
+from kvstore.backends.forgetting import state_to_store
 from kvstore.cluster.model.locks import vote
 from kvstore.cluster.model.locks.lease_tracker import LeaseTracker
 from kvstore.cluster.model.locks.register import MayBeChanged, NotChanged, RegisterFunction, RegisterResult
-from kvstore.cluster.model.locks.state import LockRequest, LockState
+from kvstore.cluster.model.locks.state import LockRequest, LockState, encode
 from kvstore.cluster.model.locks.state import decode as state_of
 from kvstore.storage.engine import CommitFailed, StorageError
 from kvstore.storage.shared_file.rows import RegisterRow
@@ -138,13 +142,20 @@ class LockRegister(FileRegister):
         now_ms = self.now_ms()
         before = decode_metadata(cell.metadata, self._clock_id, now_ms)
         is_first = self.contender is None or before.position(self.contender.token) == 0
-        value = function(cell.value, self._call.clock.wall_ms()) if is_first else None
+        value = self._next_value(file, function, cell.value) if is_first else None
         stored = cell.value if value is None else value
         after = self._updated_metadata(before, state_of(stored), now_ms)
+        if value is not None:
+            after = replace(after, changed_ms=self._call.clock.wall_ms())
         if value is not None or after != before:
             file.put_register(self.key, RegisterRow(stored, encode_metadata(after)))
         self._committed_metadata = after
         return RegisterResult(stored, value is not None)
+
+    def _next_value(self, file: WriteTransaction, function: RegisterFunction, before: bytes | None) -> bytes | None:
+        retired_below = read_retired_below(file)
+        value = function(before, max(self._call.clock.wall_ms(), retired_below))
+        return None if value is None else encode(state_to_store(state_of(value), retired_below))
 
     def _updated_metadata(self, before: LockMetadata, state: LockState, now_ms: int) -> LockMetadata:
         after = before.with_grants(state, now_ms).without(self.leaving_token)

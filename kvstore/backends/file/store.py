@@ -36,6 +36,7 @@ from kvstore.backends.file.legacy import validate_file_operation, with_legacy_fi
 from kvstore.backends.file.lock_waiter import FileLockWaiter
 from kvstore.backends.file.policies import WriteScope, blame_history
 from kvstore.backends.file.register import FileLeaseTracker, LockRegister, VoteRegister
+from kvstore.backends.file.sweeper import FileSweeper
 from kvstore.backends.file.transaction_runner import TransactionRunner
 from kvstore.backends.list_cursor import ListCursor, end_of_subtree
 from kvstore.backends.local_ops import BatchItem, ValidatedOp
@@ -90,11 +91,12 @@ class FileStore(LocalStore):
         super().__init__(timeout_s)
         self._clock = clock or SystemClock()
         self._random = random.Random()
+        self._clock_id = monotonic_clock_id()
+        self._sweeper = FileSweeper(self._clock, self._clock_id)
         self._file = SharedFile(path)
-        self._runner = TransactionRunner(self._file)
+        self._runner = TransactionRunner(self._file, self._sweeper.step)
         self._precondition: Callable[[ReadTransaction], None] | None = None
         self._read_count = 0
-        self._clock_id = monotonic_clock_id()
         self._leases = FileLeaseTracker(self._clock)
         self._spare_trackers: list[FileLeaseTracker] = []
         """The trackers for describing locks. A tracker is not thread-safe, so each call takes one for itself."""
@@ -117,7 +119,7 @@ class FileStore(LocalStore):
         """Switch to the file that is now at the path, after the open one was removed or replaced."""
         replaced = self._runner
         self._file = SharedFile(self._file.path)
-        self._runner = TransactionRunner(self._file)
+        self._runner = TransactionRunner(self._file, self._sweeper.step)
         await replaced.close()
         await self.open()
 
@@ -328,7 +330,7 @@ class FileStore(LocalStore):
         """Return all held locks whose names start with `prefix`."""
         local_ops.validate_page_bounds(prefix, None)
         first = lock_key(prefix)
-        read_page = partial(ReadTransaction.registers, bound=end_of_subtree(first), limit=LOCKS_PAGE)
+        read_page = partial(ReadTransaction.held_locks, bound=end_of_subtree(first), limit=LOCKS_PAGE)
         held: list[values.LockInfo] = []
         while True:
             found = await self._call(timeout_s).read(partial(read_page, first=first))

@@ -12,6 +12,7 @@ import asyncio
 import os
 import random
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from functools import partial
 from typing import TypeVar
 
@@ -19,7 +20,7 @@ from kvstore.backends.scheduling import timers, waits
 from kvstore.backends.scheduling.threads import WorkerThread
 from kvstore.errors import KvstoreError
 from kvstore.storage.engine import OutOfDiskSpace
-from kvstore.storage.shared_file.errors import FileBusy, busy_in_this_process
+from kvstore.storage.shared_file.errors import EntryCorrupt, FileBusy, busy_in_this_process
 from kvstore.storage.shared_file.file import SharedFile
 from kvstore.storage.shared_file.group_commit import QueuedWrite, WriteQueue
 from kvstore.storage.shared_file.transaction import ReadTransaction, WriteTransaction
@@ -47,8 +48,10 @@ class _ProcessState:
 class TransactionRunner:
     """Runs the transactions of one file for blocking calls and for an event loop, which they never block."""
 
-    def __init__(self, file: SharedFile) -> None:
+    def __init__(self, file: SharedFile, sweep: Callable[[WriteTransaction, int], None] = lambda *_: None) -> None:
+        """`sweep` runs at the end of each write that changes the file, and gets the number of changed rows."""
         self._file = file
+        self._sweep = sweep
         self._random = random.Random()
         self._state = _ProcessState(file)
 
@@ -62,10 +65,20 @@ class TransactionRunner:
         Concurrent writes share one commit. Cancelling the call does not stop or undo a transaction that has started.
         """
         try:
+            with suppress(EntryCorrupt):  # The write must not fail because of a page that only the sweep reads.
+                attempt = partial(self._write_once, partial(self._work_and_sweep, work))
+                return await self._run_with_retries(attempt, timeout_s)
             return await self._run_with_retries(partial(self._write_once, work), timeout_s)
         except OutOfDiskSpace:  # Deleting is the way out of a full disk, so it must need as little space as possible.
             attempt = partial(self._write_once, lambda file: file.without_secure_delete(work))
             return await self._run_with_retries(attempt, timeout_s)
+
+    def _work_and_sweep(self, work: Callable[[WriteTransaction], T], file: WriteTransaction) -> T:
+        rows_before = file.changed_rows
+        result = work(file)
+        if file.is_dirty:
+            self._sweep(file, file.changed_rows - rows_before)
+        return result
 
     async def close(self) -> None:
         """Close the file after the worker's transactions have finished.

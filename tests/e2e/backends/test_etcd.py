@@ -66,7 +66,7 @@ def test_connecting_with_tls_to_a_plain_etcd_suggests_the_etcd_scheme(etcd: Etcd
 
 
 def test_stored_key_layout_is_stable(etcd: EtcdCluster, db: Client) -> None:
-    """Clients of all releases share this layout, so it must not change."""
+    """Clients of all releases share this layout, so it may only gain keys and fields that older releases skip."""
     db.vote("v", "me", 1)
     with db.lock("l #", owner="me") as lock:
         db.put("k", "7", content_type="a/b", ttl=600, fence=lock, idempotency_key="put")
@@ -80,7 +80,8 @@ def test_stored_key_layout_is_stable(etcd: EtcdCluster, db: Client) -> None:
         "__kvstore/deleted": b"",
         "__kvstore/fences/k": {"l #": fence},
         "__kvstore/format": {"version": 1},
-        "__kvstore/lock/l%20%23#": [fence, 1, [["me", ANY, fence, 10_000, 0]], [fence]],
+        "__kvstore/held/l%20%23#TOKEN": b"",
+        "__kvstore/lock/l%20%23#": [fence, 1, [["me", ANY, fence, 10_000, 0]], [fence], True],
         "__kvstore/lock/l%20%23#TOKEN": "holds",
         "__kvstore/note/k": {"content_type": "a/b", "expires_at_ms": ANY},
         "__kvstore/once/cd5c3bbe27b754004cdf55f0a248f612": ANY,
@@ -90,7 +91,7 @@ def test_stored_key_layout_is_stable(etcd: EtcdCluster, db: Client) -> None:
             "fingerprint": "01c48c8db0270263e5598f1a0a5503be9e",
             "results": [{"key": "x", **written}],
         },
-        "__kvstore/vote/v": [["me", to_base64("1")], ANY],
+        "__kvstore/vote/v": [["me", to_base64("1")], ANY, 0],
     }
     assert [(entry.key, entry.content_type) for entry in db.list()] == [("k", "a/b")]
 

@@ -10,6 +10,8 @@ from typing import Any, NamedTuple
 from tests.specification.model.keys import Keys
 from tests.specification.model.state import Refused, require_allowed
 
+DAY_S = 86_400.0
+
 
 class Holder(NamedTuple):
     owner: str
@@ -66,6 +68,17 @@ class Locks(Keys):
         is_higher = self.grant(name, Holder("", 0), self.locks[name].permits, raised_fence)
         self.release(name, raised_fence)
         return is_higher
+
+    def may_be_fenced(self, key: str, lock: str, number: int) -> bool:
+        """Any key may also refuse a token that is over a day old, unless it is still held."""
+        is_retired = number / 1000 <= self.now - DAY_S and number not in self.locks[lock].holders
+        is_stale = number < self.highest_fences.get((key, lock), 0)
+        return (is_retired and not is_stale) or super().may_be_fenced(key, lock, number)
+
+    def keys_that_refuse_a_holder(self) -> set[str]:
+        """Return the keys that have seen a later token than a semaphore's oldest holder has. They must keep it."""
+        seen = self.doubtful_fences | {(*name, number) for name, number in self.highest_fences.items()}
+        return {key for key, lock, number in seen if number > min(self.locks[lock].holders, default=inf)}
 
     def lock_info(self, name: str, waiters: int = 0) -> dict[str, Any] | None:
         require_allowed(self.may("lock", name))

@@ -85,7 +85,7 @@ def draw_fence(dice: Dice, model: Model, key: str) -> tuple[str, int] | None:
         return None
     lock, number = dice.recent(issued)
     if dice.chance(0.05):
-        return lock, number + 10**9
+        return lock, number + 10**12
     return None if model.may_be_fenced(key, lock, number) else (lock, number)
 
 

@@ -12,10 +12,12 @@ from tests.specification.stores.environments import product_modules
 SMALL = {
     "api.limits": ("LIST_LIMIT_MAX",),
     "backends.cluster.store": ("LOCKS_PAGE_SIZE",),
+    "backends.engines.locks": ("UNINDEXED_KEYS_MAX",),
     "backends.engines.reads": ("SCAN_KEYS_MAX",),
     "backends.engines.reverse_scan": ("SCAN_KEYS_MIN",),
     "backends.file.history": ("HISTORIES_PER_WRITE",),
     "backends.file.listing": ("DELETED_ROWS_MAX", "RECORDED_ROWS_MAX", "COUNTED_ROWS_MAX"),
+    "backends.file.sweeper": ("STEP_ROWS", "STEP_EXPIRED"),
     "backends.file.store": ("LOCKS_PAGE",),
     "cli.commands.rollback.writer": ("KEYS_PER_BATCH",),
     "client.methods.batches": ("KEYS_PER_BATCH", "KEYS_PER_FIRST_READ"),

@@ -89,6 +89,10 @@ class Target:
             for key, each in found.items()
         }
 
+    def rows(self, keys: Collection[bytes]) -> set[bytes]:
+        """Return those of the keys, which may be internal, that take any space. Only stores in virtual time tell."""
+        raise NotImplementedError
+
     def restart(self) -> None:
         """Restart the servers, if there are any."""
 
@@ -118,6 +122,11 @@ class File(Target):
             for key, value, content_type, version, expires_at_ms in rows
             if key.decode() in keys
         }
+
+    def rows(self, keys: Collection[bytes]) -> set[bytes]:
+        with closing(sqlite3.connect(f"file:{self.path}?mode=ro", uri=True)) as database:
+            found = database.execute("SELECT key FROM entries UNION SELECT key FROM registers")
+            return {key for (key,) in found if key in keys}
 
 
 class Cluster(Target):
@@ -168,6 +177,10 @@ class Cluster(Target):
             return found
 
         return self.environment.run(read_all())
+
+    def rows(self, keys: Collection[bytes]) -> set[bytes]:
+        loaded = (self.environment.run(each.database.engine.load([*keys])) for each in self._nodes)
+        return {key for states in loaded for key, state in states.items() if state.record}
 
     def restart(self, *, loses_data: bool = False) -> None:
         self.environment.run(self._stop())

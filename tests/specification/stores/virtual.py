@@ -57,6 +57,12 @@ def _with_clock(value: Any, clock: Callable[[], float]) -> Any:
 
 class VirtualEnvironment(Environment):
     is_virtual = True
+    _wall_start_s = WALL_START_MS / 1000
+
+    def move_wall_clock(self, seconds: float) -> None:
+        """Set the date of all clients and nodes forward or back. Their monotonic clocks do not notice."""
+        self._wall_start_s += seconds
+        self.sleep(0.001)
 
     def _create_loop(self) -> asyncio.AbstractEventLoop:
         loop = VirtualNetworkLoop(self.directory)
@@ -91,7 +97,7 @@ class VirtualEnvironment(Environment):
             if timeout is None:
                 raise RuntimeError("Deadlock: all tasks are waiting and no timer is set.")
             selector.elapsed_s += timeout
-            traveller.move_to(WALL_START_MS / 1000 + selector.elapsed_s)
+            traveller.move_to(self._wall_start_s + selector.elapsed_s)
             return []
 
         selector.select = select

@@ -123,7 +123,7 @@ async def test_invalid_fenced_read_is_rejected(db: AsyncClient) -> None:
     async with db.lock("l") as lock:
         with pytest.raises(kvstore.BadFence, match=r"has never issued this token .*Nothing was read"):
             await db.get("a", fence=Fence("l", lock.fence + 1))
-        with pytest.raises(kvstore.BadFence, match=r"has never been acquired\. Nothing was read"):
+        with pytest.raises(kvstore.BadFence, match=r"has never been acquired, or not for a day\. Nothing was read"):
             await db.get("a", fence=Fence("other", 1))
         with pytest.raises(kvstore.BadFence, match=r"a number from 1 to .* Nothing was read"):
             await db.get("a", fence=Fence("l", 0))
