@@ -32,14 +32,14 @@ ATOMIC_COMMANDS = ("incr", "append", "touch", "getset")
 """The commands of the atomic operations. Importing their table (kvstore/api/operations.py) would slow every command."""
 COMMANDS = (
     *("serve", "dev", "demo"),
-    *("put", "get", "delete", "list", "exists", "count", *ATOMIC_COMMANDS, "txn"),
+    *("put", "get", "delete", "list", "exists", "count", "usage", *ATOMIC_COMMANDS, "txn"),
     *("history", "rollback", "policy", "watch", "lock", "vote", "elect", "consul"),
     *("import", "export", "backup", "restore", "copy", "promote", "demote"),
     *("status", "top", "cluster", "token", "certs", "health", "replicas", "trace", "repair", "check", "verify"),
 )
 """The names of all commands, in the order in which `--help` lists them."""
 COMMANDS_WITH_FILE_SUPPORT = (
-    *("put", "get", "delete", "list", "exists", "count", *ATOMIC_COMMANDS, "txn", "watch"),
+    *("put", "get", "delete", "list", "exists", "count", "usage", *ATOMIC_COMMANDS, "txn", "watch"),
     *("lock", "vote", "elect", "consul", "import", "export", "health", "history", "rollback", "policy"),
 )
 """The commands that can work on an embedded store, and therefore accept `kvstore --file PATH`."""

@@ -7,6 +7,7 @@ from functools import partial
 from typing import Any, get_args
 
 from kvstore.cluster.assembly import NodeComponents
+from kvstore.cluster.coordination.reading.row_sizes import serve_row_sizes
 from kvstore.cluster.link.relay_handler import RelayHandler
 from kvstore.cluster.model.keys import TOKENS_KEY
 from kvstore.cluster.model.policies import POLICIES_KEY
@@ -56,6 +57,7 @@ from kvstore.cluster.protocol.messages.snapshots import (
 )
 from kvstore.cluster.protocol.messages.stats import StatsReply, StatsRequest
 from kvstore.cluster.protocol.messages.traces import FetchSpans
+from kvstore.cluster.protocol.messages.usage import ReadRowSizes
 from kvstore.cluster.protocol.messages.watches import ListExpiringKeys, ReadChangeLog
 from kvstore.cluster.recovery.source import serve_recovery
 
@@ -123,6 +125,7 @@ class RequestDispatcher:
             (AdoptPolicies, self._in_task(node.policies.handle, "adopt the policies")),
             (ReadQuotaUsage, _inline(node.quotas.handle)),
             (StatsRequest, self._in_task(self._send_stats, "send statistics")),
+            (ReadRowSizes, self._in_task(partial(serve_row_sizes, node.services, node.traffic), "send row sizes")),
             (FetchSpans, self._in_task(node.tracer.handle, "send trace spans")),
         ]
         self.handlers: dict[type, Handler] = {

@@ -14,8 +14,9 @@ from typing import Protocol
 import msgspec
 
 from kvstore.storage.disk_usage import DiskUsage
-from kvstore.storage.ranges import RangeBlock, RangeQuery
+from kvstore.storage.ranges import KeyRange, RangeBlock, RangeQuery
 from kvstore.storage.record import Hint, Record, ReplicaState
+from kvstore.storage.row_sizes import SizeBlock
 from kvstore.storage.scan_entry import ScanEntry as ScanEntry  # noqa: PLC0414 - the interface exports its types
 
 
@@ -304,6 +305,12 @@ class StorageEngine(Protocol):
 
         A digest may still cover dead records that have been dropped since. The checksums of all returned rows are
         verified. Raises StorageError if one of them is corrupt.
+        """
+
+    async def read_sizes(self, ranges: Sequence[KeyRange], limit: int, *, may_lag: bool = False) -> SizeBlock:
+        """List the sizes of about `limit` committed rows in these ascending ranges, without verifying them.
+
+        With `may_lag`, the latest writes may be missing, and the call never causes a commit.
         """
 
     def expect_range_slices(self, slices: int) -> None:

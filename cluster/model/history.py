@@ -388,6 +388,13 @@ def history_prefix(prefix: bytes) -> bytes:
     return HISTORY_PREFIX + prefix[:_NAME_BYTES_MAX].decode(errors="ignore").encode()
 
 
+def value_prefix_of(head_key: bytes) -> bytes:
+    """Return the `value_prefix` of the history whose history_key() is given, without reading that history."""
+    name = head_key.removeprefix(HISTORY_PREFIX)
+    digest = _hash(name)
+    return b"%b%b/" % (VALUE_PREFIX, name[-len(digest) :] if len(name) > _NAME_BYTES_MAX else digest)
+
+
 def _hash(key: bytes) -> bytes:
     return blake2b(key, digest_size=16).hexdigest().encode()
 

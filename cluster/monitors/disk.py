@@ -17,7 +17,8 @@ import structlog
 from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.membership.health import READ_BLOCKING_FLAGS, HealthFlag
 from kvstore.cluster.membership.sickness import Sickness
-from kvstore.cluster.monitors.disk_advice import advise, describe_absent_members, describe_shortage
+from kvstore.cluster.model.usage import describe_absent_members
+from kvstore.cluster.monitors.disk_advice import advise, describe_shortage
 from kvstore.cluster.runtime.tasks import call_safely
 from kvstore.storage.disk_usage import DiskUsage
 from kvstore.storage.engine import CommitFailed, OutOfDiskSpace, StorageError, WriteLocked

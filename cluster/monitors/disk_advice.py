@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
 
 from kvstore.storage.disk_usage import DiskUsage, mebibytes
 
@@ -31,18 +30,13 @@ def advise(usage: DiskUsage, used_bytes: int, missing_bytes: float, *, can_delet
     if is_log_held:
         advice.append("End the read transaction with which another program makes the write-ahead log grow")
     elif can_delete and usage.database_bytes > max(missing_bytes, other_bytes) and not is_set_aside_large:
-        advice.append(f"The database takes {mebibytes(usage.database_bytes)}. Delete keys or enlarge the disk")
+        advice.append(
+            f"The database takes {mebibytes(usage.database_bytes)}. Delete keys or enlarge the disk. "
+            "`kvstore usage` shows what takes the space"
+        )
     else:
         advice.append(
             f"The database takes {mebibytes(usage.database_bytes)}, and other files take {mebibytes(other_bytes)}. "
             f"{'You can also free' if advice else 'Free'} space outside the database, or enlarge the disk"
         )
     return ". ".join(advice)
-
-
-def describe_absent_members(names: Sequence[str]) -> str:
-    """Say what no delete can free while these members are down."""
-    return (
-        f"Each deleted or expired key keeps a tombstone while a member is down. To free those, bring back "
-        f"{', '.join(names)}, or remove what is lost with `kvstore cluster leave` or `kvstore cluster replace`"
-    )

@@ -48,4 +48,6 @@ RETIRED_RUNS_PROTOCOL = 18
 """The protocol version from which nodes report the runs in their outboxes, and expect markers to be deleted."""
 QUOTA_PROTOCOL = 18
 """The protocol version from which nodes enforce quotas, and report their usage to each other."""
+USAGE_PROTOCOL = 18
+"""The protocol version that adds reading the sizes of rows."""
 LATEST_PROTOCOL = FORGETTING_PROTOCOL

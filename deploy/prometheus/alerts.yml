@@ -144,7 +144,7 @@ groups:
         annotations:
           summary: "Disk full or nearly full on {{ $labels.instance }}"
           description: A node with a full disk accepts only reads and deletes. No data is lost.
-          action: Free some disk space or enlarge the disk. If it is already full, `kvstore status` says what takes the space. The node resumes writes automatically.
+          action: Free some disk space or enlarge the disk. `kvstore usage` shows what takes the space in the database, and `kvstore status` says whether other files fill a full disk. The node resumes writes automatically. If a member is down, only its return or removal frees the tombstones of deleted and expired keys.
 
       - alert: KvstoreDiskFillsSoon
         expr: predict_linear(kvstore_disk_free_bytes[1h], 12 * 3600) < 0
@@ -153,7 +153,16 @@ groups:
         annotations:
           summary: "Disk filling up: the disk of {{ $labels.instance }} will be full within 12 hours"
           description: The estimate is based on the growth during the last hour. The other replicas are probably growing as fast.
-          action: Find out what is writing so much data. Enlarge the disks, or add nodes.
+          action: Run `kvstore usage` to see what takes the space. Delete keys, enlarge the disks, or add nodes. If a member is down, only its return or removal frees the tombstones of deleted and expired keys.
+
+      - alert: KvstoreDiskFillsInDays
+        expr: predict_linear(kvstore_disk_free_bytes[1d], 5 * 86400) < 0 and predict_linear(kvstore_disk_free_bytes[6h], 5 * 86400) < 0
+        for: 3h
+        labels: {severity: warning}
+        annotations:
+          summary: "Disk filling up: the disk of {{ $labels.instance }} will be full within five days"
+          description: The growth during the last day and during the last six hours both lead to this estimate. The metric kvstore_usage_bytes shows which kind of data grows.
+          action: Run `kvstore usage` to see what takes the space. Delete keys, enlarge the disks, or add nodes. If a member is down, only its return or removal frees the tombstones of deleted and expired keys.
 
       - alert: KvstoreCorruptFilesKept
         expr: kvstore_set_aside_bytes > 0

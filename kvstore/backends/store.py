@@ -23,6 +23,7 @@ from kvstore.errors import KvstoreError, NoNodeReachable, OutcomeUnknown, Unavai
 
 if TYPE_CHECKING:
     from kvstore.backends.copy_state import CopyState
+    from kvstore.cluster.model.usage import UsagePage, UsageQuery
 
 BatchResults = list[values.Value | values.Written | int | KvstoreError | None]
 """The results of a batch: one result or error per operation, in order."""
@@ -176,6 +177,9 @@ class Store(Protocol):
 
     async def count_page(self, prefix: str, after: str | None, options: CallOptions) -> PageCount:
         """Count one page of the keys that start with `prefix` and sort after the key `after`."""
+
+    async def usage_page(self, query: UsageQuery, *, timeout_s: float | None) -> UsagePage:
+        """Add up one page of what takes the space under a prefix. Nothing is changed, not even an expired value."""
 
     async def delete_page(self, prefix: str, after: str | None, options: CallOptions) -> PageCount:
         """Delete one page of the keys that start with `prefix` and sort after the key `after`."""

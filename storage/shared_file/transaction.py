@@ -10,7 +10,9 @@ from functools import cached_property
 from typing import TypeVar
 
 from kvstore.storage.ballot import BALLOT_MAX, COUNTER_BITS, EPOCH_MS, NODE_ID_BITS
+from kvstore.storage.ranges import KeyRange
 from kvstore.storage.record import Record
+from kvstore.storage.row_sizes import SizeBlock
 from kvstore.storage.shared_file import schema
 from kvstore.storage.shared_file.changes import FileChange, FileChangeLog
 from kvstore.storage.shared_file.errors import EntryCorrupt
@@ -29,6 +31,7 @@ from kvstore.storage.shared_file.rows import (
     verified_row,
     verify_headers,
 )
+from kvstore.storage.sqlite.ranges.sizes import size_block_of, sizes_query
 from kvstore.storage.sqlite.rows import SIZE, SqlRow
 
 T = TypeVar("T")
@@ -94,6 +97,12 @@ class ReadTransaction:
         cursor = self._connection.cursor()
         self._scans.append(cursor)
         return cursor.execute(schema.scan_entries(values, reverse), (first, end))
+
+    def sizes(self, ranges: Sequence[KeyRange], limit: int, *, of_registers: bool) -> SizeBlock:
+        """List the sizes of up to `limit` entries or registers in these ranges, without verifying them."""
+        table, expiry = ("registers", "0") if of_registers else ("entries", "expires_at_ms")
+        (result,) = self._connection.execute(*sizes_query(table, ranges, limit, expiry)).fetchall()
+        return size_block_of(result, limit)
 
     def has_keys(self, first: bytes, end: bytes) -> bool:
         """Return True if [first, end) contains a key that is not deleted. The key may have expired."""

@@ -39,6 +39,7 @@ from kvstore.storage.engine import (
 )
 from kvstore.storage.ranges import KeyRange, RangeBlock, RangeQuery
 from kvstore.storage.record import Record, ReplicaState
+from kvstore.storage.row_sizes import SizeBlock
 from kvstore.storage.sqlite import schema
 from kvstore.storage.sqlite.data_directory import DataDirectory
 from kvstore.storage.sqlite.errors import is_malformed
@@ -48,6 +49,7 @@ from kvstore.storage.sqlite.journals.state_journal import CommitPlan, StateJourn
 from kvstore.storage.sqlite.log_inspection import log_bytes
 from kvstore.storage.sqlite.ranges.preparation import SummaryPreparer
 from kvstore.storage.sqlite.ranges.scanner import RangeScanner
+from kvstore.storage.sqlite.ranges.sizes import size_block_of, sizes_query
 from kvstore.storage.sqlite.ranges.summary_updates import SummaryChange, apply_commit, plan_changes, read_old_rows
 from kvstore.storage.sqlite.reading.purgeable import find_dead_fenced, find_purgeable
 from kvstore.storage.sqlite.reading.reader import SqliteReader, overlay_journal
@@ -257,6 +259,14 @@ class SqliteEngine:
             return await self._ranges.read(fetch, query)
         journalled = {key: state.record for key, state in self._journal.all().items()}
         return await self._ranges.read_with_overlay(fetch, query, journalled)
+
+    async def read_sizes(self, ranges: Sequence[KeyRange], limit: int, *, may_lag: bool = False) -> SizeBlock:
+        if not may_lag:
+            await self._flush_for_read(None, KeyRange(ranges[0].start, ranges[-1].end))
+        journalled = self._journal.all() if self._journal.is_write_blocked else {}
+        (result,) = await self._usable_reader().fetch_step(*sizes_query("records", ranges, limit))
+        block = size_block_of(result, limit)
+        return block.with_states(journalled, ranges, limit) if journalled else block
 
     async def _flush_for_read(self, as_of_commit: int | None, keys: KeyRange | None = None) -> None:
         """Flush the journalled writes that a read of `keys`, or of all keys, must see. Give up if the disk is full."""

@@ -39,9 +39,10 @@ from kvstore.storage.engine import (
 )
 from kvstore.storage.fences import fences_digest
 from kvstore.storage.keyspace import hash_of
-from kvstore.storage.ranges import RangeBlock, RangeQuery, block_of
+from kvstore.storage.ranges import KeyRange, RangeBlock, RangeQuery, block_of
 from kvstore.storage.record import Hint, Record, ReplicaState
 from kvstore.storage.request_log import request_log_digest
+from kvstore.storage.row_sizes import SizeBlock
 from kvstore.storage.sqlite.rows import format_key
 
 _UNKNOWN_KEY = ReplicaState()
@@ -240,6 +241,10 @@ class MemoryEngine:
             if key in covered and key in states:
                 raise StorageError(f"Listing failed at key {format_key(key)}: {reason}")
         return block
+
+    async def read_sizes(self, ranges: Sequence[KeyRange], limit: int, *, may_lag: bool = False) -> SizeBlock:
+        self._check_usable()
+        return SizeBlock([]).with_states(self.directory.states, ranges, limit)
 
     def expect_range_slices(self, slices: int) -> None:
         pass

@@ -31,6 +31,7 @@ from kvstore.cluster.protocol.messages.repair import Inventory, RaisePromise, Re
 from kvstore.cluster.protocol.messages.snapshots import SnapshotReply, SnapshotRequest
 from kvstore.cluster.protocol.messages.stats import StatsReply, StatsRequest
 from kvstore.cluster.protocol.messages.traces import FetchSpans, FetchSpansReply
+from kvstore.cluster.protocol.messages.usage import ReadRowSizes, RowSizesReply
 from kvstore.cluster.protocol.messages.watches import ChangeLogPage, ExpiringKeys, ListExpiringKeys, ReadChangeLog
 from kvstore.cluster.protocol.prepared import RecordSummary
 from kvstore.storage.ballot import NONE, Ballot
@@ -333,6 +334,7 @@ PeerRequest = (
     | IsTxnRunning
     | StatsRequest
     | InspectOutbox
+    | ReadRowSizes
     | AdoptPolicies
     | ReadQuotaUsage
     | FetchSpans
@@ -365,6 +367,7 @@ PeerReply = (
     | TxnRunningReply
     | StatsReply
     | OutboxSummary
+    | RowSizesReply
     | PoliciesAdopted
     | QuotaUsage
     | FetchSpansReply
@@ -412,4 +415,4 @@ def is_safe_with_bad_clock(request: PeerRequest) -> bool:
     kind = type(request.request if type(request) is UnderEpoch else request)
     if kind is Forward:
         return type(request.change) is ReadBack  # type: ignore[union-attr]
-    return kind in (Heartbeat, ReadRecord, DigestRead, Scan, ReadRange, StatsRequest, Relay)
+    return kind in (Heartbeat, ReadRecord, DigestRead, Scan, ReadRange, ReadRowSizes, StatsRequest, Relay)

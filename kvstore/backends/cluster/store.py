@@ -52,6 +52,7 @@ if TYPE_CHECKING:
     from kvstore.backends.cluster.pool.known_members import KnownMembers
     from kvstore.backends.copy_state import CopyState
     from kvstore.backends.history import HistoryStore
+    from kvstore.cluster.model.usage import UsagePage, UsageQuery
 
 LOCKS_PAGE_SIZE = "1000"
 """The number of locks to request per page, which is the most that a node returns."""
@@ -242,6 +243,11 @@ class HttpStore:
     async def count_page(self, prefix: str, after: str | None, options: CallOptions) -> PageCount:
         """Count one page of the keys with this prefix. Return the count and the key after which to continue."""
         return await self.page_reader(options).count(prefix, after)
+
+    async def usage_page(self, query: UsageQuery, *, timeout_s: float | None) -> UsagePage:
+        from kvstore.backends.cluster.usage import read_usage_page  # noqa: PLC0415 - for a fast CLI start
+
+        return await read_usage_page(self._nodes, query, self._timeout(timeout_s))
 
     async def delete_page(self, prefix: str, after: str | None, options: CallOptions) -> PageCount:
         """Delete one page of the keys with this prefix. Return the count and the key after which the next page starts.

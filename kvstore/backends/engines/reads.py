@@ -71,6 +71,15 @@ async def scan_all(
         first = found.next
 
 
+async def read_metadata(engine: Engine, cells: Sequence[Cell], revision: int) -> dict[bytes, Cell]:
+    if not cells:
+        return {}
+    first = METADATA + cells[0].key
+    end = METADATA + cells[-1].key + b"\0"
+    metadata_cells = await scan_all(engine, first, end, is_strong=False, at=revision)
+    return {metadata.key: metadata for metadata in metadata_cells.cells}
+
+
 class Moment(NamedTuple):
     """The revision at which all pages of a snapshot are read, and the time that decides which values have expired."""
 
@@ -187,7 +196,7 @@ class PageScanner:
         found = await self._scan(*span, limit)
         may_expire = [cell for cell in found.cells if cell.lease] or found.cells
         try:
-            return found, await self._read_metadata(may_expire, found.revision)
+            return found, await read_metadata(self._call.engine, may_expire, found.revision)
         except NotAllowed:  # A user who may not read metadata can still count keys.
             return found, {}
 
@@ -208,15 +217,7 @@ class PageScanner:
             self._scan_keys_max = max(1, limit // FIRST_SCAN_KEYS)
             raise
         self._scan_keys_max = min(2 * self._scan_keys_max, SCAN_KEYS_MAX)
-        return found, await self._read_metadata(found.cells, found.revision)
-
-    async def _read_metadata(self, cells: Sequence[Cell], revision: int) -> dict[bytes, Cell]:
-        if not cells:
-            return {}
-        first = METADATA + cells[0].key
-        end = METADATA + cells[-1].key + b"\0"
-        metadata_cells = await scan_all(self._call.engine, first, end, is_strong=False, at=revision)
-        return {metadata.key: metadata for metadata in metadata_cells.cells}
+        return found, await read_metadata(self._call.engine, found.cells, found.revision)
 
     def _advance(self, span: Span, found: Found, metadata_cells: Mapping[bytes, Cell], limit: int) -> list[Cell]:
         """Move past the scanned keys, and return up to `limit` of them that are valid and have not expired.

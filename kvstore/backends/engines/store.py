@@ -38,6 +38,7 @@ from kvstore.backends.engines.reads import Moment, PageScanner
 from kvstore.backends.engines.server_clock import wall_ms
 from kvstore.backends.engines.sweeper import EngineSweeper
 from kvstore.backends.engines.transactions import OptimisticTransaction, is_blind, replayed_results
+from kvstore.backends.engines.usage import read_usage_page
 from kvstore.backends.events import EventBatch
 from kvstore.backends.list_cursor import ListCursor
 from kvstore.backends.local_ops import BatchItem, ValidatedOp
@@ -50,6 +51,7 @@ from kvstore.backends.version_filter import VersionFilter
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.locks.outcomes import BreakResult
 from kvstore.cluster.model.locks.state import LockGrant, LockRequest, token_digest
+from kvstore.cluster.model.usage import UsagePage, UsageQuery
 
 REVISION_MAX = 1 << 48
 """A number higher than any revision that an engine such as etcd will ever reach.
@@ -129,6 +131,9 @@ class EngineStore(LocalStore):
         scanner = await self._scanner(ListCursor(prefix, after), options)
         keys, next_after = await scanner.keys()
         return len(keys), next_after
+
+    async def usage_page(self, query: UsageQuery, *, timeout_s: float | None) -> UsagePage:
+        return await read_usage_page(self._call(timeout_s, is_read=True), query)
 
     async def delete_page(self, prefix: str, after: str | None, options: CallOptions) -> PageCount:
         """List one page of the keys with a prefix, and delete those keys as a batch."""

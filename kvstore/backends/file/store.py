@@ -23,6 +23,7 @@ from kvstore.api import validation
 from kvstore.api.error_mapping import lock_lost_error
 from kvstore.api.idempotency import fingerprints, legacy
 from kvstore.api.idempotency.fingerprints import Fingerprints
+from kvstore.api.usage_scan import UsageScan, UsageScope
 from kvstore.backends import local_ops
 from kvstore.backends.events import EventBatch
 from kvstore.backends.file import entries, idempotency, snapshots, watch
@@ -51,9 +52,12 @@ from kvstore.cluster.model.locks.lock import RegisterLock
 from kvstore.cluster.model.locks.outcomes import BreakResult
 from kvstore.cluster.model.locks.state import LockGrant, LockRequest, lock_key, lock_name_of, token_digest
 from kvstore.cluster.model.locks.vote import Vote, vote_key
+from kvstore.cluster.model.usage import NATIVE_LAYOUT, UsagePage, UsageQuery
 from kvstore.cluster.runtime.clock import Clock, SystemClock
 from kvstore.errors import DiskFull, KvstoreError, LockHeld, Unavailable
 from kvstore.storage.engine import StorageError
+from kvstore.storage.ranges import KeyRange
+from kvstore.storage.row_sizes import SizeBlock
 from kvstore.storage.shared_file.direct import DirectReadDeclined
 from kvstore.storage.shared_file.file import SharedFile
 from kvstore.storage.shared_file.rows import RegisterRow
@@ -167,6 +171,17 @@ class FileStore(LocalStore):
         rows_max = file_listing.COUNTED_ROWS_MAX if options.snapshot is None else snapshots.ROWS_MAX
         work = partial(file_listing.count_page, cursor=ListCursor(prefix, after), rows_max=rows_max)
         return await self._read_page(work, options)
+
+    async def usage_page(self, query: UsageQuery, *, timeout_s: float | None) -> UsagePage:
+        """Add up one page of the usage. Each block has its own short transaction, so that writers get their turns."""
+
+        async def read(ranges: Sequence[KeyRange], limit: int) -> SizeBlock:
+            of_registers = ranges[0].start.startswith(NATIVE_LAYOUT.internal)
+            return await self._call(timeout_s).read(lambda file: file.sizes(ranges, limit, of_registers=of_registers))
+
+        prefix, _ = local_ops.validate_page_bounds(query.prefix, None)
+        scan = UsageScan(query, UsageScope.of(prefix), NATIVE_LAYOUT, read, self._clock.wall_ms())
+        return await scan.page(self._clock.monotonic_s, self._timeout_or_default(timeout_s))
 
     async def delete_page(self, prefix: str, after: str | None, options: CallOptions) -> PageCount:
         """Delete one page of the keys with a prefix, in one transaction."""

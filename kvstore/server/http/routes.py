@@ -32,6 +32,7 @@ from kvstore.server.http.handlers.listing import count_keys, list_keys
 from kvstore.server.http.handlers.reference.handler import home, openapi
 from kvstore.server.http.handlers.renewals import renewable
 from kvstore.server.http.handlers.txn import look_up_txn, post_txn
+from kvstore.server.http.handlers.usage import show_usage
 from kvstore.server.http.handlers.watch import WatchStreams
 from kvstore.server.http.idempotency.recorded_responses import idempotent, look_up_recorded
 from kvstore.server.http.idempotency.replays import replaying
@@ -165,6 +166,7 @@ def _add_multi_key_routes(routes: _Routes, streams: WatchStreams) -> None:
     delete, replay = idempotent(prefixes.delete, 0), replaying(partial(look_up_recorded, 0))
     add("DELETE", paths.LISTING, delete, READ_WRITE_PREFIX, "batch", "sweep", replay=replay)
     add("GET", paths.COUNT, count_keys, READ_SOME, "page", "count")
+    add("GET", paths.USAGE, show_usage, READ_SOME, "page", "usage")
     add("GET", paths.REPLICAS, replicas.list_compared, READ_SOME, "page", "replicas")
     add("GET", f"{paths.REPLICAS}/values", replicas.show_values, READ_KEY, "page", "values")
     add("GET", paths.WATCH, streams.serve, READ_SOME, "watch", "watch", reject_fence)

@@ -8,6 +8,7 @@ from typing import Any, Literal, TypeVar
 
 from kvstore.api.stats_report import StatsReport
 from kvstore.cluster.coordination.reading.replica_inspector import ReplicaInspector
+from kvstore.cluster.coordination.reading.row_sizes import RowSizeReader
 from kvstore.cluster.coordination.reading.sizes import SizeEntries
 from kvstore.cluster.history.policies import Policies
 from kvstore.cluster.history.service import HistoryService
@@ -123,6 +124,14 @@ class ClusterOperations:
         if not self._state.is_serving:
             raise TooFewReplicas("this node is not currently a member of a cluster")
         return self._cluster
+
+    def row_size_reader(self, timeout_s: float) -> RowSizeReader | None:
+        """Return a reader for one request, or None if this node is not a serving member."""
+        return RowSizeReader(self._cluster.services, timeout_s) if self._state.is_serving else None
+
+    def down_members(self) -> tuple[str, ...]:
+        topology = self._cluster.topology()
+        return topology.names(self._cluster.services.down_members(topology))
 
     def register(self, key: bytes) -> Register:
         """Return an object that atomically reads and updates an internal key. Raises NotChanged if not serving."""

@@ -16,6 +16,7 @@ from kvstore.server import logs
 from kvstore.server.member.cluster_view import ClusterView
 from kvstore.server.metrics import Metrics, MetricValue, ValuesByLabel
 from kvstore.server.stats.node_stats import NodeStats
+from kvstore.server.stats.stored_data import StoredData
 
 if TYPE_CHECKING:
     from kvstore.server.tls.port import PortTls
@@ -27,6 +28,7 @@ class NodeParts(NamedTuple):
     cluster: ClusterNode
     view: ClusterView
     stats: NodeStats
+    stored: StoredData
     tls: Mapping[str, PortTls]
 
 
@@ -123,6 +125,21 @@ def kvstore_commits_backlog_rows(node: NodeParts) -> float:
 @gauge("The free space on the disk that contains the data directory.")
 def kvstore_disk_free_bytes(node: NodeParts) -> float:
     return node.cluster.disk_monitor.free_bytes
+
+
+@gauge("The size of this node's database files.")
+def kvstore_database_bytes(node: NodeParts) -> float:
+    return node.cluster.engine.disk_usage().database_bytes
+
+
+@gauge("The number of records of each kind on this node, as last counted in the background.", "kind")
+def kvstore_usage_records(node: NodeParts) -> ValuesByLabel:
+    return {(kind,): amount.count for kind, amount in node.stored.kinds.items()}
+
+
+@gauge("The length of the keys and values of each kind on this node, as last counted in the background.", "kind")
+def kvstore_usage_bytes(node: NodeParts) -> ValuesByLabel:
+    return {(kind,): amount.bytes for kind, amount in node.stored.kinds.items()}
 
 
 @gauge("The number of bytes in use in the database's write-ahead log.")

@@ -44,6 +44,7 @@ from kvstore.server.node.metrics import NodeParts, register_node_metrics
 from kvstore.server.node.prerequisites import ListenAddresses
 from kvstore.server.stats.disk_timing import CommitTimer
 from kvstore.server.stats.node_stats import NodeStats
+from kvstore.server.stats.stored_data import StoredData
 from kvstore.server.tls.files import HTTP, PEER, files_by_port
 from kvstore.storage import disk_faults
 from kvstore.storage.file_birth_time import file_birth_time
@@ -222,7 +223,9 @@ class Node:
         cluster.heartbeats.on_round_trip = stats.record_round_trip
         cluster.dispatcher.collect_stats = stats.sample
         cluster.sickness_monitor.on_sample = stats.record_loop_lag
-        register_node_metrics(self._metrics, NodeParts(cluster, self._view, stats, tls))
+        stored = StoredData(cluster)
+        cluster.tasks.spawn(stored.run(), "count the stored data")
+        register_node_metrics(self._metrics, NodeParts(cluster, self._view, stats, stored, tls))
 
     async def _connect_to_peers(self, topology: Topology) -> None:
         """Open the peer port and start the cluster components. A restarting member then waits briefly to be ready."""

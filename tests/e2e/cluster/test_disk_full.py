@@ -124,6 +124,7 @@ def test_node_with_a_full_disk_is_read_only_until_space_is_freed(
     cli = Cli([cluster.url("n1")])
     result = cli("put", "key/0", "x")
     assert (result.code, "507 disk-full" in result.err) == (ExitCode.NOT_APPLIED, True)
+    assert cli("usage", "key/").json()["keys"] == 10
     status = cli("status", "--output", "json").json()
     assert "Disk full: this node has" in str(next(row for row in status["members"] if row["name"] == "n1")["ready"])
     for client in (n2, n3):

@@ -37,7 +37,7 @@ SERIES = {
     'kvstore_peer_round_trip_seconds{peer="n2"}': ("0.002+0", "0.2+0", "LinkSlow"),
     "kvstore_stalled_seconds_total{}": ("0+1", "0+30", "ProcessStarved"),
     "kvstore_disk_full{}": ("0+0", "1+0", "DiskFills"),
-    "kvstore_disk_free_bytes{}": ("5e10-1e6", "5e10-1e8", "DiskFillsSoon"),
+    "kvstore_disk_free_bytes{}": ("5e10-1e6", "5e10-1e8", "DiskFillsSoon DiskFillsInDays"),
     "kvstore_set_aside_bytes{}": ("1e6 1e6 0+0", "1e6+0", "CorruptFilesKept"),
     "kvstore_clock_refused{}": ("0+0", "1+0", "ClockIsOff"),
     "kvstore_quarantined_records{}": ("1 1 0+0", "1+0", "DataMissing"),
@@ -52,6 +52,12 @@ SERIES = {
     'kvstore_quota_limit{prefix="shop/",unit="keys"}': ("100+0", None, ""),
     'kvstore_token_needs_renewal{token="shop"}': ("0+0", "1+0", "TokenExpires"),
     'kvstore_token_old_secret_uses_total{token="shop"}': ("0+1x30 30+0", "0+1", "OldSecretInUse"),
+}
+FREE_SPACE = {
+    # hourly values of a node's free disk space: alert that fires
+    "144e9-1e9x47": "DiskFillsInDays",  # four days are left at the end
+    "720e9-1e9x47": "",  # four weeks are left
+    "100e9+0x29 90e9+0x17": "",  # one large import
 }
 BACKUPS = {
     # hourly values of a node's last-backup timestamp: alert that fires
@@ -83,6 +89,8 @@ def cases() -> Iterator[dict[str, Any]]:
     for name, (_, unhealthy, fired) in SERIES.items():
         if unhealthy:
             yield case(healthy | {name: f"{unhealthy}x{MINUTES}"}, fired)
+    for values, fired in FREE_SPACE.items():
+        yield case({"kvstore_disk_free_bytes{}": values}, fired, "1h", "47h")
     for values, fired in BACKUPS.items():
         yield case({"kvstore_backup_last_timestamp_seconds{}": values}, fired, "1h", "47h")
 

@@ -650,3 +650,44 @@ def test_placement_page_follows_a_join_on_a_cluster_without_tokens(browser: Brow
         until_ok(lambda: call_as_root(cluster, "POST", "/v1/cluster/commit"))
         expect(card(page, "Last membership change done: join n2")).to_be_visible()
         expect(page.locator(".strip").last.locator(".first")).to_have_count(32)
+
+
+def test_usage_page_draws_folders_opens_them_and_names_a_member_that_is_down(
+    page: Page, cluster: ProxiedCluster
+) -> None:
+    keep_history(cluster, "space/config/", keep_versions=5)
+    for key, size in {f"space/{MARKUP}/in/k": 60_000, "space/config/k": 10_000, "space/k": 5_000}.items():
+        put(cluster, key, b"x" * size)
+    sign_in(page)
+    follow(page, "Usage")
+    follow(page, "space/")
+    rows = page.locator("tbody tr")
+    expect(rows.get_by_role("link")).to_have_text([f"{MARKUP}/", "config/", "Keys at this level"])
+    expect(rows.nth(1).get_by_role("img")).to_have_accessible_name(
+        re.compile(r"Keys: 9\.8 KiB, History: (9\.9|10) KiB")
+    )
+    widths = rows.get_by_role("img").evaluate_all("bars => bars.map(bar => bar.offsetWidth)")
+    assert widths[0] / widths[1] == pytest.approx(3, rel=0.1)
+    follow(page, f"{MARKUP}/")
+    expect(rows.get_by_role("link")).to_have_text(["in/"])
+
+    cluster.kill("n3")
+    try:
+        wait_until(lambda: b"n3" in call_as_root(cluster, "GET", "/v1/usage?prefix=space/").body, "n3 to be missed")
+        follow(page, "space/")
+        expect(card(page, "Tombstones are held back")).to_contain_text("Bring back n3")
+    finally:
+        cluster.restart("n3")
+
+
+@pytest.mark.extended
+def test_usage_page_adds_up_a_folder_that_spans_two_pages(page: Page, cluster: ProxiedCluster) -> None:
+    keys = [f"wide/{number:04}/k" for number in range(1_999)] + [f"wide/last/{number}" for number in range(501)]
+    for first in range(0, len(keys), 500):
+        puts = [{"op": "put", "key": key, "value": "v"} for key in keys[first : first + 500]]
+        assert call_as_root(cluster, "POST", "/v1/batch?w=all", {"operations": puts}).status == 200
+    sign_in(page)
+    follow(page, "Usage")
+    follow(page, "wide/")
+    expect(page.get_by_text("the largest 100 of 2,000 folders")).to_be_visible()
+    expect(page.locator("tbody tr").first).to_contain_text("last/501")

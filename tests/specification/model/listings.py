@@ -13,6 +13,16 @@ class Listings(Keys):
         require_allowed(self.may_any("read", prefix))
         return {key: self.current(key) for key in self.live_keys(prefix) if self.may("read", key)}
 
+    def usage(self, prefix: str, depth: int) -> dict[str, tuple[int, int]]:
+        """Return the keys and bytes of the prefix itself, and of each folder with keys up to `depth` levels below."""
+        sums = {prefix: (0, 0)}
+        for key, change in self.readable(prefix).items():
+            folders = [key[: at + 1] for at in range(len(prefix), len(key)) if key[at] == "/"]
+            for name in (prefix, *folders[:depth]):
+                keys, size = sums.get(name, (0, 0))
+                sums[name] = keys + 1, size + len(key.encode()) + len(change.value)
+        return sums
+
     def delete_prefix(self, prefix: str) -> int:
         require_allowed(self.may_all("read", prefix), self.may_all("write", prefix))
         return len(self.batch([Operation("delete", key) for key in self.live_keys(prefix)]))

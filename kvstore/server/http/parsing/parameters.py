@@ -25,6 +25,7 @@ from kvstore.api.validation import invalid_parameter
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.keys import KEY_BYTES_MAX
 from kvstore.cluster.model.listing_snapshot import ListingSnapshot
+from kvstore.cluster.model.usage import DEPTH_MAX
 from kvstore.errors import BadRequest
 from kvstore.server.http.parsing.key_path import percent_decode
 from kvstore.storage.ballot import parse_version
@@ -60,6 +61,8 @@ TIMEOUT_S_MAX = 60.0
 """The longest timeout of a request. A client that needs longer should retry, as a waiting request holds a connection.
 """
 LIST_LIMIT = 100
+CURSOR_BYTES_MAX = 2 * KEY_BYTES_MAX
+"""A cursor holds a key in Base64."""
 NEW_SNAPSHOT = "true"
 CACHED_QUERIES_MAX = 1_024
 """How many parsed queries each route caches. A few distinct queries make up nearly all traffic."""
@@ -85,6 +88,8 @@ class QueryParams(msgspec.Struct, frozen=True, gc=False):
     end: str = ""
     reverse: bool = False
     delimiter: str = ""
+    depth: int = 1
+    cursor: str = ""
     limit: int = LIST_LIMIT
     values: bool = False
     versions: bool = False
@@ -221,6 +226,9 @@ def query_parsers(level: Level) -> Mapping[str, QueryParser]:
         **{spec.name: _atomic_parser(spec, write) for spec in ATOMIC},
         "txn": QueryParser("a transaction", write, Level.STRONG),
         "count": QueryParser("a count", (*page, "snapshot", "release", "consistency", "r", "timeout"), level, limit=0),
+        "usage": QueryParser(
+            "a usage report", ("prefix", "depth", "delimiter", "cursor", "timeout"), level, delimiter="/"
+        ),
         "sweep": QueryParser("a delete by prefix", (*page, "all", "r", *write), level, limit=0),
         "watch": QueryParser("a watch", ("prefix", "values", "after", "heartbeat", "timeout"), level),
         "batch": QueryParser("a batch", ("consistency", "r", "w", "timeout", "idempotency"), level),
@@ -273,7 +281,8 @@ def _split(query: str) -> dict[str, str]:
             raise invalid_parameter(_printable_name(name), "the parameter occurs more than once")
         code = "bad-key" if name == "key" else "bad-parameter"
         coded = percent_decode(text.replace("+", " "), _printable_name(name), code)
-        fields[name] = validation.text(_printable_name(name), coded, KEY_BYTES_MAX, bytes_min=0, code=code).decode()
+        bytes_max = CURSOR_BYTES_MAX if name == "cursor" else KEY_BYTES_MAX
+        fields[name] = validation.text(_printable_name(name), coded, bytes_max, bytes_min=0, code=code).decode()
     return fields
 
 
@@ -343,6 +352,12 @@ def _snapshot(text: str) -> str:
     )
 
 
+def _depth(text: str) -> int:
+    if (depth := _non_negative_integer("depth", text)) > DEPTH_MAX:
+        raise invalid_parameter("depth", f"{depth} is above the maximum of {DEPTH_MAX}")
+    return depth
+
+
 def _replica_count(text: str) -> int | str:
     return int(text) if re.fullmatch(_NUMBER, text) else text  # validation.replicas() checks any other text.
 
@@ -353,7 +368,8 @@ _PARSERS: dict[str, Callable[[str], Any]] = {
     "w": _replica_count,
     "timeout": parse_timeout,
     "ttl": parse_ttl,
-    **dict.fromkeys(("prefix", "after", "start", "end", "delimiter", "retry_at"), str),
+    **dict.fromkeys(("prefix", "after", "start", "end", "delimiter", "cursor", "retry_at"), str),
+    "depth": _depth,
     "limit": lambda text: validation.limit(_non_negative_integer("limit", text)),
     **{name: partial(_boolean, name) for name in ("values", "reverse", "versions", "different", "details")},
     **{name: partial(_boolean, name) for name in ("keep-ttl", "all", "saved", "heartbeat", "release")},

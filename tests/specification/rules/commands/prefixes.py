@@ -1,11 +1,14 @@
-"""The rules for the commands that list, count, delete or watch the keys with a prefix."""
+"""The rules for the commands that list, count, measure, delete or watch the keys with a prefix."""
 
 from __future__ import annotations
 
+import json
+
+from tests.specification.comparison import require
 from tests.specification.machine import step
 from tests.specification.model.keys import Operation
 from tests.specification.model.state import Change, Refused
-from tests.specification.rules.commands.base import CommandClient, flags
+from tests.specification.rules.commands.base import CommandClient, code_of, flags
 from tests.specification.rules.documents import parse
 from tests.specification.rules.listings import draw_selection
 from tests.specification.world import KEYS
@@ -37,6 +40,18 @@ class PrefixCommandRules(CommandClient):
             self.check_command({"prefix": prefix, "count": count}, "count", *arguments)
         else:
             self.check_raw_output(b"%d\n" % count, "count", *arguments)
+
+    @step(weight=1.5)
+    def usage_command(self) -> None:
+        self.settle(EVENT_S)  # A single replica is measured, which must have the last write.
+        prefix, depth = self.dice.prefix(), self.dice.one_of(0, 1, 1, 2)
+        expected = self.predict(lambda: self.model.usage(prefix, depth))
+        result = self.command("usage", "-o", "json", prefix, f"--depth={depth}", code=code_of(expected))
+        if not isinstance(expected, Refused):
+            report = json.loads(result.output)
+            parts = [report, *(folder for folder in report["folders"] if folder["keys"])]
+            shown = {part["prefix"]: (part["keys"], part["bytes"]) for part in parts}
+            require(shown == expected, f"`kvstore usage` must show {expected}", shown)
 
     @step(weight=1.5)
     def delete_prefix_command(self) -> None:

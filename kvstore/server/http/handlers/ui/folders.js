@@ -15,11 +15,11 @@ const PREVIEW_CHARACTERS = 80;
 export const folderOf = (key) => key.slice(0, key.lastIndexOf("/") + 1);
 
 /** Create links to the root and to each folder that contains the prefix. */
-export function breadcrumbs(prefix) {
+export function breadcrumbs(prefix, page = "keys") {
   const folders = [...prefix.matchAll(/[^/]*\//g)].map(({ 0: name, index }) =>
-    link("keys", { prefix: prefix.slice(0, index) + name }, literal(name)),
+    link(page, { prefix: prefix.slice(0, index) + name }, literal(name)),
   );
-  const links = [link("keys", {}, "All keys"), folders.map((folder) => [" › ", folder])];
+  const links = [link(page, {}, "All keys"), folders.map((folder) => [" › ", folder])];
   return h("p", { role: "navigation", ariaLabel: "Folders" }, links);
 }
 

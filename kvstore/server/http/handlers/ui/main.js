@@ -14,6 +14,7 @@ import { placementPage } from "./placement.js";
 import { referencePage } from "./reference.js";
 import { replicasPage } from "./replicas.js";
 import { requestsPage } from "./requests.js";
+import { usagePage } from "./usage.js";
 
 /** The pages by name. Each `draw` function receives the URL fragment's parameters and the response of /v1/whoami. */
 const PAGES = {
@@ -26,6 +27,7 @@ const PAGES = {
   "delete-folder": { title: "Delete a folder", draw: deleteFolderPage, tab: "keys" },
   replicas: { title: "Replicas of a key", draw: replicasPage, tab: "keys" },
   locks: { title: "Locks", draw: locksPage },
+  usage: { title: "Usage", draw: usagePage },
   placement: { title: "Key placement", draw: placementPage },
   levels: { title: "Try consistency levels", draw: levelsPage },
   api: { title: "HTTP reference", draw: referencePage },

@@ -63,7 +63,9 @@ def required_permission(method: str, path: str) -> str | None:
         return "write:app" if method == "PUT" else "read:app"
     if path in ("/v1/cluster/homes", "/v1/stats/history"):
         return None
-    if path.startswith(("/v1/replicas", "/v1/changes")) or (path.startswith("/v1/history") and method != "DELETE"):
+    if path.startswith(("/v1/replicas", "/v1/changes", "/v1/usage")) or (
+        path.startswith("/v1/history") and method != "DELETE"
+    ):
         return "read:app"
     if path.startswith(("/v1/locks", "/v1/votes", "/v1/elections")):
         return "lock:app"
@@ -77,7 +79,7 @@ async def test_every_route_requires_its_documented_permission(
     queries = dict.fromkeys(("/v1/kv", "/v1/locks", "/v1/count", "/v1/watch", "/v1/replicas"), "?prefix=app/")
     queries |= dict.fromkeys(("/v1/cluster/partitions", "/v1/replicas/values"), "?key=app/x")
     queries |= dict.fromkeys(("/v1/copy-marks", "/v1/copy-sources"), "?prefix=app/")
-    queries["/v1/changes"] = "?prefix=app/"
+    queries["/v1/changes"] = queries["/v1/usage"] = "?prefix=app/"
     queries["/v1/history"] = "?prefix=app/&at=2030-01-01T00:00:00Z"
     neighbour = await create_token(
         secured_node, *(f"{permission}:{prefix}" for permission in PERMISSIONS for prefix in ("ap", "apple", "app/x/y"))
