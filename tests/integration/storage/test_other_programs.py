@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from kvstore.storage.engine import ScanPage, StorageBatch, WriteLocked
+from kvstore.storage.ranges import KeyRange
 from kvstore.storage.record import Record, ReplicaState
 from kvstore.storage.sqlite import schema
 from kvstore.storage.sqlite.engine import SqliteEngine
@@ -159,6 +160,8 @@ async def test_scan_is_complete_while_another_program_holds_the_write_lock(
     await engine.write(small_batch(30, 60, 2))
     other_program.execute("BEGIN IMMEDIATE")
     while_locked = [await scan_all(values) for values in (True, False)]
+    sizes = await engine.read_sizes([KeyRange(b"key/020", b"key/050")], 100)
+    assert sorted(sizes.rows) == [(b"key/%03d" % number, 1, 0) for number in range(20, 50)]
     other_program.execute("ROLLBACK")
     await engine.write(large_batch(3))
     assert while_locked == [await scan_all(values) for values in (True, False)]

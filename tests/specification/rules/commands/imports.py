@@ -31,6 +31,8 @@ class ImportRules(CommandClient):
         ttl = self.dice.ttl() if "ttl" in features and not is_plain else None
         if "binary" not in features and not value.isascii():
             value = AWKWARD_TEXT
+        if form is FORMATS["env"] and value == mixture:
+            value = value.replace(b"x", b"x#").rstrip(b' \\"')  # Such a value often needs no quotes.
         if "json" in features and self.dice.chance(0.25):
             value, content_type = self.dice.choice(JSON_VALUES), JSON
         if len(value) > self.model.state.size_limit(key):
