@@ -18,6 +18,7 @@ from kvstore.cluster.protocol.versions import REQUEST_LOG_PROTOCOL
 from kvstore.cluster.snapshots.restore_status import UNFINISHED
 from kvstore.server.config.node_config import NodeConfig
 from kvstore.server.member.membership_state import MembershipState
+from kvstore.storage.ballot import unix_ms_of
 
 OUTAGE_SHOWS_S = 2.5 * HEARTBEAT_INTERVAL_S
 """A peer that was already unreachable when a request began has missed a heartbeat after this long."""
@@ -130,6 +131,8 @@ class ClusterView:
     def offers_request_ids(self) -> bool:
         """Return True if clients may put this node's time into request ids, which make their writes safe to retry."""
         cluster = self._cluster
+        if unix_ms_of(max(cluster.watermarks.gc_watermarks.values(), default=0)) >= cluster.ballots.now_ms():
+            return False  # The clocks were set back. An id from before the last purge would have an unknown outcome.
         protocols = [cluster.peer_health.protocols.get(node_id, 0) for node_id in self.topology.by_node_id]
         return not cluster.health.flags & HealthFlag.BAD_CLOCK and min(protocols, default=0) >= REQUEST_LOG_PROTOCOL
 

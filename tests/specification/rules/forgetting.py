@@ -49,8 +49,7 @@ class ForgettingRules(LockRules):
 
         back_s = self.dice.one_of(0, 50, 50) * DAY_S
         self._move_clocks(-back_s)
-        # A cluster cannot look up a request id that is dated before its last purge.
-        client = self.new_client(idempotent=False) if back_s else self.client
+        client = self.new_client() if back_s else self.client
         for _ in range(2):
             refused = self.call(client.put, key, b"1", fence=kvstore.Fence(name, stale))
             self.compare("a write with a forgotten token", Refused("Fenced"), refused)
