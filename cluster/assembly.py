@@ -40,6 +40,7 @@ from kvstore.cluster.link.transport import DirectTransport
 from kvstore.cluster.locks.service import ClusterLocks
 from kvstore.cluster.membership.health import NodeHealth
 from kvstore.cluster.membership.topology import Topology
+from kvstore.cluster.model.snapshot_entries import RESTORE_KEY
 from kvstore.cluster.monitors.clock_skew import ClockSkewMonitor
 from kvstore.cluster.monitors.disk import RESERVE_BYTES, DiskMonitor
 from kvstore.cluster.monitors.sickness import SicknessMonitor
@@ -261,7 +262,7 @@ class NodeComponents(ABC):
         self.anti_entropy = AntiEntropy(
             self.services, self.anti_entropy_interval_s, self.gc_participant.adopt_watermark
         )
-        retirer = FenceRetirer(self.services, self.coordinator.reader, self.locks.registers.of)
+        retirer = FenceRetirer(self.services, self.coordinator.reader, self.locks.registers.of(RESTORE_KEY))
         self.tombstone_gc = TombstoneCollector(self.services, self.anti_entropy.comparer, retirer, self.purge_after_s)
 
     def _build_watches(self) -> None:

@@ -13,6 +13,7 @@ from kvstore.cluster.membership.health import HealthFlag, NodeHealth
 from kvstore.cluster.membership.sickness import Sickness
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.membership.unhealthy_members import describe_unhealthy
+from kvstore.cluster.model.usage import describe_absent_members
 from kvstore.cluster.protocol.messages.replication import Change, ChangeOutcome, PeerRequest, PeerResult
 from kvstore.cluster.replica.hash_trees import HashTrees
 from kvstore.cluster.replica.replica import Replica
@@ -60,6 +61,12 @@ class NodeServices:
 
     def down_members(self, topology: Topology) -> list[int]:
         return [node_id for node_id in topology.by_node_id if not self.context.transport.is_alive(node_id)]
+
+    def absent_members_advice(self) -> str:
+        """Return a sentence to append to a message about a full disk if members are down, or else ""."""
+        topology = self.topology()
+        down = topology.names(self.down_members(topology))
+        return f". {describe_absent_members(down)}" if down else ""
 
     def describe_unhealthy(self, node_ids: Collection[int]) -> str:
         """Say why each of these members cannot accept writes. Return "" unless one of them is up but unhealthy."""

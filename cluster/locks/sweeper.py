@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
+from contextlib import suppress
 
 import structlog
 
@@ -23,18 +24,17 @@ from kvstore.cluster.model.locks.state import LOCK_PREFIX, decode
 from kvstore.cluster.model.requests import Condition, ConditionKind
 from kvstore.cluster.protocol.limits import SCAN_VALUE_BYTES_MAX
 from kvstore.cluster.protocol.versions import FORGETTING_PROTOCOL
+from kvstore.cluster.runtime.sweeps import sweep_regularly
 from kvstore.cluster.runtime.workers import for_each_concurrently
 from kvstore.storage.ballot import unix_ms_of
 from kvstore.storage.engine import StorageError
 from kvstore.storage.live_row import LiveRow
 from kvstore.storage.ranges import END_OF_KEYS, UNLIMITED, KeyRange, RangeQuery
 
-SWEEP_EVERY_MS = 600_000
-"""The time between two sweeps that find nothing to change. SQLite skips a million free locks in a few seconds."""
-PAUSE_S = 5.0
-"""The shortest pause between two sweeps. After a start, it gives the members time to agree on the primaries."""
 PAUSE_FACTOR = 10
-"""A pause is also this many times as long as the reading took, so that a long upgrade keeps no disk busy."""
+"""The sweep pauses this many times as long as a reading of all locks took, so a long upgrade keeps no disk busy."""
+PAUSE_S_MAX = 60.0
+"""A reading takes arbitrarily long if the disk hangs for a while."""
 PAGE_ROWS = 500
 """Decoding more locks at once would delay requests."""
 WRITES_AT_ONCE = 16
@@ -52,18 +52,19 @@ class LockSweeper:
         self._now_ms = services.context.ballots.now_ms
 
     async def run(self) -> None:
-        while True:
-            began_s, began_ms = self._now_s(), self._now_ms()
-            is_settled = False
-            try:
-                await self._rebuild_index()
-                await asyncio.sleep(max(PAUSE_S, PAUSE_FACTOR * (self._now_s() - began_s)))
-                is_settled = await self._sweep()
-            except StorageError as error:
-                log.warning("cannot read the locks; will retry", reason=str(error))
-                await asyncio.sleep(PAUSE_S)
-            while is_settled and abs(self._now_ms() - began_ms) < SWEEP_EVERY_MS:  # noqa: ASYNC110 - clocks can jump
-                await asyncio.sleep(PAUSE_S)
+        with suppress(StorageError):  # The first sweep reports it.
+            await self._rebuild_index()
+        await sweep_regularly(self._rebuild_and_sweep, self._now_ms)
+
+    async def _rebuild_and_sweep(self) -> bool:
+        began_s = self._now_s()
+        try:
+            await self._rebuild_index()
+            await asyncio.sleep(min(PAUSE_FACTOR * (self._now_s() - began_s), PAUSE_S_MAX))
+            return await self._sweep()
+        except StorageError as error:
+            log.warning("cannot read the locks; will retry", reason=str(error))
+            return False
 
     async def _rebuild_index(self) -> None:
         with self._services.replica.states.held_locks.rebuilding() as held:

@@ -17,7 +17,6 @@ import structlog
 from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.membership.health import READ_BLOCKING_FLAGS, HealthFlag
 from kvstore.cluster.membership.sickness import Sickness
-from kvstore.cluster.model.usage import describe_absent_members
 from kvstore.cluster.monitors.disk_advice import advise, describe_shortage
 from kvstore.cluster.runtime.tasks import call_safely
 from kvstore.storage.disk_usage import DiskUsage
@@ -207,9 +206,7 @@ class DiskMonitor:
             can_delete=can_delete,
             is_log_held=self._large_wal_checks >= LARGE_WAL_CHECKS,
         )
-        topology = self._services.topology()
-        if down := topology.names(self._services.down_members(topology)):
-            advice += f". {describe_absent_members(down)}"
+        advice += self._services.absent_members_advice()
         serves = " It serves reads and deletes." if can_delete and not self._health.flags & READ_BLOCKING_FLAGS else ""
         return f"{describe_shortage(self.free_bytes, resume_bytes)}.{serves} {advice}. No restart is needed"
 

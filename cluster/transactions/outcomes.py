@@ -122,11 +122,11 @@ class TransactionRequest(Struct, frozen=True):
             return TxnOutcome(number, versions, b"", TxnApplied([]))
         return TxnOutcome(number, versions, key.fingerprint, result, key.versioned_fingerprint)
 
-    def disk_full(self, reason: str) -> NoDiskSpace:
+    def disk_full(self, reason: str, advice: str) -> NoDiskSpace:
         """Return the rejection for a full disk. If the request deletes keys, say why that does not work this time."""
         if self.history is not None and not self.history.coverage.keys().isdisjoint(self.deleted_keys):
-            return NoDiskSpace(HISTORY_NEEDS_SPACE, is_for_history=True)
-        return NoDiskSpace(RECORD_NEEDS_SPACE if self.deleted_keys else reason)
+            return NoDiskSpace(HISTORY_NEEDS_SPACE + advice, is_for_history=True)
+        return NoDiskSpace(RECORD_NEEDS_SPACE + advice if self.deleted_keys else reason)
 
 
 class PendingTransaction(NamedTuple):

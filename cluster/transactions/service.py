@@ -129,15 +129,21 @@ class TransactionService:
             self._context.ballots.absorb(ballot_of(created_ms, 0, 0))  # This covers a batch that the request joins.
         if (local_rejection := self._coordinator.check_writable(request.needed, needs_disk_space=True)) is not None:
             is_full = isinstance(local_rejection, NoDiskSpace)
-            return request.disk_full(local_rejection.reason) if is_full else local_rejection
+            return (
+                request.disk_full(local_rejection.reason, self._services.absent_members_advice())
+                if is_full
+                else local_rejection
+            )
         for index, (key, operation) in enumerate(request.operations):
             if operation.fence is None:
                 continue
-            rejection = await self._coordinator.check_fence(operation.fence, key, deadline_s - self._now_s())
+            may_be_retry = request.idempotency_key is not None or operation.request_id is not None
+            left_s = deadline_s - self._now_s()
+            rejection = await self._coordinator.check_fence(operation.fence, key, left_s, may_be_retry=may_be_retry)
             if isinstance(rejection, Conflict):
                 # A retryable request continues, because an earlier attempt may have been applied. If none was, the
                 # key itself rejects the stale fencing token.
-                if request.idempotency_key is None and operation.request_id is None:
+                if not may_be_retry:
                     return TxnCompleted(OperationFailed(index, rejection), rejection.replicas)
             elif rejection is not None:
                 return rejection
@@ -332,7 +338,7 @@ class TransactionService:
             alive = writable(node_ids := topology.replicas_of(key))
             if (reachable := topology.votes_of(key)(alive)) < min(needed, topology.n):
                 if request.deleted_keys and alive != writable(node_ids, needs_space=False):
-                    return request.disk_full(RECORD_NEEDS_SPACE)
+                    return request.disk_full(RECORD_NEEDS_SPACE, self._services.absent_members_advice())
                 return ReplicasUnavailable(needed, reachable, topology.names(alive))
         return None
 

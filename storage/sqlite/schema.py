@@ -272,6 +272,11 @@ def drop_records(keys: int) -> str:
     return f"DELETE FROM records WHERE key IN ({', '.join('?' * keys)})"
 
 
+def drop_larger_values(keys: int) -> str:
+    """Return SQL that deletes those of `keys` records whose values have more bytes than the last parameter."""
+    return f"{drop_records(keys)} AND length(value) > ?"
+
+
 def select_records(keys: int) -> str:
     """Return SQL that selects the records of `keys` keys, with their values. A repeated key is returned once."""
     return f"SELECT {_HEADER}, {VALUE_AND_EXTRA_FIELDS} FROM records WHERE key IN ({', '.join('?' * keys)})"

@@ -46,6 +46,11 @@ FULL_PASS_EVERY = 30
 """One in this many GC passes also covers the partitions in which this node has nothing to purge, because other replicas
 may still hold tombstones there.
 """
+BLOCKED_PATIENCE_MS = 3_600_000
+"""How long expired values wait for a purge that is blocked although all members are healthy.
+
+A backup or a membership change ends by itself, and would have to save or copy each key that gets a tombstone.
+"""
 log = structlog.get_logger()
 
 
@@ -161,15 +166,16 @@ class TombstoneCollector:
     async def _free_expired_values(self, attempt: _Attempt) -> None:
         """Replace the expired values that an attempt has left with tombstones. A full disk need not wait for GC."""
         await self._expired.replace(attempt.remaining_fenced_values())
-        context = self._services.context
-        writable = partial(context.peer_health.writable, attempt.node_ids)
-        is_disk_full = len(writable(needs_space=True)) < len(writable(needs_space=False))
-        if is_disk_full or attempt.partition in self.blocked_by:
-            before_ms = context.ballots.now_ms() if is_disk_full else unix_ms_of(attempt.watermark)
-            try:
-                await self._expired.sweep(attempt.partition, before_ms)
-            except StorageError as error:
-                log.error("Failed to find a partition's expired values", partition=attempt.partition, error=str(error))
+        partition = attempt.partition
+        writable = partial(self._services.context.peer_health.writable, attempt.node_ids)
+        try:
+            if len(writable(needs_space=True)) < len(writable(needs_space=False)):
+                await self._expired.sweep_all(partition)
+            elif partition in self.blocked_by:
+                patience_ms = 0 if self._unhealthy_members() else BLOCKED_PATIENCE_MS
+                await self._expired.sweep(partition, unix_ms_of(attempt.watermark) - patience_ms)
+        except StorageError as error:
+            log.error("Failed to find a partition's expired values", partition=partition, error=str(error))
 
     def watermark_age_s(self, partition: int) -> float | None:
         """Return the age in seconds of a partition's GC watermark, the point up to which tombstones have been purged.
@@ -218,13 +224,16 @@ class TombstoneCollector:
         topology = self._services.topology()
         if topology.change is not None or topology.replica_ids[attempt.partition] != attempt.node_ids:
             raise _GcBlocked(MEMBERSHIP_CHANGING)
-        is_healthy = partial(self._services.context.peer_health.is_writable, needs_space=False)
-        if unavailable := [self._name(node_id) for node_id in topology.by_node_id if not is_healthy(node_id)]:
+        if unavailable := self._unhealthy_members():
             raise _GcBlocked(
                 f"{', '.join(unavailable)} cannot take part in tombstone GC (down or unhealthy), which resumes only "
                 "when every member is back or has been removed"
             )
         return list(topology.by_node_id)
+
+    def _unhealthy_members(self) -> list[str]:
+        is_healthy = partial(self._services.context.peer_health.is_writable, needs_space=False)
+        return [self._name(node_id) for node_id in self._services.topology().by_node_id if not is_healthy(node_id)]
 
     async def _send_barrier_request(self, members: list[int], request: RaiseBarrier | ConfirmBarrier) -> int:
         """Ask all members to raise or confirm a barrier, which guards against old writes while tombstones are purged.

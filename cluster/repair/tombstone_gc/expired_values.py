@@ -15,6 +15,7 @@ from kvstore.cluster.monitors.disk import SpaceReclaimer
 from kvstore.cluster.protocol.messages.replication import ReadBackResult
 from kvstore.cluster.repair.tombstone_gc.participant import RECLAIM_DELAY_S
 from kvstore.cluster.runtime.workers import in_batches
+from kvstore.storage.ballot import NONE
 
 PAGE_KEYS = 2_000
 """The most values of a partition that one pass replaces, so that every partition gets its turn."""
@@ -42,6 +43,14 @@ class ExpiredValues:
         sizes = await self._services.engine.expired(hashes, since_ms, before_ms, PAGE_KEYS)
         if await self.replace(sizes) and len(sizes) < PAGE_KEYS:
             self._swept_until_ms[partition] = before_ms
+
+    async def sweep_all(self, partition: int) -> None:
+        """Replace the values that have expired by now, with or without fencing tokens. Raises StorageError."""
+        services = self._services
+        now_ms = services.context.ballots.now_ms()
+        await self.sweep(partition, now_ms)
+        fenced = await services.engine.dead_fenced(services.trees.partition_bounds(partition), NONE, now_ms, PAGE_KEYS)
+        await self.replace({row.key: row.size for row in fenced})
 
     async def replace(self, sizes: Mapping[bytes, int]) -> bool:
         """Replace those of these values that have expired. Stop and return False if a proposal fails."""

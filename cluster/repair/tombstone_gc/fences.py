@@ -6,7 +6,7 @@ model/locks/forgetting.py has the rules. Retiring is safe at any time, so a purg
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
 
@@ -15,12 +15,13 @@ from msgspec import msgpack
 from kvstore.cluster.coordination.expiry import is_expired
 from kvstore.cluster.coordination.reading.key_reader import KeyReader
 from kvstore.cluster.coordination.services import NodeServices
+from kvstore.cluster.model.changes import PutChange
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.locks.forgetting import lowest_usable_fence, without_retired_fences
-from kvstore.cluster.model.locks.register import Register, RegisterError
+from kvstore.cluster.model.locks.register import NotChanged, Register, RegisterError
 from kvstore.cluster.model.locks.state import decode, encode, lock_key
-from kvstore.cluster.model.requests import ReadOk, ReadOutcome, ReadRequest
-from kvstore.cluster.model.snapshot_entries import RESTORE_KEY, RestoreMarker
+from kvstore.cluster.model.requests import Condition, ConditionKind, ReadOk, ReadOutcome, ReadRequest, WriteOk
+from kvstore.cluster.model.snapshot_entries import RestoreMarker
 from kvstore.cluster.protocol.messages.repair import RetiredFences
 from kvstore.cluster.protocol.versions import FORGETTING_PROTOCOL
 from kvstore.cluster.replica import fenced_rows
@@ -43,10 +44,11 @@ TIMEOUT_S = 5.0
 
 
 class FenceRetirer:
-    def __init__(self, services: NodeServices, reader: KeyReader, register_of: Callable[[bytes], Register]) -> None:
+    def __init__(self, services: NodeServices, reader: KeyReader, marker: Register) -> None:
+        """`marker` is the register of the RestoreMarker."""
         self._services = services
         self._reader = reader
-        self._register_of = register_of
+        self._marker = marker
         self._next_hash: dict[int, int] = {}
         """Where the search continues, for each partition whose last page was full."""
         self._paused_ms: dict[int, range] = {}
@@ -102,23 +104,25 @@ class FenceRetirer:
 
         async with self._marker_lock:
             if self._retired_below < horizon:
-                changed = await self._register_of(RESTORE_KEY).change(raised, TIMEOUT_S)
+                changed = await self._marker.change(raised, TIMEOUT_S)
                 self._retired_below = RestoreMarker.decode(changed.value).fence
         return self._retired_below >= horizon
 
     async def _retire_lock(self, name: str, horizon: int) -> int:
-        """Remove the retired tokens from a lock's record, and return its lowest usable token."""
-
-        def trimmed(value: bytes | None, _: int) -> bytes | None:
-            before = decode(value)
-            return None if (after := without_retired_fences(before, horizon)) == before else encode(after)
-
-        # Most of these locks are expired or purged. A change, or a read that waits, would write a new row for each.
-        request = ReadRequest(lock_key(name), Level.STRONG, self._services.topology().majority, TIMEOUT_S)
+        """Remove the retired tokens from a lock's record. Return its lowest usable token, or 0 if the lock is busy."""
+        services = self._services
+        # Most of these locks are expired or purged, and a read that waits would write a tombstone for an expired one.
+        request = ReadRequest(lock_key(name), Level.STRONG, services.topology().majority, TIMEOUT_S)
         found: ReadOutcome = await await_callback(partial(self._reader.begin_read, request, waits=False))
-        if isinstance(found, ReadOk):
-            value = None if found.record is None else found.record.value
-            if trimmed(value, 0) is None or is_expired(self._services.context, found.record):
-                return lowest_usable_fence(decode(value), horizon)
-        changed = await self._register_of(request.key).change(trimmed, TIMEOUT_S)
-        return lowest_usable_fence(decode(changed.value), horizon)
+        if not isinstance(found, ReadOk) and not isinstance(found := await self._reader.read(request), ReadOk):
+            raise NotChanged(found)
+        record = found.record
+        state = decode(None if record is None else record.value)
+        trimmed = without_retired_fences(state, horizon)
+        if record is not None and trimmed != state and not is_expired(services.context, record):
+            if_unchanged = Condition(ConditionKind.IF_VERSION, record.version)
+            put = PutChange(encode(trimmed), record.content_type, if_unchanged, record.expires_at_ms)
+            deadline_s = services.context.clock.monotonic_s() + TIMEOUT_S
+            if not isinstance(await services.propose(request.key, put, deadline_s), WriteOk):
+                return 0
+        return lowest_usable_fence(state, horizon)

@@ -20,10 +20,16 @@ from kvstore.storage.sqlite.schema import Statement, multi_row_statements, sql_b
 
 SHARED_STATEMENT_BYTES_MAX = 64 << 10
 """A row whose value is larger than this gets its own SQL statement, because SQLite copies all parameters."""
+DELETED_BYTES_KEPT_MAX = 512
+"""A deleted value up to this size keeps its place until its tombstone is purged, which usually takes minutes.
+
+Moving a row rewrites its index entries, which would slow down queues and prefix deletes of small values.
+"""
 
 _UPSERTS = sql_by_size(schema.upsert_records)
 _LEGACY_UPSERTS = sql_by_size(partial(schema.upsert_records, has_shard=False))
 _DROPS = sql_by_size(schema.drop_records)
+_VALUE_DROPS = sql_by_size(schema.drop_larger_values)
 _HINTS = sql_by_size(schema.put_hints)
 _HINT_DROPS = sql_by_size(schema.drop_hints)
 
@@ -37,8 +43,10 @@ def batch_statements(batch: StorageBatch, plan: CommitPlan, shard: int | None) -
     statements: list[Statement] = []
     # The two lists never share a statement. If a key is in both, its direct state must be written last.
     if plan.flushed:
+        statements += _free_replaced_values(plan.flushed)
         statements += _shared_upserts(plan.flushed, shard)  # The journal holds only small values.
     if plan.direct:
+        statements += _free_replaced_values(plan.direct)
         statements += _upserts(plan.direct, shard)
     if batch.drop:
         statements += multi_row_statements(_DROPS, [(key,) for key in sorted(batch.drop)])
@@ -58,6 +66,21 @@ def batch_statements(batch: StorageBatch, plan: CommitPlan, shard: int | None) -
 
 def metadata_statement(name: str, value: bytes) -> Statement:
     return schema.SET_METADATA, (name, value, metadata_checksum(name, value))
+
+
+def _free_replaced_values(states: Sequence[tuple[bytes, ReplicaState]]) -> Iterator[Statement]:
+    """Yield the statements that delete the rows which tombstones are about to replace.
+
+    SQLite merges pages after a delete, but not after an update, so a row that shrinks in place frees nothing. The
+    tombstone of an expired value, whose ballot is not its version, and one with fencing tokens may stay for days.
+    """
+    by_bytes_kept: dict[int, list[tuple[bytes]]] = {}
+    for key, state in states:
+        if (record := state.record) is not None and record.value is None:
+            may_stay_long = record.fences is not None or record.ballot != record.version
+            by_bytes_kept.setdefault(0 if may_stay_long else DELETED_BYTES_KEPT_MAX, []).append((key,))
+    for bytes_kept, keys in by_bytes_kept.items():
+        yield from ((sql, [*parameters, bytes_kept]) for sql, parameters in multi_row_statements(_VALUE_DROPS, keys))
 
 
 def _upserts(states: Sequence[tuple[bytes, ReplicaState]], shard: int | None) -> Iterator[Statement]:

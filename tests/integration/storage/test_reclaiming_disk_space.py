@@ -48,6 +48,19 @@ async def test_queue_that_is_filled_and_drained_reuses_its_pages(tmp_path: Path)
     assert sizes[-1] == pytest.approx(sizes[1], rel=0.05)
 
 
+@pytest.mark.parametrize(("size", "version"), [(400, 5), (1_000, 6)], ids=["expired", "deleted"])
+async def test_tombstones_free_the_pages_of_small_values_before_they_are_purged(tmp_path, size, version):
+    engine = await open_engine(tmp_path)
+    keys = [b"%d" % number for number in range(2_000)]
+    tombstone = ReplicaState(6, Record(6, version, False, None))
+    for state in (accepted(5, bytes(size)), tombstone):
+        await engine.write(StorageBatch(dict.fromkeys(keys, state)))
+        await engine.flush_journal()
+    assert await engine.reclaim(1 << 30) > 0.75 * len(keys) * size
+    assert await engine.load(keys) == dict.fromkeys(keys, tombstone)
+    await engine.close()
+
+
 async def test_space_of_deleted_rows_is_returned_to_the_file_system_in_steps(tmp_path: Path) -> None:
     engine = await open_engine(tmp_path)
     keys = [b"%d" % number for number in range(4_000)]

@@ -210,3 +210,27 @@ async def test_held_locks_are_listed_from_the_indexes_or_else_from_all_locks(mon
     cluster.network.add_rule(Delivery.LOST, unavailable)
     listed = await cluster.nodes[0].locks.list_held("job/", "job/0", 100, 5)
     assert [lock.name for lock in listed.locks] == names[2::2]
+
+
+async def test_retiring_a_token_does_not_restart_the_day_of_its_lock():
+    cluster = await form_cluster()
+    await use_once(cluster)
+    await skip_days(cluster, 0.2, passes=1)
+    await use_once(cluster, b"later")
+    await skip_days(cluster, 0.9)
+    assert rows(cluster) == {b"later", lock_key("lock")}
+    await skip_days(cluster, 0.2)
+    assert rows(cluster) == set()
+
+
+async def test_full_disks_free_values_as_soon_as_they_expire_and_name_the_member_that_is_down():
+    cluster = await form_cluster()
+    fence, _ = await acquire(cluster)
+    await cluster.kill(2)
+    await cluster.put(0, b"fenced", b"v", ttl_ms=1000, fence=fence)
+    await cluster.put(0, b"plain", b"v", ttl_ms=1000)
+    for node in cluster.nodes:
+        node.engine.directory.bytes_free = 100_000
+    await skip_days(cluster, 0)
+    assert cluster.values_on_disk(b"fenced") == cluster.values_on_disk(b"plain") == [None] * 3
+    assert "bring back n2" in (await cluster.put(0, b"new", b"v")).reason
