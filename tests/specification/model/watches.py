@@ -58,6 +58,8 @@ class Subscription:
             return "reported a key that it does not cover"
         events, read = self._model.events.get(key, []), self._read[key]
         matches = [index for index in range(len(events)) if self._matches(events, index, kind, version, value)]
+        if kind == "put":  # A change whose version is unknown cannot have the version of another one.
+            matches = [index for index in matches if events[index].change.version.text == version] or matches
         ahead = [index for index in matches if index >= read]
         was_absent, is_first = not read or events[read - 1].kind != "put", key not in self._reported
         self._reported.add(key)
