@@ -2,7 +2,8 @@
 
 The view is the result of the last *exchange*, in which the node asks all members for their tallies, plus a *charge* for
 each write that it has admitted and that the exchange may have missed. A write that fits a cautious estimate is admitted
-at once. Any other waits for another exchange, so an estimate never causes a refusal.
+at once. Any other waits for another exchange, so an estimate never causes a refusal. Such an early exchange covers
+only the quotas that need it.
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ from dataclasses import dataclass, field
 from statistics import median_high
 
 from kvstore.cluster.coordination.services import NodeServices
+from kvstore.cluster.link.transport import broadcast
 from kvstore.cluster.model.policies import Policy, PolicyTable
 from kvstore.cluster.model.quotas import NOTHING, Growth, Usage, excess_of
 from kvstore.cluster.model.requests import OverQuota
@@ -28,6 +30,13 @@ EXCHANGE_INTERVAL_S = 1.0
 EXCHANGE_PAUSE_S = 0.02
 """The shortest time between two exchanges, which limits the cost of an application that keeps hitting its quota."""
 EXCHANGE_TIMEOUT_S = 1.0
+STRAGGLERS_S = 0.05
+"""Once a majority of each partition has replied, an exchange waits for the others this long, plus their distance."""
+REFUSALS_MAX = 10
+"""After this many refusals between two regular exchanges, a full quota refuses writes without another exchange.
+
+Waiting writes would otherwise use up the node's limit on requests in flight, which all applications share.
+"""
 WAIT_SHARE = 0.4
 """The fraction of its timeout that a request may wait for an exchange."""
 RUNNING_WAIT_S = 1.0
@@ -59,6 +68,9 @@ class _Account:
     written: Usage = NOTHING
     """Tallies.written() at the start of the last exchange."""
     waiters: int = 0
+    refusals: int = 0
+    """The number of refusals since the last regular exchange."""
+    wants_exchange: bool = False
 
     def merge(self, prefix: bytes, reports: Iterable[QuotaUsage], partitions: int) -> None:
         """Take the median of each partition's replicas, which ignores one that lags. Without any, keep the figure."""
@@ -96,6 +108,7 @@ class QuotaLedger:
         self._accounts = {
             prefix: self._accounts.get(prefix) or _Account(self._now_s() + FIRST_COUNT_WAIT_S) for prefix in self.quotas
         }
+        self._regular_exchange_s = self._now_s()
         self._wants_exchange.set()
 
     def usage(self) -> dict[bytes, Usage]:
@@ -108,21 +121,36 @@ class QuotaLedger:
         return self.usage()
 
     def handle(self, request: ReadQuotaUsage, respond: Respond, token: int) -> None:
-        respond(token, self._tallies.report())
+        respond(token, self._tallies.report(request.prefixes))
 
     # -- admission ---------------------------------------------------------------------------------------------------
 
     def try_charge(self, growth: Growth) -> Charge | None:
         """Admit a write if it clearly fits."""
+        if self._repeated_refusal(growth) or self._accounts_in_doubt(growth):
+            return None
+        return self._charge(growth)
+
+    def _accounts_in_doubt(self, growth: Growth) -> list[_Account]:
+        """Return the accounts that a write must wait for, and request an exchange for those that are near a limit."""
+        found = []
         for prefix, account in self._accounts_of(growth).items():
-            if account.waiters or self._now_s() < account.wait_until_s:
-                return None
             quota, recent = self.quotas[prefix], self._recent_growth(prefix, account)
             if excess_of(prefix, quota, account.counted + recent * 2, growth[prefix]):
-                self._wants_exchange.set()  # An early exchange usually ends before a write has to wait for it.
-                if excess_of(prefix, quota, account.counted + recent, growth[prefix]):
-                    return None
-        return self._charge(growth)
+                account.wants_exchange = True  # An early exchange usually ends before a write has to wait for it.
+                self._wants_exchange.set()
+            is_waiting = account.waiters or self._now_s() < account.wait_until_s
+            if is_waiting or excess_of(prefix, quota, account.counted + recent, growth[prefix]):
+                found.append(account)
+        return found
+
+    def _repeated_refusal(self, growth: Growth) -> OverQuota | None:
+        """Refuse a write if its quota has just refused many, and this node's replica has seen no change since."""
+        for prefix, account in self._accounts_of(growth).items():
+            is_known = account.refusals >= REFUSALS_MAX and account.written == self._tallies.written(prefix)
+            if is_known and (excess := excess_of(prefix, self.quotas[prefix], account.counted, growth[prefix])):
+                return excess
+        return None
 
     def _recent_growth(self, prefix: bytes, account: _Account) -> Usage:
         """Estimate what all members have admitted since the last exchange, from this node's charges and its replica."""
@@ -133,14 +161,19 @@ class QuotaLedger:
 
     async def charge(self, growth: Growth, timeout_s: float) -> Charge | OverQuota:
         """Admit or refuse a write after a new exchange, or at the timeout with what is known by then."""
-        accounts = self._accounts_of(growth).values()
+        if refusal := self._repeated_refusal(growth):
+            return refusal
+        accounts = self._accounts_in_doubt(growth)  # The other writers under a wider quota must not wait too.
         for account in accounts:
             account.waiters += 1
         try:
-            return await self._after_exchange(growth, timeout_s)
+            verdict = await self._after_exchange(growth, timeout_s)
         finally:
             for account in accounts:
                 account.waiters -= 1
+        if isinstance(verdict, OverQuota) and verdict.prefix in self._accounts:
+            self._accounts[verdict.prefix].refusals += 1
+        return verdict
 
     async def _after_exchange(self, growth: Growth, timeout_s: float) -> Charge | OverQuota:
         decided: asyncio.Future[Charge | OverQuota] = asyncio.get_running_loop().create_future()
@@ -183,14 +216,14 @@ class QuotaLedger:
             if self.quotas or self._waiting:
                 await poll_until(self._are_writes_finished, RUNNING_WAIT_S, EXCHANGE_PAUSE_S)
                 waiting = list(self._waiting)
-                await self._exchange()
+                await self._exchange(self._take_due_accounts())
                 for decided in waiting:
                     if decided in self._waiting and not self._awaits_first_count(self._waiting[decided]):
                         decided.set_result(self.decide(self._waiting.pop(decided)))
                 await asyncio.sleep(EXCHANGE_PAUSE_S)
             if not (self._waiting or self._awaits_first_count(self.quotas)):
                 with suppress(TimeoutError):
-                    async with asyncio.timeout(EXCHANGE_INTERVAL_S if self.quotas else None):
+                    async with asyncio.timeout(self._regular_exchange_s - self._now_s() if self.quotas else None):
                         await self._wants_exchange.wait()
 
     def _awaits_first_count(self, prefixes: Iterable[bytes]) -> bool:
@@ -201,8 +234,48 @@ class QuotaLedger:
         charges = (charge for account in self._accounts.values() if account.waiters for charge in account.charges)
         return not any(charge.began_s > since_s and charge.is_uncounted() for charge in charges)
 
-    async def _exchange(self) -> None:
+    def _take_due_accounts(self) -> dict[bytes, _Account]:
+        """Return the accounts that the next exchange covers."""
+        now_s = self._now_s()
+        if is_regular := now_s >= self._regular_exchange_s - EXCHANGE_PAUSE_S:
+            self._regular_exchange_s = now_s + EXCHANGE_INTERVAL_S
+        awaited = {prefix for growth in self._waiting.values() for prefix in growth}
+        due = {}
+        for prefix, account in self._accounts.items():
+            if is_regular or account.wants_exchange or prefix in awaited or now_s < account.wait_until_s:
+                due[prefix] = account
+            account.wants_exchange = False
+            if is_regular:
+                account.refusals = 0
+        return due
+
+    async def _collect_reports(self, prefixes: list[bytes]) -> list[QuotaUsage]:
+        """Ask the members for their tallies. One that is sick or silent delays this only if a majority needs it."""
         services = self._services
+        topology, peer_health = services.topology(), services.context.peer_health
+        replica_sets = set(topology.owners)
+
+        def is_majority(peers: Iterable[int]) -> bool:
+            members = {services.node_id, *peers}
+            return all(2 * len(members.intersection(replicas)) > len(replicas) for replicas in replica_sets)
+
+        live = [
+            node_id
+            for node_id in topology.by_node_id
+            if node_id != services.node_id and services.can_serve(node_id, QUOTA_PROTOCOL)
+        ]
+        well = [node_id for node_id in live if not peer_health.sickness_of(node_id)]
+        peers = well if is_majority(well) else live
+        replies = await broadcast(
+            services.context.transport,
+            dict.fromkeys(peers, ReadQuotaUsage(prefixes)),
+            EXCHANGE_TIMEOUT_S,
+            is_enough=is_majority,
+            stragglers_s=STRAGGLERS_S + peer_health.distances.longest_s(peers),
+        )
+        return [self._tallies.report(prefixes), *(reply for reply in replies.values() if isinstance(reply, QuotaUsage))]
+
+    async def _exchange(self, accounts: dict[bytes, _Account]) -> None:
         before = [
             (
                 prefix,
@@ -210,17 +283,11 @@ class QuotaLedger:
                 self._tallies.written(prefix),
                 [each for each in account.charges if not each.is_uncounted()],
             )
-            for prefix, account in self._accounts.items()
+            for prefix, account in accounts.items()
         ]
-        peers = [
-            node_id
-            for node_id in services.topology().by_node_id
-            if node_id != services.node_id and services.can_serve(node_id, QUOTA_PROTOCOL)
-        ]
-        replies = await services.broadcast(peers, ReadQuotaUsage(), EXCHANGE_TIMEOUT_S) if peers else {}
-        reports = [self._tallies.report(), *(reply for reply in replies.values() if isinstance(reply, QuotaUsage))]
+        reports = await self._collect_reports([*accounts])
         for prefix, account, written, counted in before:
-            account.merge(prefix, reports, services.trees.partitions)
+            account.merge(prefix, reports, self._services.trees.partitions)
             account.written = written
             for charge in counted:
                 account.charged -= account.charges.pop(charge)

@@ -217,14 +217,16 @@ class Tallies:
         """Return a sum that follows the replica's writes under a prefix. Only its differences have a meaning."""
         return self._complete[prefix].written if prefix in self._complete else NOTHING
 
-    def report(self) -> QuotaUsage:
+    def report(self, prefixes: Iterable[bytes] | None) -> QuotaUsage:
         services = self._services
         health = services.health
         is_lost = health.read_rejection(allows_unverified=True) is not None
         owners = () if is_lost else services.topology().owners
         partitions = [partition for partition, node_ids in enumerate(owners) if services.node_id in node_ids]
         by_prefix = {}
-        for prefix, tally in (self._counting | self._complete).items():
+        tallies = self._counting | self._complete
+        for prefix in tallies if prefixes is None else filter(tallies.__contains__, prefixes):
+            tally = tallies[prefix]
             tally.expire()
             by_prefix[prefix] = {partition: usage for partition, usage in tally.by_partition.items() if usage.size > 0}
         return QuotaUsage(partitions, by_prefix, [prefix for prefix in by_prefix if prefix not in self._complete])

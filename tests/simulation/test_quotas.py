@@ -55,7 +55,14 @@ async def fill(site: Site, hosts: list[int], level: Level = Level.STRONG) -> lis
     raise AssertionError("no write was refused")
 
 
-@pytest.mark.parametrize(("nodes", "hosts", "excess"), [(3, [0, 1, 2], 1), (5, [0], 0), (5, [0, 1, 2, 3, 4], 3)])
+@pytest.mark.parametrize(
+    ("nodes", "hosts", "excess"),
+    [
+        (3, [0, 1, 2], 1),
+        pytest.param(5, [0], 0, marks=pytest.mark.extended),
+        pytest.param(5, [0, 1, 2, 3, 4], 3, marks=pytest.mark.extended),
+    ],
+)
 def test_one_writer_stops_at_the_limit_and_can_still_overwrite(nodes: int, hosts: list[int], excess: int) -> None:
     async def script(site: Site) -> None:
         await set_policy(site, keys_max=30)
@@ -95,7 +102,7 @@ def test_write_within_a_quota_takes_no_further_round_trip() -> None:
     run(script)
 
 
-@pytest.mark.parametrize("keep_versions", [0, 3])
+@pytest.mark.parametrize("keep_versions", quick_first(1, [3, 0]))
 def test_retry_of_an_applied_write_gets_its_result(keep_versions: int) -> None:
     async def script(site: Site) -> None:
         await set_policy(site, keys_max=1, keep_versions=keep_versions)
@@ -146,6 +153,7 @@ def test_count_is_exact_although_writes_race_with_it(monkeypatch: pytest.MonkeyP
     run(script, delay_s=0.001)
 
 
+@pytest.mark.extended
 def test_usage_survives_an_outage_a_restart_and_a_replacement() -> None:
     async def script(site: Site) -> None:
         world = site.world
@@ -167,6 +175,7 @@ def test_usage_survives_an_outage_a_restart_and_a_replacement() -> None:
     run(script, spares=1, delay_s=0.001)
 
 
+@pytest.mark.extended
 def test_long_ttls_and_old_history_free_their_space() -> None:
     async def script(site: Site) -> None:
         await set_policy(site, bytes_max=10_000, keep_versions=100, keep_for_ms=2 * tally.HORIZON_MS)
@@ -179,3 +188,45 @@ def test_long_ttls_and_old_history_free_their_space() -> None:
             await asyncio.sleep(3)
 
     run(script, delay_s=0.001)
+
+
+@pytest.mark.parametrize("fault", quick_first(1, ["paused", "starved", "hung disk"]))
+def test_sick_member_does_not_delay_writes_near_the_limit(fault: str) -> None:
+    async def script(site: Site) -> None:
+        await set_policy(site, keys_max=6)
+        await usage(site)
+        machine = site.world.machines[2]
+        if fault == "hung disk":
+            machine.slow_down_disk(60.0, includes_reads=True)
+        for _ in range(1 if fault == "paused" else 6):
+            if fault != "hung disk":
+                machine.process.lifetime.pause()
+            keys = [site.name_with_primary(HERE) for _ in range(7)]
+            for key, expected in zip(keys, [WriteOk] * 6 + [OverQuota], strict=True):
+                assert isinstance(await site.put(key, b"v"), expected)
+                assert site.took_s < 0.3
+            for key in keys:
+                await site.put(key, None)
+            machine.process.lifetime.resume()
+            await asyncio.sleep(0.05)
+        machine.repair_disk()
+
+    run(script, delay_s=0.001)
+
+
+def test_application_that_keeps_hitting_its_quota_delays_nobody() -> None:
+    async def script(site: Site) -> None:
+        await site.send(lambda node: node.policies.change(b"", Policy(keys_max=10_000), 4.0))
+        await set_policy(site, keys_max=1)
+        (key,) = await fill(site, [HERE])
+        refused = asyncio.gather(*(site.put(f"site/more{number}", b"v") for number in range(20)))
+        await asyncio.sleep(LOCAL_S)
+        assert isinstance(await site.put("other", b"v", Level.WEAK), WriteOk)
+        assert site.took_s < LOCAL_S
+        assert {*map(type, await refused)} == {OverQuota}
+        assert isinstance(await site.put("site/more", b"v"), OverQuota)
+        assert site.took_one_round_trip
+        await site.put(key, None)
+        assert len(await fill(site, [HERE])) == 1
+
+    run(script)

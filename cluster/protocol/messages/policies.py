@@ -19,7 +19,10 @@ class AdoptPolicies(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=
 
 
 class ReadQuotaUsage(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=90):
-    """Asks a member what its replica holds under each prefix with a quota."""
+    """Asks a member what its replica holds under prefixes with a quota."""
+
+    prefixes: list[bytes] | None = None
+    """None stands for all of them."""
 
 
 class QuotaUsage(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=90):

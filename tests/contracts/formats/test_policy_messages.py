@@ -12,6 +12,8 @@ def test_pinned_policy_messages_are_decoded() -> None:
 
 def test_pinned_quota_messages_are_decoded() -> None:
     assert decode_requests(bytes.fromhex("95070809919200915ac400")) == RequestFrame(7, 8, 9, [(0, ReadQuotaUsage())])
+    some = RequestFrame(7, 8, 9, [(0, ReadQuotaUsage([b"a"]))])
+    assert decode_requests(bytes.fromhex("95070809919200925a91c40161c400")) == some
     usage = QuotaUsage([3], {b"a": {3: Usage(1, 9)}}, [b"a"])
     assert decode_replies(bytes.fromhex("9407919200945a910381c40161810392010991c401610000")) == ReplyFrame(
         7, [(0, usage)]
