@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Iterable
 from functools import partial
 
 from kvstore.cli.commands.rollback.plan import Plan, PlannedWrite
 from kvstore.cli.common.terminal.progress import ProgressDisplay
 from kvstore.client.async_client import AsyncClient
 from kvstore.cluster.runtime.workers import in_batches
-from kvstore.errors import KvstoreError, NotAllowed, OutcomeUnknown, Unavailable, VersionMismatch
+from kvstore.errors import KvstoreError, NotAllowed, OutcomeUnknown, QuotaExceeded, Unavailable, VersionMismatch
 from kvstore.tools.bulk_writer import BATCH_BYTES, BulkWriter, Outcome, RetryPolicy
 from kvstore.values import Delete, Put
 
@@ -32,14 +33,23 @@ class Writer:
         self.rejected: list[str] = []
         self.rejection = ""
         """The error message for the first rejected key."""
+        self._deferred: set[str] = set()
+        """The keys that a quota has refused. They get a second attempt once the other writes have freed space."""
 
     async def apply(self, client: AsyncClient, progress: ProgressDisplay) -> None:
         """Apply the writes. Raises KvstoreError if a permission is missing, or no write succeeds in time."""
+        await self._write(client, self._plan.writes(), progress)
+        if self._deferred:
+            await self._write(
+                client, (each for each in self._plan.writes() if each.step.key in self._deferred), progress
+            )
+
+    async def _write(self, client: AsyncClient, writes: Iterable[PlannedWrite], progress: ProgressDisplay) -> None:
         retries = RetryPolicy((Unavailable, OutcomeUnknown), self._give_up_after_s, RETRY_S)
         settle = partial(self._settle, client)
         writer = BulkWriter[PlannedWrite, Put | Delete](PlannedWrite.operation, client.batch, settle, retries, RETRY_S)
         total = self._plan.write_count
-        for batch in in_batches(self._plan.writes(), PlannedWrite.size, BATCH_BYTES, KEYS_PER_BATCH):
+        for batch in in_batches(writes, PlannedWrite.size, BATCH_BYTES, KEYS_PER_BATCH):
             await writer.write(batch)
             count = self.done.total() + len(self.changed) + len(self.rejected)
             progress.show(f"rollback: {count:,} of {total:,} keys", count, total)
@@ -47,12 +57,14 @@ class Writer:
     async def _settle(
         self, client: AsyncClient, outcomes: list[Outcome[PlannedWrite, Put | Delete]]
     ) -> list[PlannedWrite]:
-        """Record the outcomes. No write is sent again, because a key that has changed since the plan is skipped."""
+        """Record the outcomes. None needs a retry now, because a key that has changed since the plan is skipped."""
         for write, operation, result in outcomes:
             if isinstance(result, NotAllowed):
                 raise result
             if isinstance(result, VersionMismatch) and not await _is_applied(client, write):
                 self.changed.append(write.step.key)
+            elif isinstance(result, QuotaExceeded) and write.step.key not in self._deferred:
+                self._deferred.add(write.step.key)
             elif isinstance(result, KvstoreError) and not isinstance(result, VersionMismatch):
                 self.rejected.append(write.step.key)
                 self.rejection = self.rejection or result.detail

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sqlite3
 from contextlib import closing
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from urllib.request import urlopen
 
@@ -14,7 +15,7 @@ from kvstore import Policy, Put, QuotaExceeded, Written
 from kvstore.tools.consul.http.responses import error_response
 from tests.e2e.cli.test_copy_policies import policies
 from tests.support.cli_runner import Cli
-from tests.support.cluster_harness import ClusterHarness
+from tests.support.cluster_harness import ClusterHarness, wait_until
 
 
 @pytest.mark.extended
@@ -60,3 +61,19 @@ def test_cluster_refuses_the_rest_of_a_batch_and_reports_its_usage(tmp_path: Pat
             metrics = response.read().decode()
         for name in ("usage", "limit"):
             assert f'kvstore_quota_{name}{{prefix="\\"a/",unit="keys"}} 40' in metrics
+        client.set_policy("", keys_max=1)
+        with client.lock("lock") as lock, client.election("election"):
+            assert lock.fence
+
+
+def test_rollback_uses_the_room_that_its_deletes_free(tmp_path: Path) -> None:
+    store = f"file:{tmp_path}/shared.db"
+    with kvstore.connect(store) as client:
+        client.set_policy("a/", keep_versions=5, keys_max=1)
+        client.put("a/1", "old")
+        good = datetime.now(UTC) + timedelta(milliseconds=10)
+        wait_until(lambda: datetime.now(UTC) > good + timedelta(milliseconds=10), "that time has passed")
+        client.delete("a/1")
+        client.put("a/2", "new")
+        assert Cli([store])("rollback", "--prefix", "a/", "--to", good.isoformat(), "--yes").code == 0
+        assert [entry.key for entry in client.list("a/")] == ["a/1"]
