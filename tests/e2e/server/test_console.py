@@ -691,3 +691,16 @@ def test_usage_page_adds_up_a_folder_that_spans_two_pages(page: Page, cluster: P
     follow(page, "wide/")
     expect(page.get_by_text("the largest 100 of 2,000 folders")).to_be_visible()
     expect(page.locator("tbody tr").first).to_contain_text("last/501")
+
+
+@pytest.mark.extended
+def test_editor_shows_a_full_quota_and_keeps_the_text(page: Page, cluster: ProxiedCluster) -> None:
+    put(cluster, "quota/key", b"1")
+    until_ok(lambda: call_as_root(cluster, "PUT", "/v1/policies?prefix=quota/", {"bytes_max": 10}))
+    sign_in(page)
+    open_key(page, "quota/key")
+    click(page, "Edit")
+    page.get_by_label("Value").fill("1000")
+    click(page, "Save")
+    expect(page.get_by_role("alert")).to_contain_text("the prefix 'quota/' uses 10 of 10 bytes")
+    expect(page.get_by_label("Value")).to_have_value("1000")
