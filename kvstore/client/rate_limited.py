@@ -1,12 +1,14 @@
-"""Calls for the Consul gateway that treat a rate limit differently from the client's public methods."""
+"""Calls for the Consul gateway that treat a rate limit or a quota differently from the client's public methods."""
 
 from __future__ import annotations
 
-from kvstore.backends.arguments import normalize_operation
+from collections.abc import Sequence
+
+from kvstore.backends.arguments import normalize_comparison, normalize_operation
 from kvstore.backends.store import CallOptions, Store
 from kvstore.client.async_client import AsyncClient
-from kvstore.errors import NotFound
-from kvstore.values import Get, Put, Touch, Value
+from kvstore.errors import NotFound, QuotaExceeded
+from kvstore.values import Compare, Delete, Get, Put, Touch, Value, Written
 
 _RENEWAL = CallOptions("strong", is_renewal=True)
 
@@ -28,6 +30,20 @@ async def touch_as_renewal(client: AsyncClient, key: str, ttl_s: float) -> bool:
     except NotFound:
         return False
     return True
+
+
+async def change_holders(
+    client: AsyncClient, writes: Sequence[Put | Delete], conditions: Sequence[Compare]
+) -> list[Written]:
+    """Run a transaction that acquires or releases keys, even if their history has filled a quota.
+
+    A quota admits a write with the mark of a registration if the value keeps its size.
+    """
+    try:
+        return await client.txn(writes, conditions)
+    except QuotaExceeded:
+        comparisons, steps = [*map(normalize_comparison, conditions)], [normalize_operation(each) for each in writes]
+        return await (await _store_of(client)).txn(comparisons, steps, CallOptions("strong", is_registration=True))
 
 
 async def exists_without_waiting(client: AsyncClient, key: str) -> bool:

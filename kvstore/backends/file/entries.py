@@ -159,7 +159,9 @@ class _Writer:
         return values.Written(key.decode(), version_text(version), str(level), 1, REPLICAS, _RECEIPTS[level])
 
 
-def run_transaction(operations: Sequence[ValidatedOp], file: WriteTransaction, now_ms: int) -> list[Any]:
+def run_transaction(
+    operations: Sequence[ValidatedOp], author: Author | None, file: WriteTransaction, now_ms: int
+) -> list[Any]:
     """Run a transaction. Return one result per operation, or only the error that aborted the transaction.
 
     Expired values stay deleted in both cases. Raise EntryCorrupt if a row that the transaction reads is corrupt,
@@ -171,7 +173,7 @@ def run_transaction(operations: Sequence[ValidatedOp], file: WriteTransaction, n
     view = _view(file, file.next_version(now_ms), now_ms, Level.STRONG)
     if not any(local_ops.may_change(operation.edit) for operation in operations):
         return local_ops.evaluate(operations, view)[0]
-    writer = _Writer(file, Level.STRONG, now_ms)
+    writer = _Writer(file, Level.STRONG, now_ms, author)
     results, changed = local_ops.evaluate(operations, view, writer.policies.check_size)
     writer.check_quotas(operations, changed)
     writer.put(changed, view.version)

@@ -258,8 +258,7 @@ class FileStore(LocalStore):
 
         `batch` is None for a single operation, which has its own fingerprint and raises the error of a policy.
         """
-        author = Author(None, is_registration=True) if options.is_registration else None
-        work = partial(entries.run_operations, items, level, author, is_batch=batch is not None)
+        work = partial(entries.run_operations, items, level, _author_of(options), is_batch=batch is not None)
         valid = [item for item in items if isinstance(item, ValidatedOp)]
         if not any(local_ops.may_change(item.edit) for item in valid):
             call = self._call(options.timeout_s)
@@ -275,7 +274,8 @@ class FileStore(LocalStore):
         def identify() -> Fingerprints:
             return Fingerprints(local_ops.fingerprint(operations), legacy.file_transaction(operations))
 
-        return await self._write_once(identify, partial(entries.run_transaction, operations), options, operations)
+        work = partial(entries.run_transaction, operations, _author_of(options))
+        return await self._write_once(identify, work, options, operations)
 
     async def _write_once(
         self, identify: Callable[[], Fingerprints], work: idempotency.Work, options: CallOptions, scope: WriteScope
@@ -398,3 +398,7 @@ class FileStore(LocalStore):
 
 def _vote(call: FileCall, name: str) -> Vote:
     return Vote(VoteRegister(vote_key(validation.lock_name(name.encode())), call))
+
+
+def _author_of(options: CallOptions) -> Author | None:
+    return Author(None, is_registration=True) if options.is_registration else None

@@ -43,7 +43,8 @@ def transaction_of(compare: Sequence[Compare], steps: Sequence[TxnStep], options
     body = encode(TxnBody(tuple(map(_comparison_json, compare)), operations))
     only_reads = all(isinstance(step, Get) for step in steps)
     lowest_key = min([part.key for part in (*compare, *steps)], default="").encode()
-    return Request("POST", paths.TXN, query_of(options), JSON, body, only_reads, routing_key=lowest_key)
+    headers = {**JSON, paths.REGISTRATION: "true"} if options.is_registration else JSON
+    return Request("POST", paths.TXN, query_of(options), headers, body, only_reads, routing_key=lowest_key)
 
 
 def operation_json(json_type: type[OperationT], step: Any, set_value: _ValueSetter) -> OperationT:

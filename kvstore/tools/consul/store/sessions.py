@@ -12,7 +12,7 @@ from contextlib import suppress
 import msgspec
 
 from kvstore.client.async_client import AsyncClient
-from kvstore.client.rate_limited import get_for_renewal, put_as_renewal, touch_as_renewal
+from kvstore.client.rate_limited import change_holders, get_for_renewal, put_as_renewal, touch_as_renewal
 from kvstore.errors import ConditionFailed, Unsupported
 from kvstore.tools.consul.store.state_keys import StateKeys
 from kvstore.values import Compare, Consistency, Delete, Entry, Put, Value
@@ -117,7 +117,7 @@ class Sessions:
     async def commit_with_delays(self, writes: Sequence[Put | Delete], conditions: Sequence[Compare]) -> None:
         """Run a transaction that starts lock-delays. On etcd, round them up to the shortest TTL that it allows."""
         try:
-            await self._client.txn(writes, conditions)
+            await change_holders(self._client, writes, conditions)
         except Unsupported as error:
             if error.feature != "ttl":
                 raise

@@ -15,6 +15,7 @@ from contextlib import suppress
 from dataclasses import replace
 
 from kvstore.client.async_client import AsyncClient
+from kvstore.client.rate_limited import change_holders
 from kvstore.errors import ConditionFailed, TooLarge
 from kvstore.tools.consul.errors import GatewayError
 from kvstore.tools.consul.store import legacy_listings
@@ -130,6 +131,8 @@ class Writer:
                 written = [await self._client.put(key, value, content_type=content_type, if_match=stored.get(key))]
             case [Delete(key)], [_]:
                 written = [await self._client.delete(key, if_match=stored.get(key))]
+            case _ if any(write.key.startswith(self._keys.held) for write in writes):
+                written = await change_holders(self._client, writes, conditions)
             case _:
                 written = await self._client.txn(writes, conditions)
         versions = {write.key: int(write.version, 16) for write in written}
