@@ -19,8 +19,10 @@ from kvstore.cluster.model.locks.register import RegisterError
 from kvstore.cluster.runtime.workers import for_each_concurrently
 from kvstore.storage.live_row import LiveRow
 
-SWEEP_EVERY_S = 3_600.0
+SWEEP_EVERY_MS = 3_600_000
 """How often all histories are checked, for entries that have aged and for the leftovers of a node that crashed."""
+CLOCK_CHECK_S = 5.0
+"""Entries age by the wall clock, which can jump, so no single timer can wait for the next sweep."""
 PAUSE_S = 1.0
 """The pause before requested work, in which the requests of a busy key add up to one."""
 DELETES_AT_ONCE = 2
@@ -38,16 +40,15 @@ class HistoryCleaner:
     async def run(self) -> None:
         """Do the work that this node's writes and policy changes request. The lowest live member also sweeps."""
         requests = self._policies.cleanup
-        now_s = self._services.context.clock.monotonic_s
-        sweep_s = now_s() + SWEEP_EVERY_S
+        swept_ms = self._now_ms()
         while True:
             with suppress(TimeoutError):
-                async with asyncio.timeout(sweep_s - now_s()):
+                async with asyncio.timeout(CLOCK_CHECK_S):
                     await requests.has_work.wait()
                 await asyncio.sleep(PAUSE_S)
             keys, prefixes = requests.take()
-            if now_s() >= sweep_s:
-                sweep_s = now_s() + SWEEP_EVERY_S
+            if abs(self._now_ms() - swept_ms) >= SWEEP_EVERY_MS:
+                swept_ms = self._now_ms()
                 prefixes += [b""] if self._is_lowest_member() and self._policies.table.periods() else []
             for key in keys:
                 with suppress(RegisterError):
