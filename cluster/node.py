@@ -89,6 +89,7 @@ class ClusterNode(NodeComponents):
 
     def _before_heartbeat(self) -> None:
         self.fast_path.check_isolation()
+        self.fast_path.evict_expired_ballots()
         if self.is_majority_visible():
             self.fast_path.majority_seen_s = self.clock.monotonic_s()
 

@@ -69,6 +69,8 @@ RELEASE_TIMEOUT_S = 5.0
 """The timeout for releasing a lock whose client never learned that it got it. If that fails, the lease just expires."""
 DELIVERED_MAX = 20_000
 """How many recent lock acquisitions of its clients a node remembers, to notice when one is reported to it twice."""
+DELIVERED_MS = 3_600_000
+"""How long it remembers them. Forgetting one puts all earlier waiters in doubt, so this exceeds the longest wait."""
 NUMBER_BITS = 60
 """The number of random bits in the first id that a node gives to a client that waits for a lock.
 
@@ -88,8 +90,8 @@ class LockProxy:
         self._services = services
         self._clock = services.context.clock
         self._waiters: dict[int, LockWaiter] = {}
-        self._delivered: OrderedDict[int, int] = OrderedDict()
-        """The fencing token with which each recent waiting client got its lock, by waiter number."""
+        self._delivered: OrderedDict[int, tuple[int, int]] = OrderedDict()
+        """The fencing token with which each recent waiting client got its lock, and the time, by waiter number."""
         self._last_number = services.context.random.getrandbits(NUMBER_BITS)
         """The number that identifies the most recent lock waiter on this node.
 
@@ -290,8 +292,9 @@ class LockProxy:
         number = waiter.entry.number
         if waiter.outcome.done() or not waiter.client.is_connected:
             return self._was_delivered(number, granted)
-        self._delivered[number] = granted.fence
-        if len(self._delivered) > DELIVERED_MAX:
+        now_ms = self._services.context.ballots.now_ms()
+        self._delivered[number] = granted.fence, now_ms
+        while len(self._delivered) > DELIVERED_MAX or next(iter(self._delivered.values()))[1] < now_ms - DELIVERED_MS:
             forgotten, _ = self._delivered.popitem(last=False)
             self._forgotten_up_to = max(self._forgotten_up_to, forgotten)
         waiter.finish(granted)
@@ -302,8 +305,8 @@ class LockProxy:
 
         False means that the client was never given the lock for this request, and never will be.
         """
-        fence = self._delivered.get(number)
-        if fence is not None:
+        if number in self._delivered:
+            fence, _ = self._delivered[number]
             # A client that received a different grant may still have renewed this one.
             return fence == granted.fence or None
         return False if self._forgotten_up_to < number <= self._last_number else None

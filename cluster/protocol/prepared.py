@@ -20,7 +20,7 @@ whenever such a write may exist.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from itertools import islice
+from itertools import islice, takewhile
 from math import inf
 from typing import NamedTuple
 
@@ -167,6 +167,14 @@ class PreparedBallots:
         fences = fences_digest(record.fences) if record.fences else 0
         is_current = (state.promised, record.ballot, fences, record.requests) == entry
         return PreparedBallot(entry[0], record) if is_current else None
+
+    def evict_up_to(self, ballot: int) -> None:
+        """Evict a batch of the oldest entries, as far as their ballots are not above this one."""
+        ballots = self._ballots
+        for key in list(takewhile(lambda key: ballots[key][0] <= ballot, islice(ballots, EVICTION_BATCH))):
+            del ballots[key]
+        if not ballots:
+            ballots.clear()  # This frees the hash table.
 
     def clear(self) -> None:
         """Discard all prepared ballots. This is required whenever a key's replicas change."""

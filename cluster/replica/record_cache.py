@@ -153,6 +153,7 @@ class RecordCache:
             self.size_bytes -= entry.size
             if len(self._clock_queue) > 2 * len(self._entries) + STALE_KEYS_MAX:
                 self._clock_queue = deque(self._entries)
+                self._entries = dict(self._entries)  # A dict does not shrink when its keys are deleted.
 
     def _note_absent(self, keys: Iterable[bytes]) -> None:
         self._maybe_absent += keys

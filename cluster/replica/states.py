@@ -159,7 +159,8 @@ class KeyStates:
         raised.
 
         `ticket` is the number of the disk commit that stores the new value. With `absent_only`, keys that have a record
-        are skipped. Other keys are updated when they enter the cache.
+        are skipped. Other keys are updated when they enter the cache. An absent key without a newer promise is
+        evicted, or reads of ever new names would fill the cache, and each new watermark would have to update them all.
         """
         self._watermarks_ticket = ticket
         start, end = self.trees.partition_bounds(partition)
@@ -168,6 +169,9 @@ class KeyStates:
                 start <= entry.position < end
                 and (updated := self.watermarks.apply(key, entry.state)) is not entry.state
             ):
+                may_evict = absent_only and entry.ticket <= self.commits.committed and not self._is_eviction_paused
+                if may_evict and updated.promised <= updated.watermark:
+                    self.cache.remove(key)
                 entry.state = updated
                 entry.ticket = ticket
 

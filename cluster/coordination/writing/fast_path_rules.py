@@ -20,7 +20,7 @@ from kvstore.cluster.membership.failure_detector import HEARTBEAT_INTERVAL_S
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.model.changes import READ_BACK, Compute, Merge, ReadBack, is_unconditional_put
 from kvstore.cluster.protocol.messages.replication import Change
-from kvstore.cluster.protocol.prepared import BallotExpiry, PreparedBallots
+from kvstore.cluster.protocol.prepared import PREPARED_MS_MAX, BallotExpiry, PreparedBallots
 from kvstore.cluster.protocol.writes import retries
 from kvstore.storage.ballot import NONE, node_id_of, unix_ms_of
 from kvstore.storage.keyspace import partition_of
@@ -58,6 +58,9 @@ class FastPathRules:
         """Discard the prepared ballots if a member that this node did not hear may have acted as the primary."""
         if self._now_s() - self.majority_seen_s > ISOLATED_S or self._services.context.peer_health.has_hidden_member:
             self.discard_prepared()
+
+    def evict_expired_ballots(self) -> None:
+        self.prepared.evict_up_to(self._ballots.ballot_at_age(PREPARED_MS_MAX))
 
     def discard_prepared(self) -> None:
         """Forget all prepared ballots, because another node may have used higher ones.

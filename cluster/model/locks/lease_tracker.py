@@ -28,6 +28,8 @@ LAST_FENCES_MAX = 10_000
 """The maximum number of locks whose latest fencing token is remembered. If a caller read a lock just before its
 release, the fencing token shows that the holder it saw is already gone.
 """
+LAST_FENCE_S = 60.0
+"""How long such a token is remembered. No read takes longer."""
 
 
 class LeaseTracker:
@@ -36,9 +38,9 @@ class LeaseTracker:
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
         self._seen: OrderedDict[bytes, dict[GrantId, tuple[float, LockGrant]]] = OrderedDict()
-        self._fences: OrderedDict[bytes, int] = OrderedDict()
-        """The latest fencing token of each lock. A holder with that token or a lower one is gone, unless it is in
-        `_seen`.
+        self._fences: OrderedDict[bytes, tuple[int, float]] = OrderedDict()
+        """The latest fencing token of each lock, and when it was last seen. A holder with that token or a lower one is
+        gone, unless it is in `_seen`.
         """
 
     @property
@@ -50,19 +52,19 @@ class LeaseTracker:
         """Note a lock's state that this process has just read or written, and start timing any new or renewed lease."""
         before = self._seen.pop(key, {})
         self._fences.pop(key, None)
-        self._fences[key] = state.fence
-        if len(self._fences) > LAST_FENCES_MAX:
+        now_s = self._clock.monotonic_s()
+        self._fences[key] = state.fence, now_s
+        while len(self._fences) > LAST_FENCES_MAX or next(iter(self._fences.values()))[1] < now_s - LAST_FENCE_S:
             self._fences.popitem(last=False)
         if state.is_free:
             return
-        now_s = self._clock.monotonic_s()
         self._seen[key] = {grant.identity: before.get(grant.identity, (now_s, grant)) for grant in state.grants}
         if len(self._seen) > LOCKS_MAX:
             self._seen.popitem(last=False)
 
     def observe_reported(self, key: bytes, state: LockState) -> None:
         """Record a lock state that another node read earlier, unless this process has its own observation."""
-        if key not in self._seen and state.fence > self._fences.get(key, -1):
+        if key not in self._seen and state.fence > self._last_fence(key):
             self.observe(key, state)
 
     def expired_grants(self, key: bytes) -> frozenset[GrantId]:
@@ -82,7 +84,10 @@ class LeaseTracker:
         for (fence, renewals), (since_s, latest) in self._seen.get(key, {}).items():
             if fence == grant.fence:
                 return max(0.0, _expiry_s(since_s, latest) - self.now_s) if renewals >= grant.renewals else full_lease_s
-        return 0.0 if grant.fence <= self._fences.get(key, -1) else full_lease_s
+        return 0.0 if grant.fence <= self._last_fence(key) else full_lease_s
+
+    def _last_fence(self, key: bytes) -> int:
+        return self._fences.get(key, (-1, 0.0))[0]
 
 
 def _expiry_s(since_s: float, grant: LockGrant) -> float:

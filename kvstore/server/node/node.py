@@ -39,6 +39,7 @@ from kvstore.server.member.cluster_view import ClusterView
 from kvstore.server.member.membership_state import MembershipState
 from kvstore.server.member.sweeper import TokenAndCopySweeper
 from kvstore.server.metrics import Metrics
+from kvstore.server.node.allocator import trim_when_cache_shrinks
 from kvstore.server.node.database import NodeDatabase
 from kvstore.server.node.metrics import NodeParts, register_node_metrics
 from kvstore.server.node.prerequisites import ListenAddresses
@@ -131,6 +132,8 @@ class Node:
             tracer=RequestTracer(config, self._cluster.tracer),
         )
         self._start_monitoring(tls)
+        cache = self._cluster.replica.states.cache
+        self._tasks.spawn(trim_when_cache_shrinks(lambda: cache.size_bytes), "return free memory")
         await self._connect_to_peers(topology)
         await self._http.start(tls.get(HTTP), self._addresses.http)
         log.info("serving", http=str(config.http), peer=str(config.peer), epoch=topology.epoch, data=str(config.data))

@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-import ctypes
 import gc
-import os
 import sys
 from concurrent.futures import Future
 from typing import Any
@@ -17,6 +15,7 @@ from kvstore.server.config.node_config import ConfigError, NodeConfig
 from kvstore.server.http.file_limits import raise_open_file_limit
 from kvstore.server.http.server import NOTICE_SHARE
 from kvstore.server.logs import configure
+from kvstore.server.node.allocator import tune_allocator
 from kvstore.server.node.exits import CLOSE_TIMEOUT_S, EXIT_FAILED, exit_within, watch_stop_signals
 from kvstore.server.node.node import Node
 from kvstore.server.node.prerequisites import wait_for_prerequisites
@@ -25,13 +24,6 @@ from kvstore.storage.engine import CorruptPages, StorageError
 GC_THRESHOLD = 50_000
 """The number of new objects between two runs of Python's cycle collector. Under full load this gives a few runs per
 second, of a few milliseconds each."""
-MMAP_THRESHOLD_BYTES = 128 << 10
-"""A block of at least this size gets its own memory mapping, which is returned to the system when the block is freed.
-"""
-TRIM_THRESHOLD_BYTES = 8 << 20
-"""A heap keeps this much free memory at its end, so that small requests do not make it shrink and grow."""
-_M_TRIM_THRESHOLD = -1
-_M_MMAP_THRESHOLD = -3
 log = structlog.get_logger()
 
 
@@ -43,7 +35,7 @@ def run(config: NodeConfig) -> int:
     # default of one collection for every 700 objects would waste time.
     gc.freeze()
     gc.set_threshold(GC_THRESHOLD)
-    _tune_allocator()
+    tune_allocator()
     raise_open_file_limit(config.connections_max)
     try:
         import uvloop  # noqa: PLC0415 - uvloop is not available on every platform
@@ -51,20 +43,6 @@ def run(config: NodeConfig) -> int:
         return asyncio.run(serve(config, stop_signal))
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
         return runner.run(serve(config, stop_signal))
-
-
-def _tune_allocator() -> None:
-    """Make glibc return the memory of large values to the operating system, unless the operator has tuned it.
-
-    By default glibc raises its mmap threshold to the largest block that was freed, up to 32 MiB. Values then come from
-    the heaps of several threads, which keep what is freed. A node that works on large values would grow to about twice
-    the memory that it uses.
-    """
-    if sys.platform != "linux" or "MALLOC_MMAP_THRESHOLD_" in os.environ or "GLIBC_TUNABLES" in os.environ:
-        return
-    if (mallopt := getattr(ctypes.CDLL(None), "mallopt", None)) is not None:
-        mallopt(_M_MMAP_THRESHOLD, MMAP_THRESHOLD_BYTES)
-        mallopt(_M_TRIM_THRESHOLD, TRIM_THRESHOLD_BYTES)
 
 
 async def serve(config: NodeConfig, stop_signal: Future[None]) -> int:
