@@ -11,7 +11,7 @@ PIP := $(BIN)/python -m pip --disable-pip-version-check
 .PHONY: run test test-all lint docker-test production-test django-test description reference http-reference python-reference \
   bench bench-calls bench-cpu bench-cli bench-embedded bench-levels bench-cases bench-locks bench-bulk bench-scale \
   bench-queue bench-interference bench-dead bench-consul bench-vault bench-sites bench-limits bench-optimisations \
-  bench-contention bench-throughput bench-sick bench-floods overload loadtest convergence campaign clean
+  bench-contention bench-throughput bench-sick bench-floods overload loadtest convergence soak campaign clean
 
 run: $(VENV)/.runs
 	@exec $(BIN)/kvstore dev
@@ -205,9 +205,15 @@ loadtest: $(VENV)/.develops
 convergence: $(VENV)/.develops
 	$(BIN)/python -m tests.e2e.cluster.convergence
 
+# Uses every feature under ever new names on three nodes with a fast clock, and fails if their disk usage, memory or
+# descriptors keep growing. The plots are in soak-report.html.
+SOAK_MINUTES ?= 30
+soak: $(VENV)/.develops
+	@$(BIN)/python -m tests.soak.real --minutes $(SOAK_MINUTES)
+
 # Compares each kind of store with the reference model ROUNDS times, and checks that the specification catches its
 # mutants, in about half an hour. Then it runs the long fault-injection tests. They take over two hours on two cores, and
-# start with random schedules of the protocol's pure parts and crashes at each step of a membership change. Then, within
+# start with a soak, random schedules of the protocol and crashes at each step of a membership change. Then, within
 # MINUTES, they run simulator seeds, check that the simulator detects deliberate bugs, and run every workload under every
 # fault on real processes. A table of results is printed at the end. For a short run:
 # make campaign SEEDS=40 FAULTS=kill SECONDS=5 ROUNDS=1
@@ -221,6 +227,7 @@ campaign: $(VENV)/.develops
 	@for store in file node cluster large; do $(BIN)/python -m tests.specification $$store --seeds $(ROUNDS) || exit; done
 	@for store in nodes etcd; do $(BIN)/python -m tests.specification $$store --seeds 3 --no-shrink || exit; done
 	@$(BIN)/python -m tests.specification.mutants --jobs $(JOBS)
+	@$(BIN)/python -m tests.soak.virtual
 	@$(BIN)/python -m tests.simulation.protocol.campaign $$(( $(SEEDS) / 20 ))
 	@$(BIN)/python -m tests.simulation.crashes --jobs $(JOBS)
 	@$(BIN)/python -m tests.simulation.campaign --liveness --seeds $$(( $(SEEDS) / 5 )) --jobs $(JOBS)

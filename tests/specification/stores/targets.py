@@ -14,7 +14,7 @@ from unittest.mock import patch
 
 import kvstore
 from kvstore.cluster.model.intents import visible_record
-from kvstore.server.config.node_config import load_config
+from kvstore.server.config.node_config import NodeConfig, load_config
 from kvstore.server.node import node
 from kvstore.server.node.prerequisites import ListenAddresses
 from kvstore.storage.ballot import version_text
@@ -206,14 +206,17 @@ class Cluster(Target):
         lines = (line for each in self._nodes for line in each._metrics.exposition().decode().splitlines())
         return sum(float(line.split()[-1]) for line in lines if line.startswith(f"{name} "))
 
-    async def _start(self) -> None:
-        async def start(each: node.Node) -> None:
-            PEER_PORT.set(each._config.peer.port)
-            await each.start()
+    async def stop_node(self, index: int) -> None:
+        await self._nodes[index].stop()
 
-        with patch.object(node, "SystemRandom", Random):
-            self._nodes = [node.Node(config, ListenAddresses((HOST,), (HOST,))) for config in self._configs]
-        await asyncio.gather(*map(start, self._nodes))
+    async def start_node(self, index: int) -> None:
+        self._nodes[index] = _new_node(self._configs[index])
+        await asyncio.create_task(_start_in_own_context(self._nodes[index]))
+        await self._until(self._is_ready)
+
+    async def _start(self) -> None:
+        self._nodes = list(map(_new_node, self._configs))
+        await asyncio.gather(*map(_start_in_own_context, self._nodes))
         await self._until(self._is_ready)
 
     async def _until(self, holds: Callable[[node.Node], bool], poll_s: float = 0.02) -> None:
@@ -227,6 +230,16 @@ class Cluster(Target):
 
     async def _stop(self) -> None:
         await asyncio.gather(*(each.stop() for each in self._nodes))
+
+
+def _new_node(config: NodeConfig) -> node.Node:
+    with patch.object(node, "SystemRandom", Random):
+        return node.Node(config, ListenAddresses((HOST,), (HOST,)))
+
+
+async def _start_in_own_context(each: node.Node) -> None:
+    PEER_PORT.set(each._config.peer.port)
+    await each.start()
 
 
 def _has_undelivered_writes(each: node.Node) -> bool:

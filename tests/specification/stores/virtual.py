@@ -62,7 +62,9 @@ class VirtualEnvironment(Environment):
     def move_wall_clock(self, seconds: float) -> None:
         """Set the date of all clients and nodes forward or back. Their monotonic clocks do not notice."""
         self._wall_start_s += seconds
-        self.sleep(0.001)
+        self._traveller.move_to(self._wall_start_s + self.loop.time())
+        if not self.loop.is_running():
+            self.sleep(0.001)
 
     def _create_loop(self) -> asyncio.AbstractEventLoop:
         loop = VirtualNetworkLoop(self.directory)
@@ -87,7 +89,7 @@ class VirtualEnvironment(Environment):
         return lambda generator, a=None, version=2: seed(generator, next(self.numbers) if a is None else a, version)
 
     def _follow_with_wall_clock(self, loop: VirtualNetworkLoop) -> None:
-        traveller = self.enter_context(time_machine.travel(WALL_START_MS / 1000, tick=False))
+        self._traveller = self.enter_context(time_machine.travel(WALL_START_MS / 1000, tick=False))
         selector = loop._skipping_selector
         poll = partial(super(type(selector), selector).select, 0)
 
@@ -97,7 +99,7 @@ class VirtualEnvironment(Environment):
             if timeout is None:
                 raise RuntimeError("Deadlock: all tasks are waiting and no timer is set.")
             selector.elapsed_s += timeout
-            traveller.move_to(self._wall_start_s + selector.elapsed_s)
+            self._traveller.move_to(self._wall_start_s + selector.elapsed_s)
             return []
 
         selector.select = select
