@@ -20,6 +20,8 @@ CYCLE = 6
 class SoakedCluster(Protocol):
     """Three nodes. Node 0 never stops, so that no restart hides a leak."""
 
+    endpoints: list[str]
+
     async def stop_node(self, index: int) -> None: ...
 
     async def start_node(self, index: int) -> None: ...
@@ -49,6 +51,7 @@ async def run_rounds(
                 await cluster.stop_node(down)
             durations_s = await workload.run_round(number, is_outage=is_outage)
             if step == CYCLE - 2:
+                await workload.use_outbox_of(cluster.endpoints[restarted])
                 await cluster.stop_node(restarted)
                 await cluster.start_node(restarted)
             await asyncio.sleep(DELIVERY_S)

@@ -194,7 +194,7 @@ async def access_tokens(use: Use) -> None:
 
 
 class Workload:
-    """Sends all requests to one node. Each round has a new client, but a leader and a watch last throughout."""
+    """Sends nearly all requests to one node. Each round has a new client, but a leader and a watch last throughout."""
 
     def __init__(self, endpoint: str, token: str, uses: int, bulk_keys: int) -> None:
         """Each round uses each feature `uses` times, and then loads `bulk_keys` keys that expire."""
@@ -241,6 +241,14 @@ class Workload:
                 assert [block async for block in backup.blocks(lambda _: None)]
             await client.put_many({f"bulk/{number:05}/{each}": VALUE for each in range(self._bulk_keys)}, ttl=TTL_S)
         return durations_s
+
+    async def use_outbox_of(self, endpoint: str) -> None:
+        """Make the current process of another node leave outbox markers behind."""
+        async with kvstore.connect_async(
+            endpoint, token=self._token, timeout=TIMEOUT_S, routing=False, follow_members=False
+        ) as client:
+            for number in range(3):
+                await client.incr(f"live/count/{number}", consistency="weak")
 
 
 def _nodes(client: kvstore.AsyncClient) -> Nodes:

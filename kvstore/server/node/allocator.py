@@ -35,7 +35,7 @@ def tune_allocator() -> None:
 
 async def trim_when_cache_shrinks(cache_bytes: Callable[[], int]) -> None:
     """Release the free pages inside the heaps after a mass delete. By itself, glibc only shortens a heap at its end."""
-    trim = getattr(ctypes.CDLL(None), "malloc_trim", None)
+    trim = getattr(ctypes.CDLL(None), "malloc_trim", None) if sys.platform == "linux" else None
     peak = 0
     while trim is not None:
         await asyncio.sleep(CHECK_INTERVAL_S)

@@ -25,6 +25,7 @@ from kvstore.cluster.model.requests import (
     Unknown,
     WriteOk,
 )
+from kvstore.cluster.protocol.messages.ranges import ReadRange
 from kvstore.cluster.protocol.messages.replication import (
     Accept,
     AcceptedMany,
@@ -303,7 +304,7 @@ async def test_round_is_never_sent_after_all_its_deadlines_have_passed() -> None
     assert all(isinstance(outcome, ReplicasUnavailable) for outcome in outcomes)
     cluster.nodes[0].disk_ready.set()
     await asyncio.sleep(1)
-    assert recorded == []
+    assert [request for _, request in recorded if not isinstance(request, ReadRange)] == []  # Sweeps list keys.
     assert_written(await put_all(cluster, keys, b"next"))
 
 
