@@ -5,6 +5,7 @@ from __future__ import annotations
 import kvstore
 from kvstore.cluster.model.locks.state import lock_key
 from kvstore.cluster.model.locks.vote import vote_key
+from kvstore.cluster.repair.tombstone_gc.collector import PURGE_AFTER_S
 from tests.specification.comparison import require
 from tests.specification.machine import step
 from tests.specification.model.keys import Operation
@@ -97,7 +98,8 @@ class ForgettingRules(LockRules):
             *(lock_key(name) for name, lock in model.locks.items() if lock.holders),
             *map(vote_key, model.votes),
         }
-        for _ in range(ROUNDS_MAX):
+        # A cluster may first replace an expired value with a tombstone, which must then grow old enough.
+        for _ in range(ROUNDS_MAX + self.store.is_cluster * int(PURGE_AFTER_S / PAUSE_S)):
             self._let_store_work()
             if not (left := self.store.rows(ALL_ROWS) - needed):
                 break
