@@ -20,11 +20,13 @@ from kvstore.cluster.link.transport import Transport
 from kvstore.cluster.membership.health import PeerHealth
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.protocol.messages.replication import (
+    Accept,
     Accepted,
     Change,
     ChangeOutcome,
     PeerRequest,
     PeerResult,
+    Prepare,
     ReadRecord,
     Refused,
     UnderEpoch,
@@ -139,6 +141,12 @@ class ProtocolContext:
     def __post_init__(self) -> None:
         self.deadlines = DeadlineTimer(self.clock)
 
+    def are_all_sick_or_down(self, node_ids: Iterable[int]) -> bool:
+        return all(node_id in self.peer_health.sick or self.transport.is_quiet(node_id) for node_id in node_ids)
+
+    def is_any_healthy(self, node_ids: Iterable[int]) -> bool:
+        return not self.are_all_sick_or_down(filter(self.peer_health.is_writable, node_ids))
+
     def for_epoch(self, epoch: float, request: PeerRequest) -> PeerRequest:
         """Label a request with the topology epoch in which its operation started, if the epoch has changed since.
 
@@ -237,10 +245,11 @@ class ProtocolDriver(HasDeadline):
             self.advance(round_.replies)
 
     def _waits_in_vain(self, round_: _Round) -> bool:
-        """Return True if a replica has refused and the missing ones are sick or down. A new attempt is faster."""
-        is_refused = any(type(reply) is Refused for _, reply in round_.replies)
-        missing = self._missing(round_).difference(self._context.peer_health.sick)
-        return is_refused and all(map(self._context.transport.is_quiet, missing))
+        """Return True if the missing replicas are sick or down, and another one may grant a new attempt."""
+        context = self._context
+        return context.are_all_sick_or_down(self._missing(round_)) and (
+            any(type(reply) is Refused for _, reply in round_.replies) or context.is_any_healthy(round_.failed_voters)
+        )
 
     def are_only_slow_replicas_missing(self, round_: _Round) -> bool:
         missing = self._missing(round_)
@@ -290,6 +299,8 @@ class _Round:
         self.step = step
         self.quorum = quorum
         self.replies: Replies = []
+        self.failed_voters: list[int] = []
+        """The replicas that did not grant a Paxos prepare or accept, for example because they were down."""
 
     def on_reply(self, node_id: int, reply: PeerResult) -> None:
         """Count a replica's reply, and resume the read or write once a quorum is reached or has become impossible."""
@@ -307,7 +318,9 @@ class _Round:
         )
         result = self.quorum.add(is_granted, node_id)
         if result is VoteResult.PENDING:
-            if type(reply) is Refused and not (self.step.hedge or self.step.linger):
+            is_vote = type(self.step.request) is Prepare or type(self.step.request) is Accept
+            if is_vote and not (is_granted or self.step.hedge or self.step.linger):
+                self.failed_voters.append(node_id)
                 self.driver.slow_after_s = float("-inf")
             return
         waits = self.step.linger if result is VoteResult.ACHIEVED else self.step.wait_for_all

@@ -189,6 +189,7 @@ class Round(HasDeadline, Generic[OwnerType]):
         self._skipped_by: dict[int, list[int]] = {}
         """The replicas that refused or skipped each write, by the write's index in the batch."""
         self._outstanding = set(targets)
+        self._fall_back_at_s = float("inf")
         self.epoch = topology.epoch
         self.count_votes = topology.votes_of(writes[0].key)
         self.deadline_s = min([batch.replica_deadline_s for batch in {write.batch for write in writes}])
@@ -235,9 +236,12 @@ class Round(HasDeadline, Generic[OwnerType]):
         self._tally()
         if not self._undecided:
             self._finish()
-        elif self.slow_after_s == float("inf") and (self._skipped_by or self._is_hedging):
+            return
+        if self._fall_back_at_s == float("inf") and (self._skipped_by or self._is_hedging):
             distance_s = 0.0 if self.hedges else self.context.peer_health.distances.longest_s(self.targets)
-            self.slow_after_s = self.context.clock.monotonic_s() + FALLBACK_DELAY_S + distance_s
+            self._fall_back_at_s = self.context.clock.monotonic_s() + FALLBACK_DELAY_S + distance_s
+        lacks_replica = len(self._granted_by) + len(self._outstanding) < self.topology.n
+        self.slow_after_s = float("-inf") if lacks_replica else self._fall_back_at_s
 
     @property
     def _is_hedging(self) -> bool:
@@ -300,10 +304,15 @@ class Round(HasDeadline, Generic[OwnerType]):
 
     def on_slow_replicas(self) -> None:
         """Stop waiting for slow replicas, and separately retry the writes that another replica did not grant."""
-        self.slow_after_s = float("inf")
-        self._fall_back_all(
-            [position for position in self._undecided if self._is_hedging or position in self._skipped_by]
-        )
+        if self.context.clock.monotonic_s() >= self._fall_back_at_s:
+            self._fall_back_at_s = float("inf")
+            self._fall_back_all(
+                [position for position in self._undecided if self._is_hedging or position in self._skipped_by]
+            )
+        elif self.context.are_all_sick_or_down(self._outstanding):
+            absent = set(self.topology.replicas_of(self.writes[0].key)).difference(self._granted_by, self._outstanding)
+            if self.context.is_any_healthy(absent):
+                self._fall_back_all(list(self._undecided))
         if not self._undecided:
             self._finish()
 
