@@ -153,6 +153,12 @@ class Relays:
         self.peer_health.has_hidden_member = any(
             self._is_reached_by_relay(target, reached) for target, route in missing.items() if route is None
         )
+        self.peer_health.poorly_connected = set(filter(self._is_poorly_connected, self._topology().by_node_id))
+
+    def _is_poorly_connected(self, node_id: int) -> bool:
+        """Return True if a member has no direct links to a majority, and relays replace only some of the others."""
+        relays = self.links.missing_at(node_id).values()
+        return 2 * len(relays) >= len(self._topology().by_node_id) and None in relays and set(relays) != {None}
 
     def _is_reached_by_relay(self, target: int, peers: Iterable[int]) -> bool:
         """Return True if a peer reaches the target through a relay. This node would need two, so it has no route."""

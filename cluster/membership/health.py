@@ -130,6 +130,8 @@ class PeerHealth:
         """The most recent delays of each peer, by node id. A peer of an older release reports None."""
         self.has_hidden_member = False
         """True if a peer reaches a member that this node cannot reach, not even through a relay."""
+        self.poorly_connected: set[int] = set()
+        """The members that only some others can reach, mostly through relays. They come last as primaries."""
         self.sick: dict[int, Sickness] = {}
         """The members that are sick, which may include this node."""
         self.protocols = {own_id: LATEST_PROTOCOL}
@@ -270,11 +272,13 @@ class PeerHealth:
         If the write needs no disk space, as with a delete, nodes with a full disk are included too. They come last, so
         that the first node, which acts as the primary, is the same as for other writes.
         """
-        if not (self._unwritable or self._own.flags or self.is_unreachable or self.sick):
+        if not (self._unwritable or self._own.flags or self.is_unreachable or self.sick or self.poorly_connected):
             own_id = self._own_id
             is_alive = self._is_alive
             return [node_id for node_id in node_ids if node_id == own_id or is_alive(node_id)]
         found = [node_id for node_id in node_ids if self.is_writable(node_id)]
+        if self.poorly_connected:
+            found.sort(key=self.poorly_connected.__contains__)
         if self.sick:
             found.sort(key=self.sickness_of)
         if self.is_unreachable:

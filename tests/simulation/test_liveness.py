@@ -30,6 +30,10 @@ PASSING = (
     ("stalling disk", 138),  # Each stall lasts only a second.
     ("full disk", 214),  # Another member is on probation.
     ("starved process", 305),  # The process is starved from its start.
+    ("crawling disk", 1532),  # A write has left out a replica that is back when another one falls sick.
+    ("one-way links", 474),
+    ("hung commits", 885),
+    ("some broken links", 1165),  # A first replica has a single link, and one healthy member has no route to it.
 )
 
 

@@ -8,6 +8,7 @@ from itertools import combinations, count
 from random import Random
 from typing import TYPE_CHECKING, Any
 
+from kvstore.cluster.membership.sickness import Sickness
 from kvstore.cluster.model.locks.state import LockRequest, lock_key, token_digest
 from tests.simulation.history import Violation
 from tests.simulation.liveness.lasting_faults import FAULTS
@@ -98,6 +99,7 @@ class LivenessScenario:
         await self._leave_unfinished_work()
         injections = [self._inject(machine, name) for machine in self._faulty for name in self._draw_faults()]
         await world.wait_until(self._has_majority_started, 10.0, "the healthy nodes have started")
+        await world.wait_until(self._has_majority_recovered, RETURN_S, "the healthy nodes no longer count as starved")
         await self._probe()
         for injection in injections:
             if injection.done():
@@ -129,6 +131,11 @@ class LivenessScenario:
 
     def _has_majority_started(self) -> bool:
         return all(machine.process is not None and machine.process.is_serving for machine in self._healthy)
+
+    def _has_majority_recovered(self) -> bool:
+        """Pauses during the random faults can starve a node. While it remembers them, no other node is much slower."""
+        nodes = [machine.process.node for machine in self._healthy]
+        return all(node.peer_health.sickness_of(node.node_id) is not Sickness.STARVED for node in nodes)
 
     def _draw_faults(self) -> list[str]:
         if self._shape in FAULTS:
