@@ -60,7 +60,7 @@ class Nodes(NodePool):
         """
         if waits.is_blocking():
             self.reset_if_forked()
-            attempts = RequestAttempts(self, request, timeout_s, True)
+            attempts = RequestAttempts(RetryPolicy(self, request, timeout_s), True)
             requests = self._blocking_requests
             try:
                 requests[attempts.policy] = None
@@ -74,16 +74,16 @@ class Nodes(NodePool):
                 requests.pop(attempts.policy, None)
             await self.finish_measuring(attempts.policy.deadline_s)
             return response
-        attempts = RequestAttempts(self, request, timeout_s, False)
+        policy = RetryPolicy(self, request, timeout_s)
         # A wait for a lock may last minutes, and must not block other requests. A lease must not expire behind a flood,
         # or behind requests that wait for a rate limit.
         if request.wait_s > 0 or request.is_lease_update:
-            return await attempts.run()
+            return await RequestAttempts(policy, False).run()
         slots = self._slots
         if not slots.try_acquire():
-            await slots.wait(attempts.policy)
+            await slots.wait(policy)
         try:
-            return await attempts.run()
+            return await RequestAttempts(policy, False).run()
         finally:
             slots.release()
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections import OrderedDict, deque
 from collections.abc import Callable
+from itertools import takewhile
 from math import inf
 
 from kvstore.backends.cluster.retries.retry_policy import KEYED_ATTEMPT_S_MIN, RetryPolicy
@@ -39,6 +40,9 @@ class LoopSlots:
         self._used = 0
         self._waiting: OrderedDict[asyncio.Future[bool], float] = OrderedDict()
         """The time at which each call stops waiting."""
+        self._latest_s = -inf
+        self._out_of_order: dict[asyncio.Future[bool], float] = {}
+        """The calls that stop waiting sooner than an earlier one. A sweep finds all others at the head of the queue."""
         self._timer: timers.Timer | None = None
         self._timer_due_s = inf
         self._failing: deque[asyncio.Future[bool]] = deque()
@@ -54,6 +58,10 @@ class LoopSlots:
         """Take a slot after the calls that already wait. Raise KvstoreError if none becomes free in time."""
         granted: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
         self._waiting[granted] = until_s = _wait_until_s(policy)
+        if until_s < self._latest_s and len(self._waiting) > 1:
+            self._out_of_order[granted] = until_s
+        else:
+            self._latest_s = until_s
         if until_s + self._sweep_slack_s < self._timer_due_s:
             self._set_timer(until_s)
         self._grant()  # The client may have found more nodes.
@@ -65,7 +73,7 @@ class LoopSlots:
                 self.release()
             raise
         finally:
-            self._waiting.pop(granted, None)
+            self._forget(granted)
             if not self._waiting:
                 self._set_timer(inf)
         raise _too_many_requests_error(policy, self._count())
@@ -74,6 +82,10 @@ class LoopSlots:
         self._used -= 1
         if self._waiting:
             self._grant()
+
+    def _forget(self, granted: asyncio.Future[bool]) -> None:
+        self._waiting.pop(granted, None)
+        self._out_of_order.pop(granted, None)
 
     @property
     def _sweep_slack_s(self) -> float:
@@ -89,10 +101,12 @@ class LoopSlots:
         """End the waits that are over, and those that would be over before another sweep is worth its time."""
         limit_s = max(self._now_s(), self._timer_due_s) + self._sweep_slack_s
         was_failing = bool(self._failing)
-        for granted in [granted for granted, until_s in self._waiting.items() if until_s <= limit_s]:
-            del self._waiting[granted]
-            self._failing.append(granted)
-        self._set_timer(min(self._waiting.values(), default=inf))
+        over = dict(takewhile(lambda entry: entry[1] <= limit_s, self._waiting.items()))
+        over.update(entry for entry in self._out_of_order.items() if entry[1] <= limit_s)
+        for granted in over:
+            self._forget(granted)
+        self._failing.extend(over)
+        self._set_timer(min([next(iter(self._waiting.values()), inf), *self._out_of_order.values()]))
         if not was_failing:
             self._fail_some()
 

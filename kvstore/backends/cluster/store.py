@@ -416,22 +416,27 @@ class HttpStore:
         response = await self._nodes.send(request, self._timeout(timeout_s))
         return responses.decode_response(response, decoder, is_read=is_read or request.is_read)
 
-    async def _send_in_session(
+    def _send_in_session(
         self, keys: Sequence[str], request: Request, options: CallOptions, decoder: ResponseDecoder[Result]
-    ) -> Result:
+    ) -> Awaitable[Result]:
         """Send a request for these keys. In a read-your-writes session, send the known versions and record new ones."""
         if (session := options.session) is None:
-            return await self._send(request, options.timeout_s, decoder)
+            return self._send(request, options.timeout_s, decoder)
 
         def record_and_decode(response: NodeResponse) -> Result:
             sessions.note_response(session, keys, response)
             return decoder(response)
 
-        try:
-            return await self._send(sessions.with_session(session, request, keys), options.timeout_s, record_and_decode)
-        except KvstoreError as error:
-            sessions.note_error(session, keys, error)
-            raise
+        async def send() -> Result:
+            try:
+                return await self._send(
+                    sessions.with_session(session, request, keys), options.timeout_s, record_and_decode
+                )
+            except KvstoreError as error:
+                sessions.note_error(session, keys, error)
+                raise
+
+        return send()
 
 
 async def _none_if_missing(pending: Awaitable[Result]) -> Result | None:

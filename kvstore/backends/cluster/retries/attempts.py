@@ -26,9 +26,8 @@ from kvstore.api.operations import ATOMIC_PATHS
 from kvstore.api.paths import BATCH, COUNT, KEYS, LISTING, LOCKS, TXN
 from kvstore.api.shared_calls import Call
 from kvstore.backends.cluster.encoding.responses import error_of_fields, problem_fields_of
-from kvstore.backends.cluster.node_request import Request
 from kvstore.backends.cluster.pool.liveness_probe import PROBE_TIMEOUT_S, QUIET_S
-from kvstore.backends.cluster.pool.node_pool import MISDIRECTED, NodePool
+from kvstore.backends.cluster.pool.node_pool import MISDIRECTED
 from kvstore.backends.cluster.pool.request_ids import IssuedRequestId
 from kvstore.backends.cluster.retries.call_builder import build_call
 from kvstore.backends.cluster.retries.delivery import Delivery
@@ -77,11 +76,11 @@ log = logging.getLogger("kvstore.client")
 class RequestAttempts:
     """Sends one request to one node after another, as its retry policy allows."""
 
-    def __init__(self, pool: NodePool, request: Request, timeout_s: float, is_blocking: bool) -> None:
-        self._pool = pool
-        self._request = request
+    def __init__(self, policy: RetryPolicy, is_blocking: bool) -> None:
+        self._pool = pool = policy.pool
+        self._request = request = policy.request
         self._now_s = pool.now_s
-        self.policy = RetryPolicy(pool, request, timeout_s)
+        self.policy = policy
         self._authorization = pool.connections.credentials.headers() if self.policy.key else {}
         """The Authorization header for all attempts with an idempotency key.
 
