@@ -103,13 +103,15 @@ class AbandonedTransactions:
         peer_health = self._context.peer_health
         if peer_health.protocols.get(node_id, 0) < TRANSACTION_PROTOCOL:
             return False
-        if peer_health.sickness_of(node_id) is Sickness.HUNG_DISK:
+        sickness = peer_health.sickness_of(node_id)
+        is_recent = self._now_s() - queue.held_since_s < HELD_S_MAX
+        if sickness is Sickness.HUNG_DISK:
             return False
-        if not self._context.transport.is_alive(
-            node_id
-        ):  # A coordinator that cannot be asked may still send heartbeats.
+        if sickness is Sickness.STARVED and is_recent:  # Its reply would be late, and it must not hold up others.
+            return queue.has_only_intents_of(node_id)
+        if not self._context.transport.is_alive(node_id):  # It cannot be asked, but it may still send heartbeats.
             is_heard = self._now_s() - peer_health.last_heartbeat_s.get(node_id, -inf) < COORDINATOR_TIMEOUT_S
-            return is_heard and not queue.waiting and self._now_s() - queue.held_since_s < HELD_S_MAX
+            return is_heard and not queue.waiting and is_recent
         timeout_s = COORDINATOR_TIMEOUT_S + 4 * peer_health.distances.round_trip_s(node_id)  # TCP may resend a packet.
         reply = await self._services.send(node_id, IsTxnRunning(attempt.number), timeout_s)
         return reply == TxnRunningReply(True) if isinstance(reply, TxnRunningReply) else not queue.waiting

@@ -34,6 +34,7 @@ PASSING = (
     ("one-way links", 474),
     ("hung commits", 885),
     ("some broken links", 1165),  # A first replica has a single link, and one healthy member has no route to it.
+    ("starved process", 1910),  # A starved coordinator keeps locking a key for its transaction.
 )
 
 

@@ -74,6 +74,11 @@ class IntentWaitQueue(WaitingWrites):
         expiring = takewhile(lambda write: write.deadline_s < until_s and _is_first_intent(write), self.waiting)
         self.waiting.rotate(-len(list(expiring)))
 
+    def has_only_intents_of(self, node_id: int) -> bool:
+        """Return True if nothing waits for the key, apart from transactions that this node coordinates."""
+        changes = (write.change for write in self.waiting)
+        return all(isinstance(change, WriteIntent) and change.attempt.node_id == node_id for change in changes)
+
     def reject_intents(self, should_reject: Callable[[WriteIntent], bool]) -> None:
         """Reject the waiting transactions that match `should_reject` as busy. Their coordinators then retry them."""
         waiting = self.waiting

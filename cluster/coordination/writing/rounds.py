@@ -303,7 +303,10 @@ class Round(HasDeadline, Generic[OwnerType]):
             self._finish()
 
     def on_slow_replicas(self) -> None:
-        """Stop waiting for slow replicas, and separately retry the writes that another replica did not grant."""
+        """Stop waiting for slow replicas, and separately retry the writes that another replica did not grant.
+
+        Retry all writes if only sick or dead replicas are awaited, and a healthy one that was left out is back.
+        """
         if self.context.clock.monotonic_s() >= self._fall_back_at_s:
             self._fall_back_at_s = float("inf")
             self._fall_back_all(
