@@ -58,7 +58,7 @@ from kvstore.cluster.protocol.messages.snapshots import (
 from kvstore.cluster.protocol.messages.stats import StatsReply, StatsRequest
 from kvstore.cluster.protocol.messages.traces import FetchSpans
 from kvstore.cluster.protocol.messages.usage import ReadRowSizes
-from kvstore.cluster.protocol.messages.watches import ListExpiringKeys, ReadChangeLog
+from kvstore.cluster.protocol.messages.watches import ListExpiringKeys, ReadChangeLog, ReadWatchProgress
 from kvstore.cluster.recovery.source import serve_recovery
 
 Handler = Callable[[Any, int, Respond, int], None]
@@ -112,6 +112,7 @@ class RequestDispatcher:
             (InspectOutbox, self._in_task(node.outbox.handle, "summarise the outbox")),
             (IsTxnRunning, _inline(node.transactions.abandoned.handle)),
             (ReadChangeLog | ListExpiringKeys, self._in_task(node.watches.handle, "serve a peer's watch request")),
+            (ReadWatchProgress, _inline(node.watches.handle_progress_request)),
             (RaisePromise | Inventory, _inline(partial(serve_recovery, node.services))),
             (RaiseBarrier | ConfirmBarrier | Purge, _inline(node.gc_participant.handle)),
             (CompareRoots | CompareLeaves | CompareEntries | RepairPartition, _inline(node.anti_entropy.handle)),

@@ -33,6 +33,8 @@ _EXPORTS_BY_MODULE = {
     "kvstore.client.async_client": ("AsyncClient",),
     "kvstore.client.locks.async_locks": ("AsyncElection", "AsyncLock"),
     "kvstore.client.watches.watch": ("AsyncWatch", "Watch"),
+    "kvstore.client.mirrors.mirror": ("AsyncMirror", "Mirror"),
+    "kvstore.client.mirrors.contents": ("MirroredValue",),
     "kvstore.client.registration": ("AsyncRegistration", "Registration"),
     "kvstore.backends.events": ("Event", "PutEvent", "RemovalEvent"),
     "kvstore.values.arguments": ("Consistency", "Count", "Duration", "Fence"),

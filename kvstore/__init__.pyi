@@ -1,5 +1,8 @@
 """The public names of the package, for type checkers. At run time, __init__.py imports each name on first use."""
 
+from kvstore.client.mirrors.contents import MirroredValue as MirroredValue
+from kvstore.client.mirrors.mirror import AsyncMirror as AsyncMirror
+from kvstore.client.mirrors.mirror import Mirror as Mirror
 from kvstore.backends.events import Event as Event
 from kvstore.backends.events import PutEvent as PutEvent
 from kvstore.backends.events import RemovalEvent as RemovalEvent

@@ -8,6 +8,7 @@ import importlib
 import sys
 import time
 from collections.abc import Callable
+from functools import partial
 from importlib.machinery import BuiltinImporter, ModuleSpec
 from importlib.util import module_from_spec
 from typing import Any
@@ -29,6 +30,17 @@ def _real_monotonic() -> Callable[[], float]:
 
 monotonic = _real_monotonic()
 """The client's clock for timeouts and leases, in seconds. freezegun and time-machine cannot stop or move it."""
+
+
+def _real_boot_time() -> Callable[[], float]:
+    clock_name = "CLOCK_MONOTONIC" if sys.platform == "darwin" else "CLOCK_BOOTTIME"
+    if not hasattr(time, clock_name):  # On Windows, the monotonic clock keeps running.
+        return monotonic
+    return partial(time.clock_gettime, getattr(time, clock_name))
+
+
+boot_time = _real_boot_time()
+"""A monotonic clock, in seconds, that also counts the time for which the machine was suspended."""
 
 
 class NativeSocket(_socket.socket):

@@ -50,4 +50,6 @@ QUOTA_PROTOCOL = 18
 """The protocol version from which nodes enforce quotas, and report their usage to each other."""
 USAGE_PROTOCOL = 18
 """The protocol version that adds reading the sizes of rows."""
-LATEST_PROTOCOL = FORGETTING_PROTOCOL
+WATCH_PROGRESS_PROTOCOL = 19
+"""The protocol version that adds progress requests for watches."""
+LATEST_PROTOCOL = WATCH_PROGRESS_PROTOCOL

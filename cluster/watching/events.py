@@ -45,6 +45,13 @@ class WatchSubscriber(Protocol):
         """Called when this node cannot continue the watch. Another node may resume it from the last event id."""
 
 
+class CountingSubscriber(WatchSubscriber, Protocol):
+    """The subscriber of a watch whose client makes progress requests."""
+
+    def event_count(self) -> int | None:
+        """Return the number of events that were queued for the client, or None after end() or reset()."""
+
+
 class WatchUnavailable(Exception):
     """This node cannot observe changes to keys, so it cannot serve a watch. The message gives the reason."""
 
@@ -76,6 +83,14 @@ def rank_of(record: Record) -> int:
     if record.content_type == INTENT_TYPE:
         return 2 * record.version + locks_absent_key(record)
     return 2 * record.version + (record.value is None)
+
+
+def may_replace(accepted: Record, committed: Record) -> bool:
+    """Return True if a record on one replica may yet be committed after the key's current record.
+
+    A lower ballot does not rule that out, because a write keeps its version when it is proposed again.
+    """
+    return accepted.ballot > committed.ballot or accepted.version > committed.version
 
 
 def kind_of(record: Record, entries: Sequence[ChangeLogEntry]) -> EventKind | None:

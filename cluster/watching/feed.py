@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import OrderedDict, defaultdict
+from collections.abc import Callable
 
 from msgspec.structs import replace
 
@@ -20,6 +21,7 @@ from kvstore.cluster.watching.events import (
     WatchEvent,
     WatchUnavailable,
     kind_of,
+    may_replace,
     purged_tombstone,
     rank_of,
 )
@@ -79,6 +81,8 @@ class EventFeed:
         """When the last search for expiring values started."""
         self._joining = 0
         self.stop_reason: str | None = None
+        self.on_undecided: Callable[[int, bytes], None] = lambda node_id, key: None
+        """Is called if a replica holds a write that is not committed, but may still be. See coverage.py."""
 
     async def include(self, prefix: bytes, timeout_s: float, *, resumes: bool) -> None:
         """Start watching a key prefix, and return once every later change under the prefix will produce an event.
@@ -91,8 +95,8 @@ class EventFeed:
         try:
             async with asyncio.timeout(min(timeout_s, UNAVAILABLE_AFTER_S)):
                 await self.tailer.wait_until_caught_up()
-                if resumes:
-                    await self._wait_for_pending(prefix)
+                if resumes:  # The client may have received later writes from another node, and must not go back.
+                    await self.wait_for_pending(prefix)
         except TimeoutError:
             raise WatchUnavailable(self.stop_reason or NO_QUORUM) from None
         finally:
@@ -102,15 +106,15 @@ class EventFeed:
         if prefix not in self.subscribers.by_prefix:
             self.expiries.search([prefix], self._requester.now_ms())
 
-    async def _wait_for_pending(self, prefix: bytes) -> None:
-        """Wait for the outcome of each write under `prefix` that is now logged but not known to be committed.
-
-        A client that resumes a watch may already have received these writes, and later ones, from another node. Sending
-        them again would make versions go backwards.
-        """
+    async def wait_for_pending(self, prefix: bytes) -> None:
+        """Wait for the outcome of each write under `prefix` that is now logged but not known to be committed."""
         logs = self._pending_by_log.values()
         pending = [(entries, entry) for entries in logs for entry in entries if entry.key.startswith(prefix)]
         await poll_until(lambda: not any(entry in entries for entries, entry in pending), float("inf"))
+
+    def pending_prefixes(self) -> set[bytes]:
+        """Return the watched prefixes under which a write is logged but not known to be committed."""
+        return {prefix for key in self._pending for prefix in self.subscribers.prefixes_of(key)}
 
     def id(self) -> str:
         """Return the event id that covers all the events sent so far."""
@@ -171,7 +175,11 @@ class EventFeed:
         key = entry.key
         record = entry.record
         last_event = self._last_events.get(key)
-        if not self.subscribers.is_watched(key) or (last_event is not None and record.ballot <= last_event[1]):
+        if not self.subscribers.is_watched(key):
+            return
+        if last_event is not None and record.ballot <= last_event[1]:
+            if entry.rank > last_event[0]:
+                self.on_undecided(node_id, key)
             return
         self.expiries.schedule(key, record.expires_at_ms)
         ballots = self._pending.setdefault(key, {})
@@ -198,6 +206,8 @@ class EventFeed:
         covered = [vote for ballot in ballots if ballot <= record.ballot for vote in ballots[ballot].items()]
         resolved = read_entries + covered
         for node_id, entry in resolved:
+            if may_replace(entry.record, record):
+                self.on_undecided(node_id, key)
             if self._pending_by_log[node_id].pop(entry, None) is not None:
                 del ballots[entry.record.ballot][node_id]
                 if not ballots[entry.record.ballot]:

@@ -69,39 +69,43 @@ class LogTailer:
         """The cluster topology at the time up to which all committed writes have been received (`complete_until_s`)."""
         self._latest = self.topology
         self._topology_changed_s = -inf
-        self._logs: dict[int, TailedLog] = {}
-        self._sees_all_writes = lru_cache(QUORUM_CACHE_MAX)(self._intersects_all_quorums)
+        self.logs: dict[int, TailedLog] = {}
+        self.sees_all_writes = lru_cache(QUORUM_CACHE_MAX)(self._intersects_all_quorums)
         self._advanced = asyncio.Event()
         self._tail_new_members()
 
     def contiguous_logs(self) -> dict[int, TailedLog]:
         """Return, by node id, the change logs that have lost no entries since the time `complete_until_s`."""
-        return {node_id: log for node_id, log in self._logs.items() if log.since_s <= self.complete_until_s}
+        return {node_id: log for node_id, log in self.logs.items() if log.since_s <= self.complete_until_s}
 
     async def wait_until_caught_up(self) -> None:
         """Wait until a log entry has been received for every change that was committed before this call."""
-        wanted_s = self._poll_now()
-        while self.complete_until_s < wanted_s:
-            await self._advanced.wait()
+        wanted_s = self.poll_now()
+        await self.wait_until(lambda: self.complete_until_s >= wanted_s)
         sick = self._requester.services.context.peer_health.sick
-        others = [self._logs[node_id] for node_id in self._requester.reachable(self._logs) if node_id not in sick]
+        others = [self.logs[node_id] for node_id in self._requester.reachable(self.logs) if node_id not in sick]
         with suppress(TimeoutError):
             async with asyncio.timeout(STRAGGLER_S):
                 while any(log.until_s < wanted_s or log.since_s > self.complete_until_s for log in others):
                     await self._advanced.wait()
 
-    def _poll_now(self) -> float:
+    async def wait_until(self, condition: Callable[[], bool]) -> None:
+        """Wait for a condition on how far the logs have been read."""
+        while not condition():
+            await self._advanced.wait()
+
+    def poll_now(self) -> float:
         """Abandon all long polls so that every log is read again immediately. Return the current time."""
         self._wanted_s = self._requester.now_s()
-        for log in self._logs.values():
+        for log in self.logs.values():
             if log.long_poll is not None:
                 set_result_once(log.long_poll, None)
         return self._wanted_s
 
     def _tail_new_members(self) -> None:
-        for node_id in sorted(self._latest.by_node_id.keys() - self._logs.keys()):
-            self._logs[node_id] = TailedLog()
-            self._tasks.spawn(self._tail(node_id, self._logs[node_id]), "tail a change log")
+        for node_id in sorted(self._latest.by_node_id.keys() - self.logs.keys()):
+            self.logs[node_id] = TailedLog()
+            self._tasks.spawn(self._tail(node_id, self.logs[node_id]), "tail a change log")
 
     async def _tail(self, node_id: int, log: TailedLog) -> None:
         while node_id in self._latest.by_node_id or node_id in self.topology.by_node_id:
@@ -114,7 +118,7 @@ class LogTailer:
                     self._apply_page(node_id, log, reply, sent_s)
             elif reply is not None:
                 await asyncio.sleep(RETRY_DELAY_S)
-        del self._logs[node_id]
+        del self.logs[node_id]
 
     async def _read_page(self, node_id: int, log: TailedLog) -> PeerResult | None:
         """Request the next page of a member's change log. Return None if the request timed out or was abandoned."""
@@ -137,7 +141,7 @@ class LogTailer:
         log.boot_id = page.boot_id
         log.position = page.position
         if not page.is_contiguous:
-            log.since_s = self._poll_now()
+            log.since_s = self.poll_now()
         elif page.complete:
             log.until_s = sent_s
         self.advance()
@@ -152,21 +156,21 @@ class LogTailer:
         """
         if (latest := self._requester.services.topology()) is not self._latest:
             self._latest = latest
-            self._topology_changed_s = self._poll_now()
-            self._sees_all_writes.cache_clear()
+            self._topology_changed_s = self.poll_now()
+            self.sees_all_writes.cache_clear()
             self._tail_new_members()
         contiguous = self.contiguous_logs()
         for until_s in sorted((log.until_s for log in contiguous.values()), reverse=True):
-            if self._sees_all_writes(*(node_id for node_id, log in contiguous.items() if log.until_s >= until_s)):
+            if self.sees_all_writes(*(node_id for node_id, log in contiguous.items() if log.until_s >= until_s)):
                 self.complete_until_s = max(self.complete_until_s, until_s)
                 break
         else:
-            if self._sees_all_writes(*(node_id for node_id, log in self._logs.items() if log.since_s < inf)):
+            if self.sees_all_writes(*(node_id for node_id, log in self.logs.items() if log.since_s < inf)):
                 self.complete_until_s = self._requester.now_s()
                 self._on_gap()
         if self.topology is not latest and self.complete_until_s >= self._topology_changed_s:
             self.topology = latest
-            self._sees_all_writes.cache_clear()
+            self.sees_all_writes.cache_clear()
 
     def _intersects_all_quorums(self, *node_ids: int) -> bool:
         return intersects_all_quorums(self.topology, node_ids) and intersects_all_quorums(self._latest, node_ids)

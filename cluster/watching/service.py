@@ -4,15 +4,32 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from functools import partial
 
-from kvstore.cluster.protocol.messages.replication import Respond
-from kvstore.cluster.protocol.messages.watches import ChangeLogEntry, ListExpiringKeys, ReadChangeLog
+from kvstore.cluster.protocol.messages.replication import PeerResult, Respond
+from kvstore.cluster.protocol.messages.watches import (
+    ChangeLogEntry,
+    ListExpiringKeys,
+    ReadChangeLog,
+    ReadWatchProgress,
+    WatchProgress,
+)
+from kvstore.cluster.protocol.versions import WATCH_PROGRESS_PROTOCOL
 from kvstore.cluster.watching.catch_up import missed_since
 from kvstore.cluster.watching.change_log import ChangeLog
-from kvstore.cluster.watching.events import WatchCursor, WatchEvent, WatchSubscriber, kind_of, purged_tombstone, rank_of
+from kvstore.cluster.watching.events import (
+    CountingSubscriber,
+    WatchCursor,
+    WatchEvent,
+    WatchSubscriber,
+    kind_of,
+    purged_tombstone,
+    rank_of,
+)
 from kvstore.cluster.watching.expiries import find_expiring
 from kvstore.cluster.watching.feed import EventFeed
 from kvstore.cluster.watching.peer_requests import UNAVAILABLE_AFTER_S, WatchRequester
+from kvstore.cluster.watching.progress import OnProgress, ProgressRounds
 
 RESUMING_AT_ONCE = 16
 """The maximum number of resuming watches that read logs or keys at the same time.
@@ -32,6 +49,7 @@ class WatchService:
         self.log = ChangeLog(requester.services, boot_id)
         self.resuming = asyncio.Semaphore(RESUMING_AT_ONCE)
         self._feed: EventFeed | None = None
+        self._progress: ProgressRounds | None = None
 
     def on_topology_changed(self) -> None:
         """Notify the change log and the running event feed that the cluster has a new topology."""
@@ -64,9 +82,42 @@ class WatchService:
         """
         if (feed := self._running_feed()) is None:
             feed = self._feed = EventFeed(self.requester)
+            self._progress = ProgressRounds(self.requester, feed)
             self.requester.services.tasks.spawn(feed.run(), "run the watch event feed")
         await feed.include(prefix, timeout_s, resumes=bool(after))
         return WatchSubscription(self, feed, prefix, after, subscriber)
+
+    async def subscribe_with_progress(
+        self, prefix: bytes, watch_id: str, subscriber: CountingSubscriber, timeout_s: float
+    ) -> WatchSubscription:
+        """Start a new watch like subscribe(), and accept progress requests for it under an id that is never reused."""
+        subscription = await self.subscribe(prefix, "", subscriber, timeout_s)
+        assert self._progress is not None
+        subscription.on_close = partial(self._progress.remove, watch_id)
+        try:
+            await self._progress.add(watch_id, prefix, subscriber)
+        except BaseException:
+            subscription.close()
+            raise
+        return subscription
+
+    def request_progress(self, node_id: int, watch_ids: list[str], on_progress: OnProgress) -> None:
+        """Pass a progress request to the node that serves the watches. Behind a proxy, that is often another node."""
+        services = self.requester.services
+
+        def on_reply(_: int, reply: PeerResult) -> None:
+            on_progress(reply.events if isinstance(reply, WatchProgress) else [None] * len(watch_ids))
+
+        if node_id == services.node_id and self._progress is not None:
+            self._progress.request(watch_ids, on_progress)
+        elif node_id != services.node_id and services.can_serve(node_id, WATCH_PROGRESS_PROTOCOL):
+            services.context.transport.send(node_id, ReadWatchProgress(watch_ids), on_reply)
+        else:
+            on_progress([None] * len(watch_ids))
+
+    def handle_progress_request(self, request: ReadWatchProgress, respond: Respond, token: int) -> None:
+        own_id = self.requester.services.node_id
+        self.request_progress(own_id, request.watch_ids, lambda events: respond(token, WatchProgress(events)))
 
 
 class WatchSubscription:
@@ -96,11 +147,13 @@ class WatchSubscription:
         The ranks keep a key's events in order, because a read for a missed change may be ahead of the live events or
         behind them.
         """
+        self.on_close: Callable[[], None] = lambda: None
         feed.subscribers.add(prefix, self)
 
     def close(self) -> None:
         """Unsubscribe from the event feed. This method must be called only once."""
         self._feed.subscribers.remove(self._prefix, self)
+        self.on_close()
 
     def id(self) -> str:
         """Return the event id that covers all the events sent to this subscriber so far."""

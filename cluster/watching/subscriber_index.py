@@ -33,10 +33,13 @@ class SubscriberIndex:
         """Return True if any subscriber watches a prefix of `key`."""
         return any(key[:length] in self.by_prefix for length in self._lengths)
 
+    def prefixes_of(self, key: bytes) -> list[bytes]:
+        """Return the watched prefixes of `key`."""
+        return [key[:length] for length in self._lengths if length <= len(key) and key[:length] in self.by_prefix]
+
     def subscribers_of(self, key: bytes) -> list[WatchSubscriber]:
         """Return the subscribers that watch a prefix of `key`."""
-        prefixes = [key[:length] for length in self._lengths if length <= len(key)]
-        return [subscriber for prefix in prefixes for subscriber in self.by_prefix.get(prefix, ())]
+        return [subscriber for prefix in self.prefixes_of(key) for subscriber in self.by_prefix[prefix]]
 
     def all(self) -> list[WatchSubscriber]:
         return [subscriber for subscribers in self.by_prefix.values() for subscriber in subscribers]

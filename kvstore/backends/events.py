@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import TYPE_CHECKING, Literal
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, Literal, Protocol
 
 import msgspec
 
@@ -104,3 +104,22 @@ class EventBatch(msgspec.Struct, frozen=True):
     """The reason why the store is unreachable. The backend keeps retrying, and a batch without an error ends the
     outage.
     """
+
+
+Confirm = Callable[[], None]
+
+
+class Freshness(Protocol):
+    """Lets the reader of a new stream learn, again and again, that it is current.
+
+    The reader lists the prefix after the first batch, and applies each batch before it asks for the next one. It closes
+    the stream at the first error or reset. The backend starts its checks when it is asked for the second batch.
+    """
+
+    interval_s: float
+    """The longest time between the starts of two checks."""
+    check_now: Callable[[], None]
+    """The reader calls this function to have a check sooner. The backend may replace it."""
+
+    def begin_check(self) -> Confirm:
+        """Return a function to call once the reader has applied every strong write that is acknowledged by now."""

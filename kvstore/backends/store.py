@@ -17,7 +17,7 @@ from msgspec import Struct, UnsetType
 
 from kvstore import values
 from kvstore.api.sessions import SessionVersions
-from kvstore.backends.events import EventBatch
+from kvstore.backends.events import EventBatch, Freshness
 from kvstore.cluster.model.locks.outcomes import BreakResult
 from kvstore.errors import KvstoreError, NoNodeReachable, OutcomeUnknown, Unavailable
 
@@ -191,13 +191,15 @@ class Store(Protocol):
         With `options.snapshot`, `limit` may be higher, and the store chooses the size of the page.
         """
 
-    def changes(self, prefix: str, after: str | None, *, with_values: bool) -> AsyncGenerator[EventBatch]:
+    def changes(
+        self, prefix: str, after: str | None, *, with_values: bool, freshness: Freshness | None = None
+    ) -> AsyncGenerator[EventBatch]:
         """Stream the changes to the keys that start with `prefix`, without end.
 
         The stream resumes after the event id `after`. Without an id, the store yields a first batch at once, and
         reports the changes from then on. An event may be delivered twice, or be older than a value that was read in the
         meantime. During an outage, the store keeps retrying and yields a batch with an `error` after each failed
-        attempt.
+        attempt. `freshness` cannot be combined with `after`.
         """
 
     async def batch(self, operations: Sequence[values.BatchStep], options: CallOptions) -> BatchResults:

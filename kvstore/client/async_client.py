@@ -35,6 +35,10 @@ from kvstore.client.methods.batches import AsyncBatches
 from kvstore.client.methods.history import AsyncHistory
 from kvstore.client.methods.overloads import WatchOptions
 from kvstore.client.methods.prefixes import AsyncPrefixes
+from kvstore.client.mirrors.callbacks import OnChange
+from kvstore.client.mirrors.contents import BYTES_MAX
+from kvstore.client.mirrors.follower import Follower
+from kvstore.client.mirrors.mirror import AsyncMirror, mirror_settings
 from kvstore.client.registration import AsyncRegistration
 from kvstore.client.session import AsyncSession
 from kvstore.client.watches.outage import Outage
@@ -77,7 +81,7 @@ class AsyncClient(AsyncHistory, AsyncBatches, AsyncPrefixes):
         """True once the store has begun to open, even if that call was cancelled."""
         self._is_closed = False
         self._lease_holders: weakref.WeakKeyDictionary[AsyncLeaseHolder, None] = weakref.WeakKeyDictionary()
-        self._watches: weakref.WeakKeyDictionary[AsyncWatch, None] = weakref.WeakKeyDictionary()
+        self._watches: weakref.WeakKeyDictionary[AsyncWatch | Follower, None] = weakref.WeakKeyDictionary()
         self._registrations: set[AsyncRegistration] = set()
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -92,7 +96,7 @@ class AsyncClient(AsyncHistory, AsyncBatches, AsyncPrefixes):
         await self.close()
 
     async def close(self) -> None:
-        """Close the client's connections and watches, and end its waits for locks.
+        """Close the client's connections, watches and mirrors, and end its waits for locks.
 
         A closed client cannot be used again. It neither releases nor renews its locks and registered keys, so they
         expire.
@@ -218,6 +222,44 @@ class AsyncClient(AsyncHistory, AsyncBatches, AsyncPrefixes):
         watch: AsyncWatch = AsyncWatch(keys, initial=initial, after=after, client_loop=self._loop)
         self._watches[watch] = None
         return watch
+
+    def mirror(
+        self,
+        prefix: str = "",
+        *,
+        max_staleness: Duration | None = None,
+        on_change: OnChange | None = None,
+        max_bytes: int = BYTES_MAX,
+    ) -> AsyncMirror:
+        """Keep the keys that start with a prefix in memory, where a read takes about as long as in a dict.
+
+        A key never goes back to an older version, unless the store is restored to an earlier state. Changes arrive one
+        key at a time, so a mirror can show half of a transaction.
+
+        Args:
+            prefix: Mirror only the keys that start with this text. By default all keys are mirrored.
+            max_staleness: The bound on the mirror's age, at least 0.1 seconds. A read reflects every strong write that
+                was acknowledged longer ago than this, or raises `Unavailable`. By default a read returns the last known
+                state during an outage.
+            on_change: A function that is called with the key, the old value and the new value after each change. None
+                stands for an absent key. A synchronous client calls it on a separate thread. An asynchronous client
+                calls it on the event loop, and also accepts a coroutine function.
+            max_bytes: The limit on the size of all keys and values, plus 400 bytes for each key. The default is 16 MiB.
+
+        Returns:
+            The mirror, which is a read-only mapping and a context manager.
+
+        Raises:
+            BadRequest: `max_staleness` or `max_bytes` is too low.
+            TooLarge: The prefix exceeds `max_bytes`.
+            KvstoreError: The prefix could not be loaded. An asynchronous mirror raises this when it is awaited.
+        """
+        if not (on_change is None or callable(on_change)):
+            raise TypeError("Invalid on_change: it must be a function of key, old and new.")
+        settings = mirror_settings(prefix, max_staleness, max_bytes, self._store.timeout_s)
+        follower = Follower(self._open_store, settings, on_change, self._loop)
+        self._watches[follower] = None
+        return AsyncMirror(follower, self.get)
 
     def register(
         self, key: str, value: Data, *, ttl: Duration = 10.0, content_type: str | None = None

@@ -147,7 +147,7 @@ class ReplicaInspector:
             ]
             return compare(key, partition, copies)
 
-        keys, end = _keys_of(pages)
+        keys, end = merged_keys(pages)
         if len(keys) > scan.limit:
             end = keys[scan.limit - 1]
             keys = keys[: scan.limit]
@@ -165,7 +165,7 @@ def _copy(node: str, reply: PeerResult | None, entry: ScanEntry | None, now_ms: 
     return ReplicaCopy(node, "expired" if entry.record.is_expired(now_ms) else "value", entry)
 
 
-def _keys_of(pages: dict[int, ScanReply]) -> tuple[list[bytes], bytes | None]:
+def merged_keys(pages: dict[int, ScanReply]) -> tuple[list[bytes], bytes | None]:
     """Merge the keys of several replicas' pages, up to the point that every page reaches.
 
     Return the sorted keys and the key at that point. That key is None if no page was truncated.

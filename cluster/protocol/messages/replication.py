@@ -32,7 +32,14 @@ from kvstore.cluster.protocol.messages.snapshots import SnapshotReply, SnapshotR
 from kvstore.cluster.protocol.messages.stats import StatsReply, StatsRequest
 from kvstore.cluster.protocol.messages.traces import FetchSpans, FetchSpansReply
 from kvstore.cluster.protocol.messages.usage import ReadRowSizes, RowSizesReply
-from kvstore.cluster.protocol.messages.watches import ChangeLogPage, ExpiringKeys, ListExpiringKeys, ReadChangeLog
+from kvstore.cluster.protocol.messages.watches import (
+    ChangeLogPage,
+    ExpiringKeys,
+    ListExpiringKeys,
+    ReadChangeLog,
+    ReadWatchProgress,
+    WatchProgress,
+)
 from kvstore.cluster.protocol.prepared import RecordSummary
 from kvstore.storage.ballot import NONE, Ballot
 from kvstore.storage.engine import ScanEntry
@@ -340,6 +347,7 @@ PeerRequest = (
     | FetchSpans
     | ReadChangeLog
     | ListExpiringKeys
+    | ReadWatchProgress
     | SnapshotRequest
     | RepairRequest
     | LockPeerRequest
@@ -373,6 +381,7 @@ PeerReply = (
     | FetchSpansReply
     | ChangeLogPage
     | ExpiringKeys
+    | WatchProgress
     | SnapshotReply
     | RepairReply
     | LockPeerReply

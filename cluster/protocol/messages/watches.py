@@ -67,3 +67,19 @@ class ListExpiringKeys(msgspec.Struct, frozen=True, array_like=True, gc=False, t
     after: bytes
     from_ms: NonNegativeInt64
     until_ms: NonNegativeInt64
+
+
+class WatchProgress(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=63):
+    """The reply to ReadWatchProgress."""
+
+    events: list[int | None]
+    """For each watch, how many of its events include every strong write that was acknowledged before the request.
+
+    It is None if the watch has ended, or if the node could not find out in time.
+    """
+
+
+class ReadWatchProgress(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=63):
+    """Passes a client's progress request to the node that serves the watches with these ids."""
+
+    watch_ids: list[str]

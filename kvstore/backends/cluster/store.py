@@ -30,8 +30,9 @@ from kvstore.backends.cluster.encoding.responses import ResponseDecoder, Result
 from kvstore.backends.cluster.locks import HttpLocks
 from kvstore.backends.cluster.nodes import Nodes, Request, rejects_idempotency_key
 from kvstore.backends.cluster.transport.messages import NodeResponse
+from kvstore.backends.cluster.watch_progress import ProgressRequests
 from kvstore.backends.credentials import NO_CREDENTIALS, Credentials
-from kvstore.backends.events import EventBatch
+from kvstore.backends.events import EventBatch, Freshness
 from kvstore.backends.scheduling import waits
 from kvstore.backends.scheduling.cleanups import Cleanups
 from kvstore.backends.store import TIMEOUT_S, BatchResults, CallOptions, PageCount
@@ -129,6 +130,7 @@ class HttpStore:
     async def open(self) -> None:
         """Prepare the store for use on the running event loop. Nothing is sent before the first call."""
         self._nodes.open()
+        self._progress_requests = ProgressRequests(self._nodes)
         self.cleanups.open(self._nodes.stop_background_requests)
 
     async def close(self) -> None:
@@ -281,11 +283,14 @@ class HttpStore:
 
         return HttpPageReader(self._nodes, options, self._timeout(options.timeout_s))
 
-    def changes(self, prefix: str, after: str | None, *, with_values: bool) -> AsyncGenerator[EventBatch]:
+    def changes(
+        self, prefix: str, after: str | None, *, with_values: bool, freshness: Freshness | None = None
+    ) -> AsyncGenerator[EventBatch]:
         """Stream the changes of the keys with this prefix, and switch to another node if the stream breaks."""
         from kvstore.backends.cluster import watch  # noqa: PLC0415 - imports aiohttp, which is slow
 
-        return watch.changes(self._nodes, prefix, after, with_values, self.timeout_s)
+        checks = None if freshness is None else watch.Checks(freshness, self._progress_requests)
+        return watch.changes(self._nodes, prefix, after, with_values, self.timeout_s, checks)
 
     def copy_state(self, prefix: str, timeout_s: float) -> CopyState:
         from kvstore.backends.cluster.copy_state import HttpCopyState  # noqa: PLC0415 - for a fast CLI start

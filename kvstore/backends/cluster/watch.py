@@ -15,15 +15,17 @@ import orjson
 from kvstore.api.connection_problems import combined_problem_fields
 from kvstore.api.paths import EVENT_STREAM, WATCH
 from kvstore.api.rate_limits import is_rate_limited, retry_after_s
+from kvstore.api.watch_progress import WATCH_ID
 from kvstore.backends.cluster.encoding.responses import error_of_fields, problem_fields_of, value_bytes_of
 from kvstore.backends.cluster.nodes import Nodes
 from kvstore.backends.cluster.retries.retry_policy import BACKOFF
 from kvstore.backends.cluster.transport.messages import NodeResponse
 from kvstore.backends.cluster.transport.node_endpoints import reasons_by_url, url_of
-from kvstore.backends.events import Event, EventBatch
+from kvstore.backends.cluster.watch_progress import CheckedStream, ProgressRequests
+from kvstore.backends.events import Event, EventBatch, Freshness
 from kvstore.backends.scheduling import timers
 from kvstore.backends.scheduling.race import Race
-from kvstore.errors import KvstoreError, NoNodeReachable, NotAllowed, ReadFailed, Unavailable
+from kvstore.errors import KvstoreError, NoNodeReachable, NotAllowed, ReadFailed, Unavailable, Unsupported
 
 SILENCE_S = 4.0
 """A stream that is silent for this long is considered broken. A node sends a heartbeat every two seconds."""
@@ -34,8 +36,15 @@ NEXT_NODE_S = 1.0
 log = logging.getLogger("kvstore.client")
 
 
+class Checks(NamedTuple):
+    """The reader that wants to know when a stream is current, and the client's requests that find out."""
+
+    freshness: Freshness
+    requests: ProgressRequests
+
+
 async def changes(
-    nodes: Nodes, prefix: str, after: str | None, with_values: bool, timeout_s: float
+    nodes: Nodes, prefix: str, after: str | None, with_values: bool, timeout_s: float, checks: Checks | None = None
 ) -> AsyncGenerator[EventBatch]:
     """Yield batches of events, as Store.changes describes.
 
@@ -43,6 +52,8 @@ async def changes(
     yields a batch with an error for each failed attempt.
     """
     query = {"prefix": prefix, "values": str(with_values).lower(), "timeout": START_TIMEOUT}
+    if checks is not None:
+        query["progress"] = "true"
     parser = _EventStreamParser(after or "")
     opener = _StreamOpener(nodes, f"{WATCH}?{urlencode(query, quote_via=quote)}", timeout_s)
     while True:
@@ -53,8 +64,9 @@ async def changes(
             if stream is None:
                 await opener.pause()
                 continue
+            batches = _batches(stream.response, parser) if checks is None else _checked_batches(stream, parser, checks)
             try:
-                async with aclosing(_batches(stream.response, parser)) as batches:
+                async with aclosing(batches):
                     async for batch in batches:
                         opener.note_batch()
                         yield batch
@@ -186,7 +198,11 @@ def _rate_limit_among(errors: dict[str, KvstoreError]) -> KvstoreError | None:
 async def _require_event_stream(response: aiohttp.ClientResponse, endpoint: str) -> None:
     if response.status >= 400:
         failure = NodeResponse(response.status, response.headers, await response.read(), endpoint)
-        raise error_of_fields(failure.status, problem_fields_of(failure), failure.headers, True)
+        error = error_of_fields(failure.status, problem_fields_of(failure), failure.headers, True)
+        if error.fields.get("parameter") == "progress":
+            detail = "Unsupported mirror: the node runs an older release. Upgrade the nodes, or use a watch."
+            raise Unsupported(detail, status=error.status, feature="mirror") from error
+        raise error
     if response.content_type != EVENT_STREAM:
         raise ReadFailed("the server is not a kvstore node", is_lasting=True)
 
@@ -201,6 +217,20 @@ async def _batches(response: aiohttp.ClientResponse, parser: _EventStreamParser)
                 yield parser.parse(bytes(pending[:end]))
                 del pending[: end + 2]
     raise ReadFailed("the node closed the event stream")
+
+
+async def _checked_batches(stream: _Stream, parser: _EventStreamParser, checks: Checks) -> AsyncGenerator[EventBatch]:
+    """Yield the batches from one node, and make progress requests for them."""
+    if (watch_id := stream.response.headers.get(WATCH_ID)) is None:
+        raise ReadFailed(f"a proxy has removed the response header {WATCH_ID}", is_lasting=True)
+    async with aclosing(_batches(stream.response, parser)) as batches:
+        yield (first := await anext(batches))
+        abort = stream.response.content.set_exception
+        checked = CheckedStream(watch_id, checks.freshness, abort, applied_events=len(first.events))
+        with checks.requests.checking(stream.endpoint, checked):
+            async for batch in batches:
+                yield batch
+                checked.note_applied(len(batch.events))
 
 
 @contextmanager

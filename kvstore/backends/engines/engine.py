@@ -42,6 +42,15 @@ class Found(NamedTuple):
     """
 
 
+class RangeSummary(NamedTuple):
+    """What a range of keys holds at one revision. It is the result of an engine's optional method summarize()."""
+
+    revision: int
+    keys: int
+    newest: int
+    """The highest revision of any key in the range. It may be 0 if that is no higher than the caller's `known`."""
+
+
 class Write(NamedTuple):
     """A put or a delete of one key, as part of Engine.commit()."""
 
@@ -114,7 +123,8 @@ class Engine(Protocol):
 
     An engine may also have an integer attribute `clock_offset_ms`, which says how far the store's clock is ahead of the
     local clock. Expiry times then follow the store's clock. A string attribute `cluster_id` lets `kvstore copy`
-    recognise the store under another address.
+    recognise the store under another address. A coroutine `summarize(first, end, *, at, known)` that returns a
+    RangeSummary from a linearizable read saves mirrors from scanning their keys.
     """
 
     writes_max: int

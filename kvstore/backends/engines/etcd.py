@@ -21,7 +21,7 @@ from kvstore.backends.cluster.transport.connections import Connections
 from kvstore.backends.cluster.transport.node_endpoints import reasons_by_url, url_of
 from kvstore.backends.engines import etcd_gateway as gateway
 from kvstore.backends.engines.address import Address
-from kvstore.backends.engines.engine import Cell, Change, Compacted, Found, Lease, Write
+from kvstore.backends.engines.engine import Cell, Change, Compacted, Found, Lease, RangeSummary, Write
 from kvstore.backends.engines.etcd_gateway import LeaseEnded, LoginEnded, MessageTooLarge, decode_cell
 from kvstore.backends.engines.server_clock import corrected_offset_ms, wall_ms
 from kvstore.backends.scheduling import tasks, timers
@@ -177,6 +177,14 @@ class Etcd:
         while len(self._scan_depths) > SCANS_MAX:
             del self._scan_depths[next(iter(self._scan_depths))]
         return Found(cells, revision, following)
+
+    async def summarize(self, first: bytes, end: bytes, *, at: int, known: int) -> RangeSummary:
+        """Count the keys of a range, and find the newest one above the revision `known`, in one small response."""
+        newest_first = {"sort_target": "MOD", "sort_order": "DESCEND", "min_mod_revision": known + 1}
+        request = {"key": first, "range_end": end, "revision": at, "keys_only": True, **newest_first}
+        response = await self._range(request, 1, is_strong=True)
+        newest = max((decode_cell(kv).revision for kv in response.get("kvs", ())), default=0)
+        return RangeSummary(at or gateway.response_revision(response), int(response.get("count", 0)), newest)
 
     async def _range(self, request: Mapping[str, object], limit: int, is_strong: bool) -> Any:
         """Send a range request, and lower its limit until the response fits through the gateway."""

@@ -39,7 +39,7 @@ from kvstore.backends.engines.server_clock import wall_ms
 from kvstore.backends.engines.sweeper import EngineSweeper
 from kvstore.backends.engines.transactions import OptimisticTransaction, is_blind, replayed_results
 from kvstore.backends.engines.usage import read_usage_page
-from kvstore.backends.events import EventBatch
+from kvstore.backends.events import EventBatch, Freshness
 from kvstore.backends.list_cursor import ListCursor
 from kvstore.backends.local_ops import BatchItem, ValidatedOp
 from kvstore.backends.local_store import LocalStore
@@ -160,10 +160,12 @@ class EngineStore(LocalStore):
                 await self._store_record(call, record, [deleted, next_after])
         return deleted, next_after
 
-    def changes(self, prefix: str, after: str | None, *, with_values: bool) -> AsyncGenerator[EventBatch]:
+    def changes(
+        self, prefix: str, after: str | None, *, with_values: bool, freshness: Freshness | None = None
+    ) -> AsyncGenerator[EventBatch]:
         """Stream the changes to the keys with a prefix, including the changes that other programs make."""
         encoded_prefix, _ = local_ops.validate_page_bounds(prefix, None)
-        return watch.changes(self._call(None, is_read=True), encoded_prefix, after, with_values)
+        return watch.changes(self._call(None, is_read=True), encoded_prefix, after, with_values, freshness)
 
     def copy_state(self, prefix: str, timeout_s: float) -> EngineCopyState:
         return EngineCopyState(partial(self._call, timeout_s), prefix)

@@ -18,7 +18,8 @@ from kvstore.backends.engines.calls import BACKOFF, EngineCall, map_concurrently
 from kvstore.backends.engines.engine import Change, Compacted
 from kvstore.backends.engines.expiry import ExpiryTracker
 from kvstore.backends.engines.restore_detection import PrefixFingerprint, read_fingerprint, with_previous_values
-from kvstore.backends.events import Event, EventBatch
+from kvstore.backends.engines.watch_progress import CheckedChanges
+from kvstore.backends.events import Event, EventBatch, Freshness
 from kvstore.backends.scheduling import timers
 from kvstore.backends.store import TEMPORARY_ERRORS
 from kvstore.errors import ReadFailed
@@ -36,7 +37,9 @@ class _HistoryLost(Exception):
     """Raised when the engine's history differs from the history that the watch has followed, as after a restore."""
 
 
-async def changes(call: EngineCall, prefix: bytes, after: str | None, with_values: bool) -> AsyncGenerator[EventBatch]:
+async def changes(
+    call: EngineCall, prefix: bytes, after: str | None, with_values: bool, freshness: Freshness | None
+) -> AsyncGenerator[EventBatch]:
     """Stream the changes to the keys with a prefix, as Store.changes() specifies."""
     cursor = _Cursor(call, prefix, with_values)
     yield EventBatch((), is_reset=not await cursor.start(after))
@@ -55,7 +58,7 @@ async def changes(call: EngineCall, prefix: bytes, after: str | None, with_value
                 if not is_stream_failing:  # If the stream itself failed, only a response on it ends the outage.
                     yield EventBatch(())
             is_stream_failing = True
-            async with aclosing(call.engine.changes(*layout.key_range(prefix), cursor.revision)) as stream:
+            async with aclosing(cursor.open_stream(freshness)) as stream:
                 async for batch in stream:
                     is_stream_failing = False
                     call.reset_deadline()
@@ -105,6 +108,12 @@ class _Cursor:
         self.revision = self._fingerprint.revision
         self._resumed_at = ""
         return not after
+
+    def open_stream(self, freshness: Freshness | None) -> AsyncGenerator[list[Change]]:
+        first, end = layout.key_range(self._prefix)
+        if freshness is None:
+            return self._call.engine.changes(first, end, self.revision)
+        return CheckedChanges(self._call, first, end, self.revision, freshness).stream()
 
     async def verify(self) -> None:
         """Check that the watch can resume. Raise _HistoryLost if the engine was restored, or Compacted if compacted."""

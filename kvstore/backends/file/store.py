@@ -25,7 +25,7 @@ from kvstore.api.idempotency import fingerprints, legacy
 from kvstore.api.idempotency.fingerprints import Fingerprints
 from kvstore.api.usage_scan import UsageScan, UsageScope
 from kvstore.backends import local_ops
-from kvstore.backends.events import EventBatch
+from kvstore.backends.events import EventBatch, Freshness
 from kvstore.backends.file import entries, idempotency, snapshots, watch
 from kvstore.backends.file import listing as file_listing
 from kvstore.backends.file.backups import FileBackups
@@ -220,10 +220,12 @@ class FileStore(LocalStore):
         join = partial(snapshots.join, snapshot, snapshot.id)
         return await call.read(lambda file: work(file, join(file, self._clock.wall_ms)))
 
-    def changes(self, prefix: str, after: str | None, *, with_values: bool) -> AsyncGenerator[EventBatch]:
+    def changes(
+        self, prefix: str, after: str | None, *, with_values: bool, freshness: Freshness | None = None
+    ) -> AsyncGenerator[EventBatch]:
         """Stream the changes that any process makes to the keys with a prefix."""
         encoded_prefix, _ = local_ops.validate_page_bounds(prefix, None)
-        return watch.changes(self._call(None), encoded_prefix, after, with_values)
+        return watch.changes(self._call(None), encoded_prefix, after, with_values, freshness)
 
     def history_store(self, timeout_s: float) -> FileHistory:
         return FileHistory(self._call(timeout_s))

@@ -8,7 +8,7 @@ from functools import partial
 
 from msgspec.structs import replace
 
-from kvstore.backends.events import Event, EventBatch
+from kvstore.backends.events import Event, EventBatch, Freshness
 from kvstore.backends.file import entries
 from kvstore.backends.file.calls import FileCall, writable
 from kvstore.backends.scheduling import timers
@@ -26,7 +26,9 @@ POLL_CHANGES_MAX = 100
 _EVENT_ID = re.compile("([0-9a-f]{1,15})-([0-9a-f]{1,8})")
 
 
-async def changes(call: FileCall, prefix: bytes, after: str | None, with_values: bool) -> AsyncGenerator[EventBatch]:
+async def changes(
+    call: FileCall, prefix: bytes, after: str | None, with_values: bool, freshness: Freshness | None
+) -> AsyncGenerator[EventBatch]:
     """Stream the changes to the keys with a prefix, as Store.changes() specifies."""
     position = newest = await call.read(call.timed(_start_log))
     if after:
@@ -37,17 +39,21 @@ async def changes(call: FileCall, prefix: bytes, after: str | None, with_values:
     is_blocked = False
     while True:
         previous = position
+        confirm = None if freshness is None else freshness.begin_check()
         try:
             position, batch = await call.read(call.timed(partial(_poll, prefix, with_values, position)))
         except ReadTimedOut as error:  # Another process keeps the file locked.
             is_blocked = True
             yield EventBatch((), id=_event_id(position), error=error)
             continue
-        if position == previous and not is_blocked:
-            await timers.sleep(POLL_S)
-        else:
+        is_idle = position == previous and not is_blocked
+        if not is_idle:
             is_blocked = False
             yield EventBatch(batch.events, batch.is_reset, _event_id(position), is_current=position[0] >= newest[0])
+        if confirm is not None and batch.is_current:
+            confirm()
+        if is_idle:
+            await timers.sleep(POLL_S)
 
 
 def _event_id(position: ChangeCursor) -> str:
@@ -67,7 +73,10 @@ def _start_log(file: ReadTransaction, now_ms: int) -> ChangeCursor:
 def _poll(
     prefix: bytes, with_values: bool, position: ChangeCursor, file: ReadTransaction, now_ms: int
 ) -> tuple[ChangeCursor, EventBatch]:
-    """Read the changes after `position`, and return the new position with the events for the watched prefix."""
+    """Read the changes after `position`, and return the new position with the events for the watched prefix.
+
+    The batch is current if it reaches the end of the change log.
+    """
     if not file.changes.is_enabled:  # The file was overwritten with a copy from before its first watch.
         return _start_log(file, now_ms), EventBatch((), is_reset=True)
     entries.sweep(file, now_ms, POLL_CHANGES_MAX)
@@ -86,4 +95,4 @@ def _poll(
         events.append(
             Event(change.key.decode(), change.kind, version_text(change.version), value, _event_id(change_position))
         )
-    return found[-1][0] if found else position, EventBatch(events)
+    return found[-1][0] if found else position, EventBatch(events, is_current=len(found) < POLL_CHANGES_MAX)

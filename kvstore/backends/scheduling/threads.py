@@ -74,10 +74,14 @@ class _OwnThread(threading.Thread):
         _run_as_own_thread(super()._bootstrap)  # type: ignore[misc]
 
 
+def is_uwsgi_master() -> bool:
+    uwsgi: Any = sys.modules.get("uwsgi")
+    return hasattr(uwsgi, "masterpid") and uwsgi.worker_id() == 0 and uwsgi.masterpid() in (0, os.getpid())
+
+
 def prepare_for_uwsgi_fork() -> None:
     """Call this after waiting for a thread. uWSGI's master process may fork next, without Python's hooks."""
-    uwsgi: Any = sys.modules.get("uwsgi")
-    if hasattr(uwsgi, "masterpid") and uwsgi.worker_id() == 0 and uwsgi.masterpid() in (0, os.getpid()):
+    if is_uwsgi_master():
         let_threads_fall_asleep()
 
 

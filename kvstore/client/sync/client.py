@@ -29,6 +29,9 @@ from kvstore.client.methods.history_gaps import GapHandler, GapReporter
 from kvstore.client.methods.keys import AsyncKeys
 from kvstore.client.methods.overloads import BatchOptions, ListingOptions, TxnOptions, WatchOptions
 from kvstore.client.methods.update import UPDATE_TIMEOUT_S, UpdateAttempts, UpdateFunction
+from kvstore.client.mirrors.callbacks import OnChange, OnOwnThread
+from kvstore.client.mirrors.contents import BYTES_MAX
+from kvstore.client.mirrors.mirror import Mirror
 from kvstore.client.registration import Registration
 from kvstore.client.session import AsyncSession
 from kvstore.client.sync.background_loop import BackgroundLoop
@@ -396,6 +399,20 @@ class Client(SyncKeys):
             prefix, key=key, values=values, initial=initial, snapshot=snapshot, after=after, max_outage=max_outage
         )
         return Watch(self._run_in_background, watch)
+
+    @_documented_by(AsyncClient.mirror)
+    def mirror(
+        self,
+        prefix: str = "",
+        *,
+        max_staleness: Duration | None = None,
+        on_change: OnChange | None = None,
+        max_bytes: int = BYTES_MAX,
+    ) -> Mirror:
+        """Keep the keys that start with a prefix in memory. See AsyncClient.mirror()."""
+        on_change = None if on_change is None else OnOwnThread(on_change)
+        mirror = self._async.mirror(prefix, max_staleness=max_staleness, on_change=on_change, max_bytes=max_bytes)
+        return Mirror(self._run_in_background, mirror)
 
     @_documented_by(AsyncClient.register)
     def register(self, key: str, value: Data, *, ttl: Duration = 10.0, content_type: str | None = None) -> Registration:

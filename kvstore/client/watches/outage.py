@@ -37,7 +37,9 @@ class Outage:
         return None if began_s is None else monotonic() - began_s
 
     def failed(self, error: KvstoreError) -> None:
-        """Record a failed attempt to reach the store. The first one starts an outage."""
+        """Record a failed attempt to reach the store. The first one starts an outage. With a limit of 0, raise it."""
+        if self._limit_s == 0:
+            raise error
         self._error = error
         if self._began_s is None:
             self._began_s = monotonic()

@@ -22,7 +22,7 @@ from msgspec.structs import replace
 
 from kvstore.api.limits import LIST_LIMIT_MAX
 from kvstore.backends import snapshots
-from kvstore.backends.events import Event, EventBatch
+from kvstore.backends.events import Event, EventBatch, Freshness
 from kvstore.backends.scheduling import timers
 from kvstore.backends.store import CallOptions, Store, StoreOpener
 from kvstore.client.watches.outage import Outage
@@ -67,7 +67,9 @@ class WatchedKeys:
         self._snapshot_version: str | None = None
         """The last version before the latest snapshot. It is "" on a cluster, and None if there was no snapshot."""
 
-    async def batches(self, after: str | None, initial: bool) -> AsyncGenerator[EventBatch]:
+    async def batches(
+        self, after: str | None, initial: bool, freshness: Freshness | None = None
+    ) -> AsyncGenerator[EventBatch]:
         """Yield an empty batch once the watch has started, and then each batch with new or missed events.
 
         With `initial`, the last batch of the initial state has `is_current` set.
@@ -75,7 +77,7 @@ class WatchedKeys:
         store = await self._open_store()
         if self._is_one_key:  # A stream and a listing hide a key that the token may not read, whereas a read fails.
             await store.exists(self._prefix, CallOptions("strong"))
-        changes = store.changes(self._prefix, after, with_values=self._values)
+        changes = store.changes(self._prefix, after, with_values=self._values, freshness=freshness)
         try:
             batch = await anext(changes)
             if not initial:

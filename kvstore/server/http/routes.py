@@ -34,6 +34,7 @@ from kvstore.server.http.handlers.renewals import renewable
 from kvstore.server.http.handlers.txn import look_up_txn, post_txn
 from kvstore.server.http.handlers.usage import show_usage
 from kvstore.server.http.handlers.watch import WatchStreams
+from kvstore.server.http.handlers.watch_progress import begin_progress, post_progress
 from kvstore.server.http.idempotency.recorded_responses import idempotent, look_up_recorded
 from kvstore.server.http.idempotency.replays import replaying
 from kvstore.server.http.parsing.conditions import reject_fence
@@ -170,6 +171,8 @@ def _add_multi_key_routes(routes: _Routes, streams: WatchStreams) -> None:
     add("GET", paths.REPLICAS, replicas.list_compared, READ_SOME, "page", "replicas")
     add("GET", f"{paths.REPLICAS}/values", replicas.show_values, READ_KEY, "page", "values")
     add("GET", paths.WATCH, streams.serve, READ_SOME, "watch", "watch", reject_fence)
+    # Like a lease, a mirror must not fail because of a flood or a rate limit.
+    add("POST", paths.WATCH_PROGRESS, post_progress, ANY_TOKEN, VITAL, "none", _json_body, serve_fast=begin_progress)
     add("POST", paths.CALLS, post_calls, ANY_TOKEN, VITAL, "none", _json_body, serve_fast=begin_calls)
     add("POST", paths.TXN, post_txn, PER_OPERATION, "batch", "txn", _json_body, replay=replaying(look_up_txn))
     batch = idempotent(post_batch, BATCH_BODY_BYTES_MAX)

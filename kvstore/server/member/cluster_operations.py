@@ -22,8 +22,8 @@ from kvstore.cluster.protocol.messages.repair import PartitionRepaired
 from kvstore.cluster.runtime.tasks import await_callback
 from kvstore.cluster.snapshots.errors import TooFewReplicas
 from kvstore.cluster.transactions.outcomes import TransactionRequest
-from kvstore.cluster.watching.events import WatchSubscriber, WatchUnavailable
-from kvstore.cluster.watching.service import WatchSubscription
+from kvstore.cluster.watching.events import WatchUnavailable
+from kvstore.cluster.watching.service import WatchService
 from kvstore.server.config.node_config import NodeConfig
 from kvstore.server.member.membership_state import MembershipState
 from kvstore.server.member.token_store import NodeTokenStore
@@ -163,14 +163,11 @@ class ClusterOperations:
         down = [node_id for node_id in topology.by_node_id if not is_alive(node_id)]
         return topology.names(down) + unreported, older
 
-    async def watch(self, prefix: bytes, after: str, watcher: WatchSubscriber, timeout_s: float) -> WatchSubscription:
-        """Start sending changes to the keys under a prefix to `watcher`. If `after` is an event id, resume after it.
-
-        Raises WatchUnavailable if this node is not serving.
-        """
+    def watches(self) -> WatchService:
+        """Return the service that runs watches. Raises WatchUnavailable if this node is not serving."""
         if not self._state.is_serving:
             raise WatchUnavailable(self._state.not_serving_reason() or STILL_FORMING)
-        return await self._cluster.watches.subscribe(prefix, after, watcher, timeout_s)
+        return self._cluster.watches
 
     @property
     def copies(self) -> ReplicaInspector:

@@ -44,7 +44,7 @@ def _constructors(module: Any) -> Iterator[FunctionType]:
 
 
 def _is_monotonic(value: object) -> bool:
-    return value is unpatched.monotonic or value is time.monotonic
+    return value is unpatched.monotonic or value is unpatched.boot_time or value is time.monotonic
 
 
 def _with_clock(value: Any, clock: Callable[[], float]) -> Any:

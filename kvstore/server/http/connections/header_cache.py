@@ -17,7 +17,7 @@ from msgspec import Struct
 from multidict import CIMultiDictProxy
 
 from kvstore.api import sessions, shared_calls
-from kvstore.api.paths import CALLS, COUNT, KEYS, LISTING
+from kvstore.api.paths import CALLS, COUNT, KEYS, LISTING, WATCH_PROGRESS
 from kvstore.server.http.connections.framing import BLANK_LINE
 from kvstore.server.http.parsing.conditions import KV_FENCE
 from kvstore.server.http.request_types import FastRequest, Headers
@@ -38,7 +38,7 @@ _PATHS = {
     **shared_calls.PATHS,
     "GET": (KEYS, rf"{LISTING}\?", rf"{COUNT}\?"),
     "HEAD": (KEYS,),
-    "POST": (*shared_calls.PATHS["POST"], CALLS),
+    "POST": (*shared_calls.PATHS["POST"], CALLS, WATCH_PROGRESS),
 }
 """Patterns for the paths, by HTTP method, whose requests may bypass aiohttp's parser. Their handlers do not need
 aiohttp's request object.

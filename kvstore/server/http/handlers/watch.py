@@ -15,6 +15,8 @@ import msgspec
 from aiohttp import HttpVersion11
 
 from kvstore.api.paths import value_fields
+from kvstore.api.validation import invalid_parameter
+from kvstore.api.watch_progress import WATCH_ID, new_watch_id
 from kvstore.cluster.watching.events import WatchEvent, WatchUnavailable
 from kvstore.cluster.watching.service import WatchSubscription
 from kvstore.server.auth.permissions import Permission
@@ -54,6 +56,10 @@ SICK = "this node is sick"
 TOO_SLOW = "events were dropped because the client read them too slowly"
 
 
+def unavailable(error: WatchUnavailable) -> Problem:
+    return Problem("quorum-unavailable", f"Watch unavailable on this node: {error}. Use another node.", close=True)
+
+
 class WatchStreams:
     """Keeps track of the open watch streams of one node, and schedules their flushes and periodic checks."""
 
@@ -86,8 +92,7 @@ class WatchStreams:
                 raise WatchUnavailable(STOPPING)
             await stream.begin()
         except WatchUnavailable as error:
-            detail = f"Watch unavailable on this node: {error}. Use another node."
-            raise Problem("quorum-unavailable", detail, close=True) from None
+            raise unavailable(error) from None
         finally:
             service.overload.starting_watches -= 1
             if stream.watch is None:
@@ -154,6 +159,7 @@ class WatchStream(Response):
         self._began_while_sick = bool(context.service.view.sickness_for_clients())
         """If so, the client may have no other node, and ending the stream would only make it reconnect."""
         self._resumes = False
+        self._event_count = 0
         self._backlog: deque[bytes] = deque()
         self._backlog_bytes = 0
         self._idle_checks = 0
@@ -169,10 +175,18 @@ class WatchStream(Response):
         """Subscribe to the requested prefix and start to queue events. Raises if this node cannot serve a watch."""
         context = self._context
         params = self._context.params
-        self._connection.start_stream(lambda: self._streams.flush_soon(self))
         after = context.request.headers.get("Last-Event-ID") or params.after
+        if after and params.progress:
+            raise invalid_parameter("after", "a watch with progress=true cannot resume; list the prefix again instead")
+        self._connection.start_stream(lambda: self._streams.flush_soon(self))
         self._resumes = bool(after)
-        self.watch = await context.service.cluster.watch(params.prefix.encode(), after, self, params.timeout_s)
+        watches = context.service.cluster.watches()
+        if params.progress:
+            watch_id = new_watch_id(watches.requester.services.node_id)
+            self.headers += f"{WATCH_ID}: {watch_id}\r\n"
+            self.watch = await watches.subscribe_with_progress(params.prefix.encode(), watch_id, self, params.timeout_s)
+        else:
+            self.watch = await watches.subscribe(params.prefix.encode(), after, self, params.timeout_s)
         self._enqueue(f"retry: 500\nid: {self.watch.id()}\n\n".encode())
 
     async def write_eof(self) -> None:
@@ -222,7 +236,11 @@ class WatchStream(Response):
                 self.reset(TOO_SLOW)
             else:
                 self._streams.events += 1
+                self._event_count += 1
                 self._enqueue(self._streams.encode(event, self.wants_values))
+
+    def event_count(self) -> int | None:
+        return None if self._was_reset or self._end_reason else self._event_count
 
     def reset(self, reason: str) -> None:
         """Drop the queued events, and tell the client that it may have missed events."""

@@ -111,6 +111,7 @@ class QueryParams(msgspec.Struct, frozen=True, gc=False):
     all: bool = False
     saved: bool = False
     heartbeat: bool = False
+    progress: bool = False
     snapshot: str = ""
     """NEW_SNAPSHOT to start a listing of one moment, the id of its snapshot to continue it, or else empty."""
     release: bool = False
@@ -230,7 +231,7 @@ def query_parsers(level: Level) -> Mapping[str, QueryParser]:
             "a usage report", ("prefix", "depth", "delimiter", "cursor", "timeout"), level, delimiter="/"
         ),
         "sweep": QueryParser("a delete by prefix", (*page, "all", "r", *write), level, limit=0),
-        "watch": QueryParser("a watch", ("prefix", "values", "after", "heartbeat", "timeout"), level),
+        "watch": QueryParser("a watch", ("prefix", "values", "after", "heartbeat", "progress", "timeout"), level),
         "batch": QueryParser("a batch", ("consistency", "r", "w", "timeout", "idempotency"), level),
         "listing": QueryParser(
             "a listing",
@@ -372,7 +373,7 @@ _PARSERS: dict[str, Callable[[str], Any]] = {
     "depth": _depth,
     "limit": lambda text: validation.limit(_non_negative_integer("limit", text)),
     **{name: partial(_boolean, name) for name in ("values", "reverse", "versions", "different", "details")},
-    **{name: partial(_boolean, name) for name in ("keep-ttl", "all", "saved", "heartbeat", "release")},
+    **{name: partial(_boolean, name) for name in ("keep-ttl", "all", "saved", "heartbeat", "progress", "release")},
     **{name: partial(_version, name) for name in ("at-least", "newer-than", "before", "version")},
     **{name: partial(_time_ms, name) for name in ("at", "since")},
     **{name: partial(_non_negative_integer, name) for name in ("retry_after_ms", "partition")},

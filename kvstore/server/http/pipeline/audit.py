@@ -10,6 +10,7 @@ from urllib.parse import unquote
 from aiohttp import hdrs
 
 from kvstore.api.error_mapping import rfc3339
+from kvstore.api.paths import WATCH_PROGRESS
 from kvstore.server.auth.tokens import redact_secrets
 from kvstore.server.http.access.authorization import Scope
 from kvstore.server.http.pipeline.context import RequestContext
@@ -22,14 +23,15 @@ _UNAUDITED_SCOPES = (Scope.HEALTH, Scope.METRICS, Scope.ANYBODY)
 def audit_lines(context: RequestContext, routes: RouteTable, response: Response | None) -> list[dict[str, object]]:
     """Return the audit log lines of a request: one for each operation in its body, or else one for the request.
 
-    Requests for health checks, metrics and static files get no line, unless they had an access token and were rejected.
-    `response` is None if the client has disconnected.
+    Requests for health checks, metrics, static files and the progress of watches get no line, unless they had an access
+    token and were rejected. `response` is None if the client has disconnected.
     """
     path = context.request.raw_path.partition("?")[0]
     by_method, name = routes.find(path)
     route = by_method.get(context.request.method)
     is_rejected_with_token = context.route is None and hdrs.AUTHORIZATION in context.request.headers
-    if route is not None and route.requires.scope in _UNAUDITED_SCOPES and not is_rejected_with_token:
+    is_routine = route is not None and (route.requires.scope in _UNAUDITED_SCOPES or path == WATCH_PROGRESS)
+    if is_routine and not is_rejected_with_token:
         return []
     line: dict[str, object] = {
         "time": rfc3339(context.service.wall_ms()),

@@ -23,6 +23,7 @@ from kvstore.server.http.handlers.copies import MarkBody, SourceRecordBody
 from kvstore.server.http.handlers.history import PolicyBody, PolicyUpdateBody
 from kvstore.server.http.handlers.snapshots import SnapshotPageBody
 from kvstore.server.http.handlers.tokens import ExtendTokenBody, NewTokenBody, RotateTokenBody
+from kvstore.server.http.handlers.watch_progress import ProgressBody
 from kvstore.server.http.parsing.lock_bodies import AcquireBody, BreakBody, CampaignBody, ProposalBody, RenewBody
 
 BODY_TYPES: dict[str, Any] = {
@@ -33,6 +34,7 @@ BODY_TYPES: dict[str, Any] = {
     "TxnOperation": TxnOperation,
     "Calls": Annotated[list[Call], Meta(min_length=1, max_length=CALLS_MAX)],
     "Call": Call,
+    "WatchProgress": ProgressBody,
     "Acquire": AcquireBody,
     "Campaign": CampaignBody,
     "Token": RenewBody,

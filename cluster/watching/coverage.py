@@ -1,0 +1,206 @@
+"""Finds out when the watches of one prefix have received every strong write that was acknowledged before some time.
+
+Such a write is on a majority, so it is enough to hear from members that include one of every majority. But their change
+logs alone can miss it. Suppose that replica A accepts a write, a strong read from B and C returns the old value, and B
+then accepts the write too. The write is acknowledged, although the logs of A and C show nothing since the read.
+
+A record that one member holds, and that may still be committed, is therefore remembered as *undecided*. Its key is read
+again for each progress request. The event feed reports the undecided records among new log entries. Older ones are
+found by a scan of the prefix, and a member counts only while its log has had no gap since that scan.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, field
+from itertools import count
+from math import inf
+
+from kvstore.cluster.coordination.reading.replica_inspector import merged_keys
+from kvstore.cluster.link.transport import broadcast
+from kvstore.cluster.model.keys import AFTER_INTERNAL_KEYS
+from kvstore.cluster.protocol.messages.replication import PeerResult, Scan, ScanReply
+from kvstore.cluster.protocol.reader import shared_ballot
+from kvstore.cluster.watching.events import CountingSubscriber, WatchEvent, WatchUnavailable, may_replace, rank_of
+from kvstore.cluster.watching.feed import NO_QUORUM, PENDING_MAX, EventFeed
+from kvstore.cluster.watching.peer_requests import READ_TIMEOUT_S, READS_AT_ONCE, WatchRequester
+from kvstore.storage.ballot import NONE
+from kvstore.storage.engine import ScanEntry
+from kvstore.storage.record import Record, is_intent
+
+PAGE_KEYS = 1_000
+"""The size of a scan's pages. Comparing one page blocks the event loop for a few milliseconds."""
+STRAGGLER_S = 0.25
+"""How long a client is kept waiting for a member that is not needed. That covers a round trip between continents."""
+RESCAN_S = 5.0
+"""The shortest pause between attempts to scan a member that is missing, because each one reads the whole prefix."""
+
+
+@dataclass
+class _UndecidedKey:
+    reports: dict[int, int] = field(default_factory=dict)
+    """The members that hold an undecided record, each with the serial number of the latest report of one."""
+    sent_rank: int = 0
+    """The rank of the last event that a read of the key has produced."""
+
+
+class PrefixCoverage:
+    """Is shared by the watches of one prefix that make progress requests, and is dropped with the last of them."""
+
+    def __init__(self, requester: WatchRequester, feed: EventFeed, prefix: bytes) -> None:
+        """Start the first scan. The feed must already have a subscriber for the prefix."""
+        self._requester = requester
+        self._services = requester.services
+        self._feed = feed
+        self._tailer = feed.tailer
+        self.prefix = prefix
+        self.subscribers: dict[CountingSubscriber, None] = {}
+        self._epoch = self._services.topology().epoch
+        self._scanned: dict[int, float] = {}
+        """For each member that was scanned, the time of the last gap in its log before that scan."""
+        self._undecided: dict[bytes, _UndecidedKey] = {}
+        self._serial_numbers = count()
+        self._reading = asyncio.Lock()
+        self._rescan_at_s = -inf
+        self.end_reason: str | None = None
+        self.first_scan = self._scanning = self._services.tasks.spawn(self._scan_first(), "scan a watched prefix")
+        """A client must not list the prefix before this task has ended."""
+
+    def end(self, reason: str) -> None:
+        """End the watches. Their clients start new ones, and list the prefix again."""
+        self.end_reason = reason
+        self._scanning.cancel()
+        self._undecided.clear()
+        for subscriber in list(self.subscribers):
+            subscriber.end(reason)
+
+    def note_undecided(self, node_id: int, key: bytes) -> None:
+        self._undecided.setdefault(key, _UndecidedKey()).reports[node_id] = next(self._serial_numbers)
+        if len(self._undecided) > PENDING_MAX:
+            self.end("the replicas of too many watched keys differ")
+
+    def is_caught_up(self, since_s: float) -> bool:
+        """Return True if catch_up() would have nothing to wait for, provided that no log entry is pending."""
+        return not self._undecided and self._tailer.sees_all_writes(*self._members_read(since_s))
+
+    async def catch_up(self, since_s: float) -> None:
+        """Wait until the subscribers have every strong write that was acknowledged before `since_s`, or have ended."""
+        await self._tailer.wait_until(lambda: self._tailer.sees_all_writes(*self._members_read(since_s)))
+        node_ids = self._members_read(since_s)
+        await self._feed.wait_for_pending(self.prefix)
+        async with self._reading:
+            keys = [key for key, undecided in self._undecided.items() if undecided.reports.keys() & node_ids]
+            for start in range(0, len(keys), READS_AT_ONCE):
+                await asyncio.gather(*(self._read_again(key, node_ids) for key in keys[start : start + READS_AT_ONCE]))
+
+    def _members_read(self, since_s: float) -> list[int]:
+        """Return the members whose logs have been read without a gap from their scan up to this time."""
+        if self._epoch != self._services.topology().epoch:  # Records that are moved to a member do not enter its log.
+            return []
+        logs = self._tailer.logs.items()
+        return [
+            node_id for node_id, log in logs if log.since_s == self._scanned.get(node_id) and log.until_s >= since_s
+        ]
+
+    # -- undecided records -------------------------------------------------------------------------------------------
+
+    async def _read_again(self, key: bytes, node_ids: Collection[int]) -> None:
+        """Send the key's committed state if it is new, and forget the records that can no longer replace it."""
+        if (undecided := self._undecided.get(key)) is None:
+            return
+        reports = {node_id: number for node_id, number in undecided.reports.items() if node_id in node_ids}
+        replies = await self._services.broadcast(reports, Scan(key, None, 1, values=False), STRAGGLER_S)
+        try:
+            record = await self._requester.read(key)
+        except WatchUnavailable as error:
+            self.end(str(error))
+            return
+        if record is not None and rank_of(record) > undecided.sent_rank:
+            undecided.sent_rank = rank_of(record)
+            self._feed.expiries.schedule(key, record.expires_at_ms)
+            event = WatchEvent(key, "delete" if record.value is None else "put", record, self._feed.id())
+            for subscriber in self.subscribers:
+                subscriber.on_event(event)
+        for node_id, page in _pages_among(replies).items():
+            is_decided = not any(entry.key == key and _is_undecided(entry, record) for entry in page.entries)
+            if is_decided and undecided.reports[node_id] == reports[node_id]:
+                del undecided.reports[node_id]
+        if not undecided.reports:
+            self._undecided.pop(key, None)
+
+    # -- scans -------------------------------------------------------------------------------------------------------
+
+    def check_members(self) -> None:
+        """End the watches if too few members count, or else start to scan those that are back after a gap."""
+        if not self.first_scan.done() or self.end_reason is not None:
+            return
+        counting = self._members_read(-inf)
+        if not self._tailer.sees_all_writes(*counting):
+            self.end("several replicas have restarted, or the members of the cluster have changed")
+        elif len(counting) < len(self._tailer.logs) and self._requester.now_s() >= self._rescan_at_s:
+            sick = self._services.context.peer_health.sick
+            if any(node_id not in counting and node_id not in sick for node_id in self._members_to_scan()):
+                self._scanning = self._services.tasks.keep_running(self._scanning, self._rescan, "scan a prefix again")
+
+    async def _scan_first(self) -> None:
+        self._scanned = await self._scan(STRAGGLER_S)
+        if not self._scanned:
+            self.end(NO_QUORUM)
+
+    async def _rescan(self) -> None:
+        """Add members. No client lists what the scan finds committed, so the earlier members must first report it."""
+        scanned = await self._scan(READ_TIMEOUT_S)
+        self._rescan_at_s = self._requester.now_s() + RESCAN_S
+        try:
+            async with asyncio.timeout(READ_TIMEOUT_S):
+                await self.catch_up(self._tailer.poll_now())
+        except TimeoutError:
+            self.end(NO_QUORUM)
+        else:
+            self._scanned |= scanned
+
+    def _members_to_scan(self) -> dict[int, float]:
+        logs = self._tailer.logs
+        readable = filter(self._services.context.peer_health.is_readable, self._requester.reachable(logs))
+        return {node_id: logs[node_id].since_s for node_id in readable if logs[node_id].since_s < inf}
+
+    async def _scan(self, straggler_s: float) -> dict[int, float]:
+        """Find the undecided records. Return the members that were read in full, or none if those are too few."""
+
+        def is_enough(replies: dict[int, PeerResult]) -> bool:
+            return self._tailer.sees_all_writes(*_pages_among(replies))
+
+        transport = self._services.context.transport
+        members = self._members_to_scan()
+        after: bytes | None = AFTER_INTERNAL_KEYS
+        while after is not None:
+            scans = dict.fromkeys(members, Scan(self.prefix, after, PAGE_KEYS, values=False))
+            replies = await broadcast(transport, scans, READ_TIMEOUT_S, is_enough=is_enough, stragglers_s=straggler_s)
+            if not is_enough(replies):
+                return {}
+            pages = _pages_among(replies)
+            members = {node_id: members[node_id] for node_id in pages}
+            entries = {node_id: {entry.key: entry for entry in page.entries} for node_id, page in pages.items()}
+            keys, after = merged_keys(pages)
+            for key in keys:
+                self._compare(key, entries)
+        return members
+
+    def _compare(self, key: bytes, entries: Mapping[int, Mapping[bytes, ScanEntry]]) -> None:
+        topology = self._services.topology()
+        held = {node_id: entries[node_id].get(key) for node_id in topology.replicas_of(key) if node_id in entries}
+        ballots = {node_id: NONE if entry is None else entry.record.ballot for node_id, entry in held.items()}
+        ballot = shared_ballot(ballots, topology.majority, topology.votes_of(key))
+        committed = next((entry.record for entry in held.values() if entry and entry.record.ballot == ballot), None)
+        for node_id, entry in held.items():
+            if entry is not None and (ballot is None or is_intent(committed) or _is_undecided(entry, committed)):
+                self.note_undecided(node_id, key)
+
+
+def _pages_among(replies: Mapping[int, PeerResult]) -> dict[int, ScanReply]:
+    return {node_id: reply for node_id, reply in replies.items() if isinstance(reply, ScanReply)}
+
+
+def _is_undecided(entry: ScanEntry, committed: Record | None) -> bool:
+    return not entry.tombstone if committed is None else may_replace(entry.record, committed)

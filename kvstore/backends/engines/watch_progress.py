@@ -1,0 +1,101 @@
+"""Proves to a mirror that its stream from an engine is current.
+
+A stream does not report the revisions that changed other keys, so it may never reach the engine's current revision.
+etcd's own progress notifications would help, but before 3.4.25 and 3.5.8 they could overtake events. A check therefore
+reads how many keys the range has, and the revision of the newest one. A stream that has passed that revision has every
+key of the range, and it has missed no deletion if it also has the same number of keys.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator
+from contextlib import aclosing, suppress
+from dataclasses import replace
+
+from kvstore.api.limits import LIST_LIMIT_MAX
+from kvstore.backends.engines.calls import EngineCall
+from kvstore.backends.engines.engine import Change, Compacted, RangeSummary
+from kvstore.backends.engines.restore_detection import with_previous_values
+from kvstore.backends.events import Confirm, Freshness
+from kvstore.backends.scheduling import timers
+from kvstore.backends.scheduling.tasks import cancel_from_anywhere, ignore_error, start_background_task
+
+PENDING_CHECKS_MAX = 100
+"""How many results a stream keeps while its changes lag. Dropping the newest only delays a confirmation."""
+
+
+class CheckedChanges:
+    def __init__(self, call: EngineCall, first: bytes, end: bytes, after: int, freshness: Freshness) -> None:
+        self._call = replace(call)
+        self._range = first, end
+        self._freshness = freshness
+        self._revision = after
+        """The reader has applied all changes of the range up to this revision."""
+        self._keys = 0
+        self._checks: list[tuple[RangeSummary, Confirm]] = []
+        self._is_due = asyncio.Event()
+
+    async def stream(self) -> AsyncGenerator[list[Change]]:
+        """Yield what Engine.changes() yields. The caller must apply each batch before it asks for the next one."""
+        self._keys = (await self._summarize(self._revision)).keys
+        self._freshness.check_now = self._is_due.set
+        checker = start_background_task(self._check_repeatedly(self._revision), "kvstore mirror")
+        checker.add_done_callback(ignore_error)
+        changes = self._call.engine.changes(*self._range, self._revision)
+        try:
+            async with aclosing(changes):
+                async for received in changes:
+                    if checker.done():
+                        checker.result()
+                    batch = await with_previous_values(replace(self._call), received)
+                    yield batch
+                    if batch:
+                        self._revision = max(self._revision, batch[-1].revision)
+                        self._keys += sum((change.value is not None) - (change.before is not None) for change in batch)
+                        self._confirm_passed_checks()
+        finally:
+            cancel_from_anywhere(checker)
+
+    async def _check_repeatedly(self, revision: int) -> None:
+        summary = RangeSummary(revision, self._keys, 0)
+        now_s = timers.clock_of(asyncio.get_running_loop())
+        while True:
+            self._is_due.clear()
+            next_s = now_s() + self._freshness.interval_s
+            confirm = self._freshness.begin_check()
+            seen = max(self._revision, summary.revision)
+            self._call.reset_deadline()
+            if (revision := await self._call.current_revision()) < seen:
+                raise Compacted("The engine was restored to an earlier state.")
+            if revision > summary.revision:
+                summary = await self._summarize(revision)
+            self._checks.append((summary, confirm))
+            self._confirm_passed_checks()
+            with suppress(TimeoutError):
+                async with timers.timeout_at(next_s):
+                    await self._is_due.wait()
+
+    def _confirm_passed_checks(self) -> None:
+        checks, self._checks = self._checks, []
+        for summary, confirm in checks:
+            if self._revision >= summary.revision or (self._revision >= summary.newest and self._keys == summary.keys):
+                confirm()
+            elif len(self._checks) < PENDING_CHECKS_MAX:
+                self._checks.append((summary, confirm))
+
+    async def _summarize(self, at: int) -> RangeSummary:
+        call = self._call
+        first, end = self._range
+        if (summarize := getattr(call.engine, "summarize", None)) is not None:
+            summary: RangeSummary = await call.retry_at_revision(summarize, first, end, at=at, known=self._revision)
+            return summary
+        keys = newest = 0
+        start: bytes | None = first
+        while start is not None:
+            call.reset_deadline()
+            found = await call.retry_at_revision(call.engine.scan, start, end, LIST_LIMIT_MAX, at=at, with_values=False)
+            keys += len(found.cells)
+            newest = max([newest, *(cell.revision for cell in found.cells)])
+            start = found.next
+        return RangeSummary(at, keys, newest)

@@ -1,0 +1,99 @@
+"""The values in a mirror, and the limit on their size."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import Any
+
+from kvstore.backends.events import Event
+from kvstore.errors import TooLarge
+from kvstore.values import ANY_JSON, Decoded, decode_json
+
+BYTES_MAX = 16 << 20
+"""The default limit on the size of a mirror. Every process of an application loads that much after a failover."""
+BYTES_PER_KEY = 400
+"""The memory that a key takes in a mirror and its watch, apart from its name and its value."""
+
+
+@dataclass(frozen=True, slots=True)
+class MirroredValue:
+    """The value of a key in a mirror. It never changes, because each write replaces it with another object."""
+
+    key: str
+    """The key, including the mirror's prefix."""
+    value: bytes
+    """The stored bytes."""
+    version: str
+    """The version of the write that stored the value. Pass it as `if_match` to write only if the key is unchanged."""
+    _decoded: dict[object, Any] = field(default_factory=dict, init=False, repr=False, compare=False)
+
+    @property
+    def text(self) -> str:
+        """The value decoded as UTF-8.
+
+        Raises:
+            UnicodeDecodeError: The value is not valid UTF-8.
+        """
+        return self.value.decode()
+
+    def json(self, type: type[Decoded] = ANY_JSON) -> Decoded:
+        """Decode the value as JSON. Later calls with the same type return the same object, so do not modify it.
+
+        Args:
+            type: The type of the result, as for `get_json()`.
+
+        Returns:
+            The decoded data.
+
+        Raises:
+            ValueError: The value is not valid JSON, or does not have the type.
+        """
+        if type not in self._decoded:
+            self._decoded.setdefault(type, decode_json(self.key, self.value, type))
+        decoded: Decoded = self._decoded[type]
+        return decoded
+
+
+Change = tuple[str, MirroredValue | None, MirroredValue | None]
+"""A key with its old and its new value. None means that the key is absent."""
+
+
+class Contents:
+    """The state that the events of one watch add up to. One thread changes it, and any thread may read `values`."""
+
+    def __init__(self, prefix: str, bytes_max: int) -> None:
+        self._prefix = prefix
+        self._bytes_max = bytes_max
+        self._bytes = 0
+        self.values: dict[str, MirroredValue] = {}
+
+    def apply(self, event: Event) -> Change:
+        """Raise TooLarge if the event would take the contents over their limit."""
+        old = self.values.get(event.key)
+        new = MirroredValue(event.key, event.value or b"", event.version) if event.kind == "put" else None
+        self._bytes += _size_of(new) - _size_of(old)
+        if self._bytes > self._bytes_max:
+            raise TooLarge(
+                f"Mirror too large: the keys under {self._prefix!r} need more than {self._bytes_max:,} bytes. "
+                "Mirror a longer prefix, or raise max_bytes.",
+                limit=self._bytes_max,
+            )
+        if new is None:
+            self.values.pop(event.key, None)
+        else:
+            self.values[event.key] = new
+        return event.key, old, new
+
+    def take_over_from(self, earlier: dict[str, MirroredValue]) -> list[Change]:
+        """Return the differences from an earlier state, and reuse its unchanged values with their decoded JSON."""
+        changes: list[Change] = [(key, old, None) for key, old in earlier.items() if key not in self.values]
+        for key, new in self.values.items():
+            if (old := earlier.get(key)) == new:
+                self.values[key] = earlier[key]
+            else:
+                changes.append((key, old, new))
+        return changes
+
+
+def _size_of(found: MirroredValue | None) -> int:
+    return 0 if found is None else BYTES_PER_KEY + len(found.key.encode()) + len(found.value)
