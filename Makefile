@@ -11,7 +11,8 @@ PIP := $(BIN)/python -m pip --disable-pip-version-check
 .PHONY: run test test-all lint docker-test production-test django-test description reference http-reference python-reference \
   bench bench-calls bench-cpu bench-cli bench-embedded bench-levels bench-cases bench-locks bench-bulk bench-scale \
   bench-queue bench-interference bench-dead bench-consul bench-vault bench-sites bench-limits bench-optimisations \
-  bench-contention bench-throughput bench-sick bench-floods overload loadtest convergence soak campaign clean
+  bench-contention bench-throughput bench-sick bench-floods bench-mirrors overload loadtest convergence soak campaign \
+  clean
 
 run: $(VENV)/.runs
 	@exec $(BIN)/kvstore dev
@@ -182,6 +183,10 @@ bench-sick: $(VENV)/.develops
 # Floods a cluster with tokens and TLS in several ways, and shows what bystanders lose, in about three minutes.
 bench-floods: $(VENV)/.develops
 	@$(BIN)/python -m loadtests floods
+
+# Compares a mirror's reads with a dict and with gets, and shows what 1,000 mirrors cost, in about twelve minutes.
+bench-mirrors: $(VENV)/.develops
+	@$(BIN)/python -m loadtests mirrors
 
 # Turns each optimisation off in turn and shows its gain, in about 25 minutes. NAMES="routing coalescing" selects some.
 NAMES ?=

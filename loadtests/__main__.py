@@ -18,6 +18,7 @@ COMMANDS = {
     "cli": ("bench.startup:main", "Time short commands of the command line."),
     "embedded": ("bench.embedded:main", "Compare the embedded file with diskcache."),
     "watches": ("watches:main", "Measure the delay and memory use of watches."),
+    "mirrors": ("bench.mirrors:main", "Measure the reads, the age and the cost of mirrors."),
     "consul": ("bench.consul:main", "Time blocking queries on the Consul gateway."),
     "limits": ("bench.rate_limits:main", "Measure latency beside a token over its rate limit."),
     "sick": ("bench.sick_member:main", "Measure puts while one member is sick."),

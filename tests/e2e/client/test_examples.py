@@ -19,10 +19,10 @@ from tests.support.repository import ROOT
 EXAMPLES = ROOT / "examples"
 LAST_LINES = {
     "cache": "tea costs 5, says the cache",
+    "feature_flags": "bob sees: tea costs 5 at the new checkout",
     "job_queue": "300 jobs are done",
     "leader": "all have led, and all have followed",
     "rate_limiter": "20 of 40 requests were allowed",
-    "reload_config": "running with {'colour': 'green'}",
     "service_discovery": "one instance has stopped, and the other has expired",
 }
 

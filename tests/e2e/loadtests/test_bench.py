@@ -40,9 +40,13 @@ def test_each_case_is_measured_and_nothing_fails(tmp_path: Path) -> None:
 @pytest.mark.extended
 @pytest.mark.parametrize(
     ("arguments", "expected"),
-    [("sick hung-disk --seconds 1", "0 of 40"), ("floods puts --times 0.2 --seconds 1", "kept")],
+    [
+        ("sick hung-disk --seconds 1", "0 of 40"),
+        ("floods puts --times 0.2 --seconds 1", "kept"),
+        ("mirrors idle --mirrors 5 --seconds 1", "%"),
+    ],
 )
-def test_benchmark_of_lasting_trouble_runs(arguments: str, expected: str) -> None:
+def test_benchmark_with_tokens_runs(arguments: str, expected: str) -> None:
     process = subprocess.run(
         [sys.executable, "-m", "loadtests", *arguments.split()],
         cwd=ROOT, env=clean_environment(), capture_output=True, text=True, timeout=150, check=False,
