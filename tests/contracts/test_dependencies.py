@@ -17,7 +17,7 @@ def third_party_imports(*, adapters):
         plain or from_module
         for package in ("kvstore", "cli", "cluster", "storage")
         for path in (ROOT / package).rglob("*.py")
-        if (path.parent.name == "integrations") == adapters
+        if path.is_relative_to(ROOT / "kvstore/integrations") == adapters
         for plain, from_module in IMPORT.findall(path.read_text(encoding="utf-8"))
     }
     built_in = {"", "kvstore", "typing_extensions", *sys.stdlib_module_names}  # Only type checkers import the third.

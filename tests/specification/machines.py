@@ -10,6 +10,7 @@ from tests.specification.rules.commands import CommandRules
 from tests.specification.rules.consul import ConsulRules
 from tests.specification.rules.copies import CopyRules
 from tests.specification.rules.django_cache import DjangoRules
+from tests.specification.rules.django_outages import DjangoOutageRules
 from tests.specification.rules.forgetting import ForgettingRules
 from tests.specification.rules.history import HistoryRules
 from tests.specification.rules.http import HttpRules
@@ -38,6 +39,7 @@ AREAS = {
     "backups": (BackupRules, HistoryRules, LockRules),
     "outages": (SiteRules, WatchRules, ListingRules),
     "adapters": (DjangoRules, RateLimitRules),
+    "cache-outages": (DjangoOutageRules,),
     "consul": (ConsulRules,),
     "commands": (CommandRules,),
     "http": (HttpRules,),

@@ -54,6 +54,7 @@ ONLY_ON_NODES = {
     "lose_response_to_a_write",
     "lose_response_to_a_lock_request",
     "exceed_token_rate",
+    "use_cache_during_outage",
     "rotate_backups",
     "create_token",
     "list_tokens",

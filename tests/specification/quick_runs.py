@@ -8,6 +8,7 @@ EXAMPLES = {
     "node": {
         **{"keys": 10, "history": 10, "locks": 5, "watches": 5, "copies": 4, "backups": 4, "everything": 2},
         **{"adapters": 2, "consul": 2, "commands": 5, "http": 8, "tokens": 1, "quotas": 3, "forgetting": 1},
+        "cache-outages": 1,
     },
     "cluster": {"keys": 2, "outages": 6, "history": 2, "locks": 2, "forgetting": 1, "watches": 1, "everything": 1},
     "large": {"keys": 2, "everything": 1},

@@ -74,6 +74,12 @@ class BackgroundLoop:
             raise
         return call.result()
 
+    def start(self, work: Work[None]) -> None:
+        """Start a coroutine on the background loop without waiting for it. Closing the client cancels it."""
+        if self.shutdown.is_finalizing():
+            raise RuntimeError("The client is closed, because the program is exiting.")
+        self._submit(_this_process(), _Call(work))
+
     def _submit(self, process: _Process, call: _Call[Any]) -> None:
         try:  # The guard is acquired inside the try block, so that a signal handler's exception cannot leave it held.
             process.guard.acquire()  # It ensures that the call is scheduled before the loop stops.

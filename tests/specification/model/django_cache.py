@@ -147,3 +147,34 @@ class Cache:
         if seconds is None or seconds > TEN_YEARS_S:
             return inf
         return max(seconds, TIMEOUT_S_MIN) if seconds > 0 else 0
+
+
+OUTAGE_ERRORS = ("Unavailable", "NoNodeReachable", "ReadFailed", "OutcomeUnknown")
+
+
+class CacheInOutage(Cache):
+    """A cache with `ignore_outages` while its store is down. No call changes an entry."""
+
+    def has_key(self, key: Any, version: int | None = None) -> bool:
+        return False
+
+    def add(self, key: Any, value: Any, timeout: Any = DEFAULT, version: int | None = None) -> bool:
+        return False
+
+    def set(self, key: Any, value: Any, timeout: Any = DEFAULT, version: int | None = None) -> None:
+        if not self._ttl(timeout):
+            self.delete(key, version)
+
+    def set_many(self, data: dict[Any, Any], timeout: Any = DEFAULT, version: int | None = None) -> list[Any]:
+        if not self._ttl(timeout):
+            self.delete_many(data, version)
+        return list(data)
+
+    def touch(self, key: Any, timeout: Any = DEFAULT, version: int | None = None) -> bool:
+        self.set(key, None, timeout, version)
+        return False
+
+    def _fail(self, *_: Any, **__: Any) -> Any:
+        raise Refused(*OUTAGE_ERRORS)
+
+    delete = clear = incr = incr_version = _fail

@@ -6,8 +6,10 @@ import logging
 import pickle
 import time
 import warnings
+from collections.abc import Callable, Mapping
 from datetime import timedelta
 from decimal import Decimal
+from functools import partial
 from http import HTTPStatus
 from math import inf
 from typing import Any, NamedTuple
@@ -44,9 +46,12 @@ def _key_without_prefix(key: Any, _: str, version: int) -> str:
 class Pair(NamedTuple):
     backend: adapter.KvstoreCache
     model: Cache
+    new_backend: Callable[[], adapter.KvstoreCache]
 
 
 class DjangoRules(ApplicationRules):
+    cache_options: Mapping[str, Any] = {}
+
     def begin(self) -> None:
         super().begin()
         self._prepare_django()
@@ -61,23 +66,27 @@ class DjangoRules(ApplicationRules):
 
     def _prepare_django(self) -> None:
         environment, connections = self.environment, {}
-        environment.replace(adapter, "_connections", connections)
+        environment.replace(adapter.connections, "_connections", connections)
         environment.callback(lambda: [each.close() for each in connections.values()])
-        environment.replace(adapter, "monotonic", time.monotonic)
+        for module in (adapter.cache, adapter.outages):
+            environment.replace(module, "monotonic", time.monotonic)
         environment.replace(SyncToAsync, "__call__", lambda call, *rest, **more: run_inline(call.func, *rest, **more))
         environment.replace(logging.getLogger(adapter.__name__), "disabled", True)
         environment.enter_context(warnings.catch_warnings(action="ignore", category=CacheKeyWarning))
 
     def _new_cache(self, prefix: str, token: str | None, levels: tuple = (None, None, "weak", "eventual")) -> Pair:
         options = self.dice.options(token=(token,), consistency=levels, raise_too_large=(None, None, True))
+        options |= self.cache_options
         chosen = self.dice.options(VERSION=(None, 2), KEY_FUNCTION=(None, None, _key_without_prefix))
         chosen |= self.dice.one_of({}, {"TIMEOUT": None}, {"TIMEOUT": 4}, {"TIMEOUT": 4})
         self.note("KvstoreCache", prefix, options, result=chosen)
-        backend = adapter.KvstoreCache(self.store.address, {"KEY_PREFIX": prefix, "OPTIONS": options, **chosen})
+        new_backend = partial(
+            adapter.KvstoreCache, self.store.address, {"KEY_PREFIX": prefix, "OPTIONS": options, **chosen}
+        )
         model = Cache(self.cache_entries, lambda: self.model.now, prefix, chosen.get("VERSION", 1))
         model.timeout, model.key_function = chosen.get("TIMEOUT", 300), chosen.get("KEY_FUNCTION")
         model.raises_too_large = "raise_too_large" in options
-        return Pair(backend, model)
+        return Pair(new_backend(), model, new_backend)
 
     def deadlines(self) -> set[float]:
         return super().deadlines() | {entry.expires_at for entry in self.cache_entries.values()}

@@ -5,9 +5,12 @@ from __future__ import annotations
 import importlib
 import math
 import socket
+import sqlite3
 import sys
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -15,13 +18,14 @@ from django.conf import settings
 from django.contrib.sessions.backends.base import UpdateError
 from django.contrib.sessions.backends.cache import SessionStore as DjangoSessionStore
 from django.contrib.sessions.middleware import SessionMiddleware
-from django.core.cache import CacheHandler
+from django.core.cache import CacheHandler, caches
 from django.core.exceptions import ImproperlyConfigured
 from django.http import HttpResponse
 from django.test import RequestFactory, override_settings
 
 import kvstore
 from kvstore.integrations.django import KvstoreCache, SessionStore
+from tests.support.cluster_harness import wait_until
 
 MODULE = "kvstore.integrations.django"
 
@@ -92,6 +96,7 @@ def test_caches_with_the_same_settings_share_a_client(file: Path) -> None:
         ("/var/cache.db", {}, "such as file:/var/cache.db"),
         ("file:cache.db", {"timout": 1}, "timout"),
         ("file:cache.db", {"timeout": math.nan}, "Invalid timeout"),
+        ("file:cache.db", {"ignore_outages": "false"}, "True or False"),
         ("file:cache.db", {"MAX_ENTRIES": 10}, "does not evict"),
     ],
 )
@@ -132,6 +137,33 @@ async def test_an_outage_fails_the_request_and_keeps_the_session(file: Path, out
         assert not middleware.process_response(request, HttpResponse(status=500)).cookies
 
     assert await SessionStore(session.session_key).aget("user") == "alice"
+
+
+def test_ignore_outages_spares_rate_limits_and_custom_sessions(
+    file: Path, outage: override_settings, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    class CustomSessionStore(DjangoSessionStore):
+        cache_key_prefix = "custom"
+
+    monkeypatch.setitem(sys.modules, "custom_engine", SimpleNamespace(SessionStore=CustomSessionStore))
+    outage.options["CACHES"]["default"]["OPTIONS"] = {"ignore_outages": True, "timeout": 0.2}
+    with outage, override_settings(SESSION_ENGINE="custom_engine"), closing(caches["default"]._connection):
+        assert caches["default"].get("k") is None
+        with pytest.raises(kvstore.Unavailable):
+            caches["default"].get("throttle_user_1", [])
+        with pytest.raises(kvstore.NoNodeReachable):
+            CustomSessionStore("a-session-key").get("user")
+
+
+def test_ignore_outages_skips_writes_while_the_file_is_locked(file: Path) -> None:
+    KvstoreCache(file, {}).set("k", "old")
+    cache = KvstoreCache(file, {"OPTIONS": {"ignore_outages": True, "timeout": 0.2}})
+    with closing(cache._connection), closing(sqlite3.connect(file)) as other:
+        other.execute("BEGIN IMMEDIATE")
+        assert cache.set_many({"k": "new"}) == ["k"]
+        assert cache.get("k") is None
+        other.rollback()
+        wait_until(lambda: cache.get("k") == "old", "the cache is back")
 
 
 @pytest.mark.parametrize("is_async", [False, True])

@@ -1,84 +1,59 @@
-"""A cache backend and a session engine for Django (see docs/guides/django.md).
-
-    CACHES = {"default": {"BACKEND": "kvstore.integrations.django.KvstoreCache", "LOCATION": "file:cache.db"}}
-    SESSION_ENGINE = "kvstore.integrations.django"
-
-A cache entry is stored under the key `django-cache/KEY_PREFIX/KEY`, where KEY is the result of Django's key function.
-An integer is stored as decimal digits, so that the store can increment it. Every other value is pickled.
-"""
+"""The cache backend."""
 
 from __future__ import annotations
 
-import hashlib
+import copy
 import logging
 import math
-import os
-import pickle
-import re
 from collections.abc import Callable, Iterable, Mapping
-from contextlib import suppress
-from contextvars import ContextVar
 from datetime import timedelta
-from typing import Any, TypeVar
+from functools import partial
+from typing import Any, Self, TypeVar
 from urllib.parse import quote
 
+from asgiref.sync import sync_to_async
+from django.contrib.sessions.backends.base import UpdateError
+from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache, InvalidCacheBackendError
+
 import kvstore
-from kvstore.api.addresses import as_address_list
 from kvstore.api.limits import OPERATIONS_MAX, TTL_S_MAX, TTL_S_MIN
 from kvstore.api.rate_limits import is_rate_limited
 from kvstore.cluster.model.keys import KEY_BYTES_MAX
-from kvstore.cluster.model.operations import DIGITS_MAX
-from kvstore.integrations.connection import Connection
+from kvstore.integrations.django.connections import Location, shared_connection
+from kvstore.integrations.django.entries import (
+    KEY_PREFIX_BYTES_MAX,
+    ROOT_PREFIX,
+    decode,
+    encode,
+    is_counter,
+    text_or_digest,
+)
+from kvstore.integrations.django.outages import CallKind, Request, breaker_of, is_outage
+from kvstore.integrations.django.session_entries import (
+    DJANGO_SESSION_PREFIX,
+    is_only_copy_of_session,
+    must_exist,
+    read_session,
+    session_prefixes,
+)
 from kvstore.storage.unpatched import monotonic
 
-try:
-    from asgiref.sync import sync_to_async
-    from django.conf import Settings, UserSettingsHolder, settings
-    from django.contrib.sessions.backends.base import UpdateError
-    from django.contrib.sessions.backends.cache import SessionStore as CacheSessionStore
-    from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache, InvalidCacheBackendError
-except ModuleNotFoundError as error:
-    raise ModuleNotFoundError(
-        'Django is not installed, and kvstore.integrations.django needs it. Install the "django" extra: run '
-        'pip install ".[django]" in a checkout of kvstore.',
-        name=error.name,
-    ) from error
-
-__all__ = ["KvstoreCache", "SessionStore"]
-
 T = TypeVar("T")
-Location = str | os.PathLike[str] | Iterable[str] | None
-
-ROOT_PREFIX = "django-cache/"
-"""The start of every key that a cache writes. It separates the caches from the other data in the store."""
-KEY_PREFIX_BYTES_MAX = 256
-"""The longest KEY_PREFIX that stays readable in stored keys. The limit leaves most of a key's length to the entry."""
-DIGEST_MARK = "#"
-"""The first character of a digest that replaces a key which the store cannot hold."""
-PICKLE_PROTOCOL = 5
-"""The protocol is fixed, so that processes with different versions of Python can share a cache."""
-COUNTER_BOUND = 10**DIGITS_MAX
-"""The smallest integer that has too many digits for the store's own increment."""
-DJANGO_SESSION_KEY = re.compile(r"django\.contrib\.sessions\.cache(?!d_db)")
-"""Matches the keys of Django's `cache` session engine, but not those of `cached_db`, which has a database behind it."""
-DJANGO_SESSION_PREFIX = "django.contrib.sessions.cache"
-"""The start of the keys of both session engines."""
+Fallback = TypeVar("Fallback")
+Keys = Mapping[str, Any]
+"""The stored keys of a call, each with the key that the application gave."""
 
 QUORUM_WAIT_S = 0.3
 """How long a weak cache tries a conditional write that it can do without, before it assumes that there is no quorum."""
 QUORUM_RECHECK_S = 5.0
 """How long a weak cache then does without such writes."""
+RATE_LIMIT_PREFIXES = ("throttle_", "allauth:rl:")
+"""Django REST framework and django-allauth count requests with `get()` and `set()`, so a miss would lift the limit."""
 
 _MISSING = object()
 _DOES_NOT_FIT = (kvstore.TooLarge, kvstore.QuotaExceeded)
 """A value that is too large for what a quota has left is treated like one that is too large for the store."""
-_log = logging.getLogger(__name__)
-_saved_session: ContextVar[str | None] = ContextVar("saved_session", default=None)
-"""The cache key that SessionStore is saving. Django's `set()` has no argument for a conditional write."""
-_connections: dict[str, Connection] = {}
-"""The connections of this process, by their settings. Django creates a cache object for each thread or ASGI request,
-and these objects share a client. A client reconnects by itself after a fork.
-"""
+log = logging.getLogger(__package__)
 
 
 class KvstoreCache(BaseCache):  # type: ignore[misc]
@@ -95,7 +70,8 @@ class KvstoreCache(BaseCache):  # type: ignore[misc]
             location: The LOCATION setting: an address as for `kvstore.connect()`, a list of addresses, or the `Path` of
                 a local file. If the location is empty, the address comes from `KVSTORE_ENDPOINTS`.
             params: The other settings of the cache. Its OPTIONS are passed to `kvstore.connect()`, except for
-                `raise_too_large`, which makes a value that is too large raise `TooLarge` instead of being skipped.
+                `raise_too_large`, which makes a value that is too large raise `TooLarge` instead of being skipped,
+                and `ignore_outages`, which turns reads into misses and skips writes while the store is down.
 
         Raises:
             InvalidCacheBackendError: LOCATION or OPTIONS is invalid.
@@ -103,11 +79,14 @@ class KvstoreCache(BaseCache):  # type: ignore[misc]
         super().__init__(params)
         options = dict(params.get("OPTIONS", {}))
         self._raise_too_large = options.pop("raise_too_large", False)
+        if (ignore_outages := options.pop("ignore_outages", False)) not in (True, False):
+            raise InvalidCacheBackendError("Invalid OPTIONS in CACHES: ignore_outages must be True or False.")
         self._is_weak = options.get("consistency") in ("weak", "eventual")
         self._no_quorum_until_s = -math.inf
-        self._connection = _shared_connection(location, options)
+        self._connection = shared_connection(location, options)
+        self._breaker = breaker_of(self._connection) if ignore_outages else None
         key_prefix = quote(str(self.key_prefix), safe="", errors="surrogatepass")
-        self._prefix = f"{ROOT_PREFIX}{_text_or_digest(key_prefix, KEY_PREFIX_BYTES_MAX)}/"
+        self._prefix = f"{ROOT_PREFIX}{text_or_digest(key_prefix, KEY_PREFIX_BYTES_MAX)}/"
 
     def get_backend_timeout(self, timeout: Any = DEFAULT_TIMEOUT) -> float | None:
         """Convert Django's timeout to a TTL in seconds. None means no expiry, and 0 means that nothing is stored."""
@@ -129,40 +108,45 @@ class KvstoreCache(BaseCache):  # type: ignore[misc]
 
     def get(self, key: Any, default: Any = None, version: int | None = None) -> Any:
         """Return the value of a key, or `default` if the key does not exist."""
-        found = self._client.get(self._stored_key(key, version))
-        return default if found is None else _decode(found.value)
+        if self._breaker is not None and _any_starts_with([key], session_prefixes()):
+            return read_session(key, lambda: KvstoreCache.get(self._without_breaker(), key, default, version))
+        stored_key = self._stored_key(key, version)
+        found = self._call_or(None, {stored_key: key}, lambda: self._client.get(stored_key))
+        return default if found is None else decode(found.value)
 
     def has_key(self, key: Any, version: int | None = None) -> bool:
         """Return True if a key exists, without fetching its value."""
-        return self._client.exists(self._stored_key(key, version))
+        stored_key = self._stored_key(key, version)
+        return self._call_or(False, {stored_key: key}, lambda: self._client.exists(stored_key))
 
     def set(self, key: Any, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> None:
         """Store a value. A timeout of 0 or less, or a value that is too large, deletes the key."""
-        stored_key, data = self._stored_key(key, version), _encode(value)
+        stored_key, data = self._stored_key(key, version), encode(value)
         if (ttl := self.get_backend_timeout(timeout)) == 0:
-            self._client.delete(stored_key)
-        elif _saved_session.get() is not None and key == _saved_session.get():
+            self._call({stored_key: key}, lambda: self._client.delete(stored_key), "deletes")
+        elif must_exist(key):
             try:
                 _write_with_ttl(lambda ttl: self._client.put(stored_key, data, ttl=ttl, if_match="*"), ttl)
             except kvstore.VersionMismatch:
                 raise UpdateError from None
         else:
-            self._put(key, stored_key, data, ttl)
+            self._call_or(False, {stored_key: key}, lambda: self._put(key, stored_key, data, ttl), "writes")
 
     def add(self, key: Any, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> bool:
         """Atomically store a value if its key does not exist. Return False if it exists or the value is too large."""
-        return self._add(key, value, timeout, version, None)
+        stored_key = self._stored_key(key, version)
+        add = partial(self._add, key, stored_key, encode(value), self.get_backend_timeout(timeout), None)
+        return self._call_or(False, {stored_key: key}, add, "atomic updates")
 
-    def _add(self, key: Any, value: Any, timeout: Any, version: int | None, wait_s: float | None) -> bool:
-        stored_key, data = self._stored_key(key, version), _encode(value)
-        if (ttl := self.get_backend_timeout(timeout)) == 0:
+    def _add(self, key: Any, stored_key: str, data: bytes, ttl: float | None, wait_s: float | None) -> bool:
+        if ttl == 0:
             return not self._client.exists(stored_key)
         try:
             _write_with_ttl(lambda ttl: self._client.put(stored_key, data, ttl=ttl, create=True, timeout=wait_s), ttl)
         except kvstore.Exists:
             return False
         except _DOES_NOT_FIT as error:
-            if _is_only_copy_of_session(key):
+            if is_only_copy_of_session(key):
                 raise
             self._report_too_large(data, error)
             return False
@@ -181,11 +165,15 @@ class KvstoreCache(BaseCache):  # type: ignore[misc]
         if (ttl := self.get_backend_timeout(timeout)) == 0:
             return self.delete(key, version)
         stored_key = self._stored_key(key, version)
-        return _write_with_ttl(lambda ttl: self._client.touch(stored_key, ttl), ttl)
+        touch = partial(self._client.touch, stored_key)
+        return self._call_or(False, {stored_key: key}, lambda: _write_with_ttl(touch, ttl), "atomic updates")
 
     def delete(self, key: Any, version: int | None = None) -> bool:
         """Delete a key. Return False if the key does not exist."""
         stored_key = self._stored_key(key, version)
+        return self._call({stored_key: key}, lambda: self._delete(key, stored_key), "deletes")
+
+    def _delete(self, key: Any, stored_key: str) -> bool:
         # A weak delete of a session could lose against a concurrent save, which would undo a logout.
         if self._is_weak and not str(key).startswith(DJANGO_SESSION_PREFIX):
             existed = self._try_with_quorum(lambda wait_s: self._delete_if_exists(stored_key, wait_s))
@@ -208,7 +196,10 @@ class KvstoreCache(BaseCache):  # type: ignore[misc]
         Raise ValueError if the key does not exist, and TypeError if `delta` cannot be added to its value.
         """
         stored_key = self._stored_key(key, version)
-        if _is_counter(delta):
+        return self._call({stored_key: key}, lambda: self._incr(key, stored_key, delta), "atomic updates")
+
+    def _incr(self, key: Any, stored_key: str, delta: Any) -> Any:
+        if is_counter(delta):
             try:
                 return self._client.incr(stored_key, delta, if_match="*")
             except kvstore.VersionMismatch:
@@ -221,33 +212,43 @@ class KvstoreCache(BaseCache):  # type: ignore[misc]
             nonlocal total
             if found is None:
                 raise _key_not_found(key)
-            total = _decode(found.value) + delta
-            return _encode(total)
+            total = decode(found.value) + delta
+            return encode(total)
 
         self._client.update(stored_key, add_delta, keep_ttl=True)
         return total
 
+    def incr_version(self, key: Any, delta: int = 1, version: int | None = None) -> Any:
+        """Move an entry to another version, and return that version. Raise ValueError if the key does not exist."""
+        move = partial(BaseCache.incr_version, self._without_breaker(), key, delta, version)
+        return move() if self._breaker is None else self._call({self._stored_key(key, version): key}, move, "deletes")
+
     def get_many(self, keys: Iterable[Any], version: int | None = None) -> dict[Any, Any]:
         """Return the values of those keys that exist."""
         stored_keys = {key: self._stored_key(key, version) for key in keys}
-        found = self._client.get_many(stored_keys.values())
-        return {key: _decode(found[stored].value) for key, stored in stored_keys.items() if stored in found}
+        by_stored_key = {stored: key for key, stored in stored_keys.items()}
+        found = self._call_or(None, by_stored_key, lambda: self._client.get_many(by_stored_key.keys())) or {}
+        return {key: decode(found[stored].value) for key, stored in stored_keys.items() if stored in found}
 
     def set_many(
         self, data: Mapping[Any, Any], timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
     ) -> list[Any]:
-        """Store many values, not atomically. Return the keys whose values were too large, which are deleted."""
+        """Store many values, not atomically. Return the keys that failed. One whose value is too large is deleted."""
         if (ttl := self.get_backend_timeout(timeout)) == 0:
             self.delete_many(data, version)
             return []
-        entries = {key: (self._stored_key(key, version), _encode(value)) for key, value in data.items()}
+        entries = {key: (self._stored_key(key, version), encode(value)) for key, value in data.items()}
+        stored_keys = {stored_key: key for key, (stored_key, _) in entries.items()}
+        return self._call_or(list(data), stored_keys, lambda: self._put_many(entries, ttl), "writes")
+
+    def _put_many(self, entries: Mapping[Any, tuple[str, bytes]], ttl: float | None) -> list[Any]:
         try:
             _write_with_ttl(lambda ttl: self._client.put_many(entries.values(), ttl=ttl), ttl)
         except kvstore.KvstoreError as error:
             if not isinstance(error, _DOES_NOT_FIT) and not isinstance(error.__cause__, _DOES_NOT_FIT):
                 raise
             if self._raise_too_large:
-                self.delete_many(data, version)
+                self._delete_many(stored_key for stored_key, _ in entries.values())
                 raise
             # The error does not list the values that are too large, so each value is written separately.
             return [key for key, entry in entries.items() if not self._put(key, *entry, ttl)]
@@ -255,7 +256,11 @@ class KvstoreCache(BaseCache):  # type: ignore[misc]
 
     def delete_many(self, keys: Iterable[Any], version: int | None = None) -> None:
         """Delete many keys, not atomically."""
-        deletes = [kvstore.Delete(self._stored_key(key, version)) for key in keys]
+        if stored_keys := {self._stored_key(key, version): key for key in keys}:
+            self._call(stored_keys, lambda: self._delete_many(stored_keys), "deletes")
+
+    def _delete_many(self, stored_keys: Iterable[str]) -> None:
+        deletes = [kvstore.Delete(stored_key) for stored_key in stored_keys]
         for start in range(0, len(deletes), OPERATIONS_MAX):
             for result in self._client.batch(deletes[start : start + OPERATIONS_MAX]):
                 if isinstance(result, kvstore.KvstoreError):
@@ -263,10 +268,11 @@ class KvstoreCache(BaseCache):  # type: ignore[misc]
 
     def clear(self) -> None:
         """Delete the entries of all versions that have this cache's KEY_PREFIX, and no other keys."""
-        self._client.delete_prefix(self._prefix)
+        self._call({}, lambda: self._client.delete_prefix(self._prefix), "deletes")
 
     # Django's other asynchronous methods call the methods above. Its versions of the following ones would send one
-    # request per key, fetch a value needlessly, need a quorum, or lose concurrent increments and reset the expiry time.
+    # request per key, fetch a value needlessly, need a quorum, take an outage for a missing key, or lose concurrent
+    # increments and reset the expiry time.
 
     async def aget_or_set(
         self, key: Any, default: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
@@ -287,6 +293,10 @@ class KvstoreCache(BaseCache):  # type: ignore[misc]
         """Run `incr()` without blocking the event loop."""
         return await sync_to_async(self.incr)(key, delta, version)
 
+    async def aincr_version(self, key: Any, delta: int = 1, version: int | None = None) -> Any:
+        """Run `incr_version()` without blocking the event loop."""
+        return await sync_to_async(self.incr_version)(key, delta, version)
+
     async def aget_many(self, keys: Iterable[Any], version: int | None = None) -> Any:
         """Run `get_many()` without blocking the event loop."""
         return await sync_to_async(self.get_many)(keys, version)
@@ -305,12 +315,39 @@ class KvstoreCache(BaseCache):  # type: ignore[misc]
     def _client(self) -> kvstore.Client:
         return self._connection.client
 
+    def _without_breaker(self) -> Self:
+        """Return this cache as it would be without `ignore_outages`."""
+        if self._breaker is None:
+            return self
+        plain = copy.copy(self)
+        plain._breaker = None  # noqa: SLF001
+        return plain
+
+    def _call(self, keys: Keys, call: Callable[[], T], kind: CallKind) -> T:
+        """Make a call, or raise Unavailable if the store counts as down."""
+        if self._breaker is None or _any_starts_with(keys.values(), session_prefixes()):
+            return call()
+        needs_quorum = not self._is_weak or kind == "atomic updates"
+        return self._breaker.call(call, Request(self._client, self._prefix, keys, kind, needs_quorum))
+
+    def _call_or(self, fallback: Fallback, keys: Keys, call: Callable[[], T], kind: CallKind = "reads") -> T | Fallback:
+        """Make a call that the application can do without. Return `fallback` in an outage that the cache ignores."""
+        try:
+            return self._call(keys, call, kind)
+        except kvstore.KvstoreError as error:
+            is_ignored = self._breaker is not None and is_outage(error)
+            if not is_ignored or _any_starts_with(keys.values(), session_prefixes() + RATE_LIMIT_PREFIXES):
+                raise
+            return fallback
+
     def _set_if_missing(self, key: Any, value: Any, timeout: Any, version: int | None) -> Any:
         """Store a value unless another caller stored one while it was computed, and return the value that counts."""
-        was_added = self._try_with_quorum(lambda wait_s: self._add(key, value, timeout, version, wait_s))
+        stored_key = self._stored_key(key, version)
+        add = partial(self._add, key, stored_key, encode(value), self.get_backend_timeout(timeout))
+        was_added = self._call_or(False, {stored_key: key}, lambda: self._try_with_quorum(add), "writes")
         if (found := self.get(key, _MISSING, version)) is not _MISSING:
             return found
-        if was_added is None:
+        if was_added is None and self.get_backend_timeout(timeout) != 0:
             self.set(key, value, timeout, version)
         return value
 
@@ -334,7 +371,7 @@ class KvstoreCache(BaseCache):  # type: ignore[misc]
         try:
             _write_with_ttl(lambda ttl: self._client.put(stored_key, data, ttl=ttl), ttl)
         except _DOES_NOT_FIT as error:
-            if _is_only_copy_of_session(key):
+            if is_only_copy_of_session(key):
                 raise
             self._client.delete(stored_key)
             self._report_too_large(data, error)
@@ -345,92 +382,12 @@ class KvstoreCache(BaseCache):  # type: ignore[misc]
         if self._raise_too_large:
             raise error
         # The key is left out, because it can contain a session id.
-        _log.warning("Value too large: a value of %d bytes was not cached. The store said: %s", len(data), error)
+        log.warning("Value too large: a value of %d bytes was not cached. The store said: %s", len(data), error)
 
     def _stored_key(self, key: Any, version: int | None) -> str:
         """Return the key under which the store holds a cache entry."""
         full_key = self.make_and_validate_key(key, version=version)
-        return self._prefix + _text_or_digest(full_key, KEY_BYTES_MAX - len(self._prefix))
-
-
-class SessionStore(CacheSessionStore):  # type: ignore[misc]
-    """Django's cache session engine, changed so that an outage logs nobody out and a logout cannot be undone.
-
-    Django's engine treats a failed read as a missing session, and the session middleware then deletes the user's
-    cookie. This engine raises the `KvstoreError`, so the request fails and the cookie stays valid.
-    """
-
-    _session_key: str | None
-
-    def load(self) -> Any:
-        """Return the session's data, or start an empty session if the data is missing or cannot be unpickled."""
-        try:
-            data = self._cache.get(self.cache_key)
-        except kvstore.KvstoreError:
-            raise
-        except Exception:
-            data = None
-        if data is None:
-            self._session_key = None
-            return {}
-        return data
-
-    async def aload(self) -> Any:
-        """Run `load()` without blocking the event loop."""
-        return await sync_to_async(self.load)()
-
-    def save(self, must_create: bool = False) -> None:
-        """Store the session. Raise UpdateError if another request has deleted it, even during this call."""
-        token = _saved_session.set(None if self.session_key is None else self.cache_key)
-        try:
-            super().save(must_create)
-        finally:
-            _saved_session.reset(token)
-
-    async def asave(self, must_create: bool = False) -> None:
-        """Run `save()` without blocking the event loop."""
-        await sync_to_async(SessionStore.save)(self, must_create)
-
-
-def _is_only_copy_of_session(key: object) -> bool:
-    """Return whether a key holds a session that has no other storage, so that skipping a write would lose data."""
-    return isinstance(key, str) and (key == _saved_session.get() or DJANGO_SESSION_KEY.match(key) is not None)
-
-
-def _shared_connection(location: Location, options: Mapping[str, Any]) -> Connection:
-    """Return this process's connection for a LOCATION and OPTIONS, and create it on first use."""
-    if options.keys() & {"MAX_ENTRIES", "CULL_FREQUENCY"}:
-        raise InvalidCacheBackendError(
-            "Invalid OPTIONS in CACHES: kvstore does not evict entries, so remove MAX_ENTRIES and CULL_FREQUENCY."
-        )
-    address = as_address_list(location) if location else None
-    is_project_setting = _is_in_project_settings(location)
-    identity = repr((address, sorted(options.items()), is_project_setting))
-    if identity not in _connections:
-        try:
-            # If two threads get here, the second client is dropped before it has opened a connection.
-            _connections.setdefault(identity, Connection(address, options, is_project_setting=is_project_setting))
-        except (TypeError, ValueError, kvstore.BadRequest) as error:
-            raise InvalidCacheBackendError(f"Invalid LOCATION or OPTIONS in CACHES: {error}") from error
-    return _connections[identity]
-
-
-def _is_in_project_settings(location: Location) -> bool:
-    """Return whether a LOCATION comes from the project's own settings, and not from `override_settings()` in a test."""
-    if not settings.configured:
-        return False
-    layer = settings._wrapped  # noqa: SLF001 - Django has no public way to look beneath an override
-    while isinstance(getattr(layer, "default_settings", None), Settings | UserSettingsHolder):
-        layer = layer.default_settings
-    return any(cache.get("LOCATION") == location for cache in layer.CACHES.values())
-
-
-def _text_or_digest(text: str, bytes_max: int) -> str:
-    """Return the text if it can be part of a key, or else its digest. A text that looks like a digest is hashed too."""
-    with suppress(UnicodeEncodeError):
-        if len(text.encode()) <= bytes_max and "\0" not in text and not text.startswith(DIGEST_MARK):
-            return text
-    return DIGEST_MARK + hashlib.sha256(text.encode(errors="surrogatepass")).hexdigest()
+        return self._prefix + text_or_digest(full_key, KEY_BYTES_MAX - len(self._prefix))
 
 
 def _write_with_ttl(write: Callable[[float | None], T], ttl: float | None) -> T:
@@ -443,17 +400,8 @@ def _write_with_ttl(write: Callable[[float | None], T], ttl: float | None) -> T:
         return write(error.fields["limit"])
 
 
-def _is_counter(value: object) -> bool:
-    """Return True if the store can increment a value. A bool or an IntEnum would lose its type as a counter."""
-    return type(value) is int and abs(value) < COUNTER_BOUND
-
-
-def _encode(value: object) -> bytes:
-    return str(value).encode() if _is_counter(value) else pickle.dumps(value, PICKLE_PROTOCOL)
-
-
-def _decode(data: bytes) -> Any:
-    return pickle.loads(data) if data.startswith(pickle.PROTO) else int(data)
+def _any_starts_with(keys: Iterable[object], prefixes: tuple[str, ...]) -> bool:
+    return any(isinstance(key, str) and key.startswith(prefixes) for key in keys)
 
 
 def _key_not_found(key: object) -> ValueError:

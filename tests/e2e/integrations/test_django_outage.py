@@ -1,0 +1,48 @@
+"""A Django cache with `ignore_outages` on real nodes that hang or lack a quorum."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+import kvstore
+from kvstore.integrations.django import KvstoreCache
+from tests.support.cluster_harness import ClusterHarness, wait_until
+from tests.support.cut_off_site import FAULTS, cut_off_n1, sites_with_offline_token
+from tests.support.repository import ROOT
+from tests.support.tiers import quick_first
+
+
+@pytest.mark.parametrize("mode", quick_first(1, ["threads", "gevent"]))
+def test_site_and_its_forked_worker_outlast_a_hung_node(tmp_path: Path, mode: str) -> None:
+    with ClusterHarness(tmp_path, 1, replicas=1) as cluster:
+        site = ["-m", "tests.e2e.integrations.django_site_in_outage", mode, cluster.url("n1"), str(cluster.pid("n1"))]
+        command = [sys.executable, "-W", "ignore::DeprecationWarning", *site]
+        result = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=120, check=False)
+    assert (result.returncode, result.stderr) == (0, ""), result.stderr
+
+
+@pytest.mark.extended
+def test_missing_quorum_is_an_outage_only_for_the_calls_that_need_one(tmp_path: Path) -> None:
+    with sites_with_offline_token(tmp_path) as (cluster, token):
+
+        def new_cache(**options: str) -> KvstoreCache:
+            defaults = {"ignore_outages": True, "token": token, "timeout": 2}
+            return KvstoreCache(cluster.url("n1"), {"OPTIONS": defaults | options})
+
+        strong, weak = new_cache(), new_cache(consistency="weak")
+        weak.set("k", 1)
+        with pytest.raises(kvstore.NotAllowed):
+            new_cache(token="wrong").get("k")
+        cut_off_n1(cluster, FAULTS[0])
+
+        assert strong.get("k") is None
+        assert weak.add("lock", 1) is False
+        wait_until(lambda: weak.get("k") == 1, "weak reads work")
+        for cache in (strong, weak):
+            with pytest.raises(kvstore.Unavailable, match="was not sent"):
+                cache.incr("k")
+            cache._connection.close()
