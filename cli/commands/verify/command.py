@@ -32,6 +32,7 @@ WORKLOADS = (
     "snapshot",
     "history",
     "weak-changes",
+    "mirror",
 )
 """The workload names from kvstore/tools/verify/plan.py, repeated here so that `--help` need not import the client."""
 RATE_MAX = 5_000

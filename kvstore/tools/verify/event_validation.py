@@ -68,6 +68,7 @@ def _is_entry(entry: Any) -> bool:
 
 _ANY: Final = _Rule(lambda value: True, "a value")
 _NUMBER: Final = _Rule(lambda value: isinstance(value, int | float) and not isinstance(value, bool), "a number")
+_SECONDS: Final = _Rule(lambda value: _NUMBER.is_valid(value) and value >= 0, "a number of seconds, at least 0")
 _INTEGER: Final = _Rule(lambda value: type(value) is int, "an integer, without quotes")
 _STRING: Final = _Rule(lambda value: isinstance(value, str), "a string, in quotes")
 _LIST: Final = _Rule(lambda value: isinstance(value, list), "a list")
@@ -115,6 +116,7 @@ _INVOCATION_FIELDS: Final[Mapping[str, _RequiredFields]] = {
     OperationKind.FENCED_PUT: {**_VALUE, ("lock",): _STRING, **_FENCE},
     OperationKind.TRANSFER: {**_VALUE, ("from",): _STRING, ("to",): _STRING, ("amount",): _INTEGER},
     OperationKind.EVENT: {("watcher",): _PROCESS},
+    OperationKind.MIRROR_READ: {("max_staleness",): _SECONDS, ("at",): _NUMBER},
     OperationKind.REPEAT: {("value",): _STRING},
     OperationKind.CHANGE: {("value",): _VALUES},
     OperationKind.POLICY: {("value",): _INTEGER},
@@ -128,7 +130,7 @@ _OK_FIELDS: Final[Mapping[str, _RequiredFields]] = {
     OperationKind.EVENT: {**_VALUE, ("version",): _VERSION},
     OperationKind.COUNT: {("value",): _NUMBER},
     OperationKind.ACQUIRE: {("fence", "value"): _INTEGER},
-    **dict.fromkeys((OperationKind.VOTE, OperationKind.RESULT), _VALUE),
+    **dict.fromkeys((OperationKind.VOTE, OperationKind.RESULT, OperationKind.MIRROR_READ), _VALUE),
     OperationKind.CHANGE: {("value",): _VERSIONS},
     OperationKind.ENTRIES: {("value",): _ENTRIES},
     OperationKind.PLAN: {("value",): _VALUES},
@@ -136,6 +138,7 @@ _OK_FIELDS: Final[Mapping[str, _RequiredFields]] = {
 """The fields that the completion event of a successful operation must have, by operation kind."""
 _OPTIONAL_FIELDS: Final[Mapping[str, Mapping[str, _Rule]]] = {
     OperationKind.INCREMENT: {"sum": _NUMBER, "max": _NUMBER},
+    OperationKind.MIRROR_READ: {"max_staleness": _SECONDS},
     OperationKind.AUDIT: {"min": _NUMBER},
     OperationKind.PLAN: {"unknown": _KEYS},
 }

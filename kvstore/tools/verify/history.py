@@ -13,9 +13,9 @@ The `type` of a completion is the outcome of the operation, and each outcome has
 - fail: It is *certain* that the operation did not take effect and never will.
 - unknown: Every other case. The operation may take effect once at any later time, or never, so it stays open.
 
-The order of the lines defines real-time order. `at` is in seconds on one monotonic clock; it is used for display and
-for the duration of lock leases. A process has at most one operation in flight. An operation without a completion has
-the outcome unknown.
+The order of the lines defines real-time order. `at` is in seconds on one monotonic clock; it is used for display, for
+lock leases and for the bounds of mirrors. A process has at most one operation in flight. An operation without a
+completion has the outcome unknown.
 """
 
 from __future__ import annotations
@@ -129,6 +129,11 @@ class OperationKind(StrEnum):
     """
     EVENT = "event"
     """A watch event about `key`, delivered to `watcher`. It records `value` (null if deleted) and `version`."""
+    MIRROR_READ = "mirror-read"
+    """Read `key` from the mirror of this process, whose bound is `max_staleness` seconds.
+
+    A success records `value` (null if the key is absent) and optionally `version`.
+    """
     POLICY = "policy"
     """Keep `value` history entries of each key that has the prefix `key`. The value 0 turns history off."""
     CHANGE = "change"

@@ -12,6 +12,7 @@ from kvstore.tools.verify.checkers import (
     idempotency,
     key_history,
     locks,
+    mirrors,
     registers,
     sessions,
     sets,
@@ -41,6 +42,7 @@ CHECKERS: Final[Sequence[tuple[Callable[[Operation], bool], Callable[[History], 
     (_has_kind(OperationKind.TRANSFER, OperationKind.AUDIT), bank.check),
     (_has_kind(OperationKind.REPEAT), idempotency.check),
     (watches.is_watch_operation, watches.check),
+    (_has_kind(OperationKind.MIRROR_READ), mirrors.check),
     (_has_kind(*key_history.KINDS), key_history.check),
 )
 """The fast consistency checkers, each with a predicate that selects the operations it applies to.

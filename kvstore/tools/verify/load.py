@@ -81,6 +81,7 @@ class LoadGenerator:
         self._spare_addresses = spare_addresses or {}
         self._clocks_agree = clocks_agree
         self._exit_stack = AsyncExitStack()
+        self._background_tasks = AsyncExitStack()
         history_file = self._exit_stack.enter_context(plan.history_path.open("wb"))
         self.journal = RunJournal(Recorder(time.monotonic, history_file))
         addresses = list(nodes.values())
@@ -106,9 +107,10 @@ class LoadGenerator:
             await self._exit_stack.enter_async_context(client)
         if self._members.nodes is None:
             await asyncio.gather(*map(self._warm_up, self._addresses.values()))
+        await self._exit_stack.enter_async_context(self._background_tasks)
         for workload, worker in self._workers:
             for work in workload.background_tasks(worker):
-                self._exit_stack.push_async_callback(_cancel, asyncio.ensure_future(work))
+                self._background_tasks.push_async_callback(_cancel, asyncio.ensure_future(work))
         return self
 
     async def __aexit__(self, *raised: object) -> None:
@@ -182,6 +184,7 @@ class LoadGenerator:
 
         Return a message that says what was deleted and what remains.
         """
+        await self._background_tasks.aclose()  # Mirrors must not see these deletes, which the history lacks.
         prefix = self.plan.prefix
         deleted = 0
         try:

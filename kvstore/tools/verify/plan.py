@@ -15,6 +15,7 @@ from kvstore.tools.verify.workloads.bank import BankWorkload
 from kvstore.tools.verify.workloads.key_history import HistoryWorkload
 from kvstore.tools.verify.workloads.keys import ConvergenceWorkload, CounterWorkload, RegisterWorkload, SetWorkload
 from kvstore.tools.verify.workloads.locks import LockWorkload, VoteWorkload
+from kvstore.tools.verify.workloads.mirrors import MirrorWorkload
 from kvstore.tools.verify.workloads.mixed import MixedWorkload
 from kvstore.tools.verify.workloads.sessions import SessionWorkload
 from kvstore.tools.verify.workloads.snapshots import SnapshotWorkload
@@ -41,6 +42,7 @@ TRANSACTION_ERA_WORKLOADS: tuple[type[Workload], ...] = (
     SnapshotWorkload,
     HistoryWorkload,
     WeakChangeWorkload,
+    MirrorWorkload,
 )
 """The test workloads that need transactions or other newer features, and so cannot run on older kvstore nodes."""
 WORKLOADS: Mapping[str, type[Workload]] = {kind.name: kind for kind in BASIC_WORKLOADS + TRANSACTION_ERA_WORKLOADS}

@@ -14,18 +14,19 @@ import aiohttp
 from aiohttp import web
 
 from kvstore.api.error_origin import PROBLEM_TYPE_PREFIX
-from kvstore.api.paths import CHANGES, HISTORY
+from kvstore.api.paths import CHANGES, HISTORY, WATCH_PROGRESS
 
 INJECTION_RATE = 0.3
 """The probability that the proxy misbehaves when it has the chance. It always takes the first one."""
-RARE_BUGS = {"torn-snapshot", "no-compare", "refused-but-applied", "two-holders"}
-"""The bugs that get few chances, and therefore take all of them."""
+RARE_BUGS = {"torn-snapshot", "no-compare", "refused-but-applied", "two-holders", "frozen-mirror"}
+"""The bugs that take all their chances, mostly because they get few."""
 HOP_BY_HOP_HEADERS = {"content-length", "transfer-encoding", "connection", "host", "keep-alive"}
 BUGS = (
     "none", "lost-write", "lost-element", "stale-read", "two-winners", "two-holders", "double-count",
     "half-transaction", "torn-snapshot", "no-compare", "refused-but-applied", "double-increment", "forgotten-key",
     "lost-event", "late-event", "older-version", "no-snapshots", "older-member", "plain-listing",
     "lost-entry", "short-plan", "no-change-listing", "lost-append", "late-append", "forgotten-change-id",
+    "frozen-mirror", "no-mirrors",
 )  # fmt: skip
 
 
@@ -79,6 +80,11 @@ class FaultyNode:
         if request.path == CHANGES and self._bug == "no-change-listing":
             return await self._forward(request.clone(rel_url="/v1/no-such-route"), b"")
         body = await request.read()
+        if "progress" in request.query and self._bug == "no-mirrors":
+            problem = {"code": "bad-parameter", "parameter": "progress", "detail": "Unknown parameter."}
+            return web.json_response({"type": f"{PROBLEM_TYPE_PREFIX}bad-parameter", **problem}, status=400)
+        if request.path == WATCH_PROGRESS and self._bug == "frozen-mirror":
+            return web.json_response({"events": [0] * len(json.loads(body)["watches"])})
         if request.path == "/v1/watch":
             return await self._stream(request)
         if request.path == "/v1/txn":
@@ -167,13 +173,16 @@ class FaultyNode:
 
     async def _stream(self, request: web.BaseRequest) -> web.StreamResponse:
         async with self._session.get(self._target + request.raw_path) as response:
-            forwarded = web.StreamResponse(status=response.status, headers={"Content-Type": response.content_type})
+            headers = {
+                name: response.headers[name] for name in ("Content-Type", "KV-Watch") if name in response.headers
+            }
+            forwarded = web.StreamResponse(status=response.status, headers=headers)
             await forwarded.prepare(request)
             previous_events: dict[str | None, bytes] = {}
             while block := await response.content.readuntil(b"\n\n"):
                 if b"data:" not in block:
                     await forwarded.write(block)
-                elif not self._injects("lost-event"):
+                elif not (self._injects("lost-event") or self._injects("frozen-mirror")):
                     key = json.loads(block.partition(b"data:")[2].partition(b"\n")[0]).get("key")
                     previous = previous_events.get(key, b"")  # Repeating an event of another key would be harmless.
                     await forwarded.write(block + previous * bool(key and previous and self._injects("late-event")))

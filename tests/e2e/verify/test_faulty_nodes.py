@@ -83,6 +83,7 @@ def test_violation_is_reported_with_its_history_and_timeline(node: ClusterHarnes
         ("two-holders", "lock", "lock"),
         ("double-count", "counter", "counter"),
         ("lost-append", "weak-changes", "set"),
+        ("frozen-mirror", "mirror", "mirror"),
     ],
 )
 async def test_each_injected_bug_fails_its_check(
@@ -141,6 +142,14 @@ def test_history_workload_is_skipped_on_a_release_with_known_faults(node: Cluste
         result = verify(older.url, tmp_path, "register,history", "0.3s")
     assert result.code == ExitCode.DONE, result.err
     assert "skipped history: not supported by the store" in result.err
+
+
+@pytest.mark.extended
+def test_mirror_workload_is_skipped_without_mirrors(node: ClusterHarness, tmp_path: Path) -> None:
+    with FaultyNode(node.url("n1"), "no-mirrors") as older:
+        result = verify(older.url, tmp_path, "register,mirror", "0.3s")
+    assert result.code == ExitCode.DONE, result.err
+    assert "skipped mirror: not supported by the store" in result.err
 
 
 def test_correct_node_is_valid_and_the_run_deletes_its_keys(node: ClusterHarness, tmp_path: Path) -> None:

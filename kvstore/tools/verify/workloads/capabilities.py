@@ -27,6 +27,11 @@ async def _watch(client: AsyncClient, key: str) -> None:
         pass
 
 
+async def _mirror(client: AsyncClient, key: str) -> None:
+    async with client.mirror(key, max_staleness=1):
+        pass
+
+
 PROBES: Mapping[str, Callable[[AsyncClient, str], Awaitable[object]]] = {
     "register": lambda client, key: client.compare_and_set(key, None, "0"),
     "counter": lambda client, key: client.compare_and_set(key, None, "0"),
@@ -41,6 +46,7 @@ PROBES: Mapping[str, Callable[[AsyncClient, str], Awaitable[object]]] = {
     "watch": _watch,
     "snapshot": lambda client, key: client.count(key, snapshot=True),
     "weak-changes": lambda client, key: client.incr(key, consistency="weak"),
+    "mirror": _mirror,
 }
 """For each workload, a request that uses the feature it needs beyond plain reads and writes."""
 

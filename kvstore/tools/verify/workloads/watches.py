@@ -20,10 +20,10 @@ import orjson
 from kvstore.api.paths import EVENT_STREAM, WATCH
 from kvstore.backends.cluster.nodes import Nodes
 from kvstore.backends.cluster.watch import SILENCE_S
-from kvstore.errors import ConditionFailed, KvstoreError, NotApplied
+from kvstore.errors import ConditionFailed, KvstoreError
 from kvstore.tools.verify.history import OperationKind
 from kvstore.tools.verify.workloads.keys import RegisterWorkload, read_fields
-from kvstore.tools.verify.workloads.worker import WorkloadClient
+from kvstore.tools.verify.workloads.worker import WorkloadClient, as_failure
 from kvstore.values import Compare, Put, Value
 
 TRANSACTION_SHARE = 0.3
@@ -98,8 +98,8 @@ async def _transact(worker: WorkloadClient, key: str, value: str) -> None:
     compare = [Compare(f"{key}/never", exists=worker.rng.random() < REJECTED_SHARE)]
     try:
         await worker.client.txn([Put(key, value)], compare)
-    except ConditionFailed as refusal:  # Record a failure: a conflict would imply an observation of this key.
-        raise NotApplied(refusal.detail, code=refusal.code, status=refusal.status, **refusal.fields) from refusal
+    except ConditionFailed as refusal:
+        raise as_failure(refusal) from refusal
 
 
 async def _watch_with_client(worker: WorkloadClient, prefix: str) -> None:

@@ -181,6 +181,11 @@ class WorkloadClient:
         return Completion(outcome, result, store_error)
 
 
+def as_failure(refusal: ConditionFailed) -> NotApplied:
+    """Convert the error of a condition on another key. A conflict would count as an observation of the written key."""
+    return NotApplied(refusal.detail, code=refusal.code, status=refusal.status, **refusal.fields)
+
+
 def classify_error(error: KvstoreError, kind: OperationKind) -> tuple[Outcome, dict[str, Any]]:
     """Return the outcome (conflict, fail or unknown) to record in the history for a failed request, and its fields.
 
