@@ -37,7 +37,7 @@ CONSTRUCTED = (*STEPS, "Compare", "Fence")
 SECTIONS = {
     "Creating a client": ("connect", "connect_async", "open", "open_async"),
     "Clients and sessions": ("Client", "Session"),
-    "Locks and elections": ("Lock", "Election", "Fence", "LockInfo", "Holder", "Leader", "Decision"),
+    "Locks and elections": ("Lock", "Election", "Observer", "Fence", "LockInfo", "Holder", "Leader", "Decision"),
     "Watches": ("Watch", "Event"),
     "Mirrors": ("Mirror", "MirroredValue"),
     "Registered keys": ("Registration",),

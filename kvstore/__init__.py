@@ -32,6 +32,7 @@ _EXPORTS_BY_MODULE = {
     "kvstore.client.session": ("AsyncSession",),
     "kvstore.client.async_client": ("AsyncClient",),
     "kvstore.client.locks.async_locks": ("AsyncElection", "AsyncLock"),
+    "kvstore.client.locks.observer": ("AsyncObserver", "Observer"),
     "kvstore.client.watches.watch": ("AsyncWatch", "Watch"),
     "kvstore.client.mirrors.mirror": ("AsyncMirror", "Mirror"),
     "kvstore.client.mirrors.contents": ("MirroredValue",),

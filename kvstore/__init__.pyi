@@ -11,6 +11,8 @@ from kvstore.client.connect import connect as connect
 from kvstore.client.connect import connect_async as connect_async
 from kvstore.client.locks.async_locks import AsyncElection as AsyncElection
 from kvstore.client.locks.async_locks import AsyncLock as AsyncLock
+from kvstore.client.locks.observer import AsyncObserver as AsyncObserver
+from kvstore.client.locks.observer import Observer as Observer
 from kvstore.client.locks.sync_locks import Election as Election
 from kvstore.client.locks.sync_locks import Lock as Lock
 from kvstore.client.open_file import open as open

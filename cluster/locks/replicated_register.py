@@ -15,6 +15,7 @@ from functools import partial
 from kvstore.cluster.coordination.internal_keys import InternalKeys
 from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.coordination.writing.primary import Primary
+from kvstore.cluster.locks.leader_publisher import LeaderPublisher
 from kvstore.cluster.model.changes import Compute, ComputeResult, PutChange
 from kvstore.cluster.model.locks import state, vote
 from kvstore.cluster.model.locks.forgetting import lock_expiry_ms
@@ -54,6 +55,7 @@ class ReplicatedRegisters:
         self.services = services
         self.primary = primary
         self.keys = keys
+        self.publisher = LeaderPublisher(services)
         self.has_stepped_down = False
         """True once this node is shutting down.
 
@@ -104,7 +106,12 @@ class ReplicatedRegister:
         Raises NotChanged if the change was certainly not applied (ReplicasUnavailable or NodeOverloaded), and
         MayBeChanged if the outcome is unknown.
         """
-        deadline_s = self._context.clock.monotonic_s() + timeout_s
+        result = await self._change(function, self._context.clock.monotonic_s() + timeout_s)
+        if self.key.startswith(state.LOCK_PREFIX):
+            self._registers.publisher.publish(self.key, result.value)
+        return result
+
+    async def _change(self, function: RegisterFunction, deadline_s: float) -> RegisterResult:
         if self._registers.is_primary_of_key(self.key):
             try:
                 return await self._compute(function, deadline_s)

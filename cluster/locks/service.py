@@ -15,6 +15,7 @@ from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.coordination.writing.primary import Primary
 from kvstore.cluster.locks.listing import LockLister
 from kvstore.cluster.locks.manager import LockManager
+from kvstore.cluster.locks.observers import ElectionObservers
 from kvstore.cluster.locks.proxy import FIRST_REPLY_SHARE, LockProxy, ProxyRequest
 from kvstore.cluster.locks.replicated_register import ReplicatedRegisters, change_failure_of
 from kvstore.cluster.locks.sweeper import LockSweeper
@@ -26,12 +27,15 @@ from kvstore.cluster.model.locks.state import LockRequest, decode, lock_key, loc
 from kvstore.cluster.model.locks.vote import Proposal, Vote, VoteDecision, VoteOutcome, vote_key
 from kvstore.cluster.model.requests import NodeOverloaded, ReplicasUnavailable, TimedOut
 from kvstore.cluster.protocol.messages.locks import (
+    ElectionAck,
     InspectLocks,
     InspectLocksReply,
+    LeaderChanged,
     ListHeldLocks,
     LockAcquire,
     LockPeerRequest,
     LockStep,
+    ObserveElections,
 )
 from kvstore.cluster.protocol.messages.replication import Respond, Unhealthy
 
@@ -63,6 +67,7 @@ class ClusterLocks:
         self.registers = ReplicatedRegisters(services, primary, keys)
         self.proxy = LockProxy(services)
         self.manager = LockManager(services, self.registers)
+        self.observers = ElectionObservers(services, self.registers)
         self.sweeper = LockSweeper(services, self.registers, self.manager)
 
     def handle(
@@ -75,6 +80,14 @@ class ClusterLocks:
         """
         if isinstance(request, ListHeldLocks):
             respond(token, self._lister.handle(request))
+            return
+        if isinstance(request, ObserveElections):
+            self.registers.publisher.subscribe(request)
+            respond(token, ElectionAck())
+            return
+        if isinstance(request, LeaderChanged):
+            self.observers.on_report(request)
+            respond(token, ElectionAck())
             return
         if isinstance(request, ProxyRequest):
             self.proxy.handle(request, respond, token)

@@ -52,4 +52,6 @@ USAGE_PROTOCOL = 18
 """The protocol version that adds reading the sizes of rows."""
 WATCH_PROGRESS_PROTOCOL = 19
 """The protocol version that adds progress requests for watches."""
+OBSERVER_PROTOCOL = 19
+"""The protocol version from which nodes report new leaders to the nodes that have observers of an election."""
 LATEST_PROTOCOL = WATCH_PROGRESS_PROTOCOL

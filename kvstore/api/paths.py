@@ -11,6 +11,7 @@ from urllib.parse import quote
 
 KEYS = "/v1/kv/"
 LOCKS = "/v1/locks/"
+OBSERVE = "/v1/observe/"
 BREAK_LOCK = "/v1/break-lock/"
 VOTES = "/v1/votes/"
 ELECTIONS = "/v1/elections/"

@@ -27,6 +27,8 @@ if TYPE_CHECKING:
 
 BatchResults = list[values.Value | values.Written | int | KvstoreError | None]
 """The results of a batch: one result or error per operation, in order."""
+LeaderReport = values.Leader | KvstoreError | None
+"""The leader of an election, None if it has none, or the error of a failed attempt to reach the store."""
 PageCount = tuple[int, str | None]
 """The number of keys in one page, and the `after` argument for the next page, which is None after the last page."""
 
@@ -233,6 +235,13 @@ class Store(Protocol):
 
     async def lock_info(self, name: str, *, timeout_s: float | None) -> values.LockInfo | None:
         """Return the holders of a lock and the number of its waiters, or None if the lock is free."""
+
+    def leaders(self, name: str) -> AsyncGenerator[LeaderReport]:
+        """Stream the current leader of an election and then each change. The same report may be repeated.
+
+        A failure before the first report is raised. After it, the stream yields the errors of an outage and keeps
+        retrying, and then continues with the current leader.
+        """
 
     async def locks(self, prefix: str, *, timeout_s: float | None) -> list[values.LockInfo]:
         """Return all held locks whose names start with `prefix`, in byte order."""

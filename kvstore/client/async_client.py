@@ -31,6 +31,7 @@ from kvstore.client.client_loop import ClientLoop
 from kvstore.client.locks.async_locks import AsyncElection, AsyncLock
 from kvstore.client.locks.lease_holder import AsyncLeaseHolder
 from kvstore.client.locks.lease_renewer import Clock
+from kvstore.client.locks.observer import AsyncObserver
 from kvstore.client.methods.batches import AsyncBatches
 from kvstore.client.methods.history import AsyncHistory
 from kvstore.client.methods.overloads import WatchOptions
@@ -81,7 +82,9 @@ class AsyncClient(AsyncHistory, AsyncBatches, AsyncPrefixes):
         """True once the store has begun to open, even if that call was cancelled."""
         self._is_closed = False
         self._lease_holders: weakref.WeakKeyDictionary[AsyncLeaseHolder, None] = weakref.WeakKeyDictionary()
-        self._watches: weakref.WeakKeyDictionary[AsyncWatch | Follower, None] = weakref.WeakKeyDictionary()
+        self._watches: weakref.WeakKeyDictionary[AsyncWatch | Follower | AsyncObserver, None] = (
+            weakref.WeakKeyDictionary()
+        )
         self._registrations: set[AsyncRegistration] = set()
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -431,7 +434,9 @@ class AsyncClient(AsyncHistory, AsyncBatches, AsyncPrefixes):
         """
         name = to_text("an election's name", name)
         candidate = optional(to_owner, "a candidate", candidate)
-        return self._new_lease_holder(AsyncElection, name, candidate, ttl, wait, permits=1)
+        election = self._new_lease_holder(AsyncElection, name, candidate, ttl, wait, permits=1)
+        election._new_observer = self._new_observer
+        return election
 
     # ---------------------------------------------------------------------------------------------------------------
 
@@ -457,6 +462,11 @@ class AsyncClient(AsyncHistory, AsyncBatches, AsyncPrefixes):
                     await self._store.open()
                     self._is_open = True
         return self._store
+
+    def _new_observer(self, name: str) -> AsyncObserver:
+        observer = AsyncObserver(self._open_store, name, self._loop)
+        self._watches[observer] = None
+        return observer
 
     def _new_lease_holder(
         self, kind: type[HolderType], name: str, owner: str | None, ttl: Duration, wait: Duration | None, permits: int

@@ -10,7 +10,7 @@ import kvstore
 from tests.specification.machine import rules_of
 from tests.specification.machines import AREAS, machine_class
 
-CLASSES = ("Client", "Session", "Lock", "Election", "Registration", "Watch")
+CLASSES = ("Client", "Session", "Lock", "Election", "Observer", "Registration", "Watch")
 """The rules call the synchronous and the asynchronous form of each class."""
 _SHARED_LEASE_METHODS = {
     "take": "acquire() and campaign() are its public names.",

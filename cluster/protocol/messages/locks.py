@@ -13,6 +13,7 @@ from typing import Annotated
 
 import msgspec
 
+from kvstore.cluster.model.locks.leadership import Leadership
 from kvstore.cluster.model.locks.outcomes import (
     LockBusy,
     LockGranted,
@@ -174,6 +175,24 @@ class HeldLockKeys(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=5
     keys: list[LockKey]
 
 
+class ObserveElections(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=64):
+    """Asks a member to send LeaderChanged for these locks to a node during the next few seconds."""
+
+    node_id: int
+    keys: list[LockKey]
+
+
+class LeaderChanged(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=65):
+    """Reports a committed change of an election's leader."""
+
+    key: LockKey
+    leadership: Leadership
+
+
+class ElectionAck(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=66):
+    """The reply to ObserveElections and LeaderChanged."""
+
+
 LockPeerRequest = (
     LockAcquire
     | LockStep
@@ -184,7 +203,15 @@ LockPeerRequest = (
     | LockOffer
     | CollectWaiters
     | ListHeldLocks
+    | ObserveElections
+    | LeaderChanged
 )
 LockPeerReply = (
-    LockStepReply | LockQueueReply | LockWaiterReply | CollectWaitersReply | InspectLocksReply | HeldLockKeys
+    LockStepReply
+    | LockQueueReply
+    | LockWaiterReply
+    | CollectWaitersReply
+    | InspectLocksReply
+    | HeldLockKeys
+    | ElectionAck
 )

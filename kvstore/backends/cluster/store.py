@@ -35,7 +35,7 @@ from kvstore.backends.credentials import NO_CREDENTIALS, Credentials
 from kvstore.backends.events import EventBatch, Freshness
 from kvstore.backends.scheduling import waits
 from kvstore.backends.scheduling.cleanups import Cleanups
-from kvstore.backends.store import TIMEOUT_S, BatchResults, CallOptions, PageCount
+from kvstore.backends.store import TIMEOUT_S, BatchResults, CallOptions, LeaderReport, PageCount
 from kvstore.cluster.model.locks.outcomes import BreakResult
 from kvstore.errors import (
     BadRequest,
@@ -379,6 +379,11 @@ class HttpStore:
         request = Request("GET", _path("locks", name))
         pending = self._send(request, timeout_s, lambda response: responses.lock_info_of(response.json()))
         return await _none_if_missing(pending)
+
+    def leaders(self, name: str) -> AsyncGenerator[LeaderReport]:
+        from kvstore.backends.cluster import observe  # noqa: PLC0415 - imports aiohttp, which is slow
+
+        return observe.leaders(self._nodes, name, self.timeout_s)
 
     async def locks(self, prefix: str, *, timeout_s: float | None) -> list[values.LockInfo]:
         """Return all held locks whose names start with this prefix."""

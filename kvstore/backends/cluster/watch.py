@@ -55,7 +55,7 @@ async def changes(
     if checks is not None:
         query["progress"] = "true"
     parser = _EventStreamParser(after or "")
-    opener = _StreamOpener(nodes, f"{WATCH}?{urlencode(query, quote_via=quote)}", timeout_s)
+    opener = StreamOpener(nodes, f"{WATCH}?{urlencode(query, quote_via=quote)}", timeout_s)
     while True:
         stream = await opener.open(parser.id)
         try:
@@ -84,7 +84,7 @@ class _Stream(NamedTuple):
     response: aiohttp.ClientResponse
 
 
-class _StreamOpener:
+class StreamOpener:
     """Opens the streams of one watch, each at the first node that responds, and decides when to try a node again."""
 
     def __init__(self, nodes: Nodes, target: str, timeout_s: float) -> None:
@@ -117,7 +117,7 @@ class _StreamOpener:
                     return None
                 if self._nodes.follower is not None:
                     await self._nodes.follower.verify(endpoint, connect_s)
-                with _as_read_failure():
+                with as_read_failure():
                     request = self._nodes.stream(endpoint, self._target, headers, SILENCE_S, connect_s)
                     opened.append(response := await request.__aenter__())
                     await _require_event_stream(response, endpoint)
@@ -210,7 +210,7 @@ async def _require_event_stream(response: aiohttp.ClientResponse, endpoint: str)
 async def _batches(response: aiohttp.ClientResponse, parser: _EventStreamParser) -> AsyncGenerator[EventBatch]:
     """Yield the event batches from one node. The stream always ends by raising KvstoreError."""
     pending = bytearray()
-    with _as_read_failure():
+    with as_read_failure():
         async for data in response.content.iter_any():
             pending += data
             if (end := pending.rfind(b"\n\n", -len(data) - 1)) >= 0:
@@ -234,7 +234,7 @@ async def _checked_batches(stream: _Stream, parser: _EventStreamParser, checks: 
 
 
 @contextmanager
-def _as_read_failure() -> Iterator[None]:
+def as_read_failure() -> Iterator[None]:
     try:
         yield
     except TimeoutError as error:

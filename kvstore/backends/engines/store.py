@@ -24,7 +24,7 @@ from kvstore.api.operations import returns_stored_value
 from kvstore.api.paths import GENERATED_KEY_PREFIX, is_generated_key
 from kvstore.backends import local_ops
 from kvstore.backends.credentials import Credentials
-from kvstore.backends.engines import layout, locks, votes, watch
+from kvstore.backends.engines import layout, locks, observe, votes, watch
 from kvstore.backends.engines.address import resolve_engine
 from kvstore.backends.engines.batches import EngineBatch
 from kvstore.backends.engines.calls import EngineCall, contention_error
@@ -46,7 +46,7 @@ from kvstore.backends.local_store import LocalStore
 from kvstore.backends.orphaned_locks import ACQUIRE_UNKNOWN, RELEASE_UNKNOWN, advising, try_release
 from kvstore.backends.scheduling import timers
 from kvstore.backends.scheduling.tasks import wait_until_ended
-from kvstore.backends.store import TEMPORARY_ERRORS, BatchResults, CallOptions, PageCount
+from kvstore.backends.store import TEMPORARY_ERRORS, BatchResults, CallOptions, LeaderReport, PageCount
 from kvstore.backends.version_filter import VersionFilter
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.locks.outcomes import BreakResult
@@ -332,6 +332,9 @@ class EngineStore(LocalStore):
         """Return the holders of a lock and the number of its waiters, or None if the lock is free."""
         key = layout.lock_key(validation.lock_name(name.encode()))
         return next(iter(await locks.list_held_locks(self._call(timeout_s, is_read=True), key)), None)
+
+    def leaders(self, name: str) -> AsyncGenerator[LeaderReport]:
+        return observe.leaders(self._call(None, is_read=True), validation.lock_name(name.encode()))
 
     async def locks(self, prefix: str, *, timeout_s: float | None) -> list[values.LockInfo]:
         """Return all held locks whose names start with `prefix`."""

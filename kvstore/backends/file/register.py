@@ -15,11 +15,13 @@ from kvstore.backends.file.lock_metadata import LockMetadata, decode_metadata, e
 from kvstore.backends.file.retired_fences import read_retired_below
 from kvstore.backends.forgetting import state_to_store
 from kvstore.cluster.model.locks import vote
+from kvstore.cluster.model.locks.leadership import Leadership
 from kvstore.cluster.model.locks.lease_tracker import LeaseTracker
 from kvstore.cluster.model.locks.register import MayBeChanged, NotChanged, RegisterFunction, RegisterResult
 from kvstore.cluster.model.locks.state import LockRequest, LockState, encode
 from kvstore.cluster.model.locks.state import decode as state_of
 from kvstore.storage.engine import CommitFailed, StorageError
+from kvstore.storage.shared_file.changes import FileChange
 from kvstore.storage.shared_file.rows import RegisterRow
 from kvstore.storage.shared_file.transaction import WriteTransaction
 
@@ -147,10 +149,17 @@ class LockRegister(FileRegister):
         after = self._updated_metadata(before, state_of(stored), now_ms)
         if value is not None:
             after = replace(after, changed_ms=self._call.clock.wall_ms())
+            self._log_new_leader(file, cell.value, value)
         if value is not None or after != before:
             file.put_register(self.key, RegisterRow(stored, encode_metadata(after)))
         self._committed_metadata = after
         return RegisterResult(stored, value is not None)
+
+    def _log_new_leader(self, file: WriteTransaction, before: bytes | None, after: bytes) -> None:
+        """Log a change of leader for observers. Watches skip it, because the lock's key is internal."""
+        if file.changes.is_enabled and (new := Leadership.of(state_of(after))) != Leadership.of(state_of(before)):
+            leader = None if new.leader is None else new.leader.encode()
+            file.changes.add([FileChange(self.key, "delete" if leader is None else "put", new.term, leader)])
 
     def _next_value(self, file: WriteTransaction, function: RegisterFunction, before: bytes | None) -> bytes | None:
         retired_below = read_retired_below(file)

@@ -26,7 +26,7 @@ from kvstore.api.idempotency.fingerprints import Fingerprints
 from kvstore.api.usage_scan import UsageScan, UsageScope
 from kvstore.backends import local_ops
 from kvstore.backends.events import EventBatch, Freshness
-from kvstore.backends.file import entries, idempotency, snapshots, watch
+from kvstore.backends.file import entries, idempotency, observe, snapshots, watch
 from kvstore.backends.file import listing as file_listing
 from kvstore.backends.file.backups import FileBackups
 from kvstore.backends.file.boot_id import monotonic_clock_id
@@ -44,7 +44,7 @@ from kvstore.backends.local_ops import BatchItem, ValidatedOp
 from kvstore.backends.local_store import LocalStore
 from kvstore.backends.scheduling import waits
 from kvstore.backends.scheduling.threads import may_wait_for_threads
-from kvstore.backends.store import TIMEOUT_S, BatchResults, CallOptions, PageCount
+from kvstore.backends.store import TIMEOUT_S, BatchResults, CallOptions, LeaderReport, PageCount
 from kvstore.backends.version_filter import VersionFilter
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.history import Author
@@ -342,6 +342,9 @@ class FileStore(LocalStore):
         """Return the holders of a lock and the number of its waiters, or None if the lock is free."""
         key = lock_key(validation.lock_name(name.encode()))
         return self._describe_lock(key, await self._call(timeout_s).read(lambda file: file.register(key)))
+
+    def leaders(self, name: str) -> AsyncGenerator[LeaderReport]:
+        return observe.leaders(self._call(None), validation.lock_name(name.encode()), self._describe_lock)
 
     async def locks(self, prefix: str, *, timeout_s: float | None) -> list[values.LockInfo]:
         """Return all held locks whose names start with `prefix`."""

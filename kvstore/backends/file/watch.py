@@ -30,7 +30,7 @@ async def changes(
     call: FileCall, prefix: bytes, after: str | None, with_values: bool, freshness: Freshness | None
 ) -> AsyncGenerator[EventBatch]:
     """Stream the changes to the keys with a prefix, as Store.changes() specifies."""
-    position = newest = await call.read(call.timed(_start_log))
+    position = newest = await call.read(call.timed(start_log))
     if after:
         parts = _EVENT_ID.fullmatch(after)
         position = (int(parts[1], 16), int(parts[2], 16)) if parts else (0, 0)
@@ -60,7 +60,7 @@ def _event_id(position: ChangeCursor) -> str:
     return "{:x}-{:x}".format(*position)
 
 
-def _start_log(file: ReadTransaction, now_ms: int) -> ChangeCursor:
+def start_log(file: ReadTransaction, now_ms: int) -> ChangeCursor:
     """Turn on the file's change log if this is its first watch, and return the position of the newest change."""
     entries.sweep(file, now_ms, CHANGES_KEPT)
     if not file.changes.is_enabled:
@@ -78,7 +78,7 @@ def _poll(
     The batch is current if it reaches the end of the change log.
     """
     if not file.changes.is_enabled:  # The file was overwritten with a copy from before its first watch.
-        return _start_log(file, now_ms), EventBatch((), is_reset=True)
+        return start_log(file, now_ms), EventBatch((), is_reset=True)
     entries.sweep(file, now_ms, POLL_CHANGES_MAX)
     if (found := file.changes.read_after(position, POLL_CHANGES_MAX)) is None:
         return file.changes.last(), EventBatch((), is_reset=True)

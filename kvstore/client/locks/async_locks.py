@@ -7,10 +7,11 @@ async with client.lock("reports", ttl=10) as lock:    # The lease is renewed in 
 from __future__ import annotations
 
 import math
-from collections.abc import Coroutine
+from collections.abc import Callable, Coroutine
 from typing import Any
 
 from kvstore.client.locks.lease_holder import AsyncLeaseHolder, coroutine_function
+from kvstore.client.locks.observer import AsyncObserver
 from kvstore.values import Leader
 
 
@@ -70,6 +71,8 @@ class AsyncElection(AsyncLeaseHolder):
     """
 
     _DEFAULT_WAIT_S = math.inf
+    _new_observer: Callable[[str], AsyncObserver]
+    """Set by the client, which closes the observers even if they outlive this object."""
 
     @property
     def candidate(self) -> str:
@@ -129,3 +132,18 @@ class AsyncElection(AsyncLeaseHolder):
         """
         info = await (await self._open_store()).lock_info(self.name, timeout_s=None)
         return None if info is None else Leader(info.name, info.holder, info.fence)
+
+    def observe(self) -> AsyncObserver:
+        """Follow the election without being a candidate.
+
+        The observer gives the current `Leader`, or None if there is none, and then each change. It reconnects by itself
+        after an outage, and continues with the leader of that moment.
+
+        Returns:
+            The observer, which is an iterator and a context manager.
+
+        Raises:
+            Unsupported: All nodes run a release without observers.
+            KvstoreError: The observer could not be started. An asynchronous observer raises both errors when it starts.
+        """
+        return self._new_observer(self.name)

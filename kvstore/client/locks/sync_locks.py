@@ -16,6 +16,7 @@ from typing import Self
 from kvstore.client.client_loop import RunOnLoop
 from kvstore.client.locks.async_locks import AsyncElection, AsyncLock
 from kvstore.client.locks.lease_holder import Acquisition, AsyncLeaseHolder
+from kvstore.client.locks.observer import Observer
 from kvstore.errors import KvstoreError, LockLost
 from kvstore.values import Fence, Leader
 
@@ -221,3 +222,18 @@ class Election(LeaseHolder):
             ReadFailed: The read failed or timed out, and can safely be retried.
         """
         return self._run(self._election.leader)
+
+    def observe(self) -> Observer:
+        """Follow the election without being a candidate.
+
+        The observer gives the current `Leader`, or None if there is none, and then each change. It reconnects by itself
+        after an outage, and continues with the leader of that moment.
+
+        Returns:
+            The observer, which is an iterator and a context manager.
+
+        Raises:
+            Unsupported: All nodes run a release without observers.
+            KvstoreError: The observer could not be started. An asynchronous observer raises both errors when it starts.
+        """
+        return Observer(self._run, self._election.observe())

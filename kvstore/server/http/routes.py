@@ -29,11 +29,12 @@ from kvstore.server.http.handlers import (
 from kvstore.server.http.handlers.batch import post_batch
 from kvstore.server.http.handlers.calls import begin_calls, post_calls
 from kvstore.server.http.handlers.listing import count_keys, list_keys
+from kvstore.server.http.handlers.observe import LeaderStream
 from kvstore.server.http.handlers.reference.handler import home, openapi
 from kvstore.server.http.handlers.renewals import renewable
 from kvstore.server.http.handlers.txn import look_up_txn, post_txn
 from kvstore.server.http.handlers.usage import show_usage
-from kvstore.server.http.handlers.watch import WatchStreams
+from kvstore.server.http.handlers.watch import WatchStream, WatchStreams
 from kvstore.server.http.handlers.watch_progress import begin_progress, post_progress
 from kvstore.server.http.idempotency.recorded_responses import idempotent, look_up_recorded
 from kvstore.server.http.idempotency.replays import replaying
@@ -51,7 +52,7 @@ from kvstore.server.metrics import Metrics
 KEY_HISTORY, ONE_SNAPSHOT, ONE_TOKEN = f"{paths.HISTORY}/", f"{paths.SNAPSHOTS}/", f"{paths.TOKENS}/"
 KEY_PREFIXES = (paths.KEYS, *ATOMIC_PATHS, KEY_HISTORY)
 """The path prefixes that are followed by a key."""
-NAME_PREFIXES = (paths.LOCKS, paths.BREAK_LOCK, paths.VOTES, paths.ELECTIONS, ONE_SNAPSHOT, ONE_TOKEN)
+NAME_PREFIXES = (paths.LOCKS, paths.BREAK_LOCK, paths.VOTES, paths.ELECTIONS, paths.OBSERVE, ONE_SNAPSHOT, ONE_TOKEN)
 """The path prefixes that are followed by a name, such as a lock name."""
 
 LOCK = Requirement(Scope.NAME, (Permission.LOCK,))
@@ -135,6 +136,7 @@ def build_route_table(service: HttpService, streams: WatchStreams) -> RouteTable
     _add_multi_key_routes(routes, streams)
     _add_history_routes(routes)
     _add_lock_routes(routes, service.metrics)
+    routes.add("GET", paths.OBSERVE, partial(streams.serve, LeaderStream), LOCK, "watch", "observer", reject_fence)
     _add_cluster_routes(routes)
     _add_admin_routes(routes)
     _add_node_routes(routes)
@@ -170,7 +172,7 @@ def _add_multi_key_routes(routes: _Routes, streams: WatchStreams) -> None:
     add("GET", paths.USAGE, show_usage, READ_SOME, "page", "usage")
     add("GET", paths.REPLICAS, replicas.list_compared, READ_SOME, "page", "replicas")
     add("GET", f"{paths.REPLICAS}/values", replicas.show_values, READ_KEY, "page", "values")
-    add("GET", paths.WATCH, streams.serve, READ_SOME, "watch", "watch", reject_fence)
+    add("GET", paths.WATCH, partial(streams.serve, WatchStream), READ_SOME, "watch", "watch", reject_fence)
     # Like a lease, a mirror must not fail because of a flood or a rate limit.
     add("POST", paths.WATCH_PROGRESS, post_progress, ANY_TOKEN, VITAL, "none", _json_body, serve_fast=begin_progress)
     add("POST", paths.CALLS, post_calls, ANY_TOKEN, VITAL, "none", _json_body, serve_fast=begin_calls)

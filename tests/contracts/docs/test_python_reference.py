@@ -17,7 +17,7 @@ def test_reference_page_matches_the_docstrings():
     assert generator["PAGE"].read_text("utf-8") == generator["render_page"](), "regenerate it with `make reference`"
 
 
-@pytest.mark.parametrize("name", ["Client", "Session", "Lock", "Election", "Watch"])
+@pytest.mark.parametrize("name", ["Client", "Session", "Lock", "Election", "Observer", "Watch"])
 def test_a_synchronous_class_has_the_docstrings_and_parameters_of_its_asynchronous_counterpart(name):
     sync_class = getattr(kvstore, name)
     async_class = getattr(kvstore, f"Async{name}")

@@ -24,6 +24,8 @@ class Lock:
     holders: dict[int, Holder] = field(default_factory=dict)
     """The holder of each fencing token, in the order of acquisition."""
     highest_fence: int = 0
+    leaders: list[dict[str, Any] | None] = field(default_factory=lambda: [None])
+    """Every change of leader so far. An observer starts with the last one."""
 
 
 class Locks(Keys):
@@ -56,11 +58,15 @@ class Locks(Keys):
         lock.permits, lock.holders[fence], lock.highest_fence = permits, holder, fence
         self.granted_fences.add((name, fence))
         self.issued_fences.add((name, fence))
+        if permits == 1 and holder.ttl:  # The token of a break has no holder, and so no lease.
+            lock.leaders.append({"name": name, "leader": holder.owner, "term": fence})
         return is_higher
 
     def release(self, name: str, fence: int) -> None:
         """Remove a holder. Its fencing token stays valid for the keys that have not seen a higher one."""
         del self.locks[name].holders[fence]
+        if self.locks[name].leaders[-1] is not None:
+            self.locks[name].leaders.append(None)
 
     def break_lock(self, name: str, fence: int, raised_fence: int) -> bool:
         """Remove a holder, and issue a fencing token that nobody holds. Return False as grant() does."""

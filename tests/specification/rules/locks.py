@@ -91,6 +91,41 @@ class LockRules(WriteRules):
         if self.model.locks[name].permits == 1:
             self.check(lambda: self.model.leader(name), election.leader)
 
+    @step("Election.observe", "Observer.next", "Observer.close", weight=1.5)
+    def observe(self) -> None:
+        """An observer gets the current leader and every change. It is no waiter, and a semaphore has no leader."""
+        name = self._name()
+        observer = self.call(self.succeed(self.client.election, name).observe)
+        first = observer if isinstance(observer, Exception) else self.call(observer.next)
+        if not self.model.may("lock", name):
+            self.compare("observe", Refused("NotAllowed"), first)
+            return
+        leaders = self.model.locks[name].leaders
+        self.compare("the first leader of an observer", leaders[-1], first)
+        self.check(lambda: self.model.lock_info(name), self.client.lock_info, name)
+        seen = len(leaders)
+        for _ in range(self.dice.randint(2, 3)):
+            for held in [held for held in self.held if held.name == name]:
+                self._release(held)
+            if self.model.locks[name].holders:
+                break
+            lock, holder = self._lock(name, permits=(permits := self.dice.one_of(1, 1, 1, 2)))
+            self.succeed(lock.acquire)
+            self.held.append(self._granted(name, lock, holder, permits))
+            self.succeed(lock.renew)
+        for expected in leaders[seen:]:
+            actual = self._next_leader(observer, self._patience_s)
+            require(actual != "no change", "an observer has missed a change", expected)
+            self.compare("the next leader", expected, actual)
+        self.compare("an idle observer", "no change", self._next_leader(observer, 0))
+        self.succeed(observer.close)
+
+    def _next_leader(self, observer: Any, timeout_s: float) -> Any:
+        try:
+            return self.call(observer.next, timeout_s)
+        except TimeoutError:
+            return "no change"
+
     @step("Client.lock")
     def hold_for_a_block(self) -> None:
         name = self._name()

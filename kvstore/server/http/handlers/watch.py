@@ -8,7 +8,9 @@ so that other requests are served in between.
 from __future__ import annotations
 
 import asyncio
+from abc import ABC, abstractmethod
 from collections import deque
+from collections.abc import Callable
 from typing import cast
 
 import msgspec
@@ -65,25 +67,25 @@ class WatchStreams:
 
     def __init__(self, count_max: int) -> None:
         self._count_max = min(count_max, WATCHERS_MAX)
-        self.open: dict[WatchStream, None] = {}
+        self.open: dict[EventStream, None] = {}
         self.events = 0
         self.resets = 0
         self._is_stopping = False
         self._checker: asyncio.Task[None] | None = None
-        self._due: deque[WatchStream] = deque()
+        self._due: deque[EventStream] = deque()
         self._event: WatchEvent | None = None
         self._encoded: dict[bool, bytes] = {}
         """The most recent watch event in encoded form, cached with its value (True) and without its value (False)."""
 
-    async def serve(self, context: RequestContext) -> Response:
-        """Handle GET and HEAD of /v1/watch. For GET, open a stream and return it as the response."""
+    async def serve(self, kind: type[EventStream], context: RequestContext) -> Response:
+        """Handle GET and HEAD of a stream. For GET, open a stream and return it as the response."""
         if context.request.method == "HEAD":
             return Response(200, STREAM_HEADERS, b"")
         if len(self.open) >= self._count_max:
             raise overloaded(f"Too many watches: this node is at its limit of {self._count_max:,}. Use another node.")
         service = context.service
         service.overload.parked.require_room()
-        stream = WatchStream(self, context)
+        stream = kind(self, context)
         self.open[stream] = None
         self._checker = service.tasks.keep_running(self._checker, self._check_streams, "check watch streams")
         service.overload.starting_watches += 1
@@ -95,7 +97,7 @@ class WatchStreams:
             raise unavailable(error) from None
         finally:
             service.overload.starting_watches -= 1
-            if stream.watch is None:
+            if stream.unsubscribe is None:
                 del self.open[stream]
         return stream
 
@@ -118,7 +120,7 @@ class WatchStreams:
             self._encoded[values] = b"id: %b\ndata: %b\n\n" % (event.id.encode(), msgspec.json.encode(data))
         return self._encoded[values]
 
-    def flush_soon(self, stream: WatchStream) -> None:
+    def flush_soon(self, stream: EventStream) -> None:
         """Schedule a watch stream to send its queued events in a later event loop iteration."""
         if not stream.is_due:
             if not self._due:
@@ -141,8 +143,8 @@ class WatchStreams:
                 stream.check()
 
 
-class WatchStream(Response):
-    """The endless HTTP response to one watch request. It receives events through the Watcher protocol."""
+class EventStream(Response, ABC):
+    """The endless HTTP response to a watch or to an observer of an election."""
 
     def __init__(self, streams: WatchStreams, context: RequestContext) -> None:
         super().__init__(200, STREAM_HEADERS + cors_headers(context.request), b"")
@@ -150,16 +152,13 @@ class WatchStream(Response):
         self._context = context
         self.keep_alive = False
         self._connection = cast(ServerConnection, context.aiohttp_request.protocol)
-        self.wants_values = context.params.values
         self._is_chunked = context.request.version == HttpVersion11
-        self.watch: WatchSubscription | None = None
+        self.unsubscribe: Callable[[], None] | None = None
         self.is_due = False
         self._has_sent_headers = False
         self._was_reset = False
         self._began_while_sick = bool(context.service.view.sickness_for_clients())
         """If so, the client may have no other node, and ending the stream would only make it reconnect."""
-        self._resumes = False
-        self._event_count = 0
         self._backlog: deque[bytes] = deque()
         self._backlog_bytes = 0
         self._idle_checks = 0
@@ -172,26 +171,21 @@ class WatchStream(Response):
         self._ended = asyncio.Event()
 
     async def begin(self) -> None:
-        """Subscribe to the requested prefix and start to queue events. Raises if this node cannot serve a watch."""
-        context = self._context
-        params = self._context.params
-        after = context.request.headers.get("Last-Event-ID") or params.after
-        if after and params.progress:
-            raise invalid_parameter("after", "a watch with progress=true cannot resume; list the prefix again instead")
+        """Start to queue events. Raises WatchUnavailable if this node cannot serve the stream."""
         self._connection.start_stream(lambda: self._streams.flush_soon(self))
-        self._resumes = bool(after)
-        watches = context.service.cluster.watches()
-        if params.progress:
-            watch_id = new_watch_id(watches.requester.services.node_id)
-            self.headers += f"{WATCH_ID}: {watch_id}\r\n"
-            self.watch = await watches.subscribe_with_progress(params.prefix.encode(), watch_id, self, params.timeout_s)
-        else:
-            self.watch = await watches.subscribe(params.prefix.encode(), after, self, params.timeout_s)
-        self._enqueue(f"retry: 500\nid: {self.watch.id()}\n\n".encode())
+        self.unsubscribe = await self._subscribe()
+
+    @abstractmethod
+    async def _subscribe(self) -> Callable[[], None]:
+        """Subscribe to the source of the events, and return the function that unsubscribes."""
+
+    @abstractmethod
+    def _event_id(self) -> str:
+        """Return the event id that covers all the events queued so far."""
 
     async def write_eof(self) -> None:
         """Send the response headers, then stream events until the watch ends. aiohttp calls this method."""
-        assert self.watch is not None
+        assert self.unsubscribe is not None
         try:
             with track_client(self._connection, waits=True) as client:
                 client.on_disconnect(lambda: self.end("the client disconnected"))
@@ -201,46 +195,17 @@ class WatchStream(Response):
                 )
                 self._has_sent_headers = True
                 self.flush()
-                await self._until_ended(self.watch)
+                await self._until_ended()
             self._send(f": ended: {self._end_reason}\n\n".encode())
             self._send(b"")
         finally:
-            self.watch.close()
-            self.watch = None
+            self.unsubscribe()
+            self.unsubscribe = None
             del self._streams.open[self]
             self._connection.end_stream()
 
-    async def _until_ended(self, watch: WatchSubscription) -> None:
-        try:
-            await watch.catch_up(self._wait_for_capacity)
-            if self._resumes:  # send a heartbeat at the next check; its id tells the client that it has caught up
-                self._idle_checks = HEARTBEAT_AFTER_CHECKS - 1
-        except WatchUnavailable as error:
-            self.end(str(error))
+    async def _until_ended(self) -> None:
         await self._ended.wait()
-
-    async def _wait_for_capacity(self) -> bool:
-        """Wait until few events of the watch are unsent. Return False if the watch has ended or has dropped events."""
-        while self._end_reason is None and not self._was_reset:
-            if self._backlog_bytes < CHUNK_BYTES:
-                return True
-            await asyncio.sleep(CATCH_UP_POLL_S)
-        return False
-
-    # -- Watcher -----------------------------------------------------------------------------------------------------
-
-    def on_event(self, event: WatchEvent) -> None:
-        """Queue an event for the client if the client may read the event's key."""
-        if self._reset_reason is None and self._context.caller.permissions.allows(Permission.READ, event.key):
-            if self._backlog_bytes > BURST_BYTES_MAX:
-                self.reset(TOO_SLOW)
-            else:
-                self._streams.events += 1
-                self._event_count += 1
-                self._enqueue(self._streams.encode(event, self.wants_values))
-
-    def event_count(self) -> int | None:
-        return None if self._was_reset or self._end_reason else self._event_count
 
     def reset(self, reason: str) -> None:
         """Drop the queued events, and tell the client that it may have missed events."""
@@ -279,12 +244,17 @@ class WatchStream(Response):
 
     def flush(self) -> None:
         """Send the watch's next events, a heartbeat or a notice of lost events, unless the socket's buffer is full."""
-        if self.watch is None or not self._has_sent_headers or self._end_reason or self._connection.writing_paused:
+        if (
+            self.unsubscribe is None
+            or not self._has_sent_headers
+            or self._end_reason
+            or self._connection.writing_paused
+        ):
             return
         if self._reset_reason is not None:
             data = msgspec.json.encode({"kind": "reset", "detail": f"List the prefix again: {self._reset_reason}."})
             self._reset_reason = None
-            self._send(b"event: reset\nid: %b\ndata: %b\n\n" % (self.watch.id().encode(), data))
+            self._send(b"event: reset\nid: %b\ndata: %b\n\n" % (self._event_id().encode(), data))
         elif self._backlog:
             events = []
             size = 0
@@ -298,7 +268,7 @@ class WatchStream(Response):
         elif self._idle_checks >= HEARTBEAT_AFTER_CHECKS:
             # A browser's EventSource hides comments, so a web page must request heartbeats as events.
             alive = 'event: alive\ndata: {"kind":"alive"}' if self._context.params.heartbeat else ": alive"
-            self._send(f"{alive}\nid: {self.watch.id()}\n\n".encode())
+            self._send(f"{alive}\nid: {self._event_id()}\n\n".encode())
 
     def _enqueue(self, data: bytes) -> None:
         self._backlog.append(data)
@@ -317,3 +287,64 @@ class WatchStream(Response):
         transport = self._connection.transport
         if transport is not None and not transport.is_closing():
             transport.write(data)
+
+
+class WatchStream(EventStream):
+    """The changes to the keys with a prefix. It receives them through the WatchSubscriber protocol."""
+
+    _watch: WatchSubscription
+
+    def __init__(self, streams: WatchStreams, context: RequestContext) -> None:
+        super().__init__(streams, context)
+        self.wants_values = context.params.values
+        self._event_count = 0
+        self._after = context.request.headers.get("Last-Event-ID") or context.params.after
+        if self._after and context.params.progress:
+            raise invalid_parameter("after", "a watch with progress=true cannot resume; list the prefix again instead")
+
+    async def _subscribe(self) -> Callable[[], None]:
+        context, params = self._context, self._context.params
+        watches = context.service.cluster.watches()
+        if params.progress:
+            watch_id = new_watch_id(watches.requester.services.node_id)
+            self.headers += f"{WATCH_ID}: {watch_id}\r\n"
+            self._watch = await watches.subscribe_with_progress(
+                params.prefix.encode(), watch_id, self, params.timeout_s
+            )
+        else:
+            self._watch = await watches.subscribe(params.prefix.encode(), self._after, self, params.timeout_s)
+        self._enqueue(f"retry: 500\nid: {self._watch.id()}\n\n".encode())
+        return self._watch.close
+
+    def _event_id(self) -> str:
+        return self._watch.id()
+
+    async def _until_ended(self) -> None:
+        try:
+            await self._watch.catch_up(self._wait_for_capacity)
+            if self._after:  # send a heartbeat at the next check; its id tells the client that it has caught up
+                self._idle_checks = HEARTBEAT_AFTER_CHECKS - 1
+        except WatchUnavailable as error:
+            self.end(str(error))
+        await self._ended.wait()
+
+    async def _wait_for_capacity(self) -> bool:
+        """Wait until few events of the watch are unsent. Return False if the watch has ended or has dropped events."""
+        while self._end_reason is None and not self._was_reset:
+            if self._backlog_bytes < CHUNK_BYTES:
+                return True
+            await asyncio.sleep(CATCH_UP_POLL_S)
+        return False
+
+    def on_event(self, event: WatchEvent) -> None:
+        """Queue an event for the client if the client may read the event's key."""
+        if self._reset_reason is None and self._context.caller.permissions.allows(Permission.READ, event.key):
+            if self._backlog_bytes > BURST_BYTES_MAX:
+                self.reset(TOO_SLOW)
+            else:
+                self._streams.events += 1
+                self._event_count += 1
+                self._enqueue(self._streams.encode(event, self.wants_values))
+
+    def event_count(self) -> int | None:
+        return None if self._was_reset or self._end_reason else self._event_count

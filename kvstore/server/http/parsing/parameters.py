@@ -247,6 +247,7 @@ def query_parsers(level: Level) -> Mapping[str, QueryParser]:
         "lock": QueryParser("a lock", ("timeout",), level),
         "vote": QueryParser("a vote", ("timeout",), level),
         "election": QueryParser("an election", ("timeout",), level),
+        "observer": QueryParser("an observer", ("heartbeat", "timeout"), level),
         "snapshot": QueryParser("a request to drop a snapshot", ("saved",), level),
         "locks": QueryParser("a list of locks", (*page, "details", "timeout"), level, limit=LIST_LIMIT_MAX),
         "policy": QueryParser("a policy", ("prefix", "timeout"), level, required="prefix"),

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from aiohttp.web import BaseRequest
 
-from kvstore.api.paths import EVENT_STREAM, WATCH
+from kvstore.api.paths import EVENT_STREAM, OBSERVE, WATCH
 from kvstore.server.http.access.guard import cors_headers
 from kvstore.server.http.responses.response import NOSNIFF, Response
 
@@ -21,7 +21,8 @@ RETRY_MS = 2_000
 def is_event_source(request: BaseRequest) -> bool:
     """Return whether a request is a watch from a browser's EventSource, judging by the headers that it must send."""
     return (
-        (request.method, request.raw_path.partition("?")[0]) == ("GET", WATCH)
+        request.method == "GET"
+        and (request.raw_path.partition("?")[0] == WATCH or request.raw_path.startswith(OBSERVE))
         and request.headers.get("Accept") == EVENT_STREAM
         and request.headers.get("Cache-Control") == "no-cache"
     )

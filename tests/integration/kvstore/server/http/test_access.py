@@ -11,6 +11,7 @@ from urllib.parse import quote
 
 import pytest
 
+import kvstore
 from kvstore.server.auth import failed_attempts
 from kvstore.server.auth.tokens import new_secret
 from kvstore.server.http import routes, server
@@ -53,7 +54,7 @@ def required_permission(method: str, path: str) -> str | None:
         return None
     if path.startswith("/v1/snapshots"):
         return "read:"
-    if path in ("/v1/txn", "/v1/calls"):
+    if path in ("/v1/txn", "/v1/calls", "/v1/watch/progress"):
         return None
     if path.startswith(("/v1/incr", "/v1/getset")) or (method, path) == ("DELETE", "/v1/kv"):
         return "write:app read:app"
@@ -67,7 +68,7 @@ def required_permission(method: str, path: str) -> str | None:
         path.startswith("/v1/history") and method != "DELETE"
     ):
         return "read:app"
-    if path.startswith(("/v1/locks", "/v1/votes", "/v1/elections")):
+    if path.startswith(("/v1/locks", "/v1/votes", "/v1/elections", "/v1/observe")):
         return "lock:app"
     return "admin:app" if path.startswith(("/v1/tokens", "/v1/policies", "/v1/history")) else "admin:"
 
@@ -357,6 +358,17 @@ async def test_repeated_wrong_tokens_are_delayed_but_valid_tokens_are_not(
     )
     assert metric(secured_node, 'kvstore_auth_failures_total{reason="wrong"}') == count
     await secured_node.server.stop(0)  # Do not wait for the delayed responses.
+
+
+async def test_observer_ends_when_its_token_is_revoked(secured_node: HttpNode) -> None:
+    token = await create_token(secured_node, "lock:jobs/", name="observer")
+    async with kvstore.connect_async(f"http://127.0.0.1:{secured_node.port}", token=token) as client:
+        observer = client.election("jobs/a").observe()
+        assert await observer.next() is None
+        assert (await secured_node.request("DELETE", "/v1/tokens/observer", headers=bearer(ROOT))).status == 200
+        with pytest.raises(kvstore.NotAllowed):
+            await observer.next(30)
+    assert not secured_node.server.service.locks.observers
 
 
 async def test_breaking_a_lock_needs_admin_for_its_name_and_is_audited(secured_node: HttpNode, root_file: Path) -> None:

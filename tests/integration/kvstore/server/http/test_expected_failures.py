@@ -38,7 +38,7 @@ def example_requests() -> Iterator[tuple[str, str, str, bytes]]:
     curl.add_argument("-d", "--data-binary", dest="d", default="")
     for path, operations in json.loads(OPENAPI_JSON)["paths"].items():
         for method, operation in operations.items():
-            if "x-example" in operation and path != "/v1/watch":
+            if "x-example" in operation and path not in ("/v1/watch", "/v1/observe/{name}"):
                 words = shlex.split(
                     operation["x-example"]["curl"].replace("$TOKEN", "t" * 22).replace('"1m"', '"100ms"')
                 )

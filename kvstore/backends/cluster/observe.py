@@ -1,0 +1,69 @@
+"""Streams the leaders of an election from a cluster, with the failover of a watch."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator
+from urllib.parse import quote
+
+import aiohttp
+import orjson
+
+from kvstore.api.paths import OBSERVE
+from kvstore.backends.cluster.nodes import Nodes
+from kvstore.backends.cluster.watch import START_TIMEOUT, StreamOpener, as_read_failure
+from kvstore.backends.scheduling import timers
+from kvstore.backends.store import LeaderReport
+from kvstore.errors import KvstoreError, ReadFailed, Unsupported
+from kvstore.values import Leader
+
+OLDER_NODE_TRIES = 7
+"""How often a new observer tries endpoints that do not know the route. A proxy may pick an upgraded node next time."""
+OLDER_NODE_PAUSE_S = 0.4
+
+
+async def leaders(nodes: Nodes, name: str, timeout_s: float) -> AsyncGenerator[LeaderReport]:
+    """Yield what Store.leaders() specifies."""
+    opener = StreamOpener(nodes, f"{OBSERVE}{quote(name, safe='/')}?timeout={START_TIMEOUT}", timeout_s)
+    last_id = ""
+    tries = 0
+    while True:
+        tries += 1
+        if (stream := await opener.open(last_id)) is None:
+            await _pause(opener, tries)
+        else:
+            opener.take_reports()  # The stream has made them obsolete.
+            try:
+                while True:
+                    leader = await _next_leader(stream.response, name)
+                    last_id = str(leader.term if leader else 0)
+                    opener.note_batch()
+                    yield leader
+            except KvstoreError as error:
+                opener.note_failure(stream.endpoint, error)
+            finally:
+                stream.response.close()
+            if not last_id:
+                await _pause(opener, tries)
+        for reason in opener.take_reports():
+            yield reason
+
+
+async def _pause(opener: StreamOpener, tries: int) -> None:
+    try:
+        await opener.pause()
+    except KvstoreError as error:
+        if error.status != 404:
+            raise
+        if tries >= OLDER_NODE_TRIES:
+            detail = "Unsupported observer: the nodes run an older release. Upgrade them, or call leader()."
+            raise Unsupported(detail, status=error.status, feature="observe") from error
+        await timers.sleep(OLDER_NODE_PAUSE_S)
+
+
+async def _next_leader(response: aiohttp.ClientResponse, name: str) -> Leader | None:
+    with as_read_failure():
+        while (line := await response.content.readline()).endswith(b"\n"):
+            if line.startswith(b"data:"):
+                event = orjson.loads(line.removeprefix(b"data:"))
+                return None if event["leader"] is None else Leader(name, event["leader"], event["term"])
+    raise ReadFailed("the node closed the event stream")
