@@ -12,6 +12,7 @@ import asyncio
 from collections.abc import AsyncGenerator
 from contextlib import aclosing, suppress
 from dataclasses import replace
+from math import inf
 
 from kvstore.api.limits import LIST_LIMIT_MAX
 from kvstore.backends.engines.calls import EngineCall
@@ -20,20 +21,30 @@ from kvstore.backends.engines.restore_detection import with_previous_values
 from kvstore.backends.events import Confirm, Freshness
 from kvstore.backends.scheduling import timers
 from kvstore.backends.scheduling.tasks import cancel_from_anywhere, ignore_error, start_background_task
+from kvstore.errors import ReadFailed
+from kvstore.storage.unpatched import boot_time
 
 PENDING_CHECKS_MAX = 100
 """How many results a stream keeps while its changes lag. Dropping the newest only delays a confirmation."""
+SILENCE_S = 3.0
+"""A stream is given up if a check is this late, or if it owes changes and delivers none for this long.
+
+Its connection may be dead without a sign, while the checks reach a restored engine that reuses its revisions.
+"""
 
 
 class CheckedChanges:
     def __init__(self, call: EngineCall, first: bytes, end: bytes, after: int, freshness: Freshness) -> None:
-        self._call = replace(call)
+        self._call = replace(call, timeout_s=SILENCE_S)
+        self._scan_call = replace(call)
         self._range = first, end
         self._freshness = freshness
         self._revision = after
         """The reader has applied all changes of the range up to this revision."""
         self._keys = 0
         self._checks: list[tuple[RangeSummary, Confirm]] = []
+        self._owes_since_s = inf
+        """Since when a check has been waiting without any change arriving."""
         self._is_due = asyncio.Event()
 
     async def stream(self) -> AsyncGenerator[list[Change]]:
@@ -45,12 +56,12 @@ class CheckedChanges:
         changes = self._call.engine.changes(*self._range, self._revision)
         try:
             async with aclosing(changes):
-                async for received in changes:
-                    if checker.done():
-                        checker.result()
+                while True:
+                    received = await _next_unless_failed(changes, checker)
                     batch = await with_previous_values(replace(self._call), received)
                     yield batch
                     if batch:
+                        self._owes_since_s = inf
                         self._revision = max(self._revision, batch[-1].revision)
                         self._keys += sum((change.value is not None) - (change.before is not None) for change in batch)
                         self._confirm_passed_checks()
@@ -60,6 +71,7 @@ class CheckedChanges:
     async def _check_repeatedly(self, revision: int) -> None:
         summary = RangeSummary(revision, self._keys, 0)
         now_s = timers.clock_of(asyncio.get_running_loop())
+        checked_s = boot_time()
         while True:
             self._is_due.clear()
             next_s = now_s() + self._freshness.interval_s
@@ -68,10 +80,15 @@ class CheckedChanges:
             self._call.reset_deadline()
             if (revision := await self._call.current_revision()) < seen:
                 raise Compacted("The engine was restored to an earlier state.")
+            if boot_time() > min(checked_s + self._freshness.interval_s, self._owes_since_s) + SILENCE_S:
+                raise ReadFailed(f"Timeout: the watch could not be confirmed for {SILENCE_S:g} s.")
             if revision > summary.revision:
                 summary = await self._summarize(revision)
             self._checks.append((summary, confirm))
             self._confirm_passed_checks()
+            checked_s = boot_time()
+            if self._checks:
+                self._owes_since_s = min(self._owes_since_s, checked_s)
             with suppress(TimeoutError):
                 async with timers.timeout_at(next_s):
                     await self._is_due.wait()
@@ -85,7 +102,8 @@ class CheckedChanges:
                 self._checks.append((summary, confirm))
 
     async def _summarize(self, at: int) -> RangeSummary:
-        call = self._call
+        call = self._scan_call
+        call.reset_deadline()
         first, end = self._range
         if (summarize := getattr(call.engine, "summarize", None)) is not None:
             summary: RangeSummary = await call.retry_at_revision(summarize, first, end, at=at, known=self._revision)
@@ -99,3 +117,26 @@ class CheckedChanges:
             newest = max([newest, *(cell.revision for cell in found.cells)])
             start = found.next
         return RangeSummary(at, keys, newest)
+
+
+async def _next_unless_failed(changes: AsyncGenerator[list[Change]], checker: asyncio.Task[None]) -> list[Change]:
+    """Wait for the next changes. Raise the checker's error as soon as it fails, because the stream may stay silent."""
+
+    def interrupt(_: object) -> None:
+        if is_waiting:
+            wait.reschedule(-inf)
+
+    if checker.done():
+        checker.result()
+    is_waiting = True
+    checker.add_done_callback(interrupt)
+    try:
+        async with asyncio.timeout(None) as wait:
+            return await anext(changes)
+    except (TimeoutError, StopAsyncIteration) as error:
+        if checker.done():
+            checker.result()
+        raise ReadFailed("The engine has ended the watch.") from error
+    finally:
+        is_waiting = False
+        checker.remove_done_callback(interrupt)

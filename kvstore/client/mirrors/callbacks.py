@@ -8,6 +8,7 @@ import logging
 import os
 from collections import deque
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from functools import partial
 
 from kvstore.backends.scheduling.threads import WorkerThread
@@ -17,6 +18,7 @@ OnChange = Callable[[str, MirroredValue | None, MirroredValue | None], object]
 
 BACKLOG_MAX = 1_000
 """Once more changes than this wait for a slow function, those of the same key are merged, which bounds their memory."""
+_FAILED = "the on_change function of a mirror failed for the key %r"
 log = logging.getLogger("kvstore.client")
 
 
@@ -24,7 +26,7 @@ class ChangeQueue:
     """Passes changes to a function, one at a time and in order."""
 
     def __init__(self, on_change: OnChange) -> None:
-        self._on_change = on_change
+        self._on_change: OnChange | None = on_change
         self._changes: deque[Change] = deque()
         self._merge_above = BACKLOG_MAX
         self._added = asyncio.Event()
@@ -39,23 +41,31 @@ class ChangeQueue:
             self._merge_above = max(BACKLOG_MAX, 2 * len(self._changes))
         self._added.set()
 
+    def close(self) -> None:
+        """Make no further call, and drop the function, which ends its thread. Any thread may call this."""
+        self._on_change = None
+
     async def deliver(self) -> None:
         """Run until the task is cancelled. It may be started again on another event loop."""
         self._added = asyncio.Event()
-        while True:
-            while self._changes:
-                await self._call(self._changes.popleft())
+        task = asyncio.current_task()
+        assert task is not None
+        while self._on_change is not None and not task.cancelling():
+            if self._changes:
+                with suppress(asyncio.CancelledError):  # The function may have awaited another task that was cancelled.
+                    await self._call(self._changes.popleft())
                 await asyncio.sleep(0)
-            self._merge_above = BACKLOG_MAX
-            self._added.clear()
-            await self._added.wait()
+            else:
+                self._merge_above = BACKLOG_MAX
+                self._added.clear()
+                await self._added.wait()
 
     async def _call(self, change: Change) -> None:
         try:
-            if inspect.isawaitable(result := self._on_change(*change)):
+            if (on_change := self._on_change) is not None and inspect.isawaitable(result := on_change(*change)):
                 await result
         except Exception:
-            log.exception("the on_change function of a mirror failed for the key %r", change[0])
+            log.exception(_FAILED, change[0])
 
 
 class OnOwnThread:
@@ -70,10 +80,11 @@ class OnOwnThread:
     async def __call__(self, key: str, old: MirroredValue | None, new: MirroredValue | None) -> None:
         if (pid := os.getpid()) not in self._thread_by_pid:
             self._thread_by_pid[pid] = WorkerThread("kvstore mirror")
-        await self._thread_by_pid[pid].submit(partial(self._call, key, old, new))
+        await self._thread_by_pid[pid].submit(partial(_call_and_log, self._on_change, (key, old, new)))
 
-    def _call(self, key: str, old: MirroredValue | None, new: MirroredValue | None) -> None:
-        try:
-            self._on_change(key, old, new)
-        except (SystemExit, KeyboardInterrupt, StopIteration) as error:  # A future cannot safely carry these.
-            raise RuntimeError(f"on_change raised {type(error).__name__}") from error
+
+def _call_and_log(on_change: OnChange, change: Change) -> None:
+    try:
+        on_change(*change)
+    except BaseException:  # An exception such as SystemExit would end the client's event loop.
+        log.exception(_FAILED, change[0])

@@ -13,14 +13,19 @@ import os
 import random
 import weakref
 from collections.abc import Callable
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from dataclasses import dataclass
 from functools import partial
 from math import inf
 
 from kvstore.backends.events import Confirm
 from kvstore.backends.scheduling import timers
-from kvstore.backends.scheduling.tasks import cancel_from_anywhere, start_background_task, wait_until_ended
+from kvstore.backends.scheduling.tasks import (
+    cancel_from_anywhere,
+    running_loop,
+    start_background_task,
+    wait_until_ended,
+)
 from kvstore.backends.store import StoreOpener
 from kvstore.client.client_loop import ClientLoop
 from kvstore.client.mirrors.callbacks import ChangeQueue, OnChange
@@ -39,9 +44,10 @@ UNEXAMINED_S_MAX = 2.5
 """A read that finds a mirror older than this checks for a fork, because uWSGI forks without Python's hooks."""
 BACKOFF = BackoffSchedule(first_s=0.02, max_s=1.0, jitter=(0.5, 1.0))
 """The pauses before a watch that has failed is started again."""
-TOO_LARGE_PAUSE_S = 10.0
-"""The pause after the prefix has exceeded the limit, because each attempt loads that much."""
+TOO_LARGE_BACKOFF = BackoffSchedule(first_s=1.0, max_s=10.0, jitter=(0.5, 1.0))
+"""The pauses while the prefix exceeds the limit are longer, because each attempt loads that much."""
 _TEMPORARY_ERRORS = (Unavailable, NoNodeReachable, ReadFailed, OutcomeUnknown)
+_Waiters = tuple[asyncio.Future[bool], ...]
 
 
 @dataclass(frozen=True)
@@ -90,11 +96,18 @@ class Follower:
         self._contents: Contents | None = None
         """The contents that the current watch updates."""
         self._freshness: _Freshness | None = None
-        self._waiters: dict[asyncio.Future[None], None] = {}
+        self._listed_s = inf
+        """When the current watch finished its listing."""
+        self._waiters: dict[asyncio.Future[bool], None] = {}
+        self._waiter_added = asyncio.Event()
         self._outage = Outage(settings.prefix, None)
         self._pause_s = BACKOFF.first_s
         self.random = random.Random()
         _followers.add(self)
+
+    @property
+    def has_callback(self) -> bool:
+        return self._changes is not None
 
     @property
     def has_loaded(self) -> bool:
@@ -106,34 +119,73 @@ class Follower:
         is_alive = any(not task.done() and task.get_loop().is_running() for task in self._tasks[:1])
         return is_alive and self._pid == os.getpid()
 
+    @property
+    def _is_client_on_another_loop(self) -> bool:
+        return self._client_loop.is_running and not self._client_loop.is_bound_to(running_loop())
+
     def start(self) -> None:
         """Start to follow the prefix on the running event loop, unless the follower is running."""
         if self.is_running or self.is_closed:
             return
         self._cancel_tasks()
+        self._tasks = []
         self.started_s = self.now_s()
+        if self._pid != os.getpid():  # The workers of a server must not all retry at the same moments.
+            self.random.seed()
         self._pid = os.getpid()
         self._waiters = {}
+        self._waiter_added = asyncio.Event()
         self._contents = self._freshness = None
         self._outage = Outage(self.settings.prefix, None)
         self._tasks = [start_background_task(self._follow(), "kvstore mirror")]
+        self._tasks[0].add_done_callback(self._note_end)
         if (changes := self._changes) is not None:
             self._tasks.append(start_background_task(changes.deliver(), "kvstore mirror"))
         if self.is_closed:  # Another thread has closed the mirror before it could see the tasks.
             self._cancel_tasks()
 
-    async def wait_until_current(self, timeout_s: float) -> bool:
-        """Wait for a check that begins after this call. Return False after the timeout, or if the mirror is closed.
+    def start_from_anywhere(self) -> None:
+        """Start on the event loop that the client is running on, or else on the caller's loop if it has one."""
 
-        Raise the error that has kept the mirror from loading for the first time.
+        async def start() -> None:
+            self.start()
+
+        if self.is_running:
+            return
+        if self._is_client_on_another_loop:
+            self._client_loop.run_soon(start)
+        elif running_loop() is not None:
+            self.start()
+
+    def _note_end(self, task: asyncio.Task[None]) -> None:
+        if task in self._tasks:  # Its event loop is ending, so the next read has to start the follower again.
+            self.readable_until_s = -inf
+
+    async def load(self) -> None:
+        """Wait for the first state. The timeout applies to each page of the listing, and then to the first check."""
+        timeout_s = wait_s = self.settings.timeout_s
+        while not (await self.wait_until_current(wait_s) or self.has_loaded or self.is_closed):
+            if (wait_s := min(timeout_s, self._listed_s + timeout_s - self.now_s())) <= 0:
+                raise Unavailable(
+                    f"Timeout: the store did not confirm within {timeout_s:g} s that the mirror of "
+                    f"{self.settings.prefix!r} is current. The mirror was not started."
+                )
+
+    async def wait_until_current(self, timeout_s: float) -> bool:
+        """Wait for a check that begins after this call.
+
+        Return False after the timeout, or if the mirror is closed or too large. Raise the error that has kept the
+        mirror from loading for the first time.
         """
-        await self._open_store()
+        if self._is_client_on_another_loop:
+            raise RuntimeError("The mirror's client is in use on another event loop. Only reads work from any thread.")
         self.start()
         if not (tasks := self._tasks):
             return False
-        confirmed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        confirmed: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
         waiters = self._waiters
         waiters[confirmed] = None
+        self._waiter_added.set()
         if self._freshness is not None:
             self._freshness.check_now()
         try:
@@ -142,12 +194,12 @@ class Follower:
             del waiters[confirmed]
         if tasks[0].done() and not tasks[0].cancelled():
             tasks[0].result()
-        return confirmed.done()
+        return confirmed.done() and confirmed.result()
 
     async def stop(self) -> None:
         """End the background work until the next start()."""
-        tasks = self._tasks
         self._cancel_tasks()
+        tasks, self._tasks = self._tasks, []
         for task in tasks:
             if task is not asyncio.current_task():
                 await wait_until_ended(task)
@@ -160,14 +212,14 @@ class Follower:
     def _close_soon(self) -> None:
         self.is_closed = True
         self.readable_until_s = -inf
-        self._changes = None
-        if self._pid == os.getpid():
-            for task in self._tasks:
-                if not task.cancelling():
-                    cancel_from_anywhere(task)
+        if self._changes is not None:
+            self._changes.close()
+        self._cancel_tasks()
 
     def _cancel_tasks(self) -> None:
-        tasks, self._tasks = self._tasks, []
+        tasks = self._tasks
+        if running_loop() is not None and asyncio.current_task() in tasks[1:]:
+            tasks = tasks[:1]  # An on_change function that closes its mirror runs to its end.
         for task in tasks:
             if self._pid != os.getpid():
                 # Finalizing the task would unregister its socket from the epoll instance that the parent still uses.
@@ -177,33 +229,44 @@ class Follower:
 
     async def _follow(self) -> None:
         outage = self._outage
+        task = asyncio.current_task()
+        assert task is not None
         try:
             while True:
+                waiters = tuple(self._waiters)
+                self._waiter_added.clear()
                 try:
                     await self._follow_one_watch()
-                except KvstoreError as error:
+                except Exception as error:  # Not even a faulty engine plug-in may end the updates.
+                    if task.cancelling() or running_loop() is not task.get_loop():  # The cleanup has failed.
+                        return
                     if not (self.has_loaded or self._may_retry_start(error)):
                         raise
-                    self._note_failure(error)
-                await timers.sleep(BACKOFF.with_jitter(self._pause_s, self.random.uniform))
-                self._pause_s = BACKOFF.next_delay_s(self._pause_s)
+                    self.error = error if isinstance(error, KvstoreError) else ReadFailed(repr(error))
+                    outage.failed(self.error)
+                if isinstance(self.error, TooLarge):
+                    self.readable_until_s = -inf
+                    _wake(waiters, is_current=False)
+                    with suppress(TimeoutError):
+                        async with timers.timeout(self._next_pause_s(TOO_LARGE_BACKOFF)):
+                            await self._waiter_added.wait()
+                else:
+                    await timers.sleep(self._next_pause_s(BACKOFF))
         finally:
             outage.cancel_warning()
 
-    def _may_retry_start(self, error: KvstoreError) -> bool:
+    def _may_retry_start(self, error: Exception) -> bool:
         """Return True if the first watch had begun. Until then, the backend does the retrying."""
         has_time = self.now_s() < self.started_s + self.settings.timeout_s
         return has_time and self._freshness is not None and isinstance(error, _TEMPORARY_ERRORS)
 
-    def _note_failure(self, error: KvstoreError) -> None:
-        self.error = error
-        self._outage.failed(error)
-        if isinstance(error, TooLarge):
-            self.readable_until_s = -inf
-            self._pause_s = TOO_LARGE_PAUSE_S
+    def _next_pause_s(self, backoff: BackoffSchedule) -> float:
+        pause_s = min(max(self._pause_s, backoff.first_s), backoff.max_s)
+        self._pause_s = backoff.next_delay_s(pause_s)
+        return backoff.with_jitter(pause_s, self.random.uniform)
 
     async def _follow_one_watch(self) -> None:
-        """Load the prefix and apply its changes, until the watch raises KvstoreError."""
+        """Load the prefix and apply its changes, until the watch fails or the prefix must be loaded again."""
         settings = self.settings
         contents = self._contents = Contents(settings.prefix, settings.bytes_max)
         interval_s = min(INTERVAL_SHARE * settings.bound_s, INTERVAL_S_MAX)
@@ -216,18 +279,24 @@ class Follower:
                     self._freshness = freshness
                     if batch.is_reset:
                         raise Unavailable("The watch may have missed changes.")
+                    if batch.is_current:
+                        self._listed_s = self.now_s()
                     for event in batch.events:
                         key, old, new = contents.apply(event)
                         if contents.values is self.values and old is not new:
                             self._report([(key, old, new)])
+        except TooLarge:
+            if contents.values is not self.values:  # Otherwise, the rest of a transaction may free the space again.
+                raise
         finally:
             if self._contents is contents:
                 self._contents = None
+                self._listed_s = inf
 
     def _begin_check(self, contents: Contents) -> Confirm:
         return partial(self._confirm, contents, self.now_s(), tuple(self._waiters))
 
-    def _confirm(self, contents: Contents, began_s: float, waiters: tuple[asyncio.Future[None], ...]) -> None:
+    def _confirm(self, contents: Contents, began_s: float, waiters: _Waiters) -> None:
         if contents is not self._contents:
             return
         if contents.values is not self.values:
@@ -241,13 +310,17 @@ class Follower:
         self.readable_until_s = self.current_at_s + min(self.settings.bound_s, UNEXAMINED_S_MAX)
         if self.is_closed:  # Another thread may have closed the mirror just now.
             self.readable_until_s = -inf
-        for waiter in waiters:
-            if not waiter.done():
-                waiter.set_result(None)
+        _wake(waiters, is_current=True)
 
     def _report(self, changes: list[Change]) -> None:
         if (queue := self._changes) is not None:
             queue.add(changes)
+
+
+def _wake(waiters: _Waiters, *, is_current: bool) -> None:
+    for waiter in waiters:
+        if not waiter.done():
+            waiter.set_result(is_current)
 
 
 _followers: weakref.WeakSet[Follower] = weakref.WeakSet()

@@ -12,7 +12,6 @@ from math import inf
 from typing import Any, Self, TypeVar, overload
 
 from kvstore.backends.arguments import optional, to_int, to_seconds, to_text
-from kvstore.backends.scheduling.tasks import running_loop
 from kvstore.backends.scheduling.threads import is_uwsgi_master
 from kvstore.client.client_loop import RunOnLoop, Work
 from kvstore.client.mirrors.contents import MirroredValue
@@ -163,6 +162,15 @@ class MirrorReads(Mapping[str, MirroredValue]):
         cause = f"The last error was: {error}" if error else "The store is slow, or this process was paused or busy."
         return Unavailable(f"Stale mirror: the mirror of {self._follower.settings.prefix!r} {state}. {cause}")
 
+    def _reload_wait_s(self) -> float:
+        """Return how long to wait for the mirror to load in a new process or on a new event loop."""
+        follower = self._follower
+        is_too_old = follower.now_s() - follower.current_at_s > follower.settings.bound_s - OPTIONAL_RELOAD_S
+        wait_s = follower.settings.timeout_s if is_too_old else OPTIONAL_RELOAD_S
+        if not follower.is_running:
+            return wait_s
+        return 0 if follower.current_at_s >= follower.started_s else follower.started_s + wait_s - follower.now_s()
+
     @abstractmethod
     def _resume(self) -> None:
         """Start the follower again if it was left behind in a parent process or on an event loop that has ended."""
@@ -179,16 +187,20 @@ class AsyncMirror(MirrorReads):
         """Create a mirror that has not loaded yet. `get` is the method of its client."""
         self._follower = follower
         self._get = get
-        weakref.finalize(self, follower._close_soon).atexit = False  # It may be dropped without close().
+        if not follower.has_callback:  # With one, the application may have no reason to keep the mirror.
+            weakref.finalize(self, follower._close_soon).atexit = False
 
     async def begin(self) -> Self:
-        """Load the mirror, unless it has loaded. It is closed if that fails or is cancelled."""
-        if not self._follower.has_loaded:
+        """Load the mirror, or let it catch up on a new event loop. It is closed if its first load does not succeed."""
+        follower = self._follower
+        if not follower.has_loaded:
             try:
-                await self._follower.wait_until_current(inf)
+                await follower.load()
             except BaseException:
-                self._follower._close_soon()
+                await follower.close()
                 raise
+        elif (wait_s := self._reload_wait_s()) > 0:
+            await follower.wait_until_current(wait_s)
         self._require_open()
         return self
 
@@ -208,6 +220,8 @@ class AsyncMirror(MirrorReads):
             raise TypeError(f"Invalid written: it must be the result of a write, not {type(written).__name__}.")
         if (timeout_s := optional(to_seconds, "timeout", timeout)) is None:
             timeout_s = follower.settings.timeout_s
+        if timeout_s <= 0:
+            raise BadRequest("Invalid timeout: it must be above 0.", code="bad-parameter", parameter="timeout")
         self._require_open()
         deadline_s = follower.now_s() + timeout_s
         if written is not None and written.level != "strong":  # The read returns once a majority has the write.
@@ -221,8 +235,7 @@ class AsyncMirror(MirrorReads):
         await self._follower.close()
 
     def _resume(self) -> None:
-        if running_loop() is not None:
-            self._follower.start()
+        self._follower.start_from_anywhere()
 
     def __await__(self) -> Generator[Any, None, Self]:
         return self.begin().__await__()
@@ -267,16 +280,9 @@ class Mirror(MirrorReads):
         self._run(self._follower.close, self._follower._close_soon)
 
     def _resume(self) -> None:
-        follower = self._follower
-        is_too_old = follower.now_s() - follower.current_at_s > follower.settings.bound_s - OPTIONAL_RELOAD_S
-        wait_s = follower.settings.timeout_s if is_too_old else OPTIONAL_RELOAD_S
-        if follower.is_running:
-            if follower.current_at_s >= follower.started_s:
-                return
-            wait_s -= follower.now_s() - follower.started_s  # Another thread has started the follower.
-        if wait_s > 0:
-            with suppress(OutcomeUnknown):  # The client was closed meanwhile.
-                self._run_follower(partial(follower.wait_until_current, wait_s))
+        if (wait_s := self._reload_wait_s()) > 0:
+            with suppress(OutcomeUnknown, RuntimeError):  # The client is closing, or this is its own thread.
+                self._run_follower(partial(self._follower.wait_until_current, wait_s))
 
     def _run_follower(self, work: Work[object]) -> None:
         try:
