@@ -10,7 +10,7 @@ import kvstore
 from tests.specification.machine import rules_of
 from tests.specification.machines import AREAS, machine_class
 
-CLASSES = ("Client", "Session", "Lock", "Election", "Observer", "Registration", "Watch")
+CLASSES = ("Client", "Session", "Lock", "Election", "Observer", "Registration", "Mirror", "Watch")
 """The rules call the synchronous and the asynchronous form of each class."""
 _SHARED_LEASE_METHODS = {
     "take": "acquire() and campaign() are its public names.",
@@ -21,6 +21,7 @@ _SHARED_LEASE_METHODS = {
 }
 REASONS = {
     **{f"{owner}.{name}": why for owner in ("Lock", "Election") for name, why in _SHARED_LEASE_METHODS.items()},
+    "Mirror.begin": "Awaiting a mirror calls it.",
     "Watch.begin": "The first read of a watch calls it.",
 }
 """Why these methods have no rule."""

@@ -17,6 +17,7 @@ from tests.specification.rules.http import HttpRules
 from tests.specification.rules.limits import LimitRules
 from tests.specification.rules.listings import ListingRules
 from tests.specification.rules.locks import LockRules
+from tests.specification.rules.mirrors import MirrorRules
 from tests.specification.rules.outages import RestartRules, SiteRules
 from tests.specification.rules.quotas import QuotaRules
 from tests.specification.rules.rate_limits import RateLimitRules
@@ -35,6 +36,7 @@ AREAS = {
     "locks": (LockRules, RegistrationRules, RestartRules),
     "forgetting": (ForgettingRules, RestartRules),
     "watches": (WatchRules,),
+    "mirrors": (MirrorRules,),
     "copies": (CopyRules, TransferRules),
     "backups": (BackupRules, HistoryRules, LockRules),
     "outages": (SiteRules, WatchRules, ListingRules),

@@ -34,6 +34,8 @@ RESULTS = {
     "return_as_stale_holder": {"result Fenced": 10},
     "watch_a_key_disappear": {"event put": 100, "event delete": 20, "event expire": 10},
     "resume_watch": {"change during a gap": 10},
+    "wait_for_own_write": {f"on_change for a {kind} key": 10 for kind in ("new", "changed", "removed")},
+    "outgrow_mirror": {"mirror that outgrows its limit": 3},
     "copy": {"copy into a target with keys": 10},
     "change_at_site": {"change that waits behind another": 5},
     "import_file": {f"import of {name}": 3 for name in FORMATS},
@@ -44,9 +46,14 @@ RESULTS = {
     "move_session_to_site": {"session refused at the site": 3},
 }
 """What must occur besides the rules, under the rule that is most likely to produce it."""
-RESULTS_ON_NODES = {"back_up": {"incremental backup read": 10}, "put": {"result NotAllowed": 100}}
+RESULTS_ON_NODES = {
+    "wait_for_own_write": {"mirror awaits a weak write": 5},
+    "back_up": {"incremental backup read": 10},
+    "put": {"result NotAllowed": 100},
+}
 ON_ETCD = {
     "locks": ("return_as_stale_holder", "queue_for_lock", "run_command_under_lock"),
+    "mirrors": ("read_mirrors_in_outage",),
     "watches": ("resume_watch", "watch_a_key_disappear"),
 }
 """etcd is too slow for all minimums. These rules reach code that no other store runs."""

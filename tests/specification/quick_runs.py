@@ -3,15 +3,19 @@
 EXAMPLES = {
     "file": {
         **{"keys": 8, "history": 8, "locks": 4, "watches": 4, "copies": 3, "backups": 2, "everything": 2},
-        **{"adapters": 16, "consul": 6, "commands": 10, "quotas": 3, "forgetting": 2},
+        **{"adapters": 16, "consul": 6, "commands": 10, "quotas": 3, "forgetting": 2, "mirrors": 2},
     },
     "node": {
         **{"keys": 10, "history": 10, "locks": 5, "watches": 5, "copies": 4, "backups": 4, "everything": 2},
         **{"adapters": 2, "consul": 2, "commands": 5, "http": 8, "tokens": 1, "quotas": 3, "forgetting": 1},
         "cache-outages": 1,
+        "mirrors": 2,
     },
-    "cluster": {"keys": 2, "outages": 6, "history": 2, "locks": 2, "forgetting": 1, "watches": 1, "everything": 1},
+    "cluster": {
+        **{"keys": 2, "outages": 6, "history": 2, "locks": 2, "forgetting": 1, "watches": 1, "everything": 1},
+        "mirrors": 1,
+    },
     "large": {"keys": 2, "everything": 1},
-    "etcd": {"keys": 3, "locks": 2, "watches": 2, "copies": 1},
+    "etcd": {"keys": 3, "locks": 2, "watches": 2, "copies": 1, "mirrors": 1},
 }
 """The least number of examples for each store and area."""
