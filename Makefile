@@ -231,6 +231,8 @@ ROUNDS ?= 8
 campaign: $(VENV)/.develops
 	@for store in file node cluster large; do $(BIN)/python -m tests.specification $$store --seeds $(ROUNDS) || exit; done
 	@for store in nodes etcd; do $(BIN)/python -m tests.specification $$store --seeds 3 --no-shrink || exit; done
+	@for store in file node cluster large nodes etcd; do \
+	  $(BIN)/python -m tests.specification namespaced-$$store --seeds 2 --no-shrink || exit; done
 	@$(BIN)/python -m tests.specification.mutants --jobs $(JOBS)
 	@$(BIN)/python -m tests.soak.virtual
 	@$(BIN)/python -m tests.simulation.protocol.campaign $$(( $(SEEDS) / 20 ))

@@ -31,6 +31,7 @@ from kvstore.backends.store import ListOptions
 from kvstore.cluster.model.keys import KEY_BYTES_MAX
 from kvstore.errors import BadRequest
 from kvstore.values import BatchStep, Compare, Count, Fence, Fencing, MaybeVersioned, Put, TxnStep
+from kvstore.values.fences import AbsoluteFence, NamespacedFence
 
 T = TypeVar("T")
 S = TypeVar("S", bound=TxnStep)
@@ -191,6 +192,10 @@ def to_fence(argument: Fence | Fencing | None) -> Fence | None:
         raise TypeError(
             f"Invalid fence: it must be a held lock, as in fence=lock, or a Fence, not {type(argument).__name__}."
         )
+    if isinstance(fence, AbsoluteFence):
+        return fence
+    if isinstance(fence, NamespacedFence):
+        return AbsoluteFence(fence.namespace + fence.lock, fence.fence)
     return Fence(to_text("the lock of a fence", fence.lock), fence.fence)
 
 

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import weakref
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any, Literal, Self, TypeVar, Unpack, cast, overload
@@ -24,6 +25,7 @@ from kvstore.backends.arguments import (
     to_wait_seconds,
 )
 from kvstore.backends.events import PutEvent, RemovalEvent
+from kvstore.backends.namespace.store import NamespacedStore
 from kvstore.backends.scheduling import waits
 from kvstore.backends.scheduling.tasks import wait_until_ended
 from kvstore.backends.store import BlockingStore, Store
@@ -86,6 +88,7 @@ class AsyncClient(AsyncHistory, AsyncBatches, AsyncPrefixes):
             weakref.WeakKeyDictionary()
         )
         self._registrations: set[AsyncRegistration] = set()
+        self._namespaces: weakref.WeakKeyDictionary[AsyncClient, None] = weakref.WeakKeyDictionary()
 
     def __reduce__(self) -> tuple[Any, ...]:
         """Pickle the client's settings, so that another process gets an equivalent client with its own connections."""
@@ -102,23 +105,18 @@ class AsyncClient(AsyncHistory, AsyncBatches, AsyncPrefixes):
         """Close the client's connections, watches and mirrors, and end its waits for locks.
 
         A closed client cannot be used again. It neither releases nor renews its locks and registered keys, so they
-        expire.
+        expire. Its namespaces are closed with it. Closing a namespace leaves the shared connections open.
         """
         if self._loop.closes_without_waiting(self._close_soon):
             return
-        registrations = list(self._registrations)
+        registrations = self._started_registrations()
         self._stop_background_work()
         try:
             if not self._is_closed and self._loop.has_cleanups:
                 with suppress(KvstoreError):  # The cleanups may be left from an earlier event loop.
                     await self._open_store()
             await self._loop.finish_cleanups()
-            for registration in registrations:
-                await wait_until_ended(registration._task)
-            for holder in _alive(self._lease_holders):
-                await holder.abandon()
-            for watch in _alive(self._watches):
-                await watch.close()
+            await self._finish_background_work(registrations)
         finally:
             self._is_closed = True
             self._stop_background_work()  # A lock may have been granted meanwhile.
@@ -142,6 +140,43 @@ class AsyncClient(AsyncHistory, AsyncBatches, AsyncPrefixes):
             holder._stop_renewing()
         for watch in _alive(self._watches):
             watch._close_soon()
+        for namespace in _alive(self._namespaces):
+            namespace._stop_background_work()
+
+    async def _finish_background_work(self, registrations: Sequence[AsyncRegistration]) -> None:
+        for registration in registrations:
+            await wait_until_ended(registration._task)
+        for client in self._with_namespaces():
+            for holder in _alive(client._lease_holders):
+                await holder.abandon()
+            for watch in _alive(client._watches):
+                await watch.close()
+
+    def _started_registrations(self) -> Sequence[AsyncRegistration]:
+        return [registration for client in self._with_namespaces() for registration in list(client._registrations)]
+
+    def _with_namespaces(self) -> Iterator[AsyncClient]:
+        yield self
+        for namespace in _alive(self._namespaces):
+            yield from namespace._with_namespaces()
+
+    def namespace(self, prefix: str) -> AsyncClient:
+        """Create a client whose keys, locks, elections, votes and policies all lie under a prefix.
+
+        The new client adds the prefix to every name, and removes it from every result. It shares this client's
+        connections and settings, so it is cheap to create, and you do not have to close it.
+
+        Args:
+            prefix: The text to put before each name, such as "app/". No separator is added. The prefix counts towards
+                the maximum length of keys and lock names.
+
+        Returns:
+            A client of the same kind, which works until it or this client is closed.
+
+        Raises:
+            BadRequest: The prefix is empty, contains NUL, or leaves no room for a key.
+        """
+        return _AsyncNamespace(self, prefix)
 
     # -- keys and values -------------------------------------------------------------------------------------------
 
@@ -480,9 +515,45 @@ class AsyncClient(AsyncHistory, AsyncBatches, AsyncPrefixes):
             permits=to_int("permits", permits),
             clock=self._clock,
             client_loop=self._loop,
+            namespace=self._store.namespace if isinstance(self._store, NamespacedStore) else "",
         )
         self._lease_holders[holder] = None
         return holder
+
+
+class _AsyncNamespace(AsyncClient):
+    """A client that leaves opening and closing the backend to its parent. Its locks and watches keep it alive."""
+
+    def __init__(self, parent: AsyncClient, prefix: str) -> None:
+        store = NamespacedStore(parent._store, to_text("namespace", prefix))
+        super().__init__(store, consistency=parent._consistency, clock=parent._clock)
+        self._parent = parent
+        self._loop = parent._loop
+        parent._namespaces[self] = None
+
+    async def close(self) -> None:
+        self._is_closed = True
+        if self._has_background_work() and not self._loop.closes_without_waiting(self._close_soon):
+            registrations = self._started_registrations()
+            self._stop_background_work()
+            try:
+                await self._finish_background_work(registrations)
+            finally:
+                self._stop_background_work()
+
+    def _close_soon(self) -> None:
+        self._stop_background_work()
+        self._loop.run_soon(self.close)
+
+    def _has_background_work(self) -> bool:
+        return any(each._lease_holders or each._watches or each._registrations for each in self._with_namespaces())
+
+    async def _open_store(self) -> Store:
+        # Cleanups may go on after close(), which does not wait for them because most belong to other namespaces.
+        if self._is_closed and not self._loop.cleanups.includes_current_task:
+            raise RuntimeError("The client is closed.")
+        await self._parent._open_store()
+        return self._store
 
 
 def _alive(objects: weakref.WeakKeyDictionary[T, None]) -> list[T]:

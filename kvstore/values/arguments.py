@@ -30,6 +30,9 @@ class Fence(msgspec.Struct, frozen=True):
 
     Each acquisition of a lock gets a higher token than all earlier ones. A key remembers the highest token that was
     used with it and rejects lower ones, so a paused holder cannot overwrite the work of the next one.
+
+    The `fenced` attribute of a lock names that same lock in every namespace. In a `Fence` that you construct, the name
+    is relative to the namespace of the client that you pass it to.
     """
 
     lock: str

@@ -16,7 +16,7 @@ from tests.specification.examples import Example, Outcome, run, shrink
 from tests.specification.full_run import full_run
 from tests.specification.machines import AREAS
 from tests.specification.minimums import shortfalls
-from tests.specification.quick_runs import EXAMPLES
+from tests.specification.quick_runs import ALL_EXAMPLES
 from tests.specification.stores.targets import TARGETS
 
 
@@ -36,7 +36,7 @@ def parse_options(arguments: list[str] | None) -> argparse.Namespace:
 
 def outcomes(options: argparse.Namespace, area: str, seed: int, seen: Counter[str]) -> Iterator[Outcome]:
     if options.example is None:
-        yield from full_run(options.store, area, seed, EXAMPLES.get(options.store, {}).get(area, 1), seen)
+        yield from full_run(options.store, area, seed, ALL_EXAMPLES.get(options.store, {}).get(area, 1), seen)
     else:
         outcome = run(Example(options.store, area, options.example, tuple(options.favour)))
         seen.update(outcome.seen)
@@ -68,7 +68,7 @@ def main(arguments: list[str] | None = None) -> int:
     gc.set_threshold(GC_ALLOCATIONS)
     structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(logging.ERROR))
     logging.getLogger("kvstore.client").addHandler(logging.NullHandler())
-    areas = options.area or EXAMPLES.get(options.store, ["everything"])
+    areas = options.area or ALL_EXAMPLES.get(options.store, ["everything"])
     seeds = range(options.seed, options.seed + options.seeds)
     results = (passes(options, area, seed) for seed in seeds for area in areas)
     return int(not all(results if options.first else list(results)))

@@ -22,6 +22,7 @@ _SHARED_LEASE_METHODS = {
 REASONS = {
     **{f"{owner}.{name}": why for owner in ("Lock", "Election") for name, why in _SHARED_LEASE_METHODS.items()},
     "Mirror.begin": "Awaiting a mirror calls it.",
+    "Client.namespace": "On the namespaced stores, every other rule runs through it.",
     "Watch.begin": "The first read of a watch calls it.",
 }
 """Why these methods have no rule."""

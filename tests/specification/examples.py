@@ -49,7 +49,8 @@ class Outcome:
 
 def run(example: Example, steps: list[Step] | None = None) -> Outcome:
     """Run these steps, or else those that the example's seed gives."""
-    machine = machine_class(example.area)(TARGETS[example.store], example.seed)
+    target = TARGETS[example.store]
+    machine = machine_class(example.area, bool(target.namespace))(target, example.seed)
     outcome = Outcome(example, seen=machine.seen)
     with machine.environment:
         try:

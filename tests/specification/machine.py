@@ -84,6 +84,8 @@ class Subject:
 
 
 class Machine:
+    area = ""
+
     def __init__(self, target: type[Target], seed: int) -> None:
         self.seen: Counter[str] = Counter()
         """How often each rule, method and kind of result has occurred."""
@@ -105,7 +107,9 @@ class Machine:
             sizes.shrink(self.environment.replace, page_entries)
         self._has_short_ttls = self.environment.is_virtual or self.dice.chance(0.25)
         self.favourite_keys = self.dice.sample(KEYS, 3)
-        self.subject = self.new_subject(self._target(self.environment))
+        store = self._target(self.environment)
+        store.plant_decoys(self.area)
+        self.subject = self.new_subject(store)
         self.become(Caller())
         self._trace.append((f"pages of {page_entries or 'the default size'}",))
 
@@ -113,6 +117,7 @@ class Machine:
         self.become(Caller())
         self.settle()
         self.check_everything()
+        require(not (changed := self.store.changed_decoys()), "a call has reached outside the namespace", changed)
 
     def check_everything(self) -> None:
         """Read the whole store through a client. A rule class extends this."""

@@ -56,5 +56,6 @@ AREAS = {
 
 
 @cache
-def machine_class(area: str) -> type[Machine]:
-    return type(area.title(), (*AREAS[area], TokenRules), {})
+def machine_class(area: str, is_namespaced: bool = False) -> type[Machine]:
+    rules = (each for each in AREAS[area] if not (is_namespaced and each is BackupRules))
+    return type(area.title(), (*rules, TokenRules), {"area": area})

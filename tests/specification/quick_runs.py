@@ -19,3 +19,11 @@ EXAMPLES = {
     "etcd": {"keys": 3, "locks": 2, "watches": 2, "copies": 1, "mirrors": 1},
 }
 """The least number of examples for each store and area."""
+
+WITHOUT_NAMESPACES = ("adapters", "backups", "cache-outages", "commands", "copies", "http")
+"""These areas reach a store through its address, which cannot name a namespace."""
+ALL_EXAMPLES = EXAMPLES | {
+    f"namespaced-{store}": {area: count for area, count in areas.items() if area not in WITHOUT_NAMESPACES}
+    for store, areas in EXAMPLES.items()
+}
+"""`make campaign` repeats the runs in a namespace."""

@@ -31,6 +31,12 @@ def test_store_agrees_with_the_model(store: str, part: int) -> None:
     run_in_process("-m", "tests.specification", store, *(f"--area={area}" for area in areas), "--no-shrink")
 
 
+def test_namespace_agrees_with_the_model() -> None:
+    """Runs the first example of each of these areas. `make campaign` runs the others."""
+    areas = [f"--area={area}" for area in ("keys", "history", "locks", "watches")]
+    run_in_process("-m", "tests.specification", "namespaced-file", *areas, "--example=16000", "--no-shrink")
+
+
 def test_audit_leaves_an_expired_value_in_the_store() -> None:
     run_in_process("-m", "tests.specification.audit_check")
 

@@ -63,6 +63,11 @@ class Cleanups:
     def is_pending(self) -> bool:
         return self._pid == os.getpid() and bool(self._unfinished or self._retries)
 
+    @property
+    def includes_current_task(self) -> bool:
+        task = asyncio.current_task() if running_loop() else None
+        return task is not None and task in [*(each.task for each in list(self._unfinished)), *self._retries.values()]
+
     def open(self, stop_helpers: Callable[[], Awaitable[None]] | None = None) -> None:
         """Switch to the running event loop, and continue the cleanups of the previous one on it.
 

@@ -30,6 +30,7 @@ from kvstore.client.locks.lease_renewer import Clock, LeaseRenewer
 from kvstore.errors import KvstoreError, LockLost
 from kvstore.storage.unpatched import monotonic
 from kvstore.values import Fence, LockLease
+from kvstore.values.fences import issued_fence
 
 DISCARD_TIMEOUT_S = 1.0
 """The timeout for releasing a lock that was acquired but cannot be used. It is short, as the lease expires anyway."""
@@ -98,6 +99,7 @@ class AsyncLeaseHolder:
         permits: int = 1,
         clock: Clock = monotonic,
         client_loop: ClientLoop | None = None,
+        namespace: str = "",
     ) -> None:
         """Create an object that does not hold the lock yet.
 
@@ -109,6 +111,7 @@ class AsyncLeaseHolder:
         self.owner = default_owner() if owner is None else owner
         """The name under which other clients see this lock holder, for example in `lock_info()`."""
         self._open_store = opened
+        self._namespace = namespace
         self._client_loop = client_loop or ClientLoop()
         self._clock = clock
         self._ttl_s = ttl_s
@@ -137,7 +140,7 @@ class AsyncLeaseHolder:
         Raises:
             LockLost: This object does not hold the lock.
         """
-        return Fence(self.name, self._require_held().lease.fence)
+        return issued_fence(self._namespace, self.name, self._require_held().lease.fence)
 
     @property
     def token(self) -> str:

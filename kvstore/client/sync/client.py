@@ -8,6 +8,7 @@ counterpart. Locks, elections, registrations and watches also work between calls
 from __future__ import annotations
 
 import builtins
+import copy
 import os
 import weakref
 from abc import ABC, abstractmethod
@@ -21,7 +22,7 @@ from msgspec import UNSET
 from kvstore.backends.events import PutEvent, RemovalEvent
 from kvstore.backends.scheduling.blocking_call import BlockingRunner
 from kvstore.backends.store import BatchResults, BlockingStore, DirectReads, Store
-from kvstore.client.async_client import AsyncClient
+from kvstore.client.async_client import AsyncClient, _AsyncNamespace
 from kvstore.client.client_loop import Result, Work
 from kvstore.client.locks.sync_locks import Election, Lock
 from kvstore.client.methods.batches import KeysAndValues, distinct_keys, values_by_key
@@ -273,6 +274,11 @@ class Client(SyncKeys):
         if not is_closed_on_loop or self._background.loop is None:  # Locks may still be released through the store.
             store.close_blocking()
 
+    @_documented_by(AsyncClient.namespace)
+    def namespace(self, prefix: str) -> Client:
+        """Create a client whose names all lie under a prefix. See AsyncClient.namespace()."""
+        return _Namespace(self, prefix)
+
     # -- keys and values -------------------------------------------------------------------------------------------
 
     @_documented_by(AsyncClient.session)
@@ -509,6 +515,47 @@ class Client(SyncKeys):
                 "The client was entered with `async with`. Await the methods of the AsyncClient that it returned."
             )
         return self._background.run(work)
+
+
+class _Namespace(Client):
+    """A client that has its parent run all calls, so it needs no runner, background loop or finalizer of its own."""
+
+    _is_async = False
+
+    def __init__(self, parent: Client, prefix: str) -> None:
+        self._parent = parent
+        self._async: _AsyncNamespace = _AsyncNamespace(parent._async, prefix)
+        self._entered: AsyncClient | None = None
+        self._pickled_as = partial(Client, consistency=self._async._consistency), (self._async._store,)
+
+    @property
+    def _direct(self) -> DirectReads | None:  # type: ignore[override]
+        if self._parent._direct is None or self._parent._is_async or self._async._is_closed:
+            return None
+        return cast(DirectReads, self._async._store)
+
+    async def __aenter__(self) -> AsyncClient:
+        """Return a client with its own connections, because those of the parent belong to another event loop."""
+        if self._entered is not None or self._async._is_closed:
+            raise RuntimeError("Cannot use `async with` on a client that is already in use. Create a new namespace.")
+        self._entered = AsyncClient(copy.copy(self._async._store), consistency=self._async._consistency)
+        return await self._entered.__aenter__()
+
+    async def __aexit__(self, *_: object) -> None:
+        self.close()
+        if self._entered is not None:
+            await self._entered.close()
+
+    def close(self) -> None:
+        self._async._is_closed = True
+        if self._async._has_background_work():
+            self._run_in_background(self._async.close, self._async._close_soon)
+
+    def _run(self, work: Work[Result]) -> Result:
+        return self._parent._run(work)
+
+    def _run_in_background(self, work: Work[Any], close_soon: Callable[[], None] | None = None) -> Any:
+        return self._parent._run_in_background(work, close_soon)
 
 
 async def _close_on_loop(client: AsyncClient, store: BlockingStore | None) -> None:

@@ -66,6 +66,7 @@ def test_every_expected_section_has_a_python_example() -> None:
         "Open a file", "Atomic operations", "Transactions", "Retry a write safely", "Sessions", "Locks",
         "Losing a lock", "Semaphores", "Elections", "Votes", "Watch from Python", "Strong", "Weak", "Eventual",
         "Require more replicas", "JSON values", "Register a key", "History from Python", "Change data at several sites",
+        "Namespaces",
     }  # fmt: skip
 
 

@@ -4,6 +4,7 @@ Each sample is named after the commit that made it. It holds a list of the objec
 """
 
 import pickle
+import pickletools
 from pathlib import Path
 from typing import Any
 
@@ -51,3 +52,12 @@ def test_transaction_steps_events_and_clients_of_the_second_build_are_unpickled(
     ]
     assert type(cluster) is type(etcd) is kvstore.Client
     assert type(async_cluster) is type(async_file) is kvstore.AsyncClient
+
+
+def test_fences_of_locks_keep_their_pickled_form() -> None:
+    """A release without namespaces can load the first one, because it names no class but Fence."""
+    absolute = b"c__builtin__\ngetattr\n(ckvstore.values.arguments\nFence\np0\nV_absolute\ng0\ntR(Vlock\nI7\ntR."
+    namespaced = b"ckvstore.values.fences\nNamespacedFence\n(Vlock\nI7\nVapp/\ntR."
+    for sample in (absolute, namespaced):
+        assert (fence := pickle.loads(sample)) == FENCE
+        assert pickletools.optimize(pickle.dumps(fence, 0)) == sample

@@ -156,3 +156,13 @@ def test_locks_are_released_after_an_outage_that_failed_an_acquire_and_a_release
             held.release()
         relay.heal()
         wait_until(lambda: not db.locks(key), "the release of both locks")
+
+
+@pytest.mark.parametrize("given", [None, "chosen"])
+def test_error_in_a_namespace_has_the_idempotency_key_for_that_namespace(db, relay, key, given):
+    with kvstore.connect(relay.address, timeout=30) as client:
+        (app := client.namespace(key)).put("k", "1")
+        relay.fail_after_write(CUT, then=DENIED)
+        with pytest.raises(kvstore.OutcomeUnknown) as caught:
+            app.incr("k", idempotency_key=given)
+    assert db.namespace(key).incr("k", idempotency_key=caught.value.idempotency_key) == 2

@@ -21,6 +21,7 @@ from pathlib import Path
 
 import pytest
 
+import kvstore
 from kvstore.tls.authority import Authority
 from tests.e2e.deploy.proxies import running_proxy, single_node
 from tests.support.cluster_harness import ClusterHarness, wait_until
@@ -206,6 +207,18 @@ def test_clients_share_a_connection_to_the_node_and_keep_their_own_permissions(p
     assert 2 <= connections() <= before, "the new clients must not add connections to the node"
     for client in clients:
         client.connection.close()
+
+
+def test_dot_segments_do_not_leave_a_namespace(proxy: Endpoint) -> None:
+    names = sorted(["..", "../diary", "./../diary", "/../diary", "%2e%2e/diary", "..%2Fdiary"])
+    address = f"https://127.0.0.1:{proxy.port}"
+    with kvstore.connect(address, token=proxy.tokens["alice"], ca=proxy.authority.cert, routing=False) as client:
+        app = client.namespace(f"alice/{next(NUMBERS)}/")
+        for name in names:
+            assert app.get(name) is None
+            app.put(name, "inside")
+        assert [entry.key for entry in app.list()] == names
+    proxy.check_other_users()
 
 
 def test_proxy_forwards_keys_with_special_characters_unchanged(proxy: Endpoint, node: Endpoint) -> None:

@@ -14,6 +14,8 @@ class Quotas(History):
         super().__init__(now)
         self.quotas: dict[tuple[str, str], int] = {}
         """The limit for each prefix and unit."""
+        self.namespace = ""
+        """The prefix that each key has in the store, where it takes space too."""
 
     def set_quota(self, prefix: str, unit: str, limit: int | None) -> dict[str, Any]:
         require_allowed(self.may_all("admin", prefix))
@@ -28,7 +30,7 @@ class Quotas(History):
     def quota_usage(self, prefix: str, unit: str) -> int:
         live = [self.current(key) for key in self.live_keys() if key.startswith(prefix)]
         recorded = [entry for key, each in self.histories.items() if key.startswith(prefix) for entry in each.recorded]
-        return len(live) if unit == "keys" else _bytes_of(*live, *recorded)
+        return len(live) if unit == "keys" else self._bytes_of(*live, *recorded)
 
     def quota_refusals(self, operations: list[Operation], changes: dict[str, Change] | None) -> list[Refused]:
         written = {each.key for each in operations if each.writes and each.kind != "touch"}
@@ -45,13 +47,13 @@ class Quotas(History):
         old = self.current(key)
         if unit == "keys":
             return (new.value is not None) - (old is not None)
-        growth = _bytes_of(new) - _bytes_of(old)
+        growth = self._bytes_of(new) - self._bytes_of(old)
         if not (policy := self.state.history_policy(key)) or (old is None and new.value is None):
             return growth
         entries = [new, *self.entries(key)][: policy.keep_versions]
-        with_history = growth + _bytes_of(*entries) - _bytes_of(*self.histories[key].recorded)
+        with_history = growth + self._bytes_of(*entries) - self._bytes_of(*self.histories[key].recorded)
         return min(with_history, 0) if growth < 0 else with_history
 
-
-def _bytes_of(*changes: Change | None) -> int:
-    return sum(len(each.version.key.encode()) + len(each.value) for each in changes if each and each.value is not None)
+    def _bytes_of(self, *changes: Change | None) -> int:
+        stored = (each for each in changes if each and each.value is not None)
+        return sum(len((self.namespace + each.version.key).encode()) + len(each.value) for each in stored)

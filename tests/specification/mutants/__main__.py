@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any
 
 from tests.specification.mutants import FILES, Mutant, load
-from tests.specification.quick_runs import EXAMPLES
+from tests.specification.quick_runs import ALL_EXAMPLES, EXAMPLES
 
 TIMEOUT_S = 900
 PROCESSES = multiprocessing.get_context("fork")
@@ -40,7 +40,8 @@ def try_all_runs(mutant: Mutant, directory: str, verdict: Any) -> None:
     os.environ["PYTEST_DEBUG_TEMPROOT"] = directory
     mutant.install()
     import_module("tests.specification.stores.environments").product_modules()
-    runs = [f"{store} {area}" for store, areas in EXAMPLES.items() for area in areas]
+    examples = ALL_EXAMPLES if mutant.run.startswith("namespaced-") else EXAMPLES
+    runs = [f"{store} {area}" for store, areas in examples.items() for area in areas]
     verdict.send(next(filter(None, map(mismatch_in, sorted(runs, key=lambda run: run != mutant.run))), None))
 
 

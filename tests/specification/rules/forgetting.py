@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 import kvstore
 from kvstore.cluster.model.locks.state import lock_key
 from kvstore.cluster.model.locks.vote import vote_key
@@ -20,7 +22,6 @@ PAUSE_S = 2.0
 """A node notices within this time that its clock was set."""
 SEMAPHORE = "semaphore"
 ALL_NAMES = (*NAMES, *IDLE_NAMES, SEMAPHORE)
-ALL_ROWS = (*map(str.encode, KEYS), *map(lock_key, ALL_NAMES), *map(vote_key, ALL_NAMES))
 
 
 class ForgettingRules(LockRules):
@@ -91,16 +92,17 @@ class ForgettingRules(LockRules):
         else:
             self._release(self._take("another lock"))
 
+    def _rows(self, keys: Iterable[str], locks: Iterable[str], votes: Iterable[str]) -> set[bytes]:
+        kinds = (str.encode, keys), (lock_key, locks), (vote_key, votes)
+        return {row_of(self.store.namespace + name) for row_of, names in kinds for name in names}
+
     def _wait_until_forgotten(self) -> None:
         model = self.model
-        needed = {
-            *map(str.encode, {*model.live_keys(), *model.keys_that_refuse_a_holder()}),
-            *(lock_key(name) for name, lock in model.locks.items() if lock.holders),
-            *map(vote_key, model.votes),
-        }
+        held = [name for name, lock in model.locks.items() if lock.holders]
+        needed = self._rows({*model.live_keys(), *model.keys_that_refuse_a_holder()}, held, model.votes)
         # A cluster may first replace an expired value with a tombstone, which must then grow old enough.
         for _ in range(ROUNDS_MAX + self.store.is_cluster * int(PURGE_AFTER_S / PAUSE_S)):
             self._let_store_work()
-            if not (left := self.store.rows(ALL_ROWS) - needed):
+            if not (left := self.store.rows(sorted(self._rows(KEYS, ALL_NAMES, ALL_NAMES))) - needed):
                 break
         require(not left, "rows remain that the store no longer needs", left)

@@ -19,10 +19,11 @@ def _puts(count: int) -> list[kvstore.Put]:
     return [kvstore.Put(f"{KEY}/{number}", b"") for number in range(count)]
 
 
-def _cases(client: Any, beyond: int) -> dict[str, tuple]:
+def _cases(client: Any, beyond: int, namespace: str) -> dict[str, tuple]:
     """Return calls that are just within each limit, or beyond it by this much."""
+    used = len(namespace.encode())
     return {
-        "key length": (client.put, KEY.ljust(1_022 + beyond, "k") + "é", b""),
+        "key length": (client.put, KEY.ljust(1_022 - used + beyond, "k") + "é", b""),
         "empty key": (client.put, KEY * (not beyond), b""),
         "NUL in a key": (client.put, KEY + "\0" * beyond, b""),
         "value size": (client.put, KEY, bytes((1 << 20) + beyond)),
@@ -31,7 +32,7 @@ def _cases(client: Any, beyond: int) -> dict[str, tuple]:
         "longest TTL": (client.txn, [kvstore.Put(KEY, b"", ttl=TEN_YEARS_S + beyond)]),
         "keys of a transaction": (client.txn, _puts(100 + beyond)),
         "operations of a batch": (client.batch, [kvstore.Get(KEY)] * (1_000 + beyond)),
-        "length of a lock name": (client.lock_info, "n" * (256 + beyond)),
+        "length of a lock name": (client.lock_info, "n" * (256 - used + beyond)),
         "size of a vote": (client.vote, "limit/vote", "x", "v" * (60_000 + 6_000 * beyond)),
         "empty prefix": (client.delete_prefix, KEY * (not beyond)),
     }
@@ -63,13 +64,16 @@ def _is_unobserved(machine: WriteRules) -> bool:
 class LimitRules(WriteRules):
     @step("Client.put", when=_is_unobserved, weight=0.7)
     def request_at_a_limit(self) -> None:
-        name = self.dice.choice(sorted(_cases(self.client, 0)))
+        namespace = self.store.namespace
+        name = self.dice.choice(sorted(_cases(self.client, 0, namespace)))
         refusal = ["BadRequest", *(["NotAllowed"] if self.caller.token else [])]
-        self.compare(f"a request beyond the {name}", Refused(*refusal), self.call(*_cases(self.client, 1)[name]))
+        self.compare(
+            f"a request beyond the {name}", Refused(*refusal), self.call(*_cases(self.client, 1, namespace)[name])
+        )
         with self.as_root() as client:
             self.check(lambda: 0, client.count, KEY)
             if name != "keys of a transaction" or self.dice.chance(0.3):
-                result = self.call(*_cases(client, 0)[name])
+                result = self.call(*_cases(client, 0, namespace)[name])
                 require(not isinstance(result, Exception), f"a request at the {name} was refused", result)
                 self.succeed(client.delete_prefix, KEY)
 

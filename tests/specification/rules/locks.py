@@ -234,7 +234,7 @@ class LockRules(WriteRules):
     @step(when=holds_any)
     def break_lock(self) -> None:
         held = self.dice.choice(self.held)
-        command = ("lock", "break", held.name, "-o", "json", "--fence")
+        command = ("lock", "break", self.store.namespace + held.name, "-o", "json", "--fence")
         if not self.model.may("admin", held.name):
             self.command(*command, held.fence, code=Refused("NotAllowed"))
             return
@@ -327,11 +327,11 @@ class LockRules(WriteRules):
         script = f'echo "$KVSTORE_LOCK=$KVSTORE_FENCE" > "$0"; exit {code}'
         refused = self.predict(lambda: self.model.check_acquire(name, 1))
         expected = code if refused is None else 7 if "NotAllowed" in refused.args else 4
-        self.command("lock", "run", name, "--", "sh", "-c", script, path, code=expected)
+        self.command("lock", "run", self.store.namespace + name, "--", "sh", "-c", script, path, code=expected)
         require(path.exists() == (refused is None), "a command ran without its lock, or not at all")
         if refused is None:
             shown, fence = path.read_text().split("=")
-            is_granted = shown == name and self.model.grant(name, Holder("", 0), 1, int(fence))
+            is_granted = shown == self.store.namespace + name and self.model.grant(name, Holder("", 0), 1, int(fence))
             require(is_granted, "a command got a wrong fencing token", (shown, fence))
             self.model.release(name, int(fence))
             self.check(lambda: None, self.client.lock_info, name)

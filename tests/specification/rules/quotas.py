@@ -18,6 +18,7 @@ class QuotaRules(WriteRules):
 
     def begin(self) -> None:
         super().begin()
+        self.model.namespace = self.store.namespace
         if self.store.has_history:
             self.run_within_step("set_quota")
 

@@ -79,7 +79,15 @@ class RollbackRules(HistoryRules):
     def roll_back_prefix(self) -> None:
         prefix = self.dice.prefix()
         to = self._moment(prefix)
-        command = ("rollback", "--prefix", prefix, "--to", as_datetime(to).isoformat(), "-o", "json")
+        command = (
+            "rollback",
+            "--prefix",
+            self.store.namespace + prefix,
+            "--to",
+            as_datetime(to).isoformat(),
+            "-o",
+            "json",
+        )
         if not self.model.may_all("read", prefix):
             self.command(*command, "--yes", code=Refused("NotAllowed"))
         if (plan := self._checked_plan(prefix, to)) is None:
@@ -93,7 +101,7 @@ class RollbackRules(HistoryRules):
             if outcome in ("put", "delete"):
                 refused = self.predict(lambda: self.model.apply_step(key, outcome, to))  # noqa: B023
                 outcome = "rejected" if isinstance(refused, Refused) else outcome
-            outcomes[outcome].append(key)
+            outcomes[outcome].append(self.store.namespace + key)
         code = 1 if outcomes["unknown"] or outcomes["rejected"] else 0
         report = self.command(*command, "--yes", code=code).json
         expected = {"restored": len(outcomes.pop("put")), "deleted": len(outcomes.pop("delete")), **outcomes}

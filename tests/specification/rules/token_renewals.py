@@ -86,7 +86,11 @@ class TokenRenewalRules(TokenRules):
             result = self.command("token", "whoami", "-o", "json", code=code, KVSTORE_TOKEN=secret)
             if is_valid:
                 identity = result.json["name"], result.json["allow"], result.json["offline"]
-                require(identity == (name, ["read:a/b/"], "1h"), "a secret has a wrong identity", identity)
+                require(
+                    identity == (name, [f"read:{self.store.namespace}a/b/"], "1h"),
+                    "a secret has a wrong identity",
+                    identity,
+                )
 
     def _wait_until_clear(self, secrets: Secrets, wait_s: float) -> None:
         """Wait, and then go on waiting until no secret is about to end or has just ended."""

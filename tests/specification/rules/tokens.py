@@ -43,7 +43,10 @@ class TokenRules(Machine):
 
     def _create(self, grants: set[tuple[str, str]], *options: str) -> str | None:
         name = f"token-{self.dice.getrandbits(24)}"
-        allowed = [f"--allow={permission}:{prefix}".removesuffix(":") for permission, prefix in sorted(grants)]
+        allowed = [
+            f"--allow={permission}:{self.store.namespace}{prefix}".removesuffix(":")
+            for permission, prefix in sorted(grants)
+        ]
         command = ("token", "create", name, *allowed, "--offline=1h", *options, "-o", "json")
         if not self._may_manage(grants):
             self.command(*command, code=Refused("NotAllowed"))

@@ -35,7 +35,15 @@ class TransferRules(WriteRules):
         self.settle(quiet_s=COMMAND_S)
         prefix, suffix = self.dice.one_of("", "", "a/", "a/b/"), self.dice.one_of(".jsonl", ".jsonl.gz", "")
         path, values = self.environment.new_path(suffix), self.predict(lambda: self.model.readable(prefix))
-        command = ("export", path, "--prefix", prefix, "-o", "json", *["--snapshot"] * self.dice.chance(0.4))
+        command = (
+            "export",
+            path,
+            "--prefix",
+            self.store.namespace + prefix,
+            "-o",
+            "json",
+            *["--snapshot"] * self.dice.chance(0.4),
+        )
         self.command(*command, code=values if isinstance(values, Refused) else 0)
         if isinstance(values, Refused):
             return
@@ -64,7 +72,7 @@ class TransferRules(WriteRules):
         self.settle(quiet_s=COMMAND_S)
         path, prefix, values = self.export
         live = [change for change in values.values() if change.is_live(self.model.now)]
-        command = ("import", path, "--prefix", prefix, "-o", "json")
+        command = ("import", path, "--prefix", self.store.namespace + prefix, "-o", "json")
         if any(len(change.value) > self.model.state.size_limit(change.version.key) for change in live):
             return
         if not all(self.model.may(permission, each.version.key) for each in live for permission in ("read", "write")):

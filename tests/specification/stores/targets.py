@@ -18,7 +18,7 @@ from kvstore.server.config.node_config import NodeConfig, load_config
 from kvstore.server.node import node
 from kvstore.server.node.prerequisites import ListenAddresses
 from kvstore.storage.ballot import version_text
-from tests.specification.stores import sizes
+from tests.specification.stores import decoys, sizes
 from tests.specification.stores.environments import Environment
 from tests.specification.stores.network import HOST, PEER_PORT
 from tests.specification.stores.virtual import VirtualEnvironment
@@ -57,6 +57,8 @@ class Target:
     weak_quorum: int | None = None
     """The `r` and `w` of weak requests. In virtual time, all replicas have a write before the next step."""
     token: str | None = None
+    namespace = ""
+    """The prefix that clients add to every name. A rule has to add it for a command."""
     endpoints: list[str]
 
     def __init__(self, environment: Environment) -> None:
@@ -81,7 +83,7 @@ class Target:
 
         A store in another process is read through a client, which would remove an expired value.
         """
-        self._auditor = self._auditor or self.connect()
+        self._auditor = self._auditor or Target.connect(self)
         found = self.environment.run(self._auditor.get_many(key for key in keys if key not in expired))
         now = self.environment.now()
         return {
@@ -92,6 +94,12 @@ class Target:
     def rows(self, keys: Collection[bytes]) -> set[bytes]:
         """Return those of the keys, which may be internal, that take any space. Only stores in virtual time tell."""
         raise NotImplementedError
+
+    def plant_decoys(self, area: str) -> None:
+        """Create data outside the namespace, if there is a namespace."""
+
+    def changed_decoys(self) -> list[str]:
+        return []
 
     def restart(self) -> None:
         """Restart the servers, if there are any."""
@@ -301,4 +309,25 @@ class Etcd(Target):
         self._etcd.restart(0)
 
 
+class Namespaced(Target):
+    """Makes every client of a store a nested namespace, and surrounds that namespace with decoys."""
+
+    namespace = decoys.NAMESPACE
+
+    def connect(self, token: str | None = None, **options: Any) -> Any:
+        return super().connect(token, **options).namespace(self.namespace[:3]).namespace(self.namespace[3:])
+
+    def stored(self, keys: Collection[str], expired: Collection[str]) -> dict[str, Stored]:
+        found = super().stored([self.namespace + key for key in keys], [self.namespace + key for key in expired])
+        return {key.removeprefix(self.namespace): each for key, each in found.items()}
+
+    def plant_decoys(self, area: str) -> None:
+        self._decoys = decoys.Decoys(super().connect(), area, self.has_history)
+        self.environment.run(self._decoys.plant())
+
+    def changed_decoys(self) -> list[str]:
+        return self.environment.run(self._decoys.changed(super().connect()))
+
+
 TARGETS = {"file": File, "node": Node, "cluster": Cluster, "large": LargeCluster, "nodes": RealCluster, "etcd": Etcd}
+TARGETS |= {f"namespaced-{name}": type(kind.__name__, (Namespaced, kind), {}) for name, kind in TARGETS.items()}
