@@ -269,6 +269,7 @@ class NodeComponents(ABC):
         peer_requests = WatchRequester(self.services, self.coordinator.read, self.sizes)
         self.watches = WatchService(peer_requests, self.state_loss.boot_id, self.purge_after_s)
         self.hooks.on_accepted = self.watches.log.add
+        self.hooks.on_restored = self.watches.log.mark_gap
 
     def _build_rebalancing(self) -> None:
         self.throttle = Throttle(self.clock, self.traffic, self.move_bytes_per_s)

@@ -67,6 +67,8 @@ class StateRestorer:
             decision = Acceptor().restore(self._watermarks.apply(key, state), record, promised)
             self._loader.invalidate(key)
             ticket = self._states.write(key, None, state.record, decision)
+            if decision.state.record is not state.record and key[0] and self._states.hooks.on_restored:
+                self._states.hooks.on_restored(ticket)
             if is_corrupt:
                 self._commits.on_durable(ticket, partial(self._restored, key))
         return ticket

@@ -119,6 +119,11 @@ class ChangeLog:
             while self._waiters:
                 self._waiters.popitem()[1].set()
 
+    def mark_gap(self, ticket: int) -> None:
+        """Invalidate all positions as a restart does, because the commit `ticket` stores a record without an entry."""
+        self._boot_id = (self._boot_id + 1) & 0xFFFF_FFFF
+        self._ticket = ticket
+
     def _rank_of_absent_key(self, key: bytes) -> int:
         """Return the rank (see events.py) of a key that has no record.
 

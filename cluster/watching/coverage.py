@@ -35,6 +35,10 @@ STRAGGLER_S = 0.25
 """How long a client is kept waiting for a member that is not needed. That covers a round trip between continents."""
 RESCAN_S = 5.0
 """The shortest pause between attempts to scan a member that is missing, because each one reads the whole prefix."""
+JUST_EXPIRED_MS = 30_000
+"""A value that expired this recently still needs an event, because a node with a slower clock may list it."""
+SWEEP_S = 10.0
+"""How often all undecided keys are read, so that few are left to read when another member fails."""
 
 
 @dataclass
@@ -43,6 +47,8 @@ class _UndecidedKey:
     """The members that hold an undecided record, each with the serial number of the latest report of one."""
     sent_rank: int = 0
     """The rank of the last event that a read of the key has produced."""
+    read_s: float = -inf
+    """When the last finished read of the key began. It serves every round that had begun by then."""
 
 
 class PrefixCoverage:
@@ -55,7 +61,8 @@ class PrefixCoverage:
         self._feed = feed
         self._tailer = feed.tailer
         self.prefix = prefix
-        self.subscribers: dict[CountingSubscriber, None] = {}
+        self.subscribers: dict[CountingSubscriber, float] = {}
+        """The time at which each subscriber joined."""
         self._epoch = self._services.topology().epoch
         self._scanned: dict[int, float] = {}
         """For each member that was scanned, the time of the last gap in its log before that scan."""
@@ -64,6 +71,7 @@ class PrefixCoverage:
         self._reading = asyncio.Lock()
         self._rescan_at_s = -inf
         self.end_reason: str | None = None
+        self._sweeping = self._services.tasks.spawn(self._sweep(), "read undecided keys")
         self.first_scan = self._scanning = self._services.tasks.spawn(self._scan_first(), "scan a watched prefix")
         """A client must not list the prefix before this task has ended."""
 
@@ -71,6 +79,7 @@ class PrefixCoverage:
         """End the watches. Their clients start new ones, and list the prefix again."""
         self.end_reason = reason
         self._scanning.cancel()
+        self._sweeping.cancel()
         self._undecided.clear()
         for subscriber in list(self.subscribers):
             subscriber.end(reason)
@@ -90,9 +99,7 @@ class PrefixCoverage:
         node_ids = self._members_read(since_s)
         await self._feed.wait_for_pending(self.prefix)
         async with self._reading:
-            keys = [key for key, undecided in self._undecided.items() if undecided.reports.keys() & node_ids]
-            for start in range(0, len(keys), READS_AT_ONCE):
-                await asyncio.gather(*(self._read_again(key, node_ids) for key in keys[start : start + READS_AT_ONCE]))
+            await self._read_undecided(node_ids, since_s, STRAGGLER_S)
 
     def _members_read(self, since_s: float) -> list[int]:
         """Return the members whose logs have been read without a gap from their scan up to this time."""
@@ -105,29 +112,60 @@ class PrefixCoverage:
 
     # -- undecided records -------------------------------------------------------------------------------------------
 
-    async def _read_again(self, key: bytes, node_ids: Collection[int]) -> None:
+    async def _read_undecided(self, node_ids: Collection[int], since_s: float, straggler_s: float) -> None:
+        """Read the keys of these members' undecided records, except those that were read after `since_s`."""
+        keys = [
+            key
+            for key, undecided in self._undecided.items()
+            if undecided.read_s < since_s and undecided.reports.keys() & node_ids
+        ]
+        for start in range(0, len(keys), READS_AT_ONCE):
+            chunk = keys[start : start + READS_AT_ONCE]
+            await asyncio.gather(*(self._read_again(key, node_ids, straggler_s) for key in chunk))
+
+    async def _read_again(self, key: bytes, node_ids: Collection[int], straggler_s: float) -> None:
         """Send the key's committed state if it is new, and forget the records that can no longer replace it."""
         if (undecided := self._undecided.get(key)) is None:
             return
         reports = {node_id: number for node_id, number in undecided.reports.items() if node_id in node_ids}
-        replies = await self._services.broadcast(reports, Scan(key, None, 1, values=False), STRAGGLER_S)
+        replies = await self._services.broadcast(reports, Scan(key, None, 1, values=False), straggler_s)
+        began_s = self._requester.now_s()
         try:
             record = await self._requester.read(key)
         except WatchUnavailable as error:
             self.end(str(error))
             return
+        undecided.read_s = max(undecided.read_s, began_s)
         if record is not None and rank_of(record) > undecided.sent_rank:
+            if not self._send(key, record, began_s):
+                return
             undecided.sent_rank = rank_of(record)
-            self._feed.expiries.schedule(key, record.expires_at_ms)
-            event = WatchEvent(key, "delete" if record.value is None else "put", record, self._feed.id())
-            for subscriber in self.subscribers:
-                subscriber.on_event(event)
         for node_id, page in _pages_among(replies).items():
             is_decided = not any(entry.key == key and _is_undecided(entry, record) for entry in page.entries)
-            if is_decided and undecided.reports[node_id] == reports[node_id]:
+            if is_decided and undecided.reports.get(node_id) == reports[node_id]:
                 del undecided.reports[node_id]
-        if not undecided.reports:
-            self._undecided.pop(key, None)
+                if not undecided.reports:
+                    self._undecided.pop(key, None)
+
+    def _send(self, key: bytes, record: Record, read_s: float) -> bool:
+        """Send the result of a read that began at `read_s`. Return False if some subscribers need a later read.
+
+        Those that have joined since may have missed the event of a newer delete.
+        """
+        self._feed.expiries.schedule(key, record.expires_at_ms)
+        if record.value is None:
+            self._feed.drop_events_before(key, record)
+        event = WatchEvent(key, "delete" if record.value is None else "put", record, self._feed.id())
+        earlier = [subscriber for subscriber, joined_s in self.subscribers.items() if joined_s < read_s]
+        for subscriber in earlier:
+            subscriber.on_event(event)
+        return len(earlier) == len(self.subscribers)
+
+    async def _sweep(self) -> None:
+        """Forget the decided records of members that reply too late to take part in rounds, such as distant ones."""
+        while True:
+            await asyncio.sleep(SWEEP_S)
+            await self._read_undecided(self._members_to_scan(), inf, READ_TIMEOUT_S)
 
     # -- scans -------------------------------------------------------------------------------------------------------
 
@@ -192,9 +230,15 @@ class PrefixCoverage:
         held = {node_id: entries[node_id].get(key) for node_id in topology.replicas_of(key) if node_id in entries}
         ballots = {node_id: NONE if entry is None else entry.record.ballot for node_id, entry in held.items()}
         ballot = shared_ballot(ballots, topology.majority, topology.votes_of(key))
-        committed = next((entry.record for entry in held.values() if entry and entry.record.ballot == ballot), None)
+        chosen = next((entry for entry in held.values() if entry and entry.record.ballot == ballot), None)
+        committed = chosen.record if chosen else None
+        if chosen and not chosen.tombstone and chosen.record.expires_at_ms > self._requester.now_ms() - JUST_EXPIRED_MS:
+            self._feed.expiries.schedule(key, chosen.record.expires_at_ms)
+        needs_read = ballot is None or is_intent(committed)
+        if chosen and chosen.tombstone and min(ballots.values()) < chosen.record.ballot:
+            needs_read = not self._feed.drop_events_before(key, chosen.record)  # A member may yet log an older put.
         for node_id, entry in held.items():
-            if entry is not None and (ballot is None or is_intent(committed) or _is_undecided(entry, committed)):
+            if entry is not None and (needs_read or _is_undecided(entry, committed)):
                 self.note_undecided(node_id, key)
 
 
@@ -203,4 +247,4 @@ def _pages_among(replies: Mapping[int, PeerResult]) -> dict[int, ScanReply]:
 
 
 def _is_undecided(entry: ScanEntry, committed: Record | None) -> bool:
-    return not entry.tombstone if committed is None else may_replace(entry.record, committed)
+    return committed is None or may_replace(entry.record, committed)

@@ -29,6 +29,7 @@ from kvstore.cluster.watching.expiries import LOOKAHEAD_S, ExpiryScheduler
 from kvstore.cluster.watching.log_tailer import LogTailer
 from kvstore.cluster.watching.peer_requests import READS_AT_ONCE, UNAVAILABLE_AFTER_S, WatchRequester
 from kvstore.cluster.watching.subscriber_index import SubscriberIndex, covering_prefixes
+from kvstore.storage.ballot import NONE
 from kvstore.storage.record import Record, is_intent
 
 TICK_S = 0.05
@@ -218,14 +219,28 @@ class EventFeed:
         rank = rank_of(record)
         if kind is None or rank <= self._last_events.get(key, (0, 0))[0]:
             return
-        self._last_events[key] = rank, record.ballot
-        self._last_events.move_to_end(key)
-        if len(self._last_events) > LAST_EVENTS_MAX:
-            self._evicted_rank = max(self._evicted_rank, self._last_events.popitem(last=False)[1][0])
+        self._remember(key, rank, record.ballot)
         self.expiries.schedule(key, record.expires_at_ms)
         event = WatchEvent(key, kind, record, self.id())
         for subscriber in self.subscribers.subscribers_of(key):
             subscriber.on_event(event)
+
+    def _remember(self, key: bytes, rank: int, ballot: int) -> None:
+        self._last_events[key] = rank, ballot
+        self._last_events.move_to_end(key)
+        if len(self._last_events) > LAST_EVENTS_MAX:
+            self._evicted_rank = max(self._evicted_rank, self._last_events.popitem(last=False)[1][0])
+
+    def drop_events_before(self, key: bytes, tombstone: Record) -> bool:
+        """Drop the late events of a key that is known to be deleted. Return False if an older one was already sent.
+
+        A client that has listed the key as absent has no version by which it could recognise a late put.
+        """
+        rank, ballot = self._last_events.get(key, (0, NONE))
+        if rank >= rank_of(tombstone):
+            return True
+        self._remember(key, rank_of(tombstone) - 1, ballot)
+        return ballot == NONE
 
     def _read_overdue(self) -> None:
         before_s = self._requester.now_s() - READ_AFTER_S
@@ -254,7 +269,7 @@ class EventFeed:
         """
         read_entries = [vote for votes in self._pending.get(key, {}).values() for vote in votes.items()]
         try:
-            record = await self._requester.read(key) or purged_tombstone([entry for _, entry in read_entries])
+            record = await self._requester.read(key) or self._on_absent(key, [entry for _, entry in read_entries])
         except WatchUnavailable as error:
             record = purged_tombstone([])
             for subscriber in self.subscribers.subscribers_of(key):
@@ -262,3 +277,14 @@ class EventFeed:
         self._on_chosen(key, record, read_entries)
         self._reading.remove(key)
         self._begin_reads()
+
+    def _on_absent(self, key: bytes, entries: list[ChangeLogEntry]) -> Record:
+        """Handle a key of which a majority has no record, and return a tombstone that produces no event.
+
+        A logged delete has then either been purged or not been committed. In the second case, its event would make
+        clients drop a later put with a lower version, so they must list the keys instead.
+        """
+        if kind_of(purged_tombstone(entries), entries) is not None:
+            for subscriber in self.subscribers.subscribers_of(key):
+                subscriber.reset("the outcome of a delete is unknown")
+        return purged_tombstone([])

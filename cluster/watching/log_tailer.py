@@ -1,8 +1,8 @@
 """Tails the change logs of all members, and tracks the time up to which no committed write has been missed.
 
 Every committed write is on a majority of replicas, so the logs of some members are enough (intersects_all_quorums). A
-log has a gap if its node restarted, or if it dropped entries before they were read. Such a log is tailed from its end.
-It is relied on again once the other logs have been read past the gap.
+log has a gap if its node restarted or recovered lost records, or if it dropped entries before they were read. Such a
+log is tailed from its end. It is relied on again once the other logs have been read past the gap.
 """
 
 from __future__ import annotations

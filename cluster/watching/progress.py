@@ -72,7 +72,7 @@ class ProgressRounds:
             coverage.check_members()
         if coverage is None or coverage.end_reason is not None:
             coverage = self._coverages[prefix] = PrefixCoverage(self._requester, self._feed, prefix)
-        coverage.subscribers[subscriber] = None
+        coverage.subscribers[subscriber] = self._requester.now_s()
         self._watches[watch_id] = _Watch(subscriber, coverage)
         await asyncio.wait([coverage.first_scan])
         if coverage.end_reason is not None:

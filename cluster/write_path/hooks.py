@@ -54,5 +54,7 @@ class WriteHooks:
     """Gets the accepted writes, except those that recovery restores, and the number of the commit that stores them.
     The change log is always attached, because a watch may resume from an earlier write (watching/change_log.py).
     """
+    on_restored: Callable[[int], None] | None = None
+    """Gets the number of the commit that stores a record from recovery. The change log marks a gap there."""
     on_weak_overwritten: Callable[[bytes, int, Record], None] | None = None
     """Gets the key and version of a replaced weak write, and the new record (coordination/superseded_writes.py)."""
