@@ -46,10 +46,12 @@ class Lifetime:
         """Hold back the process's callbacks, as SIGSTOP would."""
         self.is_paused = True
         self.times_paused += 1
+        self.loop.paused[self] = None
 
     def resume(self) -> None:
         """Run the callbacks that became due during the pause, as SIGCONT would."""
         self.is_paused = False
+        self.loop.paused.pop(self, None)
         self.loop.reschedule(self.deferred)
         self.deferred = []
 
@@ -120,6 +122,7 @@ class SimulationLoop(asyncio.AbstractEventLoop):
         self._timers: list[tuple[float, int, Handle]] = []
         self.killed_handles: list[Handle] = []
         """The callbacks of killed processes, kept so that their coroutines are not finalized during the run."""
+        self.paused: dict[Lifetime, None] = {}
         self.errors: list[str] = []
         """Descriptions of the unhandled exceptions of callbacks and tasks."""
         self.steps = 0
@@ -217,7 +220,9 @@ class SimulationLoop(asyncio.AbstractEventLoop):
             self.errors.append(f"{handle.callback!r} raised {error!r}")
 
     def _shut_down(self) -> None:
-        """Cancel and unwind all remaining tasks, including the tasks of killed processes."""
+        """Cancel and unwind all remaining tasks, including the tasks of killed and paused processes."""
+        for lifetime in self.paused:
+            lifetime.kill()
         for handle in self.killed_handles:
             handle.lifetime = None
         self._ready.extend(self.killed_handles)
