@@ -238,6 +238,7 @@ campaign: $(VENV)/.develops
 	@$(BIN)/python -m tests.simulation.protocol.campaign $$(( $(SEEDS) / 20 ))
 	@$(BIN)/python -m tests.simulation.crashes --jobs $(JOBS)
 	@$(BIN)/python -m tests.simulation.campaign --liveness --seeds $$(( $(SEEDS) / 5 )) --jobs $(JOBS)
+	@$(BIN)/python -m tests.simulation.campaign --mirrors --seeds $$(( $(SEEDS) / 5 )) --jobs $(JOBS)
 	@$(BIN)/python -m tests.e2e.verify.whole_campaign --seeds $(SEEDS) --jobs $(JOBS) --faults $(FAULTS) \
 	  --seconds $(SECONDS) --minutes $(MINUTES)
 

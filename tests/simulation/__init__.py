@@ -4,7 +4,7 @@ The nodes run the product's own `cluster` and `storage` code. One seed determine
 of all events, so any failure can be replayed. The commands are:
 
 - `python -m tests.simulation SEED` replays one seed and prints every event.
-- `python -m tests.simulation.campaign` runs many seeds.
+- `python -m tests.simulation.campaign` runs many seeds. With `--mirrors`, they also have clients that keep a mirror.
 - `python -m tests.simulation.crashes` kills each participant of a membership change at each step.
 - `python -m tests.simulation.faults` checks that the simulator catches deliberately broken versions of the product.
 

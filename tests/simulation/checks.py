@@ -105,6 +105,8 @@ def check_run(world: SimulatedWorld) -> None:
     world.locks.check()
     world.epochs.check()
     world.history.resolve_versions()
+    for mirror in world.mirrors:
+        mirror.check()
     for key, operations in sorted(world.history.by_key().items()):
         _check_values_were_written(key, operations)
         _check_versions_identify_values(world, key, operations)

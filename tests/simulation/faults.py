@@ -3,7 +3,7 @@
 Each mutant removes one rule from the product with a small patch, and has the options under which the resulting bug
 shows soonest. For a rule that only ensures progress, `draw_liveness_options(seed, shape)` gives such options. Seeds are
 tried in order until one reports a violation. `python -m tests.simulation.faults` runs all mutants, or only those named
-as arguments. The replacement functions are in mutant_patches.py.
+as arguments. The replacement functions are in mutant_patches.py and mirror_patches.py.
 """
 
 from __future__ import annotations
@@ -18,6 +18,8 @@ from time import process_time
 from typing import Any
 from unittest.mock import AsyncMock, patch
 
+from kvstore.backends.cluster.watch_progress import CheckedStream, ProgressRequests
+from kvstore.client.mirrors.follower import Follower
 from kvstore.cluster.coordination.displaced_writes import DisplacedWrites
 from kvstore.cluster.coordination.driver import ProtocolDriver
 from kvstore.cluster.coordination.granted_fences import GrantedFences
@@ -65,10 +67,18 @@ from kvstore.cluster.runtime.ballot_clock import BallotClock
 from kvstore.cluster.snapshots.marks import RangeMarks
 from kvstore.cluster.snapshots.open_snapshots import ReplicaSnapshot
 from kvstore.cluster.transactions.service import TransactionService
+from kvstore.cluster.watching.change_log import ChangeLog
+from kvstore.cluster.watching.coverage import PrefixCoverage
+from kvstore.cluster.watching.events import purged_tombstone
+from kvstore.cluster.watching.feed import EventFeed
+from kvstore.cluster.watching.log_tailer import LogTailer
+from kvstore.cluster.watching.progress import ProgressRounds
 from kvstore.storage.ballot import NONE
 from tests.simulation import (
     coordinator_failures,
     large_sites,
+    mirror_patches,
+    mirror_scenarios,
     mutant_patches,
     outbox_clients,
     outbox_markers,
@@ -180,6 +190,7 @@ _OUTBOX = replace(
 _REQUEST_IDS = replace(ROUGH, request_ids=1.0)
 _RACES = replace(coordinator_failures.QUIET, race_clients=3, duration_s=2.0, think_s=0.1, delay_s=0.003)
 _SNAPSHOT_LISTINGS = replace(_TRANSACTIONS, snapshot_listings=0.3)
+_MIRRORS = replace(PARTITIONED, clients=2, keys=3, duration_s=3.0, loss=0.0, mirror_clients=3, mirror_delay_s=0.3)
 HISTORY = replace(coordinator_failures.QUIET, history_clients=4, duration_s=3.0, think_s=0.1, delay_s=0.003)
 
 
@@ -991,6 +1002,132 @@ MUTANTS = (
         "a stale holder writes through a node that it has used before",
         lambda: [patch.object(GrantedFences, "evict_below", lambda self, number: None)],
         with_forgetting(SimulationOptions(clients=0, think_s=0.2)),
+    ),
+    Mutant(
+        "mirror-reply-without-a-round",
+        "the change logs are read after a progress request has arrived",
+        "a mirror misses a write whose log entries are on their way",
+        lambda: [patch.object(ProgressRounds, "request", mirror_patches.reply_at_once)],
+        _MIRRORS,
+    ),
+    Mutant(
+        "mirror-too-few-logs",
+        "a round reads the log of one member of every majority",
+        "a mirror at a node that is cut off claims to be current",
+        lambda: [patch.object(LogTailer, "_intersects_all_quorums", lambda self, *node_ids: bool(node_ids))],
+        _MIRRORS,
+    ),
+    Mutant(
+        "mirror-pending-entries-ignored",
+        "a round waits for the outcome of each logged write",
+        "a mirror misses a write that only one log has shown",
+        lambda: [patch.object(EventFeed, "wait_for_pending", AsyncMock())],
+        _MIRRORS,
+    ),
+    Mutant(
+        "mirror-undecided-records-ignored",
+        "a key is read again while a member holds a record that may still be committed",
+        "a mirror misses a write that was committed after the event feed's read",
+        lambda: [patch.object(ProgressRounds, "_on_undecided", lambda *_: None)],
+        mirror_scenarios.OPTIONS,
+        mirror_scenarios.commit_after_the_read,
+    ),
+    Mutant(
+        "mirror-no-first-scan",
+        "a scan finds the undecided records that are older than the watch",
+        "a mirror misses a write that one replica had accepted before",
+        lambda: [patch.object(PrefixCoverage, "_compare", lambda *_: None)],
+        mirror_scenarios.OPTIONS,
+        mirror_scenarios.accept_before_the_watch,
+    ),
+    Mutant(
+        "mirror-gap-ignored",
+        "a member whose log had a gap counts only after another scan",
+        "a mirror misses a write that the member accepted before its restart",
+        lambda: [patch.object(PrefixCoverage, "_members_read", mirror_patches.count_members_despite_gaps)],
+        mirror_scenarios.OPTIONS,
+        mirror_scenarios.accept_before_a_restart,
+    ),
+    Mutant(
+        "mirror-recovery-leaves-no-gap",
+        "a record from recovery makes a gap in the change log",
+        "a mirror misses a write that is committed with that record",
+        lambda: [patch.object(ChangeLog, "mark_gap", lambda *_: None)],
+        mirror_scenarios.OPTIONS,
+        mirror_scenarios.restore_an_undecided_record,
+    ),
+    Mutant(
+        "mirror-undecided-delete-sent",
+        "a delete that no majority holds produces no event",
+        "a mirror drops a later put with a lower version",
+        lambda: [patch.object(EventFeed, "_on_absent", lambda self, key, entries: purged_tombstone(entries))],
+        mirror_scenarios.OPTIONS,
+        mirror_scenarios.put_below_an_undecided_delete,
+    ),
+    Mutant(
+        "mirror-late-put-sent",
+        "the event feed drops the older puts of a key that a scan has found deleted",
+        "a deleted key comes back",
+        lambda: [patch.object(EventFeed, "drop_events_before", lambda *_: True)],
+        mirror_scenarios.OPTIONS,
+        mirror_scenarios.log_a_deleted_put_late,
+    ),
+    Mutant(
+        "mirror-old-read-sent",
+        "a watch gets only the results of reads that began after it",
+        "a deleted key comes back for good",
+        lambda: [patch.object(PrefixCoverage, "_send", mirror_patches.send_to_all_subscribers)],
+        mirror_scenarios.OPTIONS,
+        mirror_scenarios.join_during_a_read,
+    ),
+    Mutant(
+        "mirror-reads-not-shared",
+        "one read of an undecided key serves all earlier rounds",
+        "rounds queue until they all time out",
+        lambda: [patch.object(PrefixCoverage, "_read_undecided", mirror_patches.read_for_each_round)],
+        mirror_scenarios.OPTIONS,
+        mirror_scenarios.read_slowly_for_many_rounds,
+    ),
+    Mutant(
+        "mirror-check-dated-at-its-reply",
+        "the age counts from the start of a check",
+        "a delayed reply makes a mirror seem newer than it is",
+        lambda: [patch.object(Follower, "_confirm", mirror_patches.date_check_at_its_reply)],
+        _MIRRORS,
+    ),
+    Mutant(
+        "mirror-confirmed-before-the-events",
+        "a check is confirmed once its events are applied",
+        "a reply overtakes an event",
+        lambda: [patch.object(CheckedStream, "confirm_after", lambda self, needed, confirm: confirm())],
+        _MIRRORS,
+    ),
+    Mutant(
+        "mirror-shown-before-confirmation",
+        "the contents of a new watch are hidden until their first confirmation",
+        "an event that is older than the listing brings a deleted key back",
+        lambda: [
+            patch.object(Follower, "_begin_check", mirror_patches.show_contents_at_first_check),
+            patch.object(ProgressRequests, "checking", mirror_patches.begin_check_before_any_event),
+        ],
+        mirror_scenarios.OPTIONS,
+        mirror_scenarios.delete_before_the_listing,
+    ),
+    Mutant(
+        "mirror-expiry-missed",
+        "the first scan finds the values that have just expired",
+        "a value that a node with a slower clock has listed stays in the mirror",
+        lambda: [patch("kvstore.cluster.watching.coverage.JUST_EXPIRED_MS", 0)],
+        mirror_scenarios.OPTIONS,
+        mirror_scenarios.list_at_a_slower_clock,
+    ),
+    Mutant(
+        "mirror-no-sweep",
+        "the undecided records of all members are read from time to time",
+        "those of a distant member pile up",
+        lambda: [patch.object(PrefixCoverage, "_sweep", AsyncMock())],
+        mirror_scenarios.OPTIONS,
+        mirror_scenarios.decide_outside_the_rounds,
     ),
 )
 BY_NAME = {mutant.name: mutant for mutant in MUTANTS}

@@ -63,6 +63,10 @@ class SimulationOptions:
     """Clients that race weak writes against atomic operations (see weak_races.py)."""
     outbox_clients: int = 0
     """Clients that increment and append at the weak level (see outbox_clients.py)."""
+    mirror_clients: int = 0
+    """Clients that keep a mirror of the keys (see mirror_clients.py)."""
+    mirror_delay_s: float = 0.0
+    """The longest delay of a message between a mirror and a node."""
     partition_client: str = ""
     """With "progress" or "later write", the run has that client of partitions.py."""
     liveness_shape: str = ""
@@ -203,6 +207,19 @@ def draw_options(seed: int) -> SimulationOptions:
         policy_changes=random.choice((0.0, 0.03)),
         move_bytes_per_s=max(options.move_bytes_per_s, 20_000),  # Histories have large values to move.
         sweep_every_s=min(options.sweep_every_s, 10.0),
+    )
+
+
+def draw_mirror_options(seed: int) -> SimulationOptions:
+    """Return a seed's options in the mirror mode, which adds mirrors, and has as many faults in half the time."""
+    random = Random(f"mirrors of {seed}")
+    options = _draw_options_without_history(seed) if seed % 10 == 9 else draw_options(seed)
+    return replace(
+        options,
+        mirror_clients=random.randint(1, 3),
+        mirror_delay_s=random.choice((0.0, 0.1, 1.0)),
+        duration_s=options.duration_s / 2,
+        **{each.name: 2 * getattr(options, each.name) for each in fields(options) if each.name.endswith("_rate")},
     )
 
 

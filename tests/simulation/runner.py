@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import logging
 from collections import Counter
 from contextlib import ExitStack
 from dataclasses import dataclass
@@ -113,6 +114,7 @@ def _product_patches(world: SimulatedWorld) -> list[Any]:
     patches = [
         patch("kvstore.server.member.joining.fetch_topology", world.network.fetch_topology),
         patch("kvstore.server.member.joining._peer_addresses_over_http", _no_http_peers),
+        patch.object(logging.getLogger("kvstore.client"), "disabled", True),
         # With small steps, even a few keys take many steps to stream.
         patch("kvstore.cluster.rebalancing.throttle.STEP_ROWS", 2),
         patch("kvstore.cluster.rebalancing.stream.LISTED_PER_STEP", 1),
@@ -143,6 +145,6 @@ async def _no_http_peers(*_: object) -> list[Any]:
 
 def _reproduction_hint(seed: int, options: SimulationOptions, trace: Trace) -> str:
     """Return the seed's options, the command that replays it, and the hash of its trace."""
-    mode = " --liveness" if options.liveness_shape else ""
+    mode = " --liveness" if options.liveness_shape else " --mirrors" if options.mirror_clients else ""
     replay = f"to replay with all events: python -m tests.simulation {seed}{mode}"
     return f"seed {seed}: {options.describe()}\n{replay}\ntrace {trace.digest}"

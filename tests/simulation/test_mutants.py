@@ -60,7 +60,7 @@ QUICK = (
     "deferred-write-vanishes",
     "requests-stay-on-broken-link",
     "round-waits-for-silent-replica",
-    *(name for name in BY_NAME if name.startswith(("forgetting-", "history-", "outbox-", "sick-"))),
+    *(name for name in BY_NAME if name.startswith(("forgetting-", "history-", "mirror-", "outbox-", "sick-"))),
 )
 """These mutants are caught within a few seeds. Which seed catches one changes with any new protocol message."""
 

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from tests.simulation.options import SimulationOptions, draw_options
+from tests.simulation.options import SimulationOptions, draw_mirror_options, draw_options
 from tests.simulation.runner import SeedReport, run_seed
 from tests.support.tiers import quick_first
 
@@ -21,6 +21,11 @@ REGRESSIONS = tomllib.loads((Path(__file__).parent / "regressions.toml").read_te
 def test_random_seeds_have_no_violation(first: int) -> None:
     reports: list[SeedReport] = [run_seed(seed) for seed in range(first, first + CHUNK)]
     assert sum(report.outcomes.get("ok", 0) for report in reports) > 100, "too few operations succeeded"
+
+
+@pytest.mark.parametrize("seed", quick_first(2, range(SEEDS)))
+def test_seed_with_mirrors_has_no_violation(seed: int) -> None:
+    run_seed(seed, draw_mirror_options(seed))
 
 
 def _as_param(regression: dict[str, Any]) -> Any:
@@ -36,7 +41,7 @@ def test_regression_seed_has_no_violation(regression: dict[str, Any]) -> None:
 
 def test_seeds_of_the_suite_cover_every_option() -> None:
     """Each seed turns most options off, but every option must be on in at least one seed."""
-    drawn = [draw_options(seed) for seed in range(SEEDS)]
+    drawn = [draw(seed) for seed in range(SEEDS) for draw in (draw_options, draw_mirror_options)]
     default = SimulationOptions()
     for name in SimulationOptions.__dataclass_fields__:
         if name not in ("value_bytes", "catches_up", "replicas", "sites", "liveness_shape", "distance_s"):

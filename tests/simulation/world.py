@@ -6,7 +6,7 @@ A run has four phases:
    deadline.
 2. All faults are healed and the clients stop. Within LIVENESS_S, all nodes must be healthy, any membership change must
    have ended, the replicas must be equal, and no hints or displaced writes may remain.
-3. Every key is read through every node with strong consistency.
+3. Every key is read through every node with strong consistency, and every mirror must become current.
 4. checks.py compares what the clients observed with the store's guarantees.
 
 runner.py sets up a world and runs all four phases.
@@ -45,6 +45,7 @@ from tests.simulation.liveness.scenario import RUN_S_MAX, LivenessScenario
 from tests.simulation.lock_clients import LockClient, ReturningLockClient, VoteClient
 from tests.simulation.loop import SimulationLoop, current_lifetime
 from tests.simulation.machine import CLUSTER_NAME, PLENTY_BYTES, Machine
+from tests.simulation.mirror_clients import MirrorClient
 from tests.simulation.network import ADDRESS, FIRST_PORT, LinkConditions, SimulatedNetwork, host_of
 from tests.simulation.operators import Operator
 from tests.simulation.options import SimulationOptions
@@ -84,6 +85,7 @@ class SimulatedWorld:
     """The (key, fencing token, time) of each rejection that reported a higher fencing token."""
     races: list[Race] = field(default_factory=list)
     changes: list[Change] = field(default_factory=list)
+    mirrors: list[MirrorClient] = field(default_factory=list)
     is_rolled_back: bool = False
     """Whether a node runs on an older copy of its data directory, and has not yet recovered."""
     script: Script | None = None
@@ -271,12 +273,18 @@ class SimulatedWorld:
                 HistoryClient(self, f"y{number}", self._random.getrandbits(64))
                 for number in range(options.history_clients)
             ),
+            *(
+                MirrorClient(self, f"m{number}", self._random.getrandbits(64))
+                for number in range(options.mirror_clients)
+            ),
         ]
         await self._run_all([*(client.run() for client in clients), *self.injector.fault_loops(), self._heal_later()])
         healed_s = self.loop.time()
         await self.wait_until(lambda: not self.pending_work(), LIVENESS_S, "the cluster has converged")
         self.healed_s = self.loop.time() - healed_s
         await self._read_all_keys()
+        for mirror in self.mirrors:
+            await mirror.finish()
 
     async def _run_all(self, jobs: list[Awaitable[None]]) -> None:
         """Wait for all jobs and raise the first failure. The loop cancels the remaining jobs when it shuts down."""
