@@ -73,4 +73,4 @@ class Coverage(Struct, frozen=True):
 
     def may_miss_changes(self, at_ms: int, now_ms: int) -> bool:
         """Return True if history was on at some point since this time, but does not know all that has happened."""
-        return any(at_ms < until_ms for _, until_ms in self.recorded) and not self.knows_all_since(at_ms, now_ms)
+        return any(at_ms <= until_ms for _, until_ms in self.recorded) and not self.knows_all_since(at_ms, now_ms)
