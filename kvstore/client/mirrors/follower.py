@@ -13,7 +13,7 @@ import os
 import random
 import weakref
 from collections.abc import Callable
-from contextlib import aclosing, suppress
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from math import inf
@@ -273,18 +273,18 @@ class Follower:
         freshness = _Freshness(interval_s, partial(self._begin_check, contents))
         no_outage = Outage(settings.prefix, limit_s=0)
         keys = WatchedKeys(self._open_store, settings.prefix, no_outage, values=True, is_one_key=False, snapshot=False)
+        batches = keys.batches(None, initial=True, freshness=freshness)
         try:
-            async with aclosing(keys.batches(None, initial=True, freshness=freshness)) as batches:
-                async for batch in batches:
-                    self._freshness = freshness
-                    if batch.is_reset:
-                        raise Unavailable("The watch may have missed changes.")
-                    if batch.is_current:
-                        self._listed_s = self.now_s()
-                    for event in batch.events:
-                        key, old, new = contents.apply(event)
-                        if contents.values is self.values and old is not new:
-                            self._report([(key, old, new)])
+            async for batch in batches:
+                self._freshness = freshness
+                if batch.is_reset:
+                    raise Unavailable("The watch may have missed changes.")
+                if batch.is_current:
+                    self._listed_s = self.now_s()
+                for event in batch.events:
+                    key, old, new = contents.apply(event)
+                    if contents.values is self.values and old is not new:
+                        self._report([(key, old, new)])
         except TooLarge:
             if contents.values is not self.values:  # Otherwise, the rest of a transaction may free the space again.
                 raise
@@ -292,6 +292,8 @@ class Follower:
             if self._contents is contents:
                 self._contents = None
                 self._listed_s = inf
+            if not getattr(batches, "ag_running", False):  # It is if this task is being garbage collected.
+                await batches.aclose()
 
     def _begin_check(self, contents: Contents) -> Confirm:
         return partial(self._confirm, contents, self.now_s(), tuple(self._waiters))
