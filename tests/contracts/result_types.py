@@ -34,6 +34,10 @@ def synchronous(client: kvstore.Client) -> kvstore.Watch:
     if (event := next(watch)).kind == "put":
         assert_type(event.value, bytes)
     assert_type(next(client.watch()).value, bytes | None)
+    with client.mirror("app/", max_staleness="1s") as mirror:
+        assert_type(mirror.get("k"), kvstore.MirroredValue | None)
+        assert_type(mirror.get_json("k", User), User | None)
+        assert_type(mirror.get_json("k", bool, default=False), bool)
     return watch
 
 
@@ -41,6 +45,7 @@ async def asynchronous(client: kvstore.AsyncClient) -> None:
     assert_type(await client.get_json("k", User), User | None)
     assert_type((await client.batch([Get("k")]))[0], Value | KvstoreError | None)
     assert_type((await client.txn([Put("k", "")]))[0], Written)
+    assert_type((await client.mirror())["k"].json(User), User)
     async for entry in client.list(values=True):
         assert_type(entry.value, bytes)
     async for event in client.watch(values=True):

@@ -177,6 +177,12 @@ async def watches(use: Use) -> None:
 
 
 @feature
+async def mirrors(use: Use) -> None:
+    async with use.client.mirror(use.name, on_change=lambda *_: None) as mirror:
+        await mirror.sync(await use.client.put(use.name, VALUE, ttl=TTL_S))
+
+
+@feature
 async def listings(use: Use) -> None:
     await use.client.put_many({f"{use.name}/{number}": VALUE for number in range(3)})
     for snapshot in (False, True):

@@ -1,9 +1,14 @@
-"""Watches and sessions when the store is unreachable or is rolled back. Tested on a file, a node and etcd."""
+"""Watches, mirrors and sessions across outages, rollbacks, pauses and forks. Tested on a file, a node and etcd."""
 
 from __future__ import annotations
 
+import os
 import shutil
+import signal
 import sqlite3
+import subprocess
+import sys
+import time
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, closing, contextmanager
 from dataclasses import dataclass
@@ -14,9 +19,11 @@ import pytest
 import kvstore
 from tests.support.cli_runner import Cli, wait_for_stderr
 from tests.support.client_helpers import next_events
-from tests.support.cluster_harness import ClusterHarness, wait_until
+from tests.support.cluster_harness import ClusterHarness, clean_environment, wait_until
 from tests.support.etcd import EtcdCluster
 from tests.support.http_client import Client
+from tests.support.mirrors import BOUND_S, assert_reaches, texts
+from tests.support.repository import ROOT
 from tests.support.tiers import extended
 
 
@@ -180,7 +187,7 @@ def test_read_of_an_absent_key_at_a_version_the_store_never_had_raises_version_l
         assert (error.value.code, error.value.status in (None, 503)) == ("version-lost", True)
 
 
-def test_watch_and_session_notice_a_restore_from_backup_at_the_same_address(tmp_path: Path) -> None:
+def test_watch_mirror_and_session_notice_a_restore_from_backup_at_the_same_address(tmp_path: Path) -> None:
     mirror = {}
     backup = str(tmp_path / "backup")
     with ClusterHarness(tmp_path, 1, replicas=1) as nodes, kvstore.connect(nodes.endpoints, timeout=30) as db:
@@ -189,15 +196,86 @@ def test_watch_and_session_notice_a_restore_from_backup_at_the_same_address(tmp_
         session = db.session()
         session.put("app/kept", "bad")
         session.put("app/added", "bad")
-        with db.watch("app/", values=True, initial=True) as watch:
+        with db.watch("app/", values=True, initial=True) as watch, db.mirror("app/", max_staleness=BOUND_S) as bounded:
             follow(watch, mirror, {"app/kept": "bad", "app/added": "bad"})
             nodes.kill("n1")
             shutil.rmtree(nodes.data("n1"))
             nodes.restart("n1")
+            assert_reaches(bounded, {})
             assert Cli(nodes.endpoints)("restore", backup).code == 0
+            assert_reaches(bounded, {"app/kept": "good"})
             follow(watch, mirror, {"app/kept": "good"})
         with closing(Client(nodes.http_address("n1"))) as http:
             response = http.call("GET", "/v1/kv/app/added", None, {"KV-Session": session.header})
         assert (response.status, response.json()["code"]) == (409, "version-lost")
         assert "KV-Session: new" in response.json()["detail"]
         assert session.get("app/kept").text == "good", "a restored key has a new, higher version"
+
+
+@pytest.mark.quick_on("file")
+def test_mirror_follows_a_rollback_and_reports_the_differences(backend: Backend) -> None:
+    def on_change(key, old, new) -> None:
+        changes.add((key, old and old.text, new and new.text))
+
+    good, changes = {"app/changed": "good", "app/deleted": "good", "app/kept": "good"}, set()
+    with kvstore.connect(backend.address, timeout=30) as db:
+        db.put_many(good)
+        backend.save()
+        db.txn([kvstore.Put("app/changed", "bad"), kvstore.Put("app/added", "bad"), kvstore.Delete("app/deleted")])
+        with db.mirror("app/", max_staleness=BOUND_S, on_change=on_change) as mirror:
+            backend.roll_back()
+            assert_reaches(mirror, good)
+            wait_until(lambda: len(changes) >= 3, "the callbacks")
+            assert changes == {
+                ("app/changed", "bad", "good"),
+                ("app/added", "bad", None),
+                ("app/deleted", None, "good"),
+            }
+            db.put("app/added", "again")
+            assert_reaches(mirror, good | {"app/added": "again"})
+
+
+def test_mirror_of_a_file_that_a_rename_has_replaced_says_so(tmp_path: Path) -> None:
+    with kvstore.open(tmp_path / "new.db") as db:
+        db.put("key", "new")
+    with kvstore.open(tmp_path / "app.db", timeout=30) as db:
+        db.put("key", "old")
+        bounded, unbounded = db.mirror(max_staleness=BOUND_S), db.mirror()
+        (tmp_path / "new.db").replace(tmp_path / "app.db")
+        wait_until(lambda: bounded._follower.error and bounded.age > BOUND_S, "the mirror to notice")
+        with pytest.raises(kvstore.Unavailable, match="removed or replaced"):
+            bounded.get("key")
+        assert texts(unbounded) == {"key": "old"}
+
+
+@contextmanager
+def mirroring_process(backend: Backend, situation: str) -> Iterator[subprocess.Popen]:
+    command = [sys.executable, "-m", "tests.e2e.client.mirroring_process", backend.address, situation]
+    with subprocess.Popen(command, cwd=ROOT, env=clean_environment(), stderr=subprocess.PIPE, text=True) as process:
+        try:
+            yield process
+            errors = process.communicate(timeout=120)[1]
+            assert (process.returncode, "Traceback" in errors) == (0, False), errors
+        finally:
+            process.kill()
+
+
+@pytest.mark.extended
+def test_paused_mirror_is_never_stale_even_if_a_restore_reuses_its_version(backend: Backend) -> None:
+    with kvstore.connect(backend.address, timeout=30) as db:
+        db.put("app/key", "saved")
+        backend.save()
+        with mirroring_process(backend, "paused") as process:
+            assert os.WIFSTOPPED(os.waitpid(process.pid, os.WUNTRACED)[1])
+            lost = db.get("app/key")
+            backend.roll_back()
+            assert (db.put("app/key", "second").version == lost.version) == backend.address.startswith("etcd")
+            time.sleep(BOUND_S)
+            process.send_signal(signal.SIGCONT)
+
+
+@pytest.mark.quick_on("file")
+@pytest.mark.parametrize("situation", ["fork", extended("fork_without_hooks"), extended("fork_with_async_client")])
+def test_mirror_works_in_the_child_and_the_parent_of_a_fork(backend: Backend, situation: str) -> None:
+    with mirroring_process(backend, situation):
+        pass

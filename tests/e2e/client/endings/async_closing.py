@@ -8,7 +8,7 @@ import sys
 import threading
 from contextlib import aclosing
 
-from closables import ADDRESS, LONG_TTL, PREFIX, SITUATION, connect, leases, wait_until_released
+from closables import ADDRESS, LONG_TTL, PREFIX, SITUATION, connect, ignore_change, leases, wait_until_released
 
 import kvstore
 from kvstore.integrations.limits import AsyncKvstoreStorage
@@ -28,6 +28,7 @@ class Everything:
         await self.election.campaign()
         self.registration = client.register(f"{PREFIX}registered", "v", ttl=LONG_TTL)
         await self.registration.start()
+        self.mirror = await client.mirror(PREFIX, on_change=ignore_change)
         self.idle_watch = await client.watch(f"{PREFIX}nothing")
         self.unread_watch = await client.watch(PREFIX, initial=True)
         await client.session().put(f"{PREFIX}session", "v")
@@ -39,7 +40,7 @@ class Everything:
         await self.lock.release()
         await self.election.resign()
         await self.listing.aclose()
-        for closable in (self.registration, self.idle_watch, self.unread_watch, self.storage):
+        for closable in (self.registration, self.mirror, self.idle_watch, self.unread_watch, self.storage):
             await closable.close()
         assert not any([self.lock.is_held, self.election.is_leader, self.registration.is_registered])
 
@@ -53,6 +54,8 @@ async def in_generator():
         kvstore.connect_async(ADDRESS, timeout=60) as own,
         own.lock(f"{PREFIX}own", ttl=LONG_TTL),
         own.watch(PREFIX),
+        own.mirror(PREFIX),
+        client.mirror(PREFIX, on_change=ignore_change),
         client.lock(f"{PREFIX}lock", ttl=LONG_TTL),
         client.election(f"{PREFIX}election", ttl=LONG_TTL),
         client.register(f"{PREFIX}registered", "v", ttl=LONG_TTL),
@@ -72,6 +75,8 @@ async def in_coroutine(opened):
         kvstore.connect_async(ADDRESS, timeout=60) as own,
         own.lock(f"{PREFIX}own", ttl=LONG_TTL),
         own.watch(PREFIX),
+        own.mirror(PREFIX),
+        client.mirror(PREFIX, on_change=ignore_change),
         client.lock(f"{PREFIX}lock", ttl=LONG_TTL),
         client.election(f"{PREFIX}election", ttl=LONG_TTL),
         client.register(f"{PREFIX}registered", "v", ttl=LONG_TTL),

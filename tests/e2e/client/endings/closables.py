@@ -29,3 +29,7 @@ def wait_until(condition):
 def wait_until_released():
     with connect() as observer:
         wait_until(lambda: not leases(observer))
+
+
+def ignore_change(key, old, new):
+    """Give a mirror a task and a thread for its callback. They must not refer to the main module, or it stays alive."""

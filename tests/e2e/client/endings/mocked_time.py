@@ -65,11 +65,15 @@ def addresses():
 def use_sync_client(address, silent):
     with kvstore.connect(address, timeout=60) as client, client.watch(f"{PREFIX}data") as watch:
         with client.lock(PREFIX, ttl=SHORT_TTL) as lock, client.register(f"{PREFIX}registered", "v", ttl=SHORT_TTL):
+            mirror = client.mirror(f"{PREFIX}data", max_staleness=600)
             mock_time("use")
             for number in range(6):
                 move_time()
                 client.put(f"{PREFIX}data", str(number), ttl=600)
                 assert 500 < client.get(f"{PREFIX}data").expires_in < 700
+                mirror.sync()
+                assert mirror.get_json(f"{PREFIX}data") == number
+                assert 0 < mirror.age < 600
                 assert next(event for event in watch if event.kind == "put")
             move_time()
             assert client.watch(f"{PREFIX}nothing").next(timeout=0.05) is None
@@ -89,11 +93,15 @@ async def use_async_client(address, silent):
     async with kvstore.connect_async(address, timeout=60) as client, client.watch(f"{PREFIX}data") as watch:
         lock = client.lock(PREFIX, ttl=SHORT_TTL)
         async with lock, client.register(f"{PREFIX}registered", "v", ttl=SHORT_TTL):
+            mirror = await client.mirror(f"{PREFIX}data", max_staleness=600)
             mock_time("use")
             for number in range(6):
                 move_time()
                 await client.put(f"{PREFIX}data", str(number), ttl=600)
                 assert 500 < (await client.get(f"{PREFIX}data")).expires_in < 700
+                await mirror.sync()
+                assert mirror.get_json(f"{PREFIX}data") == number
+                assert 0 < mirror.age < 600
                 assert await anext(event async for event in watch if event.kind == "put")
             move_time()
             idle = await client.watch(f"{PREFIX}nothing")

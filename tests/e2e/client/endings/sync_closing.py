@@ -19,7 +19,17 @@ import tempfile  # noqa: E402
 import threading  # noqa: E402
 from pathlib import Path  # noqa: E402
 
-from closables import ADDRESS, LONG_TTL, PREFIX, SITUATION, connect, leases, wait_until, wait_until_released  # noqa: E402
+from closables import (  # noqa: E402
+    ADDRESS,
+    LONG_TTL,
+    PREFIX,
+    SITUATION,
+    connect,
+    ignore_change,
+    leases,
+    wait_until,
+    wait_until_released,
+)
 
 from kvstore.integrations.testing import TemporaryCluster, TemporaryFileStore  # noqa: E402
 
@@ -54,6 +64,8 @@ def open_everything(ttl, clients):
         own.lock(f"{PREFIX}own", ttl=ttl),
         own.register(f"{PREFIX}registered-own", "v", ttl=ttl),
         own.watch(PREFIX),
+        own.mirror(PREFIX),
+        client.mirror(PREFIX, max_staleness=LONG_TTL, on_change=ignore_change) as mirror,
         client.lock(f"{PREFIX}lock", ttl=ttl) as lock,
         client.election(f"{PREFIX}election", ttl=ttl) as election,
         client.register(f"{PREFIX}registered", "v", ttl=ttl) as registration,
@@ -63,7 +75,7 @@ def open_everything(ttl, clients):
         session = own.session()
         session.put(f"{PREFIX}session", "v")
         try:
-            yield lock, election, registration, watch, acquired, campaigned
+            yield lock, election, registration, watch, mirror, acquired, campaigned
         finally:
             acquired.release()
             campaigned.resign()
@@ -87,10 +99,11 @@ class Owner:
 
 
 def assert_closed(objects):
-    lock, election, registration, watch, acquired, campaigned = objects
+    lock, election, registration, watch, mirror, acquired, campaigned = objects
     assert not any([lock.is_held, election.is_leader, acquired.is_held, campaigned.is_leader])
     assert not registration.is_registered
     assert list(watch) == []
+    wait_until(lambda: not mirror._follower.is_running)
     wait_until_released()
     with client.lock(lock.name, wait=0):  # The client still works.
         pass
@@ -212,6 +225,8 @@ def forked_child():
     owner.objects[0].renew()
     client.put(f"{PREFIX}after", "v")
     assert any(event.key == f"{PREFIX}after" for event in owner.objects[3])
+    owner.objects[4].sync()
+    assert f"{PREFIX}after" in owner.objects[4]
     owner.close()
     assert_closed(owner.objects)
 

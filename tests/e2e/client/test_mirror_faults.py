@@ -1,0 +1,193 @@
+"""Mirrors of a cluster with access tokens, while nodes fail, behind a proxy, and during an upgrade."""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+import subprocess
+from collections.abc import Iterator
+from pathlib import Path
+
+import psutil
+import pytest
+
+import kvstore
+from tests.e2e.cluster.mixed_cluster import MixedCluster, unpack_release
+from tests.support.cli_runner import Cli
+from tests.support.cluster_harness import ClusterHarness, wait_until
+from tests.support.faulty_links import ProxiedCluster
+from tests.support.mirrors import BOUND_S, assert_reaches, texts
+from tests.support.ports import PortBlock
+from tests.support.requirements import require_program
+from tests.support.tokens import ROOT_TOKEN, call_with_token
+
+pytestmark = pytest.mark.extended
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ProxiedCluster]:
+    directory = tmp_path_factory.mktemp("cluster")
+    (directory / "root").write_text(ROOT_TOKEN)
+    with ProxiedCluster(directory, flags=["--root-token-file", str(directory / "root")]) as cluster:
+        yield cluster
+
+
+@pytest.fixture
+def db(cluster: ProxiedCluster) -> Iterator[kvstore.Client]:
+    """Yield a client that does not need n1. The only key is "app/key"."""
+    cluster.wait_ready()
+    with connect(cluster.endpoints[1:]) as client:
+        client.delete_prefix("app/")
+        client.put("app/key", "old")
+        yield client
+
+
+def connect(endpoints: str | list[str], token: str | None = ROOT_TOKEN, **options) -> kvstore.Client:
+    return kvstore.connect(endpoints, token=token, **{"timeout": 60, "routing": False} | options)
+
+
+def token_command(cluster: ClusterHarness, *arguments: str) -> str:
+    result = Cli(cluster.endpoints, {"KVSTORE_TOKEN": ROOT_TOKEN})("token", *arguments)
+    assert result.code == 0, result.err
+    return result.out.decode().strip()
+
+
+@pytest.mark.parametrize("fault", ["hung", "killed", "cut off"])
+def test_mirror_moves_to_another_node_or_raises(cluster: ProxiedCluster, db: kvstore.Client, fault: str) -> None:
+    fail, repair = {
+        "hung": (cluster.pause, cluster.resume),
+        "killed": (cluster.kill, cluster.restart),
+        "cut off": (lambda name: cluster.cut([name], cluster.others(name)), lambda _: cluster.heal()),
+    }[fault]
+    with connect(cluster.endpoints) as anywhere, connect(cluster.url("n1")) as only_n1:
+        moving, stuck = (client.mirror("app/", max_staleness=BOUND_S) for client in (anywhere, only_n1))
+        unbounded = only_n1.mirror("app/")
+        fail("n1")
+        try:
+            db.put("app/key", "new")
+            assert_reaches(stuck, {"app/key": "new"}, may_stay_stale=True)
+            assert_reaches(moving, {"app/key": "new"})
+            assert (texts(stuck), texts(unbounded)) == (None, {"app/key": "old"})
+            with connect(cluster.url("n1"), timeout=0.5) as late, pytest.raises(kvstore.NotApplied):
+                late.mirror("app/")
+        finally:
+            repair("n1")
+        assert_reaches(stuck, {"app/key": "new"})
+
+
+def test_sync_waits_for_a_weak_write_at_a_node_that_is_cut_off(cluster: ProxiedCluster, db: kvstore.Client) -> None:
+    with connect(cluster.url("n1")) as site, db.mirror("app/") as mirror:
+        cluster.cut(["n1"], cluster.others("n1"))
+        try:
+            written = site.put("app/weak", "v", consistency="weak")
+            mirror.sync()
+            with pytest.raises((kvstore.Unavailable, kvstore.ReadFailed)):
+                mirror.sync(written, timeout=1)
+        finally:
+            cluster.heal()
+        mirror.sync(written)
+        assert mirror["app/weak"].version == written.version
+
+
+async def test_mirror_catches_up_after_its_watch_is_reset(cluster: ProxiedCluster, db: kvstore.Client) -> None:
+    def is_reset() -> bool:
+        db.put("app/large", "v" * 1_000_000)
+        metrics = call_with_token(cluster, "n2", ROOT_TOKEN, "GET", "/metrics").body.decode().splitlines()
+        (count,) = (line.split()[-1] for line in metrics if line.startswith("kvstore_watch_resets_total"))
+        counts.add(count)
+        return len(counts) > 1
+
+    counts = set()
+    async with kvstore.connect_async(cluster.url("n2"), token=ROOT_TOKEN, timeout=60) as client:
+        mirror = await client.mirror("app/", max_staleness=BOUND_S)
+        wait_until(is_reset, "the node to drop the events that the blocked event loop does not read")
+        db.txn([kvstore.Delete("app/large"), kvstore.Put("app/key", "new")])
+        await asyncio.to_thread(assert_reaches, mirror, {"app/key": "new"})
+
+
+def test_mirror_follows_the_rotation_and_revocation_of_its_token(
+    cluster: ProxiedCluster, db: kvstore.Client, tmp_path: Path
+) -> None:
+    token_command(cluster, "create", "app", "--allow=read:app/key", f"--out={tmp_path / 'token'}")
+    with connect(cluster.endpoints, None, token_file=tmp_path / "token") as client:
+        with pytest.raises(kvstore.NotAllowed):
+            client.mirror("other/")
+        bounded, unbounded = client.mirror("app/", max_staleness=BOUND_S), client.mirror("app/")
+        first_watch = bounded._follower.values
+        token_command(cluster, "rotate", "app", f"--out={tmp_path / 'new'}")
+        (tmp_path / "new").replace(tmp_path / "token")
+        token_command(cluster, "extend", "app", "--grace=0")
+        wait_until(lambda: bounded._follower.values is not first_watch, "a watch with the new secret")
+        db.put_many({"app/secret": "v", "app/key": "new"})
+        assert_reaches(bounded, {"app/key": "new"})
+        unbounded.sync()
+
+        token_command(cluster, "revoke", "app")
+        for mirror in (bounded, unbounded):
+            wait_until(lambda mirror=mirror: isinstance(mirror._follower.error, kvstore.NotAllowed), "the revocation")
+        wait_until(lambda: bounded.age > BOUND_S, "the mirror to age")
+        with pytest.raises(kvstore.Unavailable, match="token"):
+            bounded.get("app/key")
+        assert texts(unbounded) == {"app/key": "new"}
+
+
+def test_mirror_stays_current_when_its_rate_limit_is_used_up(cluster: ProxiedCluster, db: kvstore.Client) -> None:
+    token = token_command(cluster, "create", "limited", "--allow=read", "--rate=1/s")
+    with connect(cluster.url("n1"), token) as client, client.mirror("app/") as mirror:
+        client.batch([kvstore.Get(str(number)) for number in range(300)])
+        mirror.sync(db.put("app/key", "new"))
+        assert texts(mirror) == {"app/key": "new"}
+        assert call_with_token(cluster, "n1", token, "GET", "/v1/kv/app/key").status == 429
+
+
+def test_mirror_works_behind_a_round_robin_proxy(
+    cluster: ProxiedCluster, db: kvstore.Client, ports: PortBlock, tmp_path: Path
+) -> None:
+    lines = ["listen nodes", "mode http", f"bind 127.0.0.1:{ports.base}", "balance roundrobin"]
+    lines += [f"timeout {side} 1m" for side in ("connect", "client", "server")]
+    lines += [f"server {name} {cluster.http_address(name)}" for name in cluster.names]
+    (tmp_path / "haproxy.cfg").write_text("\n".join([*lines, ""]))
+    with subprocess.Popen([require_program("haproxy"), "-n", "100", "-f", tmp_path / "haproxy.cfg"]) as proxy:
+        try:
+            wait_until(psutil.Process(proxy.pid).net_connections, "the proxy to listen")
+            with connect(f"http://127.0.0.1:{ports.base}", routing=True) as client:
+                mirrors = [client.mirror("app/") for _ in range(4)]
+                for number, mirror in enumerate(mirrors * 3):
+                    mirror.sync(db.put("app/key", str(number)))
+                    assert texts(mirror) == {"app/key": str(number)}
+                bounded = client.mirror("app/", max_staleness=BOUND_S)
+                cluster.pause("n1")
+                db.put("app/key", "new")
+                assert_reaches(bounded, {"app/key": "new"})
+        finally:
+            cluster.resume("n1")
+            proxy.kill()
+
+
+def test_mirror_follows_a_restore_into_a_rebuilt_cluster(tmp_path: Path) -> None:
+    saved, backup = {f"app/{number}": "good" for number in range(50)}, str(tmp_path / "backup")
+    with ClusterHarness(tmp_path) as cluster, connect(cluster.endpoints, None) as db:
+        db.put_many(saved)
+        assert Cli(cluster.endpoints)("backup", backup).code == 0
+        db.put_many({"app/1": "bad", "app/added": "bad"})
+        mirror = db.mirror("app/", max_staleness=BOUND_S)
+        cluster.kill(*cluster.names)
+        for name in cluster.names:
+            shutil.rmtree(cluster.data(name))
+        cluster.start()
+        assert_reaches(mirror, {})
+        assert Cli(cluster.endpoints)("restore", backup).code == 0
+        assert_reaches(mirror, saved)
+
+
+def test_mirror_needs_one_upgraded_node(tmp_path: Path) -> None:
+    release = unpack_release("f5cd2a7", tmp_path)
+    with MixedCluster(tmp_path, release, "kvstore") as cluster, connect(cluster.endpoints, None) as db:
+        with pytest.raises(kvstore.Unsupported, match="Upgrade the nodes"):
+            db.mirror()
+        cluster.switch_release("n3")
+        mirror = db.mirror(max_staleness=BOUND_S)
+        for name in cluster.names:
+            with connect(cluster.url(name), None) as writer:
+                writer.put("key", name)
+            assert_reaches(mirror, {"key": name})
