@@ -144,6 +144,7 @@ def test_mirror_works_behind_a_round_robin_proxy(
     cluster: ProxiedCluster, db: kvstore.Client, ports: PortBlock, tmp_path: Path
 ) -> None:
     lines = ["listen nodes", "mode http", f"bind 127.0.0.1:{ports.base}", "balance roundrobin"]
+    lines += ["option httpchk GET /readyz", "default-server check inter 2s fall 2 on-marked-down shutdown-sessions"]
     lines += [f"timeout {side} 1m" for side in ("connect", "client", "server")]
     lines += [f"server {name} {cluster.http_address(name)}" for name in cluster.names]
     (tmp_path / "haproxy.cfg").write_text("\n".join([*lines, ""]))
