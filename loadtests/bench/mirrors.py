@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import resource
 import secrets
 import statistics
@@ -65,12 +66,13 @@ async def _measure_reads(connect: Connect, beside: MeasuredSystem | None, second
 
 
 async def _idle_row(connect: Connect, pids: Sequence[int], mirrors: int, clients: int, seconds: float) -> list[str]:
-    """Each mirror has its own prefix, and all use the first node."""
+    """Each mirror has its own prefix."""
     async with AsyncExitStack() as stack:
         opened = [await stack.enter_async_context(connect()) for _ in range(clients)]
         started = [opened[n % clients].mirror(f"idle/{n}/", max_staleness=BOUND_S) for n in range(mirrors)]
         for first in range(0, mirrors, STARTING_AT_ONCE):
             await asyncio.gather(*started[first : first + STARTING_AT_ONCE])
+        gc.freeze()  # Separate processes would not pause to collect each other's objects.
         await asyncio.sleep(min(seconds, 2 * BOUND_S))
         before_s, began_s, oldest_s = [cpu_s([pid]) for pid in pids], time.monotonic(), 0.0
         while (elapsed_s := time.monotonic() - began_s) < seconds:
@@ -130,7 +132,9 @@ def main(parts: tuple[str, ...], seconds: float, mirrors: int, age_seconds: floa
                     beside = None if reason else stack.enter_context(etcd(3, cluster.base_port))
                     uvloop.run(_measure_reads(connect, beside, seconds))
             if "idle" in parts:
-                print_row = start_markdown("Idle mirrors", ("Mirrors", "Clients", "Node's core", "Highest age, s"))
+                print_row = start_markdown(
+                    "Idle mirrors", ("Mirrors", "Clients", "Busiest node's core", "Highest age, s")
+                )
                 for mirror_count, clients in ((0, 0), (mirrors, 1), (mirrors, mirrors)):
                     print_row(uvloop.run(_idle_row(connect, nodes.pids, mirror_count, clients, seconds)))
             if "age" in parts and (failed := uvloop.run(_measure_age(connect, age_seconds))):

@@ -55,7 +55,9 @@ async def changes(
     if checks is not None:
         query["progress"] = "true"
     parser = _EventStreamParser(after or "")
-    opener = StreamOpener(nodes, f"{WATCH}?{urlencode(query, quote_via=quote)}", timeout_s)
+    opener = StreamOpener(
+        nodes, f"{WATCH}?{urlencode(query, quote_via=quote)}", timeout_s, is_mirror=checks is not None
+    )
     while True:
         stream = await opener.open(parser.id)
         try:
@@ -87,7 +89,8 @@ class _Stream(NamedTuple):
 class StreamOpener:
     """Opens the streams of one watch, each at the first node that responds, and decides when to try a node again."""
 
-    def __init__(self, nodes: Nodes, target: str, timeout_s: float) -> None:
+    def __init__(self, nodes: Nodes, target: str, timeout_s: float, *, is_mirror: bool = False) -> None:
+        self._is_mirror = is_mirror
         self._nodes = nodes
         self._target = target
         self._now_s = timers.clock_of(asyncio.get_running_loop())
@@ -183,9 +186,10 @@ class StreamOpener:
 
     def _delays_s(self, may_retry: bool = True) -> dict[str, float]:
         now_s = self._now_s()
+        first = self._nodes.endpoint_for_mirrors() if self._is_mirror else None
         return {
             endpoint: self._not_before_s.get(endpoint, now_s) - now_s
-            for endpoint in self._nodes.endpoints_in_order(None)
+            for endpoint in self._nodes.endpoints_in_order(None, first=first)
             if may_retry or endpoint not in self._errors
         }
 

@@ -102,7 +102,11 @@ class MirrorReads(Mapping[str, MirroredValue]):
             self._require_readable()
         if (found := follower.values.get(key)) is None:
             return default
-        return found._decoded[type] if type in found._decoded else found.json(type)
+        try:
+            return found._decoded[type]
+        except KeyError:
+            pass
+        return found.json(type)
 
     def copy(self) -> dict[str, MirroredValue]:
         """Copy the mirror. Unlike `dict(mirror)`, this cannot fail if a key is deleted meanwhile.

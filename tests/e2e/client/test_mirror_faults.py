@@ -6,6 +6,7 @@ import asyncio
 import shutil
 import subprocess
 from collections.abc import Iterator
+from contextlib import AsyncExitStack
 from pathlib import Path
 
 import psutil
@@ -192,3 +193,15 @@ def test_mirror_needs_one_upgraded_node(tmp_path: Path) -> None:
             with connect(cluster.url(name), None) as writer:
                 writer.put("key", name)
             assert_reaches(mirror, {"key": name})
+
+
+@pytest.mark.usefixtures("db")
+async def test_clients_spread_their_mirrors_over_the_nodes(cluster: ClusterHarness) -> None:
+    async with AsyncExitStack() as stack:
+        clients = [kvstore.connect_async(cluster.endpoints, token=ROOT_TOKEN, timeout=60) for _ in range(40)]
+        for client in clients:
+            await stack.enter_async_context(client)
+            await stack.enter_async_context(client.mirror("app/"))
+        for node in ("n1", "n2", "n3"):
+            metrics = call_with_token(cluster, node, ROOT_TOKEN, "GET", "/metrics").body.decode()
+            assert float(metrics.partition("\nkvstore_watchers ")[2].split()[0]) > 0

@@ -9,6 +9,7 @@ cause no more than an extra probe or a worse choice of node.
 from __future__ import annotations
 
 import asyncio
+import math
 import os
 import random
 from collections.abc import Callable, Iterable, Iterator
@@ -45,6 +46,8 @@ A request for a contended lock joins the queue at once, without first trying to 
 """
 CONTENDED_LOCKS_MAX = 1_000
 """The number of contended locks that a client remembers. The limit only bounds memory use."""
+SPREAD_AFTER_S = 30.0
+"""For this long after any endpoint has failed, new mirrors use the endpoint that works instead of a random one."""
 MISDIRECTED = 421
 """The status with which a node's peer port rejects a client. The request had no effect (RFC 9110, 15.5.20)."""
 _PREFER_ANOTHER_NODE = frozenset({503, 504, 507})
@@ -100,6 +103,7 @@ class NodePool:
         self.blocking = BlockingTransport(self.addresses, credentials, self.ids.note_time, self._open_ports)
         self.connections.blocking = self.blocking
         self._preferred = self.endpoints[0]
+        self._failed_s = -math.inf
         self.was_reached = False
         """Whether a node was ever found at these endpoints. If so, a failure means an outage and not a mistyped
         address.
@@ -175,6 +179,7 @@ class NodePool:
         """Set up the state that each process needs for itself."""
         self.blocking.close_idle_connections()  # Closing a child's copies of them does not disturb the parent.
         self._open_loop = None
+        self._spread_number = random.Random().getrandbits(32)
         self.append_node = AppendNode(self.fetch_overview)
         self._router = self._new_router()
 
@@ -227,6 +232,17 @@ class NodePool:
         if is_weak and (appends := self.append_node).endpoint and not appends.has_failed and not self.nearer_endpoint():
             return appends.endpoint
         return routed or self._preferred
+
+    def endpoint_for_mirrors(self) -> str | None:
+        """Return a random near endpoint that stays the same, or None if the usual order applies.
+
+        Even an idle mirror loads its node, and all clients of an application list the same endpoint first.
+        """
+        if self._router is None or self.now_s() < self._failed_s + SPREAD_AFTER_S:
+            return None
+        nearest = self._router.nearest
+        near = self.node_endpoints if nearest is None else list(filter(nearest.is_near, nearest.responding()))
+        return near[self._spread_number % len(near)] if near else None
 
     def nearer_endpoint(self) -> str | None:
         """Return the endpoint for weak requests if it is much nearer than the one that receives the weak appends."""
@@ -294,6 +310,7 @@ class NodePool:
             self._router.note_weak_failure(endpoint)
 
     def _prefer_another(self, endpoint: str) -> None:
+        self._failed_s = self.now_s()
         if self._preferred == endpoint:
             self._preferred = next((other for other in self._endpoints_from(endpoint) if other != endpoint), endpoint)
         if self.follower is not None:
