@@ -6,8 +6,8 @@ to other threads and processes.
 """
 
 # ruff: noqa: F403 - A list of the names would have to be kept in step with the modules.
+from kvstore.values import fences as fences  # The pickles of its classes need it loaded together with Fence.
 from kvstore.values.arguments import *
-from kvstore.values.fences import AbsoluteFence as AbsoluteFence  # Its pickles need it loaded together with Fence.
 from kvstore.values.history import *
 from kvstore.values.json_decoding import *
 from kvstore.values.operations import *

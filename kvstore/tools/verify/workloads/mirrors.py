@@ -69,6 +69,8 @@ class MirrorWorkload(RegisterWorkload):
 
     async def finish(self, worker: WorkloadClient) -> bool:
         """Write once more, and read every key from the worker's mirror."""
+        if not await self._readers[worker].finish():  # A write before the mirror's load would test only the listing.
+            return False
         written = await put(worker, self._key_after(self._calls, 0), worker.new_value())
         self._readers[worker].read_after_bound(self._all_keys())
         return await self._readers[worker].finish() and written.is_ok
