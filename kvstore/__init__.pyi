@@ -1,8 +1,5 @@
 """The public names of the package, for type checkers. At run time, __init__.py imports each name on first use."""
 
-from kvstore.client.mirrors.contents import MirroredValue as MirroredValue
-from kvstore.client.mirrors.mirror import AsyncMirror as AsyncMirror
-from kvstore.client.mirrors.mirror import Mirror as Mirror
 from kvstore.backends.events import Event as Event
 from kvstore.backends.events import PutEvent as PutEvent
 from kvstore.backends.events import RemovalEvent as RemovalEvent
@@ -15,6 +12,9 @@ from kvstore.client.locks.observer import AsyncObserver as AsyncObserver
 from kvstore.client.locks.observer import Observer as Observer
 from kvstore.client.locks.sync_locks import Election as Election
 from kvstore.client.locks.sync_locks import Lock as Lock
+from kvstore.client.mirrors.contents import MirroredValue as MirroredValue
+from kvstore.client.mirrors.mirror import AsyncMirror as AsyncMirror
+from kvstore.client.mirrors.mirror import Mirror as Mirror
 from kvstore.client.open_file import open as open
 from kvstore.client.open_file import open_async as open_async
 from kvstore.client.registration import AsyncRegistration as AsyncRegistration
