@@ -19,8 +19,8 @@ with signals.handling_signals():  # The user may press Ctrl-C during these impor
     import click
     from click.core import ParameterSource
 
-    from kvstore.api.isolation import default_endpoints
-    from kvstore.api.platforms import IS_POSIX
+    from kvstore.api.settings.isolation import default_endpoints
+    from kvstore.api.settings.platforms import IS_POSIX
     from kvstore.cli.common.errors import CommandFailed, ExitCode, advice_for, exit_code_of, not_on_windows
     from kvstore.cli.common.global_options import CliOptions
     from kvstore.cli.common.options import ENDPOINTS_HELP, OUTPUT, OUTPUT_HELP, credentials_options, file_flag, option

@@ -14,23 +14,23 @@ from functools import partial
 from random import Random
 
 from kvstore.cluster.coordination.coordinator import Coordinator
-from kvstore.cluster.coordination.displaced_writes import DisplacedWrites
 from kvstore.cluster.coordination.driver import ProtocolContext
-from kvstore.cluster.coordination.hints import BYTES_MAX, HintedHandoff
+from kvstore.cluster.coordination.fencing.fence_guard import FenceGuard
+from kvstore.cluster.coordination.forwarding.forwarding import ForwardHandler
+from kvstore.cluster.coordination.forwarding.primary_handoff import PrimaryHandoff
 from kvstore.cluster.coordination.internal_keys import InternalKeys
 from kvstore.cluster.coordination.reading.listing import KeyLister
 from kvstore.cluster.coordination.reading.range_comparison import slices_of_digests
 from kvstore.cluster.coordination.reading.sizes import ValueSizes
 from kvstore.cluster.coordination.services import NodeServices
-from kvstore.cluster.coordination.superseded_writes import SupersededWrites
+from kvstore.cluster.coordination.weak_writing.displaced_writes import DisplacedWrites
+from kvstore.cluster.coordination.weak_writing.hints import BYTES_MAX, HintedHandoff
+from kvstore.cluster.coordination.weak_writing.superseded_writes import SupersededWrites
+from kvstore.cluster.coordination.weak_writing.weak_write_run import WeakWriteContext
+from kvstore.cluster.coordination.weak_writing.weak_writes import WeakWriter
 from kvstore.cluster.coordination.write_gate import WriteGate
 from kvstore.cluster.coordination.writing.fast_path_rules import FastPathRules
-from kvstore.cluster.coordination.writing.fence_guard import FenceGuard
-from kvstore.cluster.coordination.writing.forwarding import ForwardHandler
 from kvstore.cluster.coordination.writing.primary import Primary
-from kvstore.cluster.coordination.writing.primary_handoff import PrimaryHandoff
-from kvstore.cluster.coordination.writing.weak_write_run import WeakWriteContext
-from kvstore.cluster.coordination.writing.weak_writes import WeakWriter
 from kvstore.cluster.heartbeats import Heartbeats
 from kvstore.cluster.history.policies import Policies
 from kvstore.cluster.history.service import HistoryService

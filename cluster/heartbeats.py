@@ -4,7 +4,7 @@ A heartbeat and its reply carry the node's health flags (membership/health.py), 
 its delays (monitors/sickness.py), the progress of its data directory, from which peers detect state loss
 (recovery/state_loss.py), and whether a restore is unfinished (snapshots/restore_status.py). A reply also reports the
 node's missing links (membership/links.py), and its weak writes that no majority has yet
-(coordination/writing/minority_writes.py).
+(coordination/weak_writing/minority_writes.py).
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from functools import partial
 from math import inf
 
 from kvstore.cluster.coordination.services import NodeServices
-from kvstore.cluster.coordination.writing.minority_writes import MinorityWrites
+from kvstore.cluster.coordination.weak_writing.minority_writes import MinorityWrites
 from kvstore.cluster.link.transport import ask_live_nodes
 from kvstore.cluster.membership.failure_detector import HEARTBEAT_INTERVAL_S, half_rate_peers
 from kvstore.cluster.membership.health import HealthFlag

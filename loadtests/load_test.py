@@ -15,7 +15,7 @@ from locust import LoadTestShape, events
 from locust.env import Environment
 from locust.runners import WorkerRunner
 
-from kvstore.api.addresses import backend_kind, without_user
+from kvstore.api.settings.addresses import backend_kind, without_user
 from kvstore.backends.credentials import VARIABLES, Credentials
 from kvstore.client.stores import member_addresses
 from kvstore.tools.local.node_process import die_with_parent_hook

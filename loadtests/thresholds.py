@@ -11,7 +11,7 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta, Struct, field
 
-from kvstore.api.text_files import read_toml
+from kvstore.api.settings.text_files import read_toml
 from loadtests.profiles import PROFILES
 from loadtests.request_names import REQUESTS_BY_USER, is_sent_by
 

@@ -13,9 +13,9 @@ from typing import Any
 
 import click
 
-from kvstore.api.addresses import HostPort, parse_address, parse_host
-from kvstore.api.platforms import IS_POSIX
-from kvstore.api.text_files import read_token, redact_path
+from kvstore.api.settings.addresses import HostPort, parse_address, parse_host
+from kvstore.api.settings.platforms import IS_POSIX
+from kvstore.api.settings.text_files import read_token, redact_path
 from kvstore.cli.common.connect import create_client
 from kvstore.cli.common.errors import CommandFailed
 from kvstore.cli.common.global_options import CliOptions

@@ -19,9 +19,9 @@ from typing import Any
 
 import click
 
-from kvstore.api.durations import parse_seconds
 from kvstore.api.paths import CLUSTER
-from kvstore.api.text_files import redact_path
+from kvstore.api.settings.durations import parse_seconds
+from kvstore.api.settings.text_files import redact_path
 from kvstore.backends.credentials import VARIABLES
 from kvstore.cli.common.admin.local_ports import NODES_MAX, base_port_option, refuse_busy_ports
 from kvstore.cli.common.admin.overview import ClusterOverview

@@ -12,7 +12,7 @@ from typing import IO, TYPE_CHECKING
 
 import click
 
-from kvstore.api.platforms import IS_POSIX
+from kvstore.api.settings.platforms import IS_POSIX
 from kvstore.backends import snapshots
 from kvstore.cli.common.connect import without_creating_file
 from kvstore.cli.common.errors import CommandFailed, ExitCode, not_on_windows

@@ -18,8 +18,8 @@ from urllib.parse import quote
 
 import click
 
-from kvstore.api.durations import duration_text, parse_seconds
 from kvstore.api.paths import TOKENS, WHOAMI
+from kvstore.api.settings.durations import duration_text, parse_seconds
 from kvstore.cli.common.admin.token_expiry import expiry_warnings, in_whole_seconds
 from kvstore.cli.common.connect import with_nodes
 from kvstore.cli.common.errors import CommandFailed, ExitCode

@@ -12,8 +12,8 @@ import click
 import msgspec
 from msgspec.structs import replace
 
+from kvstore.api.bodies.operation_json import TxnComparison, TxnOperation
 from kvstore.api.limits import BATCH_BODY_BYTES_MAX
-from kvstore.api.operation_json import TxnComparison, TxnOperation
 from kvstore.api.operations import OPERATIONS, spec_of
 from kvstore.backends.arguments import normalize_comparison, normalize_operation, ttl_seconds
 from kvstore.cli.common.global_options import CliOptions

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
-from kvstore.api.connection_problems import combined_problem_fields
+from kvstore.api.failures.connection_problems import combined_problem_fields
 from kvstore.cli.common.global_options import CliOptions
 from kvstore.cli.common.signals import run, track_change
 from kvstore.errors import NoNodeReachable, ReadTimedOut

@@ -9,7 +9,7 @@ from __future__ import annotations
 from enum import IntEnum
 
 from kvstore import errors
-from kvstore.api.connection_problems import connection_problem
+from kvstore.api.failures.connection_problems import connection_problem
 from kvstore.tools.errors import ToolFailed, is_invalid_request, is_missing_key
 
 TOKEN_ADVICE = "set KVSTORE_TOKEN to a valid token, or pass a token file with --token-file or KVSTORE_TOKEN_FILE"

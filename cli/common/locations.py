@@ -13,7 +13,7 @@ from typing import Literal
 import click
 from click.core import ParameterSource
 
-from kvstore.api.addresses import as_address_list, backend_kind, parse_endpoints, parse_file_address
+from kvstore.api.settings.addresses import as_address_list, backend_kind, parse_endpoints, parse_file_address
 from kvstore.backends.cluster.bulk_nodes import BulkNodes
 from kvstore.backends.credentials import NO_CREDENTIALS, VARIABLES, Credentials
 from kvstore.backends.file.read_only import ReadOnlyFileStore

@@ -1,8 +1,8 @@
 """The coordinator, which executes a client's request on whichever node received that request.
 
-    strong write               the key's primary proposes it              writing/primary.py, writing/forwarding.py
+    strong write               the key's primary proposes it              writing/primary.py, forwarding/forwarding.py
     write by a sole writer     this node proposes it, if it is a replica  writing/primary.py
-    weak or eventual write     one accept round, sent by this node        writing/weak_writes.py
+    weak or eventual write     one accept round, sent by this node        weak_writing/weak_writes.py
     read                       one round of reads, sent by this node      reading/key_reader.py
     write with fencing token   the token is checked, then as above        granted_fences.py
     read with fencing token    the primary stores the token on the key    read_fenced() in this module
@@ -20,12 +20,12 @@ from typing import Any, assert_never
 
 from kvstore.cluster.coordination.driver import OnOutcome
 from kvstore.cluster.coordination.expiry import new_read_back
-from kvstore.cluster.coordination.granted_fences import GrantedFences
+from kvstore.cluster.coordination.fencing.granted_fences import GrantedFences
+from kvstore.cluster.coordination.forwarding.forwarding import ForwardedWrites
 from kvstore.cluster.coordination.reading.key_reader import KeyReader
 from kvstore.cluster.coordination.services import NodeServices
-from kvstore.cluster.coordination.writing.forwarding import ForwardedWrites
+from kvstore.cluster.coordination.weak_writing.weak_writes import WeakWriter
 from kvstore.cluster.coordination.writing.primary import Primary
-from kvstore.cluster.coordination.writing.weak_writes import WeakWriter
 from kvstore.cluster.membership.health import HealthFlag
 from kvstore.cluster.model.changes import Merge, PutChange, highest_fence_seen, live_version
 from kvstore.cluster.model.consistency import Level

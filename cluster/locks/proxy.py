@@ -21,7 +21,7 @@ from typing import assert_never
 from msgspec.structs import replace
 
 from kvstore.cluster.coordination.driver import BUDGET_SHARE
-from kvstore.cluster.coordination.early_replies import choose_witness, with_witness
+from kvstore.cluster.coordination.forwarding.early_replies import choose_witness, with_witness
 from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.link.outgoing import OnReply
 from kvstore.cluster.locks.wait_queue import TICKETS_PER_MS

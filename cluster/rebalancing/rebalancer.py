@@ -12,9 +12,9 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
 
-from kvstore.cluster.coordination.displaced_writes import DisplacedWrites
-from kvstore.cluster.coordination.hints import HintedHandoff
 from kvstore.cluster.coordination.services import NodeServices
+from kvstore.cluster.coordination.weak_writing.displaced_writes import DisplacedWrites
+from kvstore.cluster.coordination.weak_writing.hints import HintedHandoff
 from kvstore.cluster.membership.epochs import advance_change
 from kvstore.cluster.membership.topology import ChangePhase, Topology
 from kvstore.cluster.protocol.messages.rebalancing import ProgressReply, ProgressRequest

@@ -10,8 +10,8 @@ from msgspec.structs import replace
 
 from kvstore.cluster.coordination.coordinator import Coordinator
 from kvstore.cluster.coordination.expiry import is_expired, needs_read_back
+from kvstore.cluster.coordination.forwarding.joint_confirmation import confirms_with
 from kvstore.cluster.coordination.services import NodeServices
-from kvstore.cluster.coordination.writing.joint_confirmation import confirms_with
 from kvstore.cluster.model.changes import READ_BACK
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.intents import (

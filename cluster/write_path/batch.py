@@ -27,7 +27,7 @@ ComputeResult for a Compute.
 
 
 class Witness(msgspec.Struct, frozen=True):
-    """A distant coordinator's request for an early reply (coordination/early_replies.py)."""
+    """A distant coordinator's request for an early reply (coordination/forwarding/early_replies.py)."""
 
     node_id: int
     reply_early: Callable[[int, int, Any], None]

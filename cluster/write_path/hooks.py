@@ -38,10 +38,10 @@ class WriteHooks:
     # -- on the primary ----------------------------------------------------------------------------------------------
 
     guard_fenced: Callable[[PendingWrite, Sequence[FencingToken]], None] | None = None
-    """Takes each new write that has fencing tokens, and submits it again (coordination/writing/fence_guard.py)."""
+    """Takes each new write that has fencing tokens, and submits it again (coordination/fencing/fence_guard.py)."""
     may_propose: Callable[[PendingWrite], bool] | None = None
     """Returns False to take a write away from the primary, and must then resume the write or release its key. It is
-    attached while the primary role moves between nodes (coordination/writing/primary_handoff.py).
+    attached while the primary role moves between nodes (coordination/forwarding/primary_handoff.py).
     """
 
     # -- on each replica ---------------------------------------------------------------------------------------------
@@ -57,4 +57,4 @@ class WriteHooks:
     on_restored: Callable[[int], None] | None = None
     """Gets the number of the commit that stores a record from recovery. The change log marks a gap there."""
     on_weak_overwritten: Callable[[bytes, int, Record], None] | None = None
-    """Gets the key and version of a replaced weak write, and the new record (coordination/superseded_writes.py)."""
+    """Gets the key and version of a replaced weak write, and the new record (weak_writing/superseded_writes.py)."""

@@ -25,8 +25,8 @@ import orjson
 from msgspec import NODEFAULT, UNSET, UnsetType
 from msgspec.structs import asdict, replace
 
-from kvstore.api.durations import parse_seconds
 from kvstore.api.operations import ATOMIC, OPERATIONS, spec_of
+from kvstore.api.settings.durations import parse_seconds
 from kvstore.backends.store import ListOptions
 from kvstore.cluster.model.keys import KEY_BYTES_MAX
 from kvstore.errors import BadRequest

@@ -1,4 +1,4 @@
-"""The interface through which `kvstore copy` reaches its own data in a store (see kvstore/api/copy_state.py)."""
+"""The interface through which `kvstore copy` reaches its own data in a store (see kvstore/api/bodies/copy_state.py)."""
 
 from __future__ import annotations
 
@@ -7,8 +7,8 @@ from collections.abc import Callable
 from functools import partial
 from typing import Protocol
 
-from kvstore.api import copy_state
-from kvstore.api.copy_state import Lineage, Mark, TokenMark, decode_records, records_key, with_record
+from kvstore.api.bodies import copy_state
+from kvstore.api.bodies.copy_state import Lineage, Mark, TokenMark, decode_records, records_key, with_record
 
 BARRIER_ID = "0" * 16
 BARRIER_RECORD = '{"promoted":true}'

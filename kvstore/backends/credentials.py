@@ -171,7 +171,7 @@ def _unquoted(text: str) -> str:
     """Return the text without the quotes and white space that an env file may leave around it."""
     if not text:
         return text
-    from kvstore.api.text_values import strip_quotes  # noqa: PLC0415 - this loads the table of all node settings
+    from kvstore.api.settings.text_values import strip_quotes  # noqa: PLC0415 - this loads the table of all node settings
 
     return strip_quotes(text)
 
@@ -194,7 +194,7 @@ def _naming_options_on_error(*names: str) -> Iterator[None]:
 
 
 def _read_token(file: str) -> str:
-    from kvstore.api.text_files import read_token, redact_path  # noqa: PLC0415 - see _unquoted
+    from kvstore.api.settings.text_files import read_token, redact_path  # noqa: PLC0415 - see _unquoted
 
     try:
         return read_token(Path(file))

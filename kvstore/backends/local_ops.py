@@ -15,10 +15,11 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from kvstore import values
-from kvstore.api import limits, size_limits, validation
-from kvstore.api.error_mapping import conflict_error, expires_in_s, operation_error, outcome_verb, rfc3339
+from kvstore.api import limits
+from kvstore.api.failures.error_mapping import conflict_error, expires_in_s, operation_error, outcome_verb, rfc3339
 from kvstore.api.idempotency import fingerprints, legacy_messages
 from kvstore.api.operations import Operands, spec_of, spec_of_action
+from kvstore.api.rules import size_limits, validation
 from kvstore.backends.arguments import integers_of, to_bytes, ttl_seconds
 from kvstore.backends.forgetting import fence_rejection
 from kvstore.cluster.model import operations as edits

@@ -10,7 +10,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from kvstore import values
-from kvstore.api import validation
+from kvstore.api.rules import validation
 from kvstore.backends import local_ops
 from kvstore.backends.local_ops import BatchItem, ValidatedOp
 from kvstore.backends.scheduling.cleanups import Cleanups

@@ -11,7 +11,7 @@ from typing import Protocol, TypeVar
 
 from msgspec.structs import replace
 
-from kvstore.api import validation
+from kvstore.api.rules import validation
 from kvstore.backends.scheduling import waits
 from kvstore.backends.store import CallOptions, Snapshot, Store
 from kvstore.cluster.runtime.backoff import BackoffSchedule

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Protocol, runtime_checkable
 from msgspec import Struct, UnsetType
 
 from kvstore import values
-from kvstore.api.sessions import SessionVersions
+from kvstore.api.headers.sessions import SessionVersions
 from kvstore.backends.events import EventBatch, Freshness
 from kvstore.cluster.model.locks.outcomes import BreakResult
 from kvstore.errors import KvstoreError, NoNodeReachable, OutcomeUnknown, Unavailable

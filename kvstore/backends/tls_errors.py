@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import ssl
 
-from kvstore.api.connection_problems import CERTIFICATE
+from kvstore.api.failures.connection_problems import CERTIFICATE
 from kvstore.backends.credentials import option_names
 from kvstore.errors import NoNodeReachable
 

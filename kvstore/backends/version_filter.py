@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Iterable
 
 from kvstore import values
-from kvstore.api.sessions import version_lost_error
+from kvstore.api.headers.sessions import version_lost_error
 from kvstore.backends.local_ops import parse_version_argument
 from kvstore.backends.store import CallOptions
 from kvstore.storage.ballot import BALLOT_MAX, NONE, parse_version

@@ -12,7 +12,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Literal, Self, TypeVar, Unpack, cast, overload
 
-from kvstore.api import validation
+from kvstore.api.rules import validation
 from kvstore.backends.arguments import (
     normalize_operation,
     optional,

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 
 import kvstore
-from kvstore.api import isolation
+from kvstore.api.settings import isolation
 from kvstore.backends.credentials import FILE_SETTINGS, VARIABLES, absolute_path
 from kvstore.client.relative_paths import absolute_variables
 

@@ -23,10 +23,10 @@ from weakref import WeakValueDictionary
 import msgspec
 
 import kvstore
-from kvstore.api.addresses import is_bare_path
-from kvstore.api.isolation import is_isolated_test_running
+from kvstore.api.headers.rate_limits import is_rate_limited
 from kvstore.api.limits import TTL_S_MAX, TTL_S_MIN
-from kvstore.api.rate_limits import is_rate_limited
+from kvstore.api.settings.addresses import is_bare_path
+from kvstore.api.settings.isolation import is_isolated_test_running
 from kvstore.integrations.connection import Connection
 from kvstore.integrations.rate_windows import FixedWindow, MovingWindow, SlidingWindow
 from kvstore.values import Consistency

@@ -44,7 +44,7 @@ def kvstore_cluster(
 
     The test can call `stop()`, `kill()` and `start()` with the node names "n1", "n2" and "n3".
     """
-    from kvstore.api.platforms import IS_POSIX  # noqa: PLC0415
+    from kvstore.api.settings.platforms import IS_POSIX  # noqa: PLC0415
     from kvstore.integrations.testing import TemporaryCluster  # noqa: PLC0415
 
     if not IS_POSIX:

@@ -12,7 +12,7 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Self
 
-from kvstore.api.platforms import IS_POSIX
+from kvstore.api.settings.platforms import IS_POSIX
 from kvstore.backends.scheduling.shutdown import ShutdownGuard
 from kvstore.client.async_client import AsyncClient
 from kvstore.client.stores import store_for_address

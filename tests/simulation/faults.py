@@ -20,14 +20,14 @@ from unittest.mock import AsyncMock, patch
 
 from kvstore.backends.cluster.watch_progress import CheckedStream, ProgressRequests
 from kvstore.client.mirrors.follower import Follower
-from kvstore.cluster.coordination.displaced_writes import DisplacedWrites
 from kvstore.cluster.coordination.driver import ProtocolDriver
-from kvstore.cluster.coordination.granted_fences import GrantedFences
-from kvstore.cluster.coordination.hints import HintedHandoff
+from kvstore.cluster.coordination.fencing.granted_fences import GrantedFences
+from kvstore.cluster.coordination.forwarding.forwarding import ForwardedWrites
 from kvstore.cluster.coordination.reading.key_reader import _ReadRun
 from kvstore.cluster.coordination.reading.listing import KeyLister
-from kvstore.cluster.coordination.writing.forwarding import ForwardedWrites
-from kvstore.cluster.coordination.writing.minority_writes import MinorityWrites
+from kvstore.cluster.coordination.weak_writing.displaced_writes import DisplacedWrites
+from kvstore.cluster.coordination.weak_writing.hints import HintedHandoff
+from kvstore.cluster.coordination.weak_writing.minority_writes import MinorityWrites
 from kvstore.cluster.coordination.writing.primary import Primary
 from kvstore.cluster.coordination.writing.unprepared import UnpreparedPuts
 from kvstore.cluster.history.enforcement import PolicyEnforcer
@@ -608,7 +608,7 @@ MUTANTS = (
         "edit-handed-over-twice",
         "An atomic operation that may have reached its primary is not forwarded to another node.",
         "An atomic operation is applied twice.",
-        lambda: [patch("kvstore.cluster.coordination.writing.forwarding.AtomicOperation", PutChange)],
+        lambda: [patch("kvstore.cluster.coordination.forwarding.forwarding.AtomicOperation", PutChange)],
         replace(_TRANSACTIONS, disconnects=0.02),
     ),
     Mutant(

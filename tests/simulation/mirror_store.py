@@ -9,7 +9,7 @@ from typing import Any
 
 import msgspec
 
-from kvstore.api.watch_progress import node_id_of
+from kvstore.api.headers.watch_progress import node_id_of
 from kvstore.backends.cluster.transport.messages import NodeResponse
 from kvstore.backends.cluster.watch import SILENCE_S
 from kvstore.backends.cluster.watch_progress import CheckedStream, ProgressRequests

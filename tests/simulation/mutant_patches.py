@@ -12,11 +12,11 @@ from unittest.mock import patch
 from msgspec import structs
 from msgspec.structs import replace
 
-from kvstore.cluster.coordination.hints import HintedHandoff
+from kvstore.cluster.coordination.forwarding.forwarding import ForwardedWrites
 from kvstore.cluster.coordination.reading.key_reader import _ReadRun
 from kvstore.cluster.coordination.reading.listing import KeyLister
 from kvstore.cluster.coordination.reading.range_comparison import MergedBlock
-from kvstore.cluster.coordination.writing.forwarding import ForwardedWrites
+from kvstore.cluster.coordination.weak_writing.hints import HintedHandoff
 from kvstore.cluster.coordination.writing.primary import Primary
 from kvstore.cluster.history.enforcement import PolicyEnforcer
 from kvstore.cluster.history.policies import Policies

@@ -134,7 +134,7 @@ def _product_patches(world: SimulatedWorld) -> list[Any]:
             patch.multiple("kvstore.cluster.runtime.sweeps", SWEEP_EVERY_MS=0, PAUSE_S=options.marker_retention_s),
         ]
     if options.retention_s:
-        modules = ("model.locks.forgetting", "replica.fenced_rows", "coordination.writing.fence_guard")
+        modules = ("model.locks.forgetting", "replica.fenced_rows", "coordination.fencing.fence_guard")
         patches += [patch(f"kvstore.cluster.{each}.RETENTION_MS", int(1000 * options.retention_s)) for each in modules]
     return patches
 

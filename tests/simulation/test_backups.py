@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvstore.api.snapshot_pages import SnapshotIntentResolver
+from kvstore.api.bodies.snapshot_pages import SnapshotIntentResolver
 from kvstore.cluster.model.intents import intent_of
 from kvstore.cluster.model.snapshot_entries import SnapshotEntry
 from kvstore.cluster.snapshots.preimages import _Backup

@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 from structlog.testing import capture_logs
 
-from kvstore.cluster.coordination.outages import POLL_S
-from kvstore.cluster.coordination.superseded_writes import LINES_MAX, LOG_PERIOD_S
+from kvstore.cluster.coordination.weak_writing.outages import POLL_S
+from kvstore.cluster.coordination.weak_writing.superseded_writes import LINES_MAX, LOG_PERIOD_S
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.requests import WriteOk
 from kvstore.cluster.recovery.state_loss import ALONE_AFTER_S

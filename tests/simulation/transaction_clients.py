@@ -9,7 +9,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from kvstore.api.snapshot_pages import SnapshotIntentResolver
+from kvstore.api.bodies.snapshot_pages import SnapshotIntentResolver
 from kvstore.cluster.model.consistency import Level, majority
 from kvstore.cluster.model.intents import TxnApplied
 from kvstore.cluster.model.operations import (

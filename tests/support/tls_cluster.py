@@ -11,7 +11,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from kvstore.api.addresses import parse_address
+from kvstore.api.settings.addresses import parse_address
 from kvstore.tls.authority import Authority, Issued
 from tests.support.cluster_harness import ClusterHarness, wait_until
 from tests.support.faulty_links import ProxiedCluster

@@ -10,8 +10,8 @@ import re
 import time
 from contextlib import suppress
 
+from kvstore.api.headers.rate_limits import is_rate_limited
 from kvstore.api.paths import PROGRESS
-from kvstore.api.rate_limits import is_rate_limited
 from kvstore.cli.commands.cluster.requests import MembershipClient
 from kvstore.cli.common import signals
 from kvstore.cli.common.admin.membership_progress import describe_phase, is_in_progress

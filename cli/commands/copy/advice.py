@@ -7,7 +7,7 @@ import shlex
 from collections.abc import Mapping
 from pathlib import Path
 
-from kvstore.api.connection_problems import CERTIFICATE, connection_problem
+from kvstore.api.failures.connection_problems import CERTIFICATE, connection_problem
 from kvstore.cli.common.locations import BACKUP_SUFFIXES, CopyLocation
 from kvstore.errors import KvstoreError, NotAllowed
 from kvstore.tools.copy.source_guard import SourceChanged

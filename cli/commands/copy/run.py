@@ -13,8 +13,8 @@ from typing import Any
 
 import click
 
-from kvstore.api.addresses import HostPort
-from kvstore.api.copy_state import PROMOTED
+from kvstore.api.bodies.copy_state import PROMOTED
+from kvstore.api.settings.addresses import HostPort
 from kvstore.backends.file.store import FileStore
 from kvstore.cli.commands.copy import advice
 from kvstore.cli.commands.copy.preconditions import guarding_source, rejects_token, require_policy_access

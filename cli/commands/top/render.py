@@ -8,7 +8,7 @@ from textwrap import wrap
 from rich.filesize import decimal
 from rich.text import Text
 
-from kvstore.api.stats_report import MemberStats, StatsReport, StatsStatus
+from kvstore.api.bodies.stats_report import MemberStats, StatsReport, StatsStatus
 from kvstore.cli.common.terminal.output import escape_unprintable
 from kvstore.cli.common.terminal.table import Row, table_lines, table_width
 from kvstore.cluster.model.stats import TrafficStats

@@ -12,7 +12,7 @@ from contextlib import contextmanager, suppress
 from rich.console import Console
 from rich.text import Text
 
-from kvstore.api.platforms import IS_POSIX
+from kvstore.api.settings.platforms import IS_POSIX
 from kvstore.cli.commands.top.render import render_report
 from kvstore.cli.commands.top.source import StatsSource
 from kvstore.cli.common.terminal.output import escape_unprintable

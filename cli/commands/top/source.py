@@ -6,8 +6,8 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
+from kvstore.api.bodies.stats_report import StatsReport
 from kvstore.api.paths import STATS
-from kvstore.api.stats_report import StatsReport
 from kvstore.cli.common.admin.client import QUERY_TIMEOUT_S, AdminClient, NodeFailure, all_failed_error
 from kvstore.cluster.protocol.versions import SNAPSHOT_PROTOCOL
 from kvstore.errors import KvstoreError, Unavailable

@@ -8,7 +8,7 @@ from typing import Any
 import click
 from click.core import ParameterSource
 
-from kvstore.api.platforms import IS_POSIX
+from kvstore.api.settings.platforms import IS_POSIX
 from kvstore.cli.commands.verify.render import check_with_progress, print_result
 from kvstore.cli.common.errors import CommandFailed, ExitCode, not_on_windows
 from kvstore.cli.common.global_options import CliOptions

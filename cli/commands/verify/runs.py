@@ -13,9 +13,9 @@ from typing import Any
 
 from msgspec import structs
 
-from kvstore.api.addresses import backend_kind, without_user
-from kvstore.api.connection_problems import combined_problem_fields
+from kvstore.api.failures.connection_problems import combined_problem_fields
 from kvstore.api.paths import WHOAMI
+from kvstore.api.settings.addresses import backend_kind, without_user
 from kvstore.backends.cluster.encoding.operation_bodies import transaction_of
 from kvstore.backends.cluster.nodes import GET_JSON_TIMEOUT_S, Nodes
 from kvstore.backends.store import CallOptions

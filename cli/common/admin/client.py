@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from kvstore.api.connection_problems import combined_problem_fields
+from kvstore.api.failures.connection_problems import combined_problem_fields
+from kvstore.api.headers.rate_limits import is_rate_limited
 from kvstore.api.paths import CLUSTER
-from kvstore.api.rate_limits import is_rate_limited
 from kvstore.cli.common.admin.overview import ClusterOverview
 from kvstore.errors import KvstoreError, NoNodeReachable, NotAllowed
 

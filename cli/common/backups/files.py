@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from kvstore.api.error_mapping import rfc3339
+from kvstore.api.failures.error_mapping import rfc3339
 from kvstore.cli.common.errors import CommandFailed, ExitCode
 from kvstore.cli.common.terminal.output import note
 from kvstore.cli.common.terminal.progress import ProgressDisplay

@@ -9,7 +9,7 @@ import click
 from click.core import ParameterSource
 from msgspec import UNSET, UnsetType
 
-from kvstore.api.durations import parse_seconds
+from kvstore.api.settings.durations import parse_seconds
 from kvstore.cli.common.global_options import CliOptions
 from kvstore.cli.common.options import DURATION, Decorated, atomic_options, combine_options, option
 from kvstore.cli.common.terminal.output import note

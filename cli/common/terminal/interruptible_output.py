@@ -8,7 +8,7 @@ import select
 import time
 from typing import TYPE_CHECKING
 
-from kvstore.api.platforms import IS_POSIX
+from kvstore.api.settings.platforms import IS_POSIX
 from kvstore.cli.common import signals
 
 if TYPE_CHECKING:

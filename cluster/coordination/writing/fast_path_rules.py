@@ -14,7 +14,7 @@ from __future__ import annotations
 from math import inf
 
 from kvstore.cluster.coordination.services import NodeServices
-from kvstore.cluster.coordination.writing.announcements import ANNOUNCEMENT_VALID_S
+from kvstore.cluster.coordination.weak_writing.announcements import ANNOUNCEMENT_VALID_S
 from kvstore.cluster.coordination.writing.unprepared import UnpreparedPuts, has_recent_requests
 from kvstore.cluster.membership.failure_detector import HEARTBEAT_INTERVAL_S
 from kvstore.cluster.membership.topology import Topology

@@ -28,6 +28,7 @@ from typing import cast
 import structlog
 
 from kvstore.cluster.coordination.driver import ProtocolDriver
+from kvstore.cluster.coordination.rounds import Accepts, TickBatch, split_accepts
 from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.coordination.writing.cas_queue import CasQueues, cas_change_in
 from kvstore.cluster.coordination.writing.coalescing import (
@@ -41,7 +42,6 @@ from kvstore.cluster.coordination.writing.fast_path_rules import FastPathRules
 from kvstore.cluster.coordination.writing.intent_waiters import IntentWaitQueues
 from kvstore.cluster.coordination.writing.key_queue import KeyQueue
 from kvstore.cluster.coordination.writing.outcomes import outcome_of, replicate_and_report, reply_early
-from kvstore.cluster.coordination.writing.rounds import Accepts, TickBatch, split_accepts
 from kvstore.cluster.coordination.writing.strong_rounds import AcceptRound, ComparingPrepareRound, PrepareRound
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.model.changes import (

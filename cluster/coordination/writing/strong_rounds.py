@@ -11,10 +11,10 @@ from collections.abc import Sequence
 from typing import Protocol
 
 from kvstore.cluster.coordination.driver import ProtocolContext
+from kvstore.cluster.coordination.rounds import Accepts, Round
 from kvstore.cluster.coordination.writing.fast_path_rules import FastPathRules
 from kvstore.cluster.coordination.writing.key_queue import KeyQueue
 from kvstore.cluster.coordination.writing.outcomes import reply_early
-from kvstore.cluster.coordination.writing.rounds import Accepts, Round
 from kvstore.cluster.coordination.writing.unprepared import may_have_recent_requests
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.model.changes import PutChange

@@ -18,7 +18,7 @@ From then on, an absent key counts as having promise T and version T. It is stil
 one.
 
 A row with fencing tokens needs two more steps. Before step 1, the tokens that it refuses are retired (fences.py). In
-step 1, each member finishes the proposals that may not know that (coordination/writing/fence_guard.py).
+step 1, each member finishes the proposals that may not know that (coordination/fencing/fence_guard.py).
 
 Each step prevents a specific fault:
 

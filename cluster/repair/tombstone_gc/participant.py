@@ -6,8 +6,8 @@ from collections.abc import Callable, Mapping
 
 import structlog
 
+from kvstore.cluster.coordination.fencing.fence_guard import FenceGuard
 from kvstore.cluster.coordination.services import NodeServices
-from kvstore.cluster.coordination.writing.fence_guard import FenceGuard
 from kvstore.cluster.monitors.disk import SpaceReclaimer
 from kvstore.cluster.protocol.messages.repair import BarrierReply, ConfirmBarrier, Purge, Purged, RaiseBarrier
 from kvstore.cluster.protocol.messages.replication import PeerReply, Respond, Unhealthy

@@ -8,8 +8,8 @@ from functools import cached_property
 
 from msgspec.structs import replace
 
+from kvstore.api.headers.rate_limits import is_rate_limited, retry_after_s
 from kvstore.api.paths import BATCH, COPY
-from kvstore.api.rate_limits import is_rate_limited, retry_after_s
 from kvstore.backends.cluster.nodes import Nodes, Request
 from kvstore.backends.cluster.transport.messages import NodeResponse
 from kvstore.backends.scheduling import timers

@@ -9,7 +9,7 @@ from typing import Any
 from msgspec import convert, json
 from msgspec.structs import asdict
 
-from kvstore.api.copy_state import Lineage, Mark, TokenMark
+from kvstore.api.bodies.copy_state import Lineage, Mark, TokenMark
 from kvstore.api.paths import CLUSTER, COPY, COPY_MARKS, COPY_SOURCES, PROMOTION
 from kvstore.backends.cluster.encoding.requests import JSON
 from kvstore.backends.cluster.encoding.responses import Result, decode_response

@@ -10,9 +10,9 @@ import orjson
 from msgspec import convert
 
 from kvstore import values
-from kvstore.api.durations import duration_text, parse_duration
-from kvstore.api.error_mapping import rfc3339
+from kvstore.api.failures.error_mapping import rfc3339
 from kvstore.api.paths import CHANGES, HISTORY, POLICIES
+from kvstore.api.settings.durations import duration_text, parse_duration
 from kvstore.backends.cluster.encoding.requests import JSON
 from kvstore.backends.cluster.encoding.responses import Result, decode_response, value_bytes_of
 from kvstore.backends.cluster.nodes import Nodes, Request

@@ -22,8 +22,8 @@ import orjson
 from msgspec import convert
 from msgspec.structs import replace
 
-from kvstore.api.durations import duration_text
-from kvstore.api.rate_limits import is_rate_limited
+from kvstore.api.headers.rate_limits import is_rate_limited
+from kvstore.api.settings.durations import duration_text
 from kvstore.backends.cluster.encoding import responses
 from kvstore.backends.cluster.encoding.requests import JSON
 from kvstore.backends.cluster.nodes import RELEASE_TIMEOUT_S, AlreadyApplied, Nodes, Request

@@ -6,8 +6,8 @@ from collections.abc import Awaitable, Callable, Mapping
 
 from msgspec import Struct
 
+from kvstore.api.headers.rate_limits import RENEWAL
 from kvstore.api.paths import ELECTIONS, LOCKS, REGISTRATION
-from kvstore.api.rate_limits import RENEWAL
 from kvstore.backends.cluster.transport.messages import READ_METHODS, NodeResponse
 from kvstore.errors import KvstoreError
 

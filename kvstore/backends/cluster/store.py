@@ -17,12 +17,12 @@ from msgspec import convert
 from msgspec.structs import replace
 
 from kvstore import values
-from kvstore.api import validation
-from kvstore.api.addresses import parse_endpoints
-from kvstore.api.durations import duration_text
+from kvstore.api.headers.rate_limits import is_rate_limited
 from kvstore.api.limits import LIST_LIMIT_MAX
 from kvstore.api.paths import BATCH, HELD_LOCKS, LISTING, is_generated_key
-from kvstore.api.rate_limits import is_rate_limited
+from kvstore.api.rules import validation
+from kvstore.api.settings.addresses import parse_endpoints
+from kvstore.api.settings.durations import duration_text
 from kvstore.backends.cluster.bulk_nodes import BulkNodes
 from kvstore.backends.cluster.encoding import responses, sessions
 from kvstore.backends.cluster.encoding.requests import JSON, query_of, request_of, with_change_id, with_idempotency_key

@@ -12,10 +12,10 @@ from urllib.parse import quote, urlencode
 import aiohttp
 import orjson
 
-from kvstore.api.connection_problems import combined_problem_fields
+from kvstore.api.failures.connection_problems import combined_problem_fields
+from kvstore.api.headers.rate_limits import is_rate_limited, retry_after_s
+from kvstore.api.headers.watch_progress import WATCH_ID
 from kvstore.api.paths import EVENT_STREAM, WATCH
-from kvstore.api.rate_limits import is_rate_limited, retry_after_s
-from kvstore.api.watch_progress import WATCH_ID
 from kvstore.backends.cluster.encoding.responses import error_of_fields, problem_fields_of, value_bytes_of
 from kvstore.backends.cluster.nodes import Nodes
 from kvstore.backends.cluster.retries.retry_policy import BACKOFF

@@ -10,8 +10,8 @@ from functools import partial
 
 import msgspec
 
+from kvstore.api.headers.watch_progress import WATCHES_PER_REQUEST_MAX, node_id_of
 from kvstore.api.paths import WATCH_PROGRESS
-from kvstore.api.watch_progress import WATCHES_PER_REQUEST_MAX, node_id_of
 from kvstore.backends.cluster.encoding.requests import JSON
 from kvstore.backends.cluster.encoding.responses import decode_response, error_of_fields, problem_fields_of
 from kvstore.backends.cluster.nodes import Nodes

@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
 
-from kvstore.api.copy_state import MARKS_KEY, Lineage, Mark, MarkTable, Promotion, TokenMark, with_next_mark
+from kvstore.api.bodies.copy_state import MARKS_KEY, Lineage, Mark, MarkTable, Promotion, TokenMark, with_next_mark
 from kvstore.api.limits import LIST_LIMIT_MAX
 from kvstore.backends.copy_state import LocalCopyState
 from kvstore.backends.engines import layout

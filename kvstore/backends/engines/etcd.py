@@ -14,8 +14,8 @@ import aiohttp
 import msgspec
 
 from kvstore import errors
-from kvstore.api import addresses
-from kvstore.api.connection_problems import PROTOCOL, combined_problem_fields
+from kvstore.api.failures.connection_problems import PROTOCOL, combined_problem_fields
+from kvstore.api.settings import addresses
 from kvstore.backends.cluster.transport.connection_errors import IF_NO_TLS
 from kvstore.backends.cluster.transport.connections import Connections
 from kvstore.backends.cluster.transport.node_endpoints import reasons_by_url, url_of

@@ -17,10 +17,10 @@ from urllib.parse import quote, unquote
 
 import msgspec
 
-from kvstore.api import validation
-from kvstore.api.copy_state import PROMOTION_KEY
+from kvstore.api.bodies.copy_state import PROMOTION_KEY
 from kvstore.api.idempotency import legacy_messages
 from kvstore.api.limits import DEFAULT_CONTENT_TYPE
+from kvstore.api.rules import validation
 from kvstore.backends.engines.engine import Cell
 from kvstore.cluster.model.locks.state import LockState
 from kvstore.errors import BadRequest, NotApplied, Unsupported

@@ -16,7 +16,7 @@ from itertools import groupby, takewhile
 
 import msgspec
 
-from kvstore.api.error_mapping import lock_held_error
+from kvstore.api.failures.error_mapping import lock_held_error
 from kvstore.backends.engines import layout
 from kvstore.backends.engines.calls import BACKOFF, EngineCall, map_concurrently
 from kvstore.backends.engines.engine import Cell, Write

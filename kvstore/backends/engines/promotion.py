@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from kvstore.api.copy_state import Promotion
+from kvstore.api.bodies.copy_state import Promotion
 from kvstore.backends.engines import layout
 from kvstore.backends.engines.engine import Cell
 

@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
 from typing import Any, NamedTuple, TypeVar
 
-from kvstore.api.error_mapping import expires_in_s
+from kvstore.api.failures.error_mapping import expires_in_s
 from kvstore.api.limits import BATCH_BYTES_MAX, LIST_LIMIT_MAX, VALUE_BYTES_MAX
 from kvstore.backends import snapshots
 from kvstore.backends.engines import expiry, layout

@@ -15,13 +15,13 @@ from weakref import WeakValueDictionary
 import msgspec
 
 from kvstore import errors, values
-from kvstore.api import validation
-from kvstore.api.error_mapping import lock_lost_error
+from kvstore.api.failures.error_mapping import lock_lost_error
 from kvstore.api.idempotency import fingerprints, legacy
 from kvstore.api.idempotency.fingerprints import Fingerprints
 from kvstore.api.limits import LIST_LIMIT_MAX
 from kvstore.api.operations import returns_stored_value
 from kvstore.api.paths import GENERATED_KEY_PREFIX, is_generated_key
+from kvstore.api.rules import validation
 from kvstore.backends import local_ops
 from kvstore.backends.credentials import Credentials
 from kvstore.backends.engines import layout, locks, observe, votes, watch

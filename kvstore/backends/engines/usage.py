@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Sequence
 
 from kvstore.api.limits import BATCH_BYTES_MAX
-from kvstore.api.usage_scan import UsageScan, UsageScope, names_under
+from kvstore.api.rules.usage_scan import UsageScan, UsageScope, names_under
 from kvstore.backends import local_ops
 from kvstore.backends.engines import layout
 from kvstore.backends.engines.calls import EngineCall

@@ -8,7 +8,7 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
-from kvstore.api.copy_state import (
+from kvstore.api.bodies.copy_state import (
     MARKS_KEY,
     PROMOTION_KEY,
     Lineage,

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from kvstore import values
 from kvstore.api import limits
-from kvstore.api.error_mapping import expires_in_s
+from kvstore.api.failures.error_mapping import expires_in_s
 from kvstore.backends import local_ops
 from kvstore.backends.file.calls import NeedsWriteTransaction, to_client_error, writable
 from kvstore.backends.file.policies import needs_strong_error, read_policies

@@ -11,8 +11,8 @@ from msgspec.structs import replace
 
 from kvstore import values
 from kvstore.api.limits import LIST_LIMIT_MAX
-from kvstore.api.policy_warnings import policy_warnings
-from kvstore.api.validation import invalid_parameter
+from kvstore.api.rules.policy_warnings import policy_warnings
+from kvstore.api.rules.validation import invalid_parameter
 from kvstore.backends.file.calls import FileCall
 from kvstore.backends.file.entries import live_record
 from kvstore.backends.file.listing import PAGE_VALUE_BYTES_MAX

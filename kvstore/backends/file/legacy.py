@@ -6,9 +6,10 @@ from collections.abc import Sequence
 from functools import partial
 
 from kvstore import values
-from kvstore.api import limits, validation
+from kvstore.api import limits
 from kvstore.api.idempotency import legacy
 from kvstore.api.idempotency.fingerprints import Fingerprints
+from kvstore.api.rules import validation
 from kvstore.backends.arguments import to_bytes, ttl_seconds
 from kvstore.backends.local_ops import BatchItem, ValidatedOp, parse_condition, validate_operation
 from kvstore.cluster.model.consistency import Level

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import random
 
-from kvstore.api.error_mapping import lock_held_error
+from kvstore.api.failures.error_mapping import lock_held_error
 from kvstore.backends.file.register import LockRegister
 from kvstore.backends.scheduling import timers
 from kvstore.cluster.model.locks.lock import RegisterLock

@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import lru_cache
 
-from kvstore.api.validation import invalid_parameter
+from kvstore.api.rules.validation import invalid_parameter
 from kvstore.backends.list_cursor import end_of_subtree
 from kvstore.backends.local_ops import ValidatedOp
 from kvstore.cluster.model.history import HISTORY_PREFIX, Author, History, Writes, history_key

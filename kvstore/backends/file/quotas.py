@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from kvstore.api.error_mapping import quota_error
+from kvstore.api.failures.error_mapping import quota_error
 from kvstore.backends.file.policies import FilePolicies, read_history
 from kvstore.cluster.model.coverage import FOREVER
 from kvstore.cluster.model.history import Author, History, history_prefix

@@ -19,11 +19,11 @@ import msgspec
 from msgspec import UNSET, UnsetType
 
 from kvstore import values
-from kvstore.api import validation
-from kvstore.api.error_mapping import lock_lost_error
+from kvstore.api.failures.error_mapping import lock_lost_error
 from kvstore.api.idempotency import fingerprints, legacy
 from kvstore.api.idempotency.fingerprints import Fingerprints
-from kvstore.api.usage_scan import UsageScan, UsageScope
+from kvstore.api.rules import validation
+from kvstore.api.rules.usage_scan import UsageScan, UsageScope
 from kvstore.backends import local_ops
 from kvstore.backends.events import EventBatch, Freshness
 from kvstore.backends.file import entries, idempotency, observe, snapshots, watch

@@ -5,7 +5,7 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from kvstore import values
-from kvstore.api import validation
+from kvstore.api.rules import validation
 from kvstore.backends.history import ChangesPage, HistoryPage, HistoryStore, PlanPage, PolicyResult
 from kvstore.backends.namespace.names import Names, RelativeErrors
 from kvstore.cluster.model.keys import KEY_BYTES_MAX

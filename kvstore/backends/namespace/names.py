@@ -13,8 +13,8 @@ from typing import Any, TypeVar
 from msgspec.structs import replace
 
 from kvstore import values
-from kvstore.api import validation
 from kvstore.api.paths import is_generated_key
+from kvstore.api.rules import validation
 from kvstore.backends.store import CallOptions
 from kvstore.cluster.model.keys import KEY_BYTES_MAX
 from kvstore.errors import BadFence, KvstoreError

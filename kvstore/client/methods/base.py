@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any, TypeVar
 
-from kvstore.api.sessions import SessionVersions
+from kvstore.api.headers.sessions import SessionVersions
 from kvstore.backends.arguments import optional, to_idempotency_key, to_replica_count, to_seconds, to_text
 from kvstore.backends.store import CallOptions, StoreOpener
 from kvstore.errors import Exists, VersionMismatch

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence, Sized
 from typing import Any, Unpack, overload
 
-from kvstore.api import validation
+from kvstore.api.rules import validation
 from kvstore.backends.arguments import normalize_batch_operation, to_bytes, to_text
 from kvstore.backends.store import BatchResults
 from kvstore.client.methods.base import ClientBase, exists_as_version_mismatch

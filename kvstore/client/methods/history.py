@@ -11,7 +11,7 @@ from datetime import datetime
 
 from msgspec import UNSET, UnsetType
 
-from kvstore.api import validation
+from kvstore.api.rules import validation
 from kvstore.backends.arguments import optional, to_int, to_seconds, to_text, to_unix_ms, to_version
 from kvstore.backends.history import (
     ChangesPage,

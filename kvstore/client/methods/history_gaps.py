@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 
-from kvstore.api.error_mapping import rfc3339
+from kvstore.api.failures.error_mapping import rfc3339
 from kvstore.values import HistoryChange, HistoryGap
 
 GapHandler = Callable[[HistoryGap], object]

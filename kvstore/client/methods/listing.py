@@ -6,8 +6,8 @@ import asyncio
 from collections.abc import AsyncGenerator
 from dataclasses import dataclass
 
+from kvstore.api.bodies.list_pages import LARGE_PAGE_FACTOR
 from kvstore.api.limits import LIST_LIMIT_MAX
-from kvstore.api.list_pages import LARGE_PAGE_FACTOR
 from kvstore.backends import snapshots
 from kvstore.backends.scheduling import timers
 from kvstore.backends.scheduling.tasks import cancel_from_anywhere, ignore_error

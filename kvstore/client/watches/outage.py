@@ -6,7 +6,7 @@ import logging
 from collections.abc import Awaitable
 from typing import TypeVar
 
-from kvstore.api.rate_limits import RATE_LIMITED, is_rate_limited
+from kvstore.api.headers.rate_limits import RATE_LIMITED, is_rate_limited
 from kvstore.backends.scheduling import timers
 from kvstore.errors import KvstoreError, Overloaded, Unavailable
 from kvstore.storage.unpatched import monotonic

@@ -16,8 +16,8 @@ from django.contrib.sessions.backends.base import UpdateError
 from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache, InvalidCacheBackendError
 
 import kvstore
+from kvstore.api.headers.rate_limits import is_rate_limited
 from kvstore.api.limits import OPERATIONS_MAX, TTL_S_MAX, TTL_S_MIN
-from kvstore.api.rate_limits import is_rate_limited
 from kvstore.cluster.model.keys import KEY_BYTES_MAX
 from kvstore.integrations.django.connections import Location, shared_connection
 from kvstore.integrations.django.entries import (

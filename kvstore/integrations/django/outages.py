@@ -16,8 +16,8 @@ from typing import Literal, NamedTuple, TypeVar
 from weakref import WeakKeyDictionary
 
 import kvstore
-from kvstore.api.connection_problems import CERTIFICATE, connection_problem
-from kvstore.api.rate_limits import is_rate_limited
+from kvstore.api.failures.connection_problems import CERTIFICATE, connection_problem
+from kvstore.api.headers.rate_limits import is_rate_limited
 from kvstore.backends.scheduling import timers
 from kvstore.backends.scheduling.threads import is_uwsgi_master
 from kvstore.integrations.connection import Connection

@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 import structlog
 
-from kvstore.api.error_mapping import rfc3339
+from kvstore.api.failures.error_mapping import rfc3339
 from kvstore.server.auth.tokens import EXPIRED_KEPT_MS, Token, TokenRecord
 
 DAY_MS = 86_400_000

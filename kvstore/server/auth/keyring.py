@@ -18,7 +18,7 @@ from typing import NamedTuple
 
 import structlog
 
-from kvstore.api.text_files import read_token
+from kvstore.api.settings.text_files import read_token
 from kvstore.cluster.runtime.tasks import set_result_once
 from kvstore.server.auth import tokens
 from kvstore.server.auth.expiry import ExpiryLog

@@ -2,9 +2,9 @@
 
 The command line, the environment variables and the TOML file all use these definitions. For example, the setting
 `cache_bytes_max` is the flag `--cache-bytes-max`, the variable `KVSTORE_CACHE_BYTES_MAX` and the TOML key
-`cache_bytes_max`. Each value arrives as text and is converted by the setting's parser (see kvstore/api/text_values.py).
-For invalid text, a parser raises ValueError with a clause that describes valid input, such as "the value must be
-true or false".
+`cache_bytes_max`. Each value arrives as text and is converted by the setting's parser (see
+kvstore/api/settings/text_values.py). For invalid text, a parser raises ValueError with a clause that describes valid
+input, such as "the value must be true or false".
 """
 
 # ruff: noqa: RUF009 - _setting() returns a dataclass field, not a default value that instances would share
@@ -18,8 +18,9 @@ from math import inf
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from kvstore.api import text_values
-from kvstore.api.addresses import (
+from kvstore.api.limits import PARTITIONS_MAX, VALUE_BYTES_CEILING
+from kvstore.api.settings import text_values
+from kvstore.api.settings.addresses import (
     HostPort,
     MemberAddress,
     as_address_list,
@@ -29,9 +30,8 @@ from kvstore.api.addresses import (
     parse_name,
     split_addresses,
 )
-from kvstore.api.limits import PARTITIONS_MAX, VALUE_BYTES_CEILING
-from kvstore.api.text_files import read_token
-from kvstore.api.text_values import one_of, split_list, strip_quotes
+from kvstore.api.settings.text_files import read_token
+from kvstore.api.settings.text_values import one_of, split_list, strip_quotes
 from kvstore.cluster.model.consistency import Level
 
 REPLICAS_MAX = 9

@@ -11,31 +11,21 @@ from kvstore.api.operations import ATOMIC, ATOMIC_PATHS, CHANGES, DELETE, GET, P
 from kvstore.server.auth.permissions import Permission
 from kvstore.server.http.access.authorization import Requirement, Scope, permissions_of
 from kvstore.server.http.admission.overload import NODE, VITAL
-from kvstore.server.http.handlers import (
-    atomic_operations,
-    console,
-    copies,
-    history,
-    kv,
-    locks,
-    membership,
-    prefixes,
-    replicas,
-    snapshots,
-    status,
-    tokens,
-    weak_changes,
-)
-from kvstore.server.http.handlers.batch import post_batch
-from kvstore.server.http.handlers.calls import begin_calls, post_calls
-from kvstore.server.http.handlers.listing import count_keys, list_keys
-from kvstore.server.http.handlers.observe import LeaderStream
+from kvstore.server.http.handlers import console, copies, history
+from kvstore.server.http.handlers.admin import membership, replicas, snapshots, status, tokens
+from kvstore.server.http.handlers.admin.usage import show_usage
+from kvstore.server.http.handlers.keys import atomic_operations, kv, weak_changes
+from kvstore.server.http.handlers.keys.renewals import renewable
+from kvstore.server.http.handlers.leases import locks
+from kvstore.server.http.handlers.multi_key import prefixes
+from kvstore.server.http.handlers.multi_key.batch import post_batch
+from kvstore.server.http.handlers.multi_key.calls import begin_calls, post_calls
+from kvstore.server.http.handlers.multi_key.listing import count_keys, list_keys
+from kvstore.server.http.handlers.multi_key.txn import look_up_txn, post_txn
 from kvstore.server.http.handlers.reference.handler import home, openapi
-from kvstore.server.http.handlers.renewals import renewable
-from kvstore.server.http.handlers.txn import look_up_txn, post_txn
-from kvstore.server.http.handlers.usage import show_usage
-from kvstore.server.http.handlers.watch import WatchStream, WatchStreams
-from kvstore.server.http.handlers.watch_progress import begin_progress, post_progress
+from kvstore.server.http.handlers.streams.observe import LeaderStream
+from kvstore.server.http.handlers.streams.watch import WatchStream, WatchStreams
+from kvstore.server.http.handlers.streams.watch_progress import begin_progress, post_progress
 from kvstore.server.http.idempotency.recorded_responses import idempotent, look_up_recorded
 from kvstore.server.http.idempotency.replays import replaying
 from kvstore.server.http.parsing.conditions import reject_fence

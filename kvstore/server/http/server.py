@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 import structlog
 from aiohttp.http_parser import HttpRequestParser, HttpRequestParserPy
 
-from kvstore.api.addresses import host_name
+from kvstore.api.settings.addresses import host_name
 from kvstore.cluster.locks.service import ClusterLocks
 from kvstore.cluster.runtime.tasks import Tasks, poll_until
 from kvstore.server.auth.audit import AuditLog
@@ -26,7 +26,7 @@ from kvstore.server.http.connections.listener import HttpListener
 from kvstore.server.http.connections.listening_sockets import ListeningSockets
 from kvstore.server.http.connections.paced_tls import PacedTlsLayer
 from kvstore.server.http.file_limits import connections_max, sockets_max
-from kvstore.server.http.handlers.watch import WatchStreams
+from kvstore.server.http.handlers.streams.watch import WatchStreams
 from kvstore.server.http.parsing.bodies import BodyReader
 from kvstore.server.http.parsing.parameters import query_parsers
 from kvstore.server.http.pipeline.change_ids import ChangeIds

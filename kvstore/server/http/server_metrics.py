@@ -7,7 +7,7 @@ from collections.abc import Callable
 from kvstore.server.auth.expiry import Expiry, most_urgent
 from kvstore.server.http.admission.rate_limits import TokenUsage
 from kvstore.server.http.connections.listener import HttpListener
-from kvstore.server.http.handlers.watch import WatchStreams
+from kvstore.server.http.handlers.streams.watch import WatchStreams
 from kvstore.server.http.pipeline.dispatcher import Dispatcher
 from kvstore.server.http.pipeline.service import HttpService
 from kvstore.server.metrics import Metrics, ValuesByLabel

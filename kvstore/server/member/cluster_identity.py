@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable, Mapping
 import structlog
 from msgspec import structs
 
-from kvstore.api.addresses import HostPort
+from kvstore.api.settings.addresses import HostPort
 from kvstore.cluster.assembly import CLOCK_CEILING
 from kvstore.cluster.link.discovery import DiscoveryFailure
 from kvstore.cluster.membership.membership import (

@@ -6,7 +6,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import partial
 from typing import Any, Literal, TypeVar
 
-from kvstore.api.stats_report import StatsReport
+from kvstore.api.bodies.stats_report import StatsReport
 from kvstore.cluster.coordination.reading.replica_inspector import ReplicaInspector
 from kvstore.cluster.coordination.reading.row_sizes import RowSizeReader
 from kvstore.cluster.coordination.reading.sizes import SizeEntries

@@ -7,7 +7,7 @@ import secrets
 from collections.abc import Callable
 from functools import partial
 
-from kvstore.api.addresses import HostPort
+from kvstore.api.settings.addresses import HostPort
 from kvstore.cluster.link.discovery import DiscoveryFailure
 from kvstore.cluster.link.handshake import PROTOCOL_VERSION, HandshakeRejected, NodeIdentity
 from kvstore.cluster.link.tls import TlsProvider

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import structlog
 
-from kvstore.api.copy_state import NO_RECORDS, RECORDS_PREFIX, TOKEN_MARKS_PREFIX, token_marks_key
+from kvstore.api.bodies.copy_state import NO_RECORDS, RECORDS_PREFIX, TOKEN_MARKS_PREFIX, token_marks_key
 from kvstore.cluster.model.keys import REGISTER_PREFIX, TOKENS_KEY
 from kvstore.cluster.model.locks.register import RegisterError
 from kvstore.cluster.node import ClusterNode

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from kvstore.api.stats_report import MemberStats, StatsReport, StatsStatus
+from kvstore.api.bodies.stats_report import MemberStats, StatsReport, StatsStatus
 from kvstore.cluster.coordination.driver import ProtocolContext
 from kvstore.cluster.link.transport import broadcast
 from kvstore.cluster.membership.topology import Member

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 
 import msgspec
 
-from kvstore.api.stats_report import MemberStats
+from kvstore.api.bodies.stats_report import MemberStats
 from kvstore.cluster.model.stats import TrafficInterval
 from kvstore.server.metrics import LatencySeries
 from kvstore.server.stats.windows import percentiles_ms

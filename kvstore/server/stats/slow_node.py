@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from statistics import median_low
 
-from kvstore.api.stats_report import MemberStats, SlowCause, SlowMember
+from kvstore.api.bodies.stats_report import MemberStats, SlowCause, SlowMember
 from kvstore.cluster.model.stats import LatencyStats, StatsSample
 from kvstore.server.stats.windows import RECENT_S
 

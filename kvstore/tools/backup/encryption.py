@@ -20,8 +20,8 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
-from kvstore.api.text_files import read_text
-from kvstore.api.text_values import strip_quotes
+from kvstore.api.settings.text_files import read_text
+from kvstore.api.settings.text_values import strip_quotes
 from kvstore.storage.fsync import sync_parent_directories
 
 KEY_BYTES = 32

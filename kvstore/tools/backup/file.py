@@ -27,7 +27,7 @@ from tempfile import mkstemp
 
 from msgspec import DecodeError, Struct, field, msgpack
 
-from kvstore.api.platforms import IS_POSIX
+from kvstore.api.settings.platforms import IS_POSIX
 from kvstore.cluster.model.keys import AFTER_INTERNAL_KEYS
 from kvstore.cluster.model.locks import state
 from kvstore.cluster.model.snapshot_entries import RESTORE_KEY, RestoreMarker, SnapshotEntry

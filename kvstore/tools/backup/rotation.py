@@ -12,8 +12,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from kvstore.api.error_mapping import rfc3339
-from kvstore.api.platforms import IS_POSIX
+from kvstore.api.failures.error_mapping import rfc3339
+from kvstore.api.settings.platforms import IS_POSIX
 from kvstore.tools.backup import file_locks
 from kvstore.tools.backup.chain import LENGTH_MAX, find_backups, load_chain
 from kvstore.tools.backup.encryption import EncryptionKey

@@ -10,8 +10,8 @@ from typing import TypeVar
 import msgspec
 from msgspec.structs import replace
 
+from kvstore.api.bodies.snapshot_pages import PACKED_SNAPSHOT_TYPE, SnapshotIntentResolver, SnapshotPage
 from kvstore.api.paths import ACCEPT_PARTIAL, RESTORE, SNAPSHOTS
-from kvstore.api.snapshot_pages import PACKED_SNAPSHOT_TYPE, SnapshotIntentResolver, SnapshotPage
 from kvstore.backends.cluster.encoding.responses import decode_response
 from kvstore.backends.cluster.nodes import Nodes, Request
 from kvstore.backends.cluster.older_nodes import send_skipping_older_nodes

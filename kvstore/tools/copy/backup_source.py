@@ -11,8 +11,8 @@ from math import inf
 from pathlib import Path
 from time import monotonic
 
-from kvstore.api import validation
 from kvstore.api.limits import LIST_LIMIT_MAX
+from kvstore.api.rules import validation
 from kvstore.backends.file.store import FileStore
 from kvstore.cluster.model.history import POLICY_AND_HISTORY_KEYS
 from kvstore.cluster.model.keys import AFTER_INTERNAL_KEYS

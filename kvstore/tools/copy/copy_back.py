@@ -11,7 +11,7 @@ from functools import partial
 
 from msgspec.structs import replace
 
-from kvstore.api.copy_state import Mark
+from kvstore.api.bodies.copy_state import Mark
 from kvstore.errors import KvstoreError
 from kvstore.tools.copy.checkpoint import UnknownCheckpointVersion
 from kvstore.tools.copy.position import Position, Verdict, choose_witnesses, judge, position_of

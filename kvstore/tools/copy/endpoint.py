@@ -19,9 +19,9 @@ from typing import Protocol
 from msgspec.structs import replace
 
 from kvstore import errors, values
-from kvstore.api.copy_state import PROMOTED
+from kvstore.api.bodies.copy_state import PROMOTED
+from kvstore.api.headers.rate_limits import is_rate_limited
 from kvstore.api.limits import LIST_LIMIT_MAX, OPERATIONS_MAX, TTL_S_MIN
-from kvstore.api.rate_limits import is_rate_limited
 from kvstore.backends.copy_state import CopyState
 from kvstore.backends.halving import send_halving_if_too_large
 from kvstore.backends.history import history_store_of

@@ -1,9 +1,9 @@
 """Describes the point of its source's history that a copy has reached, and checks that a store has passed that point.
 
-A mark (kvstore/api/copy_state.py) decides this exactly. Some sources cannot store one: a cluster on an older release,
-a file that is copied once, and a file or an etcd that the copy may only read. For those, the check relies on the ids of
-the data directories, on the revision of the store, and on the *witnesses*, which are a few keys with the versions that
-the copy has read.
+A mark (kvstore/api/bodies/copy_state.py) decides this exactly. Some sources cannot store one: a cluster on an older
+release, a file that is copied once, and a file or an etcd that the copy may only read. For those, the check relies on
+the ids of the data directories, on the revision of the store, and on the *witnesses*, which are a few keys with the
+versions that the copy has read.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from operator import itemgetter
 from msgspec import Struct
 from msgspec.structs import replace
 
-from kvstore.api.copy_state import Lineage, Mark, TokenMark
+from kvstore.api.bodies.copy_state import Lineage, Mark, TokenMark
 from kvstore.backends.engines.copy_state import MARKS, EngineCopyState
 from kvstore.tools.copy.endpoint import StoreEndpoint
 

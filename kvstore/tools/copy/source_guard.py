@@ -15,7 +15,7 @@ from functools import partial
 
 from msgspec.structs import replace
 
-from kvstore.api.copy_state import Lineage, Mark
+from kvstore.api.bodies.copy_state import Lineage, Mark
 from kvstore.errors import KvstoreError
 from kvstore.tools.copy.checkpoint import CopyCheckpoint
 from kvstore.tools.copy.copy_back import find_refill

@@ -15,7 +15,7 @@ from typing import TypeVar
 from msgspec import MsgspecError, Struct, json
 from msgspec.structs import replace
 
-from kvstore.api.copy_state import decode_records, with_record
+from kvstore.api.bodies.copy_state import decode_records, with_record
 from kvstore.errors import DiskFull
 from kvstore.tools.copy.checkpoint import UnknownCheckpointVersion, state_file
 from kvstore.tools.copy.endpoint import PROBE_REJECTIONS, REJECTIONS, StoreEndpoint

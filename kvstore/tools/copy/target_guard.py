@@ -14,7 +14,7 @@ from hashlib import blake2b
 from math import inf
 from time import monotonic
 
-from kvstore.api.copy_state import Lineage, Mark, TokenMark
+from kvstore.api.bodies.copy_state import Lineage, Mark, TokenMark
 from kvstore.backends.file.store import FileStore
 from kvstore.backends.local_store import LocalStore
 from kvstore.backends.store import BatchResults

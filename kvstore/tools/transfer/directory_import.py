@@ -12,8 +12,8 @@ from itertools import islice
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from kvstore.api import validation
 from kvstore.api.limits import TTL_S_MIN, VALUE_BYTES_MAX
+from kvstore.api.rules import validation
 from kvstore.cluster.runtime.workers import for_each_concurrently
 from kvstore.errors import BadRequest, KvstoreError, NotAllowed, ReadFailed
 from kvstore.tools.errors import describe_error, is_invalid_request

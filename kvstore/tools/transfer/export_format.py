@@ -27,7 +27,7 @@ from typing import Annotated
 import msgspec
 
 from kvstore.api.limits import DEFAULT_CONTENT_TYPE
-from kvstore.api.text_files import read_text
+from kvstore.api.settings.text_files import read_text
 from kvstore.tools.errors import ToolFailed
 from kvstore.values import Entry, Value
 

@@ -11,8 +11,8 @@ from functools import partial
 from itertools import groupby
 from typing import TYPE_CHECKING, cast
 
-from kvstore.api import validation
 from kvstore.api.limits import OPERATIONS_MAX, TTL_S_MAX, TTL_S_MIN, VALUE_BYTES_CEILING, VALUE_BYTES_MAX
+from kvstore.api.rules import validation
 from kvstore.cluster.runtime.workers import for_each_concurrently, in_batches, in_daemon_thread
 from kvstore.errors import BadRequest, KvstoreError, OutcomeUnknown
 from kvstore.tools.bulk_writer import BATCH_BYTES, BulkWriter, Outcome

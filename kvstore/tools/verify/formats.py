@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Any, Final
 
-from kvstore.api.text_files import read_text
+from kvstore.api.settings.text_files import read_text
 from kvstore.tools.verify.event_validation import validate_event
 from kvstore.tools.verify.history import History, HistoryBuilder, HistoryError
 

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 from msgspec import json, msgpack
 
+from kvstore.api.headers.sessions import SessionVersions
 from kvstore.api.idempotency.fingerprints import Fingerprints
-from kvstore.api.sessions import SessionVersions
 from kvstore.backends.engines.idempotency import _StoredRecord
 from kvstore.backends.file import idempotency
 from kvstore.backends.local_ops import unpack_result

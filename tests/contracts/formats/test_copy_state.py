@@ -4,8 +4,16 @@ from __future__ import annotations
 
 from msgspec import json
 
-from kvstore.api import copy_state
-from kvstore.api.copy_state import COPIES_MAX, Mark, MarkTable, Promotion, TokenMark, with_next_mark, with_promotion
+from kvstore.api.bodies import copy_state
+from kvstore.api.bodies.copy_state import (
+    COPIES_MAX,
+    Mark,
+    MarkTable,
+    Promotion,
+    TokenMark,
+    with_next_mark,
+    with_promotion,
+)
 from kvstore.backends.copy_state import BARRIER_ID, BARRIER_RECORD
 from kvstore.tools.copy.position import Position
 from kvstore.tools.copy.source_records import Refill, SourceRecord

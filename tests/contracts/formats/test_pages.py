@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from msgspec import msgpack
 
-from kvstore.api.list_pages import PackedPage
-from kvstore.api.snapshot_pages import SnapshotPage
+from kvstore.api.bodies.list_pages import PackedPage
+from kvstore.api.bodies.snapshot_pages import SnapshotPage
 from kvstore.cluster.model.snapshot_entries import SnapshotEntry
 from kvstore.storage.live_row import LiveRow
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from msgspec import msgpack
 
-from kvstore.api import request_ids
+from kvstore.api.idempotency import request_ids
 from kvstore.cluster.model.changes import Merge, PutChange
 from kvstore.cluster.model.operations import AtomicOperation, OperationResult, SetAction
 from kvstore.cluster.model.requests import Unknown

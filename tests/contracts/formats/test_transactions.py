@@ -10,8 +10,8 @@ from pathlib import Path
 
 from msgspec import msgpack
 
+from kvstore.api.headers.sessions import SessionVersions
 from kvstore.api.paths import GENERATED_KEY_PREFIX
-from kvstore.api.sessions import SessionVersions
 from kvstore.backends.file.store import FileStore
 from kvstore.client.sync.client import Client
 from kvstore.cluster.link.frames import ReplyFrame, RequestFrame, decode_replies, decode_requests

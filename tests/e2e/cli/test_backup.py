@@ -18,8 +18,8 @@ from msgspec.structs import replace
 
 import kvstore
 from kvstore import Incr, Put
+from kvstore.api.bodies.snapshot_pages import PACKED_SNAPSHOT_TYPE
 from kvstore.api.paths import RESTORE
-from kvstore.api.snapshot_pages import PACKED_SNAPSHOT_TYPE
 from kvstore.backends.cluster.nodes import Nodes, Request
 from kvstore.backends.cluster.transport.messages import NodeResponse
 from kvstore.cluster.model.locks.state import RECENT_MAX

@@ -13,7 +13,7 @@ import pytest
 
 import kvstore
 from kvstore import Delete, Put
-from kvstore.api.copy_state import COPIES_MAX
+from kvstore.api.bodies.copy_state import COPIES_MAX
 from tests.e2e.cli.copy_sources import Source, source_of
 from tests.e2e.cli.test_copy import contents, finish, following, write
 from tests.e2e.cli.test_copy_source import MIRROR, accept_flag, cli, main, recommended_command, result_of, standby

@@ -10,7 +10,7 @@ import pytest
 
 import kvstore
 from kvstore import Delete, Put
-from kvstore.api.copy_state import NO_RECORDS, RECORDS_PREFIX, records_key
+from kvstore.api.bodies.copy_state import NO_RECORDS, RECORDS_PREFIX, records_key
 from tests.e2e.cli.copy_sources import Source, running_source
 from tests.e2e.cli.test_copy import contents, finish, following, write
 from tests.e2e.cli.test_copy_metrics import monitored_copy

@@ -14,7 +14,7 @@ from aiohttp.test_utils import RawTestServer
 from yarl import URL
 
 import kvstore
-from kvstore.api.sessions import KEYS_MAX
+from kvstore.api.headers.sessions import KEYS_MAX
 from tests.support.cluster_harness import ClusterHarness, wait_until
 from tests.support.faulty_links import ProxiedCluster
 

@@ -16,7 +16,7 @@ import pytest
 
 import kvstore
 from kvstore import Put
-from kvstore.api import request_ids
+from kvstore.api.idempotency import request_ids
 from tests.support.cli_runner import Cli, run_cluster_commands
 from tests.support.cluster_harness import ClusterHarness, wait_until
 from tests.support.http_client import JSON, Client, HttpResponse, until_ok

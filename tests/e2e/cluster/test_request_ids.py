@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 import kvstore
-from kvstore.api import request_ids
+from kvstore.api.idempotency import request_ids
 from tests.support.cluster_harness import ClusterHarness, wait_until
 from tests.support.http_client import CREATE, Client, HttpResponse
 

@@ -11,8 +11,8 @@ from typing import Any
 import schemathesis
 from schemathesis.core.failures import AcceptedNegativeData, ServerError
 
-from kvstore.api.operation_json import TxnComparison, TxnOperation
-from kvstore.api.shared_calls import may_share
+from kvstore.api.bodies.operation_json import TxnComparison, TxnOperation
+from kvstore.api.bodies.shared_calls import may_share
 
 ALWAYS_ALLOWED_STATUSES = {401, 403, 404, 409, 429}
 """The client errors that schemathesis itself allows for a valid request."""

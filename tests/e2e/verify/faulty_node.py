@@ -13,7 +13,7 @@ from typing import Any
 import aiohttp
 from aiohttp import web
 
-from kvstore.api.error_origin import PROBLEM_TYPE_PREFIX
+from kvstore.api.failures.error_origin import PROBLEM_TYPE_PREFIX
 from kvstore.api.paths import CHANGES, HISTORY, WATCH_PROGRESS
 
 INJECTION_RATE = 0.3

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from random import Random
 
-from kvstore.cluster.coordination.writing.minority_writes import FOLLOW_S
+from kvstore.cluster.coordination.weak_writing.minority_writes import FOLLOW_S
 from kvstore.cluster.protocol.prepared import HIDDEN_MS_MAX, BallotExpiry
 
 STEP_MS = 50

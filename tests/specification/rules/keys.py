@@ -10,7 +10,7 @@ from typing import Any
 from unittest.mock import patch
 
 import kvstore
-from kvstore.server.http.handlers import batch_run
+from kvstore.server.http.handlers.multi_key import batch_run
 from tests.specification.machine import step
 from tests.specification.model.keys import Operation
 from tests.specification.model.state import Refused, require_allowed

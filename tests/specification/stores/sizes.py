@@ -33,7 +33,7 @@ SMALL = {
     "cluster.snapshots.service": ("PAGE_KEYS",),
     "cluster.watching.expiries": ("PAGE_KEYS",),
     "cluster.watching.service": ("KEYS_AT_ONCE",),
-    "server.http.handlers.prefixes": ("PAGE_KEYS_MAX", "HISTORY_PAGE_KEYS"),
+    "server.http.handlers.multi_key.prefixes": ("PAGE_KEYS_MAX", "HISTORY_PAGE_KEYS"),
     "storage.shared_file.transaction": ("_COUNT_BLOCK_ROWS",),
     "storage.sqlite.journals.state_journal": ("FLUSH_ROWS",),
     "storage.sqlite.ranges.scanner": ("PIECE_ROWS", "DECODED_ROWS"),

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from kvstore.api.operation_json import BatchBody, BatchOperation
+from kvstore.api.bodies.operation_json import BatchBody, BatchOperation
 from kvstore.backends.cluster.encoding.operation_bodies import (
     encode,
     operation_json,

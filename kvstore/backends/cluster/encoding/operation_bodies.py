@@ -12,9 +12,9 @@ from typing import Any, TypeVar, cast
 import msgspec
 
 from kvstore.api import paths
-from kvstore.api.durations import duration_text
-from kvstore.api.operation_json import BatchOperation, TxnBody, TxnComparison, TxnOperation
+from kvstore.api.bodies.operation_json import BatchOperation, TxnBody, TxnComparison, TxnOperation
 from kvstore.api.operations import spec_of
+from kvstore.api.settings.durations import duration_text
 from kvstore.backends.arguments import to_bytes, ttl_seconds
 from kvstore.backends.cluster.encoding.requests import JSON, fence_text, query_of, specific_fields
 from kvstore.backends.cluster.node_request import Request
@@ -35,7 +35,7 @@ encode = msgspec.json.Encoder(enc_hook=str.__str__).encode
 
 def transaction_of(compare: Sequence[Compare], steps: Sequence[TxnStep], options: CallOptions) -> Request:
     """Build the request for a transaction. A read-only transaction is marked as safe to retry. Raises TooLarge."""
-    from kvstore.api.size_limits import check_sent  # noqa: PLC0415 - slow to import, and batches do not need it
+    from kvstore.api.rules.size_limits import check_sent  # noqa: PLC0415 - slow to import, and batches do not need it
 
     values = (getattr(part, "value", None) for part in (*compare, *steps))
     check_sent(sum(len(to_bytes(value)) for value in values if value is not None))

@@ -10,10 +10,10 @@ from urllib.parse import quote
 from msgspec.structs import replace
 
 from kvstore.api import paths
+from kvstore.api.headers.rate_limits import RENEWAL
 from kvstore.api.limits import DEFAULT_CONTENT_TYPE
 from kvstore.api.operations import NEVER, OperationSpec, spec_of
 from kvstore.api.paths import REGISTRATION
-from kvstore.api.rate_limits import RENEWAL
 from kvstore.backends.arguments import integers_of, to_bytes, ttl_seconds
 from kvstore.backends.cluster.node_request import Request
 from kvstore.backends.store import CallOptions

@@ -14,10 +14,10 @@ import msgspec
 from msgspec.structs import asdict
 
 from kvstore import errors
-from kvstore.api.durations import parse_duration
-from kvstore.api.error_origin import REJECTED_BEFORE_FORWARDING, is_node_error
+from kvstore.api.failures.error_origin import REJECTED_BEFORE_FORWARDING, is_node_error
 from kvstore.api.operations import spec_of
 from kvstore.api.paths import UNKNOWN_PATH_DETAIL
+from kvstore.api.settings.durations import parse_duration
 from kvstore.backends.cluster.transport.connection_errors import port_hint
 from kvstore.backends.cluster.transport.messages import NodeResponse
 from kvstore.backends.cluster.transport.node_endpoints import url_of

@@ -1,7 +1,7 @@
 """Implements read-your-writes sessions for HTTP requests to a cluster.
 
 Each request in a session tells the node the oldest version of the key that the node may return. The version in each
-response is then recorded in the session. kvstore/api/sessions.py defines the session's state.
+response is then recorded in the session. kvstore/api/headers/sessions.py defines the session's state.
 """
 
 from __future__ import annotations
@@ -10,8 +10,8 @@ from collections.abc import Sequence
 
 from msgspec.structs import replace
 
+from kvstore.api.headers.sessions import HEADER, SessionVersions
 from kvstore.api.paths import KEYS
-from kvstore.api.sessions import HEADER, SessionVersions
 from kvstore.backends.cluster.node_request import Request
 from kvstore.backends.cluster.transport.messages import NodeResponse
 from kvstore.backends.store import CallOptions

@@ -21,7 +21,7 @@ from typing import Protocol
 
 import msgspec
 
-from kvstore.api.node_identity import Identity
+from kvstore.api.headers.node_identity import Identity
 from kvstore.backends.cluster.pool.known_members import KnownMembers, Report
 from kvstore.backends.cluster.pool.liveness_probe import PROBE_TIMEOUT_S, LivenessProbe
 from kvstore.backends.cluster.transport.connections import Connections

@@ -15,9 +15,9 @@ import random
 from collections.abc import Callable, Iterable, Iterator
 from typing import TYPE_CHECKING
 
-from kvstore.api.node_identity import IDENTIFY
+from kvstore.api.headers.node_identity import IDENTIFY
+from kvstore.api.headers.sickness import SICK
 from kvstore.api.paths import CLUSTER, LIVE
-from kvstore.api.sickness import SICK
 from kvstore.backends.cluster.node_request import Request
 from kvstore.backends.cluster.pool.append_node import AppendNode
 from kvstore.backends.cluster.pool.liveness_probe import LivenessProbe

@@ -1,7 +1,8 @@
 """Issues request ids: idempotency keys that consist of a client id, a sequence number and a timestamp.
 
 A request id makes a write of one key safe to retry, at no extra cost for the first attempt. The timestamp must follow
-the cluster's clock, so this module also tracks the clock of each node. kvstore/api/request_ids.py defines the format.
+the cluster's clock, so this module also tracks the clock of each node. kvstore/api/idempotency/request_ids.py defines
+the format.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ from collections.abc import Mapping
 
 from msgspec import Struct
 
-from kvstore.api import request_ids
+from kvstore.api.idempotency import request_ids
 from kvstore.backends.scheduling import waits
 from kvstore.cluster.runtime.clock import SystemClock
 

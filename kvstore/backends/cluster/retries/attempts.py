@@ -20,11 +20,11 @@ import os
 from collections.abc import Callable
 from typing import Any
 
-from kvstore.api import request_ids
-from kvstore.api.connection_problems import PROTOCOL
+from kvstore.api.bodies.shared_calls import Call
+from kvstore.api.failures.connection_problems import PROTOCOL
+from kvstore.api.idempotency import request_ids
 from kvstore.api.operations import ATOMIC_PATHS
 from kvstore.api.paths import BATCH, COUNT, KEYS, LISTING, LOCKS, TXN
-from kvstore.api.shared_calls import Call
 from kvstore.backends.cluster.encoding.responses import error_of_fields, problem_fields_of
 from kvstore.backends.cluster.pool.liveness_probe import PROBE_TIMEOUT_S, QUIET_S
 from kvstore.backends.cluster.pool.node_pool import MISDIRECTED

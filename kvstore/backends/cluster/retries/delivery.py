@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from kvstore.api.shared_calls import Call
+from kvstore.api.bodies.shared_calls import Call
 from kvstore.backends.cluster.retries.retry_policy import RetryPolicy
 from kvstore.backends.cluster.transport.connection_errors import timeout_error
 from kvstore.backends.cluster.transport.messages import ExchangeResult, NodeResponse, Pending

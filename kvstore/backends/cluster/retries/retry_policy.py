@@ -22,10 +22,10 @@ from __future__ import annotations
 import copy
 import math
 
-from kvstore.api import request_ids
-from kvstore.api.connection_problems import combined_problem_fields
+from kvstore.api.failures.connection_problems import combined_problem_fields
+from kvstore.api.headers.rate_limits import is_rate_limited, retry_after_s
+from kvstore.api.idempotency import request_ids
 from kvstore.api.paths import GENERATED_KEY_PREFIX
-from kvstore.api.rate_limits import is_rate_limited, retry_after_s
 from kvstore.backends.cluster.encoding.responses import NOT_FOUND, is_foreign, unconfirmed_write_error
 from kvstore.backends.cluster.node_request import AlreadyApplied, Request
 from kvstore.backends.cluster.pool.node_pool import NodePool

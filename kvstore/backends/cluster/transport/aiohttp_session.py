@@ -19,9 +19,9 @@ import aiohttp
 from aiohttp.abc import AbstractResolver, ResolveResult
 from yarl import URL
 
-from kvstore.api.addresses import HostPort
-from kvstore.api.shared_calls import Call
-from kvstore.api.user_agent import USER_AGENT
+from kvstore.api.bodies.shared_calls import Call
+from kvstore.api.headers.user_agent import USER_AGENT
+from kvstore.api.settings.addresses import HostPort
 from kvstore.backends.cluster.transport.connection_errors import (
     NOT_HTTP,
     connect_error,

@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Mapping
 from contextlib import suppress
 from typing import Any
 
-from kvstore.api.shared_calls import Call
+from kvstore.api.bodies.shared_calls import Call
 from kvstore.backends.cluster.transport.blocking_connection import BlockingConnection
 from kvstore.backends.cluster.transport.connection_errors import NOT_HTTP, lost_response_error
 from kvstore.backends.cluster.transport.messages import ExchangeResult, Pending, encode_request

@@ -14,7 +14,7 @@ import socket
 import ssl
 from urllib.parse import urlsplit
 
-from kvstore.api.connection_problems import CERTIFICATE, PROTOCOL
+from kvstore.api.failures.connection_problems import CERTIFICATE, PROTOCOL
 from kvstore.backends.cluster.transport.messages import READ_METHODS
 from kvstore.backends.cluster.transport.sockets import port_of
 from kvstore.backends.tls_errors import certificate_error, certificate_failure, handshake_failure

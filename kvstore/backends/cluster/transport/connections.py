@@ -24,8 +24,8 @@ from types import MappingProxyType
 from typing import TYPE_CHECKING
 from urllib.parse import unquote
 
-from kvstore.api.addresses import parse_endpoints, without_user
-from kvstore.api.shared_calls import Call
+from kvstore.api.bodies.shared_calls import Call
+from kvstore.api.settings.addresses import parse_endpoints, without_user
 from kvstore.backends.cluster.transport.known_addresses import KnownAddresses
 from kvstore.backends.cluster.transport.messages import NodeResponse, trace_headers
 from kvstore.backends.cluster.transport.node_endpoints import url_of

@@ -9,8 +9,8 @@ from typing import Any
 
 import msgspec
 
-from kvstore.api.shared_calls import Call
-from kvstore.api.user_agent import USER_AGENT
+from kvstore.api.bodies.shared_calls import Call
+from kvstore.api.headers.user_agent import USER_AGENT
 from kvstore.errors import KvstoreError
 
 READ_METHODS = frozenset({"GET", "HEAD"})

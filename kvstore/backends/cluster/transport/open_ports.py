@@ -12,8 +12,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 
+from kvstore.api.bodies.shared_calls import Call
 from kvstore.api.paths import LOCKS
-from kvstore.api.shared_calls import Call
 from kvstore.backends.cluster.transport.messages import READ_METHODS
 from kvstore.storage.unpatched import monotonic
 

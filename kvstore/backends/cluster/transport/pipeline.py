@@ -1,7 +1,7 @@
 """The small HTTP client (small_client.py) for an event loop. It combines concurrent calls into one HTTP request.
 
 If nothing else is in progress, a call is written at once. Otherwise calls are collected until the end of the event loop
-iteration, and are sent together as one shared request: POST /v1/calls (kvstore/api/shared_calls.py).
+iteration, and are sent together as one shared request: POST /v1/calls (kvstore/api/bodies/shared_calls.py).
 """
 
 from __future__ import annotations
@@ -12,8 +12,8 @@ from collections import defaultdict
 from typing import Any
 from urllib.parse import urlsplit
 
-from kvstore.api import shared_calls
-from kvstore.api.shared_calls import Call
+from kvstore.api.bodies import shared_calls
+from kvstore.api.bodies.shared_calls import Call
 from kvstore.backends.cluster.transport.connection_errors import connect_error
 from kvstore.backends.cluster.transport.known_addresses import KnownAddresses
 from kvstore.backends.cluster.transport.messages import Pending

@@ -15,10 +15,10 @@ from urllib.parse import urlsplit
 
 import msgspec
 
-from kvstore.api import shared_calls
-from kvstore.api.error_origin import REJECTED_BEFORE_FORWARDING, is_node_error
+from kvstore.api.bodies import shared_calls
+from kvstore.api.bodies.shared_calls import Call, CallResponse
+from kvstore.api.failures.error_origin import REJECTED_BEFORE_FORWARDING, is_node_error
 from kvstore.api.paths import CALLS
-from kvstore.api.shared_calls import Call, CallResponse
 from kvstore.backends.cluster.transport.connection_errors import NOT_HTTP, early_close_error, lost_response_error
 from kvstore.backends.cluster.transport.messages import (
     READ_METHODS,

@@ -14,8 +14,8 @@ from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 from typing import Any, Generic, Protocol, TypeVar
 
+from kvstore.api.bodies.shared_calls import Call
 from kvstore.api.paths import LIVE
-from kvstore.api.shared_calls import Call
 from kvstore.backends.cluster.transport.connecting import Closable, Connecting
 from kvstore.backends.cluster.transport.connection_errors import early_close_error, timeout_error
 from kvstore.backends.cluster.transport.known_addresses import KnownAddresses

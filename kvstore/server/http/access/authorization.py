@@ -15,8 +15,8 @@ from typing import Any, NamedTuple, Protocol
 
 from aiohttp import hdrs
 
-from kvstore.api import request_ids
-from kvstore.api.error_mapping import rfc3339
+from kvstore.api.failures.error_mapping import rfc3339
+from kvstore.api.idempotency import request_ids
 from kvstore.api.operations import OperationSpec
 from kvstore.api.paths import CONSOLE, LIVE
 from kvstore.cluster.model.consistency import Level

@@ -1,8 +1,8 @@
-"""Identifies this node to a client that asks for that in GET /livez (see kvstore/api/node_identity.py)."""
+"""Identifies this node to a client that asks for that in GET /livez (see kvstore/api/headers/node_identity.py)."""
 
 from __future__ import annotations
 
-from kvstore.api.node_identity import IDENTIFY, Identity
+from kvstore.api.headers.node_identity import IDENTIFY, Identity
 from kvstore.api.paths import LIVE
 from kvstore.server.http.request_types import AnyRequest
 from kvstore.server.member.cluster_view import ClusterView

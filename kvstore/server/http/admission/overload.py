@@ -28,8 +28,8 @@ from collections.abc import Callable, Iterator, Mapping, Sized
 from contextlib import contextmanager
 from functools import partial
 
+from kvstore.api.headers.rate_limits import RENEWAL
 from kvstore.api.paths import REGISTRATION
-from kvstore.api.rate_limits import RENEWAL
 from kvstore.cluster.admission.controller import AdmissionController
 from kvstore.cluster.model.consistency import Level
 from kvstore.server.http.admission import bulk_pacing

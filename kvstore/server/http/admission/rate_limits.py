@@ -11,7 +11,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Hashable
 
-from kvstore.api.rate_limits import RATE_LIMITED
+from kvstore.api.headers.rate_limits import RATE_LIMITED
 from kvstore.server.auth.keyring import Caller, Keyring
 from kvstore.server.http.admission.rejection_delay import RejectionDelay
 from kvstore.server.http.admission.token_bucket import TokenBucket

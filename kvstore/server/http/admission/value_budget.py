@@ -18,7 +18,7 @@ from typing import Protocol, cast
 
 from kvstore.api import limits
 from kvstore.api.operations import returns_stored_value
-from kvstore.api.size_limits import bytes_sent, check_transaction
+from kvstore.api.rules.size_limits import bytes_sent, check_transaction
 from kvstore.cluster.coordination.reading.sizes import SizeEntries
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.operations import AtomicOperation, OperationFailed

@@ -22,7 +22,7 @@ from typing import Any, cast
 import structlog
 from aiohttp import web
 
-from kvstore.api.user_agent import USER_AGENT
+from kvstore.api.headers.user_agent import USER_AGENT
 from kvstore.server.http.admission.intake import ARRIVAL_COST, PARSER_COST, kind_of
 from kvstore.server.http.connections.framing import request_size
 from kvstore.server.http.connections.header_cache import HeaderCache

@@ -16,7 +16,8 @@ from aiohttp import hdrs, web
 from msgspec import Struct
 from multidict import CIMultiDictProxy
 
-from kvstore.api import sessions, shared_calls
+from kvstore.api.bodies import shared_calls
+from kvstore.api.headers import sessions
 from kvstore.api.paths import CALLS, COUNT, KEYS, LISTING, WATCH_PROGRESS
 from kvstore.server.http.connections.framing import BLANK_LINE
 from kvstore.server.http.parsing.conditions import KV_FENCE

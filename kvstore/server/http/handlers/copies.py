@@ -1,4 +1,4 @@
-"""Handles the routes for the marks, source records and promotion of `kvstore copy` (kvstore/api/copy_state.py)."""
+"""Handles the routes for the marks, source records and promotion of `kvstore copy` (api/bodies/copy_state.py)."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ from typing import Annotated
 
 from msgspec import Meta, Struct
 
-from kvstore.api import copy_state
-from kvstore.api.copy_state import RECORD_LENGTH_MAX, CopyId, Mark, MarkTable, Promotion, TokenMark
+from kvstore.api.bodies import copy_state
+from kvstore.api.bodies.copy_state import RECORD_LENGTH_MAX, CopyId, Mark, MarkTable, Promotion, TokenMark
 from kvstore.api.paths import COPY
 from kvstore.cluster.model.keys import REGISTER_PREFIX
 from kvstore.cluster.model.locks.register import RegisterError

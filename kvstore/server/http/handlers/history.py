@@ -8,12 +8,12 @@ from typing import Annotated, Any
 
 from msgspec import UNSET, Meta, Struct, UnsetType, to_builtins
 
-from kvstore.api.durations import shortest_duration_text
-from kvstore.api.error_mapping import rfc3339
+from kvstore.api.failures.error_mapping import rfc3339
 from kvstore.api.limits import TTL_S_MAX, VALUE_BYTES_CEILING
 from kvstore.api.paths import value_fields
-from kvstore.api.policy_warnings import policy_warnings
-from kvstore.api.validation import invalid_parameter
+from kvstore.api.rules.policy_warnings import policy_warnings
+from kvstore.api.rules.validation import invalid_parameter
+from kvstore.api.settings.durations import shortest_duration_text
 from kvstore.cluster.history.policies import TooManyPolicies
 from kvstore.cluster.history.service import HistoryService
 from kvstore.cluster.model.gaps import Gap

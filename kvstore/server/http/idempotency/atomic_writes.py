@@ -9,8 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from functools import partial
 
-from kvstore.api import request_ids
-from kvstore.api.idempotency import legacy
+from kvstore.api.idempotency import legacy, request_ids
 from kvstore.api.idempotency.fingerprints import (
     FingerprintMatch,
     Fingerprints,

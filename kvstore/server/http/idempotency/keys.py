@@ -7,11 +7,11 @@ import zlib
 
 from msgspec import msgpack
 
-from kvstore.api import request_ids
+from kvstore.api.idempotency import request_ids
 from kvstore.api.idempotency.fingerprints import Fingerprints
 from kvstore.api.operations import GETSET
 from kvstore.api.paths import GENERATED_KEY_PREFIX
-from kvstore.api.validation import invalid_parameter
+from kvstore.api.rules.validation import invalid_parameter
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.protocol.versions import REQUEST_LOG_PROTOCOL
 from kvstore.cluster.transactions.outcomes import TxnIdempotencyKey

@@ -25,7 +25,7 @@ from msgspec.structs import replace
 from kvstore.api.idempotency import legacy
 from kvstore.api.idempotency.fingerprints import FingerprintMatch, Fingerprints, http_request_fingerprint
 from kvstore.api.paths import BATCH, LISTING
-from kvstore.api.validation import invalid_parameter
+from kvstore.api.rules.validation import invalid_parameter
 from kvstore.cluster.model import requests
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.intents import OUTCOME_RETENTION_MS, TXN_RECORD_TYPE

@@ -17,8 +17,8 @@ from functools import lru_cache
 from aiohttp import hdrs
 from multidict import istr
 
-from kvstore.api import validation
-from kvstore.api.validation import invalid_parameter
+from kvstore.api.rules import validation
+from kvstore.api.rules.validation import invalid_parameter
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.requests import ALWAYS, Condition, ConditionKind, Conflict, FencingToken, WriteOutcome
 from kvstore.errors import BadFence

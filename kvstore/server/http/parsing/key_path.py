@@ -9,8 +9,8 @@ from __future__ import annotations
 import re
 from urllib.parse import unquote_to_bytes
 
-from kvstore.api import validation
-from kvstore.api.validation import invalid_parameter
+from kvstore.api.rules import validation
+from kvstore.api.rules.validation import invalid_parameter
 from kvstore.cluster.model.keys import KEY_BYTES_MAX
 
 _INVALID_ESCAPE = re.compile("%(?![0-9A-Fa-f]{2}).{0,2}", re.DOTALL)

@@ -12,7 +12,7 @@ from typing import Annotated, Any
 from msgspec import UNSET, Meta, Raw, Struct, field
 from multidict import istr
 
-from kvstore.api import validation
+from kvstore.api.rules import validation
 from kvstore.cluster.model.locks.state import PERMITS_MAX
 from kvstore.cluster.model.locks.vote import VALUE_BYTES_MAX, Proposal
 from kvstore.server.http.parsing.json_bodies import decode_json, decode_strictly, documented

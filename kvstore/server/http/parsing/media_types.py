@@ -6,8 +6,8 @@ from functools import lru_cache
 
 from aiohttp import hdrs
 
-from kvstore.api import validation
 from kvstore.api.limits import DEFAULT_CONTENT_TYPE
+from kvstore.api.rules import validation
 from kvstore.server.http.request_types import Headers
 from kvstore.server.http.responses.problems import Problem
 

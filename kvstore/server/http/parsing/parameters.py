@@ -18,10 +18,10 @@ from typing import Any, TypeVar
 import msgspec
 from msgspec.structs import replace
 
-from kvstore.api import validation
 from kvstore.api.limits import LIST_LIMIT_MAX
 from kvstore.api.operations import ATOMIC, CHANGES, NEVER, OperationSpec
-from kvstore.api.validation import invalid_parameter
+from kvstore.api.rules import validation
+from kvstore.api.rules.validation import invalid_parameter
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.keys import KEY_BYTES_MAX
 from kvstore.cluster.model.listing_snapshot import ListingSnapshot

@@ -9,7 +9,7 @@ from urllib.parse import unquote
 
 from aiohttp import hdrs
 
-from kvstore.api.error_mapping import rfc3339
+from kvstore.api.failures.error_mapping import rfc3339
 from kvstore.api.paths import WATCH_PROGRESS
 from kvstore.server.auth.tokens import redact_secrets
 from kvstore.server.http.access.authorization import Scope

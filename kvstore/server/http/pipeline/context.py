@@ -12,7 +12,8 @@ from typing import Any, Protocol, TypeVar, cast
 from aiohttp import web
 from multidict import istr
 
-from kvstore.api import request_ids, sessions
+from kvstore.api.headers import sessions
+from kvstore.api.idempotency import request_ids
 from kvstore.api.paths import REGISTRATION
 from kvstore.cluster.admission.controller import AdmissionController
 from kvstore.cluster.model.history import Author

@@ -18,9 +18,10 @@ from typing import Protocol
 import structlog
 from aiohttp import web
 
-from kvstore.api import request_ids, sessions
-from kvstore.api.rate_limits import RENEWAL
-from kvstore.api.sickness import SICK
+from kvstore.api.headers import sessions
+from kvstore.api.headers.rate_limits import RENEWAL
+from kvstore.api.headers.sickness import SICK
+from kvstore.api.idempotency import request_ids
 from kvstore.cluster.admission.controller import SHORT_QUEUE
 from kvstore.cluster.runtime.tasks import call_safely
 from kvstore.cluster.snapshots.restore_status import UNFINISHED

@@ -8,8 +8,8 @@ from collections.abc import Callable
 from functools import partial
 from typing import NamedTuple
 
+from kvstore.api.headers.rate_limits import RENEWAL
 from kvstore.api.paths import COUNT, KEYS, LISTING, REGISTRATION
-from kvstore.api.rate_limits import RENEWAL
 from kvstore.server.auth.failed_attempts import FailedAttempts
 from kvstore.server.http.access.authorization import InvalidToken
 from kvstore.server.http.admission.overload import OVERLOADED_DETAIL, OverloadRejection

@@ -1,7 +1,7 @@
 """Applies the KV-Session header, which gives a client read-your-writes and monotonic reads.
 
 A request sends the key versions that its client has seen. The response returns them together with the versions that
-the request has read or written. kvstore/api/sessions.py defines the format.
+the request has read or written. kvstore/api/headers/sessions.py defines the format.
 """
 
 from __future__ import annotations
@@ -11,8 +11,8 @@ from time import monotonic
 
 from msgspec.structs import replace
 
-from kvstore.api.sessions import HEADER, SessionVersions
-from kvstore.api.validation import invalid_parameter
+from kvstore.api.headers.sessions import HEADER, SessionVersions
+from kvstore.api.rules.validation import invalid_parameter
 from kvstore.cluster.model.consistency import Level
 from kvstore.server.http.parsing.parameters import parse_field
 from kvstore.server.http.pipeline.context import RequestContext

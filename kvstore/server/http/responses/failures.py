@@ -6,9 +6,9 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any, assert_never
 
-from kvstore.api.error_mapping import conflict_error, quota_error
-from kvstore.api.sessions import version_lost_error
-from kvstore.api.validation import invalid_parameter
+from kvstore.api.failures.error_mapping import conflict_error, quota_error
+from kvstore.api.headers.sessions import version_lost_error
+from kvstore.api.rules.validation import invalid_parameter
 from kvstore.cluster.model import requests
 from kvstore.cluster.model.locks.register import RegisterError
 from kvstore.cluster.model.outbox import OutboxFull

@@ -11,7 +11,7 @@ from typing import Any
 
 import msgspec
 
-from kvstore.api.error_origin import PROBLEM_TYPE_PREFIX
+from kvstore.api.failures.error_origin import PROBLEM_TYPE_PREFIX
 from kvstore.api.idempotency.fingerprints import KEY_REUSED_DETAIL, VERSION
 from kvstore.errors import KvstoreError, Outcome
 from kvstore.server.http.responses.response import NOSNIFF, Response

@@ -11,7 +11,7 @@ import hmac
 
 from aiohttp import hdrs, web
 
-from kvstore.api.addresses import host_name, is_ip_address
+from kvstore.api.settings.addresses import host_name, is_ip_address
 from kvstore.tools.consul.errors import GatewayError
 from kvstore.tools.consul.settings import Settings
 

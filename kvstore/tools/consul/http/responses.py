@@ -8,7 +8,7 @@ from typing import Any
 import orjson
 from aiohttp import web
 
-from kvstore.api.rate_limits import is_rate_limited
+from kvstore.api.headers.rate_limits import is_rate_limited
 from kvstore.errors import BadRequest, KvstoreError, NotAllowed, OutcomeUnknown, QuotaExceeded, TooLarge
 from kvstore.tools.consul.errors import GatewayError
 from kvstore.tools.consul.store.entries import KeyEntry

@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable
 from aiohttp import web
 from aiohttp.http import HttpProcessingError
 
-from kvstore.api.rate_limits import is_rate_limited
+from kvstore.api.headers.rate_limits import is_rate_limited
 from kvstore.client.async_client import AsyncClient
 from kvstore.errors import KvstoreError, NotAllowed
 from kvstore.tools.consul.errors import GatewayError

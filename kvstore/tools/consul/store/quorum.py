@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from contextlib import suppress
 
-from kvstore.api.rate_limits import is_rate_limited
+from kvstore.api.headers.rate_limits import is_rate_limited
 from kvstore.client.async_client import AsyncClient
 from kvstore.client.rate_limited import exists_without_waiting
 from kvstore.errors import KvstoreError

@@ -10,7 +10,7 @@ from collections.abc import AsyncIterator, Iterable
 from contextlib import asynccontextmanager
 from functools import partial
 
-from kvstore.api.rate_limits import is_rate_limited, retry_after_s
+from kvstore.api.headers.rate_limits import is_rate_limited, retry_after_s
 from kvstore.client.async_client import AsyncClient
 from kvstore.errors import KvstoreError, NotAllowed, NotApplied, Unsupported
 from kvstore.tools.consul.errors import GatewayError

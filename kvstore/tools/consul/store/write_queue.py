@@ -11,7 +11,7 @@ from collections.abc import AsyncIterator, Collection
 from contextlib import AsyncExitStack, asynccontextmanager
 from weakref import WeakValueDictionary
 
-from kvstore.api.rate_limits import is_rate_limited
+from kvstore.api.headers.rate_limits import is_rate_limited
 from kvstore.errors import NoNodeReachable, OutcomeUnknown, ReadFailed, Unavailable
 from kvstore.tools.consul.errors import GatewayError
 

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from itertools import chain
 
 from kvstore.api.limits import VALUE_BYTES_CEILING
-from kvstore.api.text_values import BYTE_ORDER_MARK
+from kvstore.api.settings.text_values import BYTE_ORDER_MARK
 from kvstore.tools.transfer.formats.csv_layout import (
     DEFAULT_OPTIONS,
     CsvOptions,

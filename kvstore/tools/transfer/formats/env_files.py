@@ -6,7 +6,7 @@ import re
 from collections.abc import Iterator
 
 from kvstore.api.limits import VALUE_BYTES_CEILING
-from kvstore.api.text_values import BYTE_ORDER_MARK
+from kvstore.api.settings.text_values import BYTE_ORDER_MARK
 from kvstore.tools.transfer.formats.records import WINDOWS_PATH, InvalidInput, Position, Record, Records
 from kvstore.tools.transfer.formats.text_source import TextSource
 

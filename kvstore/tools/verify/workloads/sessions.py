@@ -8,8 +8,8 @@ from __future__ import annotations
 from functools import partial
 from typing import Any
 
+from kvstore.api.headers.sessions import HEADER, NEW
 from kvstore.api.paths import key_path
-from kvstore.api.sessions import HEADER, NEW
 from kvstore.backends.cluster.nodes import Nodes, Request
 from kvstore.client.async_client import AsyncClient
 from kvstore.errors import KvstoreError

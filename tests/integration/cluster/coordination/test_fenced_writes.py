@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from kvstore.cluster.coordination.granted_fences import GrantedFences
+from kvstore.cluster.coordination.fencing.granted_fences import GrantedFences
 from kvstore.cluster.membership.health import HealthFlag
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.keys import AFTER_INTERNAL_KEYS
@@ -232,7 +232,7 @@ async def test_fenced_write_is_not_applied_when_the_lock_cannot_be_read() -> Non
 
 
 async def test_cache_of_granted_fences_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("kvstore.cluster.coordination.granted_fences.CACHED_FENCES_MAX", 2)
+    monkeypatch.setattr("kvstore.cluster.coordination.fencing.granted_fences.CACHED_FENCES_MAX", 2)
     read_keys: list[bytes] = []
 
     async def read(request: ReadRequest) -> ReadOutcome:

@@ -10,7 +10,7 @@ from unittest.mock import AsyncMock
 import pytest
 from structlog.testing import capture_logs
 
-from kvstore.cluster.coordination.writing.primary_handoff import REDIRECTS_MAX
+from kvstore.cluster.coordination.forwarding.primary_handoff import REDIRECTS_MAX
 from kvstore.cluster.membership.failure_detector import HEARTBEAT_INTERVAL_S
 from kvstore.cluster.membership.health import HealthFlag
 from kvstore.cluster.model.consistency import Level

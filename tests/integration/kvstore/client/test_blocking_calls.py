@@ -18,7 +18,7 @@ from contextlib import closing, suppress
 import pytest
 
 import kvstore
-from kvstore.api import request_ids
+from kvstore.api.idempotency import request_ids
 from kvstore.backends.cluster import nodes
 from kvstore.backends.cluster.transport import blocking, known_addresses
 from tests.support.cluster_harness import wait_until

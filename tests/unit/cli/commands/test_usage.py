@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Sequence
 from contextlib import closing
 
-from kvstore.api.usage_scan import BLOCK_ROWS, UsageScan, UsageScope
+from kvstore.api.rules.usage_scan import BLOCK_ROWS, UsageScan, UsageScope
 from kvstore.cli.commands.usage.report import UsageReport
 from kvstore.cluster.model.history import History, history_key
 from kvstore.cluster.model.usage import NATIVE_LAYOUT, Amount, UsageQuery

@@ -12,18 +12,18 @@ from typing import Annotated, Any
 import msgspec
 from msgspec import Meta
 
-from kvstore.api.copy_state import Mark, TokenMark
-from kvstore.api.operation_json import BatchOperation, TxnBody, TxnComparison, TxnOperation
-from kvstore.api.shared_calls import CALLS_MAX, Call
+from kvstore.api.bodies.copy_state import Mark, TokenMark
+from kvstore.api.bodies.operation_json import BatchOperation, TxnBody, TxnComparison, TxnOperation
+from kvstore.api.bodies.shared_calls import CALLS_MAX, Call
 from kvstore.cluster.model.snapshot_bodies import RestorePart
 from kvstore.cluster.model.snapshot_entries import SnapshotEntry
-from kvstore.server.http.handlers import membership
-from kvstore.server.http.handlers.batch_parsing import RawBatchBody
+from kvstore.server.http.handlers.admin import membership
+from kvstore.server.http.handlers.admin.snapshots import SnapshotPageBody
+from kvstore.server.http.handlers.admin.tokens import ExtendTokenBody, NewTokenBody, RotateTokenBody
 from kvstore.server.http.handlers.copies import MarkBody, SourceRecordBody
 from kvstore.server.http.handlers.history import PolicyBody, PolicyUpdateBody
-from kvstore.server.http.handlers.snapshots import SnapshotPageBody
-from kvstore.server.http.handlers.tokens import ExtendTokenBody, NewTokenBody, RotateTokenBody
-from kvstore.server.http.handlers.watch_progress import ProgressBody
+from kvstore.server.http.handlers.multi_key.batch_parsing import RawBatchBody
+from kvstore.server.http.handlers.streams.watch_progress import ProgressBody
 from kvstore.server.http.parsing.lock_bodies import AcquireBody, BreakBody, CampaignBody, ProposalBody, RenewBody
 
 BODY_TYPES: dict[str, Any] = {

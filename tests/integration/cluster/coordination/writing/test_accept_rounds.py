@@ -10,7 +10,7 @@ from collections.abc import Iterable, Sequence
 
 import pytest
 
-from kvstore.cluster.coordination.writing import rounds
+from kvstore.cluster.coordination import rounds
 from kvstore.cluster.coordination.writing.primary import Primary
 from kvstore.cluster.coordination.writing.strong_rounds import AcceptRound
 from kvstore.cluster.link.frames import RequestFrame, decode_requests, encode

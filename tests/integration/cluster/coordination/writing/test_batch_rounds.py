@@ -7,8 +7,8 @@ from random import Random
 
 import pytest
 
+from kvstore.cluster.coordination.rounds import ROUND_BYTES_MAX
 from kvstore.cluster.coordination.writing.fast_path_rules import QUIET_PERIOD_S
-from kvstore.cluster.coordination.writing.rounds import ROUND_BYTES_MAX
 from kvstore.cluster.coordination.writing.strong_rounds import AcceptRound
 from kvstore.cluster.link.outgoing import OnReply
 from kvstore.cluster.model.changes import PutChange

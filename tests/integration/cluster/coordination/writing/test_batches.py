@@ -12,7 +12,7 @@ import pytest
 
 from kvstore.cluster.admission.controller import SHORT_QUEUE, WINDOW_S
 from kvstore.cluster.coordination import coordinator
-from kvstore.cluster.coordination.writing.primary_handoff import REDIRECT_S
+from kvstore.cluster.coordination.forwarding.primary_handoff import REDIRECT_S
 from kvstore.cluster.membership.health import HealthFlag
 from kvstore.cluster.model.changes import PutChange
 from kvstore.cluster.model.consistency import Level
@@ -41,9 +41,9 @@ from kvstore.cluster.protocol.messages.replication import (
     has_more,
 )
 from kvstore.server.auth.keyring import AUTH_DISABLED
-from kvstore.server.http.handlers import batch_run
-from kvstore.server.http.handlers.batch_parsing import parse_batch
-from kvstore.server.http.handlers.batch_run import BatchRun
+from kvstore.server.http.handlers.multi_key import batch_run
+from kvstore.server.http.handlers.multi_key.batch_parsing import parse_batch
+from kvstore.server.http.handlers.multi_key.batch_run import BatchRun
 from kvstore.server.http.parsing.parameters import QueryParams
 from kvstore.server.http.pipeline.service import HttpService
 from tests.support.in_process_cluster import MANY_KEYS, ROUND_TRIP_S, BatchOutcomes, Cluster, Delivery, form_cluster

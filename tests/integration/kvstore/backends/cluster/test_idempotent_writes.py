@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 import kvstore
-from kvstore.api.durations import parse_duration
+from kvstore.api.settings.durations import parse_duration
 from kvstore.backends.cluster.retries import attempts
 from tests.support.scripted_node import (
     UNAVAILABLE,

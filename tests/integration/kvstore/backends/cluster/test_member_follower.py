@@ -12,7 +12,7 @@ import pytest
 from aiohttp import web
 
 import kvstore
-from kvstore.api.node_identity import IDENTITY
+from kvstore.api.headers.node_identity import IDENTITY
 from kvstore.api.paths import CLUSTER, LIVE
 from kvstore.backends.cluster.pool import member_follower
 from tests.support.scripted_node import VALUE, reserve_unreachable_url, serve_nodes

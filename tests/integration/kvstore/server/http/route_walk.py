@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from kvstore.api.shared_calls import may_share
+from kvstore.api.bodies.shared_calls import may_share
 from kvstore.server.http.pipeline.context import Route
 from tests.integration.kvstore.server.http.in_process_node import HttpNode
 from tests.integration.kvstore.server.http.probes import record_tasks

@@ -15,7 +15,7 @@ import kvstore
 from kvstore.server.auth import failed_attempts
 from kvstore.server.auth.tokens import new_secret
 from kvstore.server.http import routes, server
-from kvstore.server.http.handlers import txn
+from kvstore.server.http.handlers.multi_key import txn
 from tests.integration.kvstore.server.http.in_process_node import HttpNode, StartNode
 from tests.integration.kvstore.server.http.probes import in_flight, metric, wait_until
 from tests.integration.kvstore.server.http.raw_http import read_response, send

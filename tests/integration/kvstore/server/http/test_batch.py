@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from kvstore.cluster.model.requests import Unknown, WriteOk
-from kvstore.server.http.handlers import batch_run
+from kvstore.server.http.handlers.multi_key import batch_run
 from tests.integration.kvstore.server.http.batch_requests import post_batch
 from tests.integration.kvstore.server.http.in_process_node import HttpNode
 

@@ -6,7 +6,7 @@ import pytest
 
 from kvstore.api.limits import OPERATIONS_MAX
 from kvstore.errors import KvstoreError
-from kvstore.server.http.handlers.batch_parsing import parse_batch
+from kvstore.server.http.handlers.multi_key.batch_parsing import parse_batch
 
 PLAIN = '{"operations":[{"op":"put","key":"a","value":"1"}]}'
 

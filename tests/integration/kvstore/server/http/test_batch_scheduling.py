@@ -15,9 +15,9 @@ import pytest
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.requests import NodeOverloaded, ReadOk, Unknown, WriteOk, WriteOutcome, WriteRequest
 from kvstore.server.auth.keyring import AUTH_DISABLED
-from kvstore.server.http.handlers import batch_run
-from kvstore.server.http.handlers.batch_parsing import parse_batch
-from kvstore.server.http.handlers.batch_run import BatchRun
+from kvstore.server.http.handlers.multi_key import batch_run
+from kvstore.server.http.handlers.multi_key.batch_parsing import parse_batch
+from kvstore.server.http.handlers.multi_key.batch_run import BatchRun
 from kvstore.server.http.parsing.parameters import QueryParams
 from kvstore.server.member.cluster_operations import await_outcome
 from tests.integration.kvstore.server.http.batch_requests import post_batch

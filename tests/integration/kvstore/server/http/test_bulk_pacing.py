@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from msgspec import msgpack
 
-from kvstore.api.list_pages import PACKED_PAGE_TYPE
+from kvstore.api.bodies.list_pages import PACKED_PAGE_TYPE
 from kvstore.server.http.admission import bulk_pacing
 from kvstore.server.http.admission.bulk_pacing import BUSY_PAGE_KEYS, BUSY_STEP_KEYS
 from tests.integration.kvstore.server.http.batch_requests import post_batch

@@ -6,7 +6,7 @@ import re
 
 import pytest
 
-from kvstore.api import validation
+from kvstore.api.rules import validation
 from kvstore.cluster.model.consistency import Level
 from kvstore.errors import BadRequest
 from kvstore.server.http.parsing.media_types import accepts

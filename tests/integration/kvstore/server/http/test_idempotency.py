@@ -10,7 +10,7 @@ from msgspec import msgpack
 from msgspec.structs import replace
 
 import kvstore
-from kvstore.api import request_ids
+from kvstore.api.idempotency import request_ids
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.requests import ListRequest, TimedOut, WriteRequest
 from kvstore.server.member.cluster_operations import await_outcome

@@ -15,9 +15,9 @@ import uvloop
 from aiohttp import web
 
 import kvstore
+from kvstore.api.bodies.shared_calls import Call
+from kvstore.api.idempotency.request_ids import CLUSTER_TIME
 from kvstore.api.paths import CALLS, LIVE
-from kvstore.api.request_ids import CLUSTER_TIME
-from kvstore.api.shared_calls import Call
 from kvstore.backends.cluster.pool import liveness_probe
 from kvstore.backends.cluster.pool.node_pool import NodePool
 from kvstore.backends.cluster.transport import blocking, open_ports, pipeline_connection

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.api.copy_state import records_key, token_marks_key
+from kvstore.api.bodies.copy_state import records_key, token_marks_key
 from kvstore.cluster.model.keys import REGISTER_PREFIX, TOKENS_KEY
 from kvstore.cluster.runtime.skewed_clock import TEST_CLOCK
 from kvstore.server.auth import tokens

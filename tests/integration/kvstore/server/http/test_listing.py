@@ -7,7 +7,7 @@ import base64
 import pytest
 from msgspec import msgpack
 
-from kvstore.api.list_pages import PACKED_PAGE_TYPE, PackedPage
+from kvstore.api.bodies.list_pages import PACKED_PAGE_TYPE, PackedPage
 from kvstore.cluster.model.requests import TimedOut
 from tests.integration.kvstore.server.http.in_process_node import HttpNode
 

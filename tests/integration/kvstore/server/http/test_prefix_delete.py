@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from kvstore.cluster.model.requests import NodeOverloaded, TimedOut, Unknown
-from kvstore.server.http.handlers import batch_run, prefixes
+from kvstore.server.http.handlers.multi_key import batch_run, prefixes
 from tests.integration.kvstore.server.http.batch_requests import post_batch
 from tests.integration.kvstore.server.http.in_process_node import HttpNode
 

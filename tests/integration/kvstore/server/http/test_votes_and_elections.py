@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from kvstore.cluster.model.requests import Unknown
-from kvstore.server.http.handlers.locks import rfc3339
+from kvstore.server.http.handlers.leases.locks import rfc3339
 from tests.integration.kvstore.server.http.in_process_node import HttpNode, HttpResponse
 
 JSON = {"Content-Type": "application/json"}

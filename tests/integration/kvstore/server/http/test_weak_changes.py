@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 import kvstore
-from kvstore.api.sessions import SessionVersions
+from kvstore.api.headers.sessions import SessionVersions
 from kvstore.cluster.model.consistency import Level
 from kvstore.server.http.pipeline import change_ids
 from tests.integration.kvstore.server.http.batch_requests import post_batch

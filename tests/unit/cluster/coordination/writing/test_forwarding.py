@@ -11,7 +11,7 @@ from types import SimpleNamespace
 import pytest
 
 from kvstore.cluster.coordination.driver import ProtocolContext
-from kvstore.cluster.coordination.writing.forwarding import ForwardedWrites
+from kvstore.cluster.coordination.forwarding.forwarding import ForwardedWrites
 from kvstore.cluster.model.changes import PutChange
 from kvstore.cluster.protocol.versions import PRIORITY_LOCK_PROTOCOL, REQUEST_LOG_PROTOCOL
 from kvstore.cluster.runtime.ballot_clock import BallotClock

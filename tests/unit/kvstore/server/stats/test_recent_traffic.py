@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from kvstore.api.stats_report import MemberStats
+from kvstore.api.bodies.stats_report import MemberStats
 from kvstore.cluster.model.stats import StatsSample, TrafficStats
 from kvstore.server.metrics import LatencySeries
 from kvstore.server.stats.recent_traffic import RecentTraffic, cluster_traffic

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvstore.api.stats_report import MemberStats
+from kvstore.api.bodies.stats_report import MemberStats
 from kvstore.cluster.model.stats import LatencyStats, StatsSample, TrafficStats
 from kvstore.server.stats.slow_node import find_slow_members
 

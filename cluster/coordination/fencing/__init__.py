@@ -1,0 +1,1 @@
+"""Checks the fencing tokens of requests against their locks."""

@@ -1,0 +1,1 @@
+"""Takes a strong write from its coordinator to the key's primary, and moves that role between nodes."""

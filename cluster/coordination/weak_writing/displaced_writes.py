@@ -1,0 +1,306 @@
+"""Re-proposes displaced writes until they are committed or superseded.
+
+A displaced write is a weak write that a strong proposal pushed out of a replica, or that a replica rejected. The write
+stays on this node's disk until its key has committed that write or a newer one. It is re-proposed as a Merge change
+(model/changes.py) under its original version, so any number of nodes can retry it any number of times.
+
+A deferred write is a displaced write that this node has acknowledged although no replica may have it. Its merge starts
+at once, and this node's reads show it until then.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter, deque
+from collections.abc import Callable
+from functools import partial
+
+from kvstore.cluster.coordination.services import NodeServices
+from kvstore.cluster.coordination.weak_writing.outages import POLL_S
+from kvstore.cluster.coordination.weak_writing.pending_versions import PendingVersions
+from kvstore.cluster.coordination.weak_writing.superseded_writes import SupersededWrites
+from kvstore.cluster.model.changes import FORCED_READ_BACK, Merge
+from kvstore.cluster.model.requests import WriteOk
+from kvstore.cluster.protocol.messages.replication import (
+    Change,
+    ChangeOutcome,
+    PeerResult,
+    ReadBackResult,
+    ReadRecord,
+    RecordReply,
+)
+from kvstore.cluster.runtime.clock import sleep_to_tick
+from kvstore.cluster.runtime.tasks import call_safely
+from kvstore.storage.ballot import NONE, node_id_of, unix_ms_of
+from kvstore.storage.record import Record
+
+INTERVAL_S = 0.5
+"""The pause between attempts to re-propose weak writes that replicas rejected or overwrote. Such a write is usually
+superseded by the strong write that competed with it, and the pause gives that strong write time to commit.
+"""
+CONCURRENT_MERGES_MAX = 512
+"""The limit on weak writes that are re-proposed at once. It leaves half of DEFERRED_MERGES_MAX to client requests."""
+CONCURRENT_BYTES_MAX = 4 << 20
+"""The limit on the total size of those writes, so that large values do not fill the connections between nodes."""
+FAILURES_MAX = 16
+"""After this many failures, the remaining writes wait for the next attempt, as the cluster is overloaded or cut off."""
+DEFERRED_MERGES_MAX = 1_024
+"""While this many keys are being merged, no more writes are deferred. Clients then wait for the merges, so they cannot
+write faster than the cluster merges.
+"""
+MERGE_TIMEOUT_S = 5.0
+"""The timeout for re-proposing one weak write that a replica rejected or overwrote. After a timeout it is retried
+later.
+"""
+OVERHEAD_BYTES = 512
+"""The size that an undelivered write is charged in addition to its key and value, for its row and its entry in memory.
+"""
+
+OnMerged = Callable[[WriteOk], None]
+
+
+def stored_size(key: bytes, record: Record) -> int:
+    """Return the number of bytes that an undelivered write counts toward the size limit of the hint store."""
+    return OVERHEAD_BYTES + len(key) + len(record.value or b"")
+
+
+class DisplacedWrites:
+    """Holds the weak writes that replicas rejected or overwrote (displaced writes), and re-proposes them in the
+    background.
+    """
+
+    def __init__(
+        self, services: NodeServices, superseded: SupersededWrites, on_added: Callable[[int, int], None]
+    ) -> None:
+        """`on_added` is called with the partition and version of each write that is added."""
+        self._context = services.context
+        self._topology = services.topology
+        self._services = services
+        self._partition_of = services.trees.partition_of
+        self._delete_from_disk = services.commits.drop_displaced
+        self.on_added = on_added
+        self._records: dict[bytes, dict[int, Record]] = {}
+        self.deferred: dict[bytes, Record] = {}
+        """The newest deferred write of each key that has one."""
+        self.superseded = superseded
+        self._in_flight = Counter[bytes]()
+        """The number of running proposals for each key that has any."""
+        self._retrying: dict[bytes, int] = {}
+        """The size of each key's write that is being re-proposed in the background."""
+        self._queue: deque[bytes] = deque()
+        self._failures_left = FAILURES_MAX
+        self._versions = PendingVersions()
+        self._count = 0
+        self.size_bytes = 0
+        """The total size of the weak writes that wait to be re-proposed. It counts toward the size limit of the hint
+        store.
+        """
+
+    def __len__(self) -> int:
+        return self._count
+
+    def oldest_version(self, partition: int) -> int | None:
+        """Return the lowest version among the partition's weak writes that wait to be re-proposed, or None if none
+        wait.
+        """
+        return self._versions.oldest(partition)
+
+    def keys_and_versions(self) -> set[tuple[bytes, int]]:
+        """Return the key and version of every weak write that waits to be re-proposed."""
+        return {(key, version) for key, records in self._records.items() for version in records}
+
+    def add(self, key: bytes, record: Record) -> None:
+        """Schedule a weak write that a replica rejected or overwrote to be re-proposed. It must already be on disk."""
+        records = self._records.setdefault(key, {})
+        if record.version in records:
+            return
+        records[record.version] = record
+        partition = self._partition_of(key)
+        self._versions.add(partition, (key, record.version), record.version)
+        self._count += 1
+        self.size_bytes += stored_size(key, record)
+        call_safely(self.on_added, partition, record.version)
+
+    def add_stored(self, key: bytes, record: Record) -> None:
+        """Add a write that was found on disk at startup. If this node coordinated it, it may be a deferred write."""
+        self.add(key, record)
+        if node_id_of(record.version) == self._services.node_id:
+            self._mark_deferred(key, record)
+            self.superseded.outages.note_missed(record.version)
+
+    def add_rejected_hint(self, key: bytes, record: Record, on_stored: Callable[[], None]) -> None:
+        """Store the write of a hint on disk, and then merge it without a pause, because it has waited already."""
+
+        def on_durable() -> None:
+            on_stored()
+            self._queue.append(key)
+            asyncio.get_running_loop().call_soon(self._start_merges)
+
+        self._services.replica.states.store_displaced(key, record, on_durable)
+
+    @property
+    def has_merge_capacity(self) -> bool:
+        return len(self._in_flight) < DEFERRED_MERGES_MAX
+
+    def defer(self, key: bytes, record: Record, on_stored: Callable[[], None], on_merged: OnMerged) -> None:
+        """Store a weak write on disk, and merge it at the same time. Either callback allows it to be acknowledged.
+
+        The merge is sent first, so that the key's primary gets it before the client's next write.
+        """
+
+        def on_durable() -> None:
+            self._mark_deferred(key, record)
+            self._remove_up_to(key, record.version - 1)
+            on_stored()
+
+        self._services.replica.states.store_displaced(key, record, on_durable)
+        self._merge(key, record, on_merged)
+
+    def _mark_deferred(self, key: bytes, record: Record) -> None:
+        if record.version in self._records.get(key, ()) and record.version >= self.deferred.get(key, record).version:
+            self.deferred[key] = record
+
+    def _is_deferred(self, key: bytes, record: Record) -> bool:
+        return key in self.deferred and self.deferred[key].version == record.version
+
+    def merge_if_waiting(self, key: bytes) -> None:
+        """Merge the key's deferred write now, if it has one that is waiting for its next attempt."""
+        if key in self.deferred and key not in self._in_flight:
+            self._merge(key, self.deferred[key])
+
+    def oldest_age_s(self, now_ms: int) -> float:
+        """Return the age in seconds of the oldest write that waits to be re-proposed, or 0 if none waits."""
+        oldest = min(filter(None, map(self._versions.oldest, range(self._topology().partitions))), default=None)
+        return 0.0 if oldest is None else max(now_ms - unix_ms_of(oldest), 0) / 1000
+
+    async def run(self) -> None:
+        """Re-propose the stored weak writes in a loop until cancelled. A slow primary delays only its own keys."""
+        now_s = self._context.clock.monotonic_s
+        writable: set[int] = set()
+        due_s = now_s()
+        while True:
+            await sleep_to_tick(self._context.clock, POLL_S if self._records else INTERVAL_S)
+            before, writable = writable, set(filter(self._context.peer_health.is_writable, self._topology().by_node_id))
+            has_node_returned = not writable <= before
+            if has_node_returned or now_s() >= due_s:
+                due_s = now_s() + INTERVAL_S - POLL_S / 2
+                self._failures_left = FAILURES_MAX
+                if has_node_returned or not self._queue:
+                    self._queue = deque(key for key in self._records if key not in self._in_flight)
+                self._start_merges()
+
+    def _start_merges(self) -> None:
+        """Start re-proposing weak writes, up to the concurrency limit. After too many failures, the rest wait for
+        later.
+        """
+        while self._queue and self._failures_left > 0:
+            if len(self._retrying) >= CONCURRENT_MERGES_MAX or sum(self._retrying.values()) >= CONCURRENT_BYTES_MAX:
+                return
+            key = self._queue.popleft()
+            if key in self._records and key not in self._in_flight:
+                call_safely(self._retry, key)
+
+    def _retry(self, key: bytes) -> None:
+        """Re-propose the newest of the weak writes that are stored for a key. That write supersedes the older ones."""
+        # Move the key to the end, so that keys whose primary does not reply cannot block the others forever.
+        records = self._records[key] = self._records.pop(key)
+        record = records[max(records)]
+        self._retrying[key] = stored_size(key, record)
+        self._merge(key, record)
+
+    def _merge(self, key: bytes, record: Record, on_merged: OnMerged | None = None) -> None:
+        self._propose(key, Merge(record), partial(self._on_merge_outcome, key, record, on_merged))
+
+    def _propose(self, key: bytes, change: Change, on_outcome: Callable[[ChangeOutcome], None]) -> None:
+        deadline_s = self._context.clock.monotonic_s() + MERGE_TIMEOUT_S
+        self._in_flight[key] += 1
+        try:
+            self._context.submit(key, change, self._topology().majority, deadline_s, on_outcome)
+        except BaseException:
+            self._finish(key, None)
+            raise
+
+    def _on_merge_outcome(self, key: bytes, record: Record, on_merged: OnMerged | None, outcome: ChangeOutcome) -> None:
+        if not isinstance(outcome, WriteOk | ReadBackResult):
+            if self._is_deferred(key, record):
+                self.superseded.outages.note_missed(record.version, self._services.down_members(self._topology()))
+            self._finish(key, None)
+            return
+        committed = outcome.record if isinstance(outcome, ReadBackResult) else None
+        if committed is not None and self._is_deferred(key, record):
+            self.superseded.on_rejected(key, record.version, committed.value_version)
+        # If a majority already had the write, nothing was proposed, and the replica that rejected it still lacks it.
+        if (committed is not None and committed.version == record.version) or self._would_vanish(key, record, outcome):
+            self._propose(key, FORCED_READ_BACK, partial(self._on_repaired, key, record.version))
+            self._finish(key, NONE)
+        else:
+            self._finish(key, record.version)
+        if on_merged is not None and isinstance(outcome, WriteOk):
+            on_merged(outcome)
+
+    def _would_vanish(self, key: bytes, record: Record, outcome: WriteOk | ReadBackResult) -> bool:
+        """Return True if this node's weak reads show a merged write only because it is still stored as deferred."""
+        services = self._services
+        topology = self._topology()
+        if not self._is_deferred(key, record):
+            return False
+        if (neighbour := self._neighbour(key)) is not None:
+            return topology.name_of(neighbour) not in outcome.replicas
+        if services.health.flags or services.node_id not in topology.replicas_of(key):
+            return False
+        state = services.replica.peek(key)
+        is_missing = state is None or state.version < record.version
+        return is_missing and topology.name_of(services.node_id) not in outcome.replicas
+
+    def _neighbour(self, key: bytes) -> int | None:
+        """Return the other node that serves all of this node's weak reads of a key, if it can still get the write."""
+        node_ids = self._topology().replicas_of(key)
+        if self._services.node_id in node_ids:
+            return None
+        remoteness = self._services.remoteness
+        nearest, *others = sorted(node_ids, key=remoteness)
+        peer_health = self._context.peer_health
+        is_running = peer_health.is_writable(nearest) or peer_health.unverified((nearest,))
+        return nearest if is_running and others and remoteness(nearest) < remoteness(others[0]) else None
+
+    def _on_repaired(self, key: bytes, version: int, outcome: ChangeOutcome) -> None:
+        if not isinstance(outcome, ReadBackResult):
+            self._finish(key, None)
+        elif key in self.deferred and (neighbour := self._neighbour(key)) is not None:
+            read = ReadRecord(key, value=False, allows_unverified=True)
+            self._context.transport.send(neighbour, read, partial(self._on_neighbour_read, key, version))
+        else:
+            self._finish(key, version)
+
+    def _on_neighbour_read(self, key: bytes, version: int, node_id: int, reply: PeerResult) -> None:
+        is_missing = isinstance(reply, RecordReply) and (reply.record is None or reply.record.version < version)
+        self._finish(key, NONE if is_missing else version)
+
+    def _finish(self, key: bytes, delivered: int | None) -> None:
+        """End a proposal. `delivered` is the version up to which the key's writes are done, or None after a failure."""
+        if delivered is not None:
+            self._remove_up_to(key, delivered)
+        elif key in self._retrying:
+            self._failures_left -= 1
+        self._in_flight[key] -= 1
+        if not self._in_flight[key]:
+            del self._in_flight[key]
+            self._retrying.pop(key, None)
+            if self._queue:  # Defer the next merges, because this callback may run before submit() returns.
+                asyncio.get_running_loop().call_soon(self._start_merges)
+
+    def _remove_up_to(self, key: bytes, version: int) -> None:
+        """Delete the key's weak writes up to `version` from the retry list, once that version or a newer one is
+        committed.
+        """
+        if key in self.deferred and self.deferred[key].version <= version:
+            del self.deferred[key]
+        records = self._records.get(key, {})
+        partition = self._partition_of(key)
+        for old in [old for old in records if old <= version]:
+            self._count -= 1
+            self.size_bytes -= stored_size(key, records.pop(old))
+            self._versions.remove(partition, (key, old))
+            self._delete_from_disk(key, old)
+        if not records:
+            self._records.pop(key, None)

@@ -1,0 +1,304 @@
+"""Completes one weak or eventual write, and stores it on this node for later delivery if necessary.
+
+A write ends in one of these ways:
+
+* Enough replicas accept it. The write succeeds. Hints for replicas that seem to be down are on disk before the
+  response is sent. Replicas that turn out to be down get theirs later (minority_writes.py).
+* It needs one acknowledgement, and a replica refuses it or would do so. The write is deferred (displaced_writes.py),
+  and succeeds once it is on this node's disk.
+* It is an eventual write that needs one acknowledgement, and no replica accepts it. The write still succeeds:
+    - If no replica is reachable, or none replies in time, it is stored as an only-copy hint. Messages that were
+      already sent may still arrive, under the same ballot.
+    - If all replicas reject it and it cannot be merged now, it is stored as a displaced write and re-proposed later.
+* Any other write that reaches too few replicas is reported as not applied or as having an unknown outcome. If a replica
+  rejected it, it is also stored as a displaced write.
+
+A hint never counts as one of several requested copies.
+"""
+
+from __future__ import annotations
+
+from enum import Enum, auto
+from functools import partial
+from typing import assert_never
+
+from kvstore.cluster.coordination.driver import HasDeadline, ProtocolDriver
+from kvstore.cluster.coordination.services import NodeServices
+from kvstore.cluster.coordination.weak_writing.displaced_writes import DisplacedWrites
+from kvstore.cluster.coordination.weak_writing.hints import HintedHandoff
+from kvstore.cluster.coordination.weak_writing.minority_writes import MinorityWrites
+from kvstore.cluster.membership.topology import Topology
+from kvstore.cluster.model.changes import PutChange
+from kvstore.cluster.model.requests import ReplicasUnavailable, Unknown, WriteOk, WriteOutcome
+from kvstore.cluster.protocol.messages.replication import PeerResult
+from kvstore.cluster.protocol.writes.weak_write import (
+    RestartAbove,
+    WeakWrite,
+    WeakWriteResult,
+    WriteAcknowledged,
+    WriteBlocked,
+    WriteDeferred,
+    is_certainly_not_accepted,
+)
+from kvstore.cluster.write_path.batch import PendingWrite
+from kvstore.storage.keyspace import partition_of
+from kvstore.storage.record import Record
+
+HINT_STORAGE_FULL = (
+    "no replica of the key is available, and this node's hint storage is full (hints_bytes_max). "
+    "Bring the missing nodes back, or raise --hints-bytes-max"
+)
+
+
+class WeakWriteContext:
+    """What the weak and eventual writes of a node share: the places that store them, and the rules for using those."""
+
+    def __init__(self, services: NodeServices, hints: HintedHandoff, displaced: DisplacedWrites) -> None:
+        self.services = services
+        self.context = services.context
+        self.hints = hints
+        self.displaced = displaced
+        self.minority_writes = MinorityWrites(services, hints, displaced.deferred)
+        self._health = services.health
+        self._topology = services.topology
+        self.in_flight: dict[int, bytes] = {}
+        """The key of each running weak write, by version. Such a write may so far exist only in this node's memory."""
+
+    @property
+    def may_hold_only_copy(self) -> bool:
+        """True if a write may be acknowledged while it is only on this node's disk. A membership change that may remove
+        this node forbids that."""
+        topology = self._topology()
+        return not (topology.is_changed and topology.is_transient(self.services.node_id))
+
+    @property
+    def is_able(self) -> bool:
+        return not self._health.flags or self._health.serves_weak_alone
+
+    def may_defer(self, write: PendingWrite, record: Record) -> bool:
+        """Return True if the write may be acknowledged once it is on this node's disk, to be merged afterwards.
+
+        A write that asks for a majority may not, even if that is one replica, because no atomic operation may miss it.
+        """
+        has_capacity = self.displaced.has_merge_capacity and self.hints.has_capacity(write.key, record)
+        needs_one = write.batch.needed == 1 < self._topology().majority
+        return needs_one and self.is_able and has_capacity and self.may_hold_only_copy
+
+    def new_record(self, write: PendingWrite, above: int) -> Record:
+        """Return the record for a write under a new ballot higher than `above`, and register the write as in flight."""
+        put = write.change
+        assert type(put) is PutChange, "only puts can be written at the weak and eventual levels"
+        ballot = self.context.ballots.next_ballot(above)
+        self.in_flight[ballot] = write.key
+        return Record(ballot, ballot, True, put.value, put.content_type, put.expires_at_ms)
+
+    def horizon(self, ballot: int) -> int:
+        """Return an upper bound on the versions that any node with a correct clock can have issued so far."""
+        return self.context.ballots.horizon(ballot, self.services.clock_offset_max_s)
+
+    def oldest_version(self, partition: int) -> int | None:
+        """Return the lowest version among the partition's running weak writes, or None if there are none."""
+        partitions = self._topology().partitions
+        versions = (version for version, key in self.in_flight.items() if partition_of(key, partitions) == partition)
+        return min(versions, default=None)
+
+
+class Phase(Enum):
+    """What a write is waiting for, which decides its outcome if the deadline passes."""
+
+    SENDING = auto()
+    """It waits for the replicas. The protocol driver or the round watches the deadline."""
+    HINTING = auto()
+    """Enough replicas have it, and it waits until the hint for the others is on disk. It succeeds in any case."""
+    RESERVING = auto()
+    """It waits until an upper bound on its ballot is on disk, so that no restart issues that ballot again."""
+    STORING = auto()
+    """It is on the way to this node's disk, from where it may be delivered. Its outcome would be unknown."""
+    REPORTED = auto()
+
+
+class WeakWriteRun(HasDeadline):
+    """Takes one write through its phases. The deadline timer watches it only while it waits for this node's disk."""
+
+    def __init__(self, shared: WeakWriteContext, write: PendingWrite, record: Record, topology: Topology) -> None:
+        self._shared = shared
+        self._context = shared.context
+        self._write = write
+        self._topology = topology
+        self._key = write.key
+        self._node_ids = topology.replicas_of(write.key)
+        self.deadline_s = write.deadline_s
+        self._phase = Phase.SENDING
+        self._set_record(record)
+
+    def _set_record(self, record: Record) -> None:
+        self._record = record
+        self._protocol = WeakWrite(
+            self._key,
+            record,
+            needed=self._write.batch.needed,
+            majority=self._topology.majority,
+            name_of=self._topology.name_of,
+            horizon=self._shared.horizon,
+            votes=self._topology.votes_of(self._key),
+            node_ids=self._node_ids,
+            may_defer=self._shared.may_defer(self._write, record),
+        )
+
+    # -- sending -----------------------------------------------------------------------------------------------------
+
+    def note_sent(self, accepted_by: tuple[str, ...], unreachable: list[int]) -> None:
+        """Record that the write was already sent, which replicas accepted it, and which will never reply."""
+        self._protocol.may_be_applied = True
+        self._protocol.acknowledged_by.update(accepted_by)
+        self._protocol.unreachable = list(unreachable)
+
+    def on_announced(self, reply: PeerResult) -> None:
+        """Send the write to all replicas, after the key's primary has replied to it or has failed to reply in time."""
+        if not is_certainly_not_accepted(reply, self._record):
+            self.note_sent((), [])
+        self.send()
+
+    def send(self, has_majority: bool = True) -> None:
+        """Send the write to its replicas. Without a majority no primary could merge it, so it does not yield."""
+        steps = self._protocol.run(yielding=has_majority)
+        deadline_s = self._write.batch.replica_deadline_s
+        driver = ProtocolDriver(
+            self._context, self._key, steps, deadline_s, self._on_result, self.on_too_few_acks, self._topology
+        )
+        driver.on_late_reply = partial(self._shared.minority_writes.note_reply, self._record.version)
+        driver.start()
+
+    def _on_result(self, result: WeakWriteResult) -> None:
+        if isinstance(result, WriteAcknowledged):
+            self.on_accepted()
+        elif isinstance(result, WriteDeferred):
+            self.defer()
+        elif isinstance(result, RestartAbove):
+            self._untrack()
+            self._set_record(self._shared.new_record(self._write, above=result.highest))
+            self.send()
+        elif isinstance(result, WriteBlocked):
+            self.on_too_few_acks()
+        else:
+            assert_never(result)
+
+    def on_accepted(self) -> None:
+        """Store a hint for the replicas that will miss the write, and then acknowledge the write."""
+        targets = self._missed_replicas()
+        by_name = self._topology.by_name
+        holders = [by_name[name].node_id for name in sorted(self._protocol.acknowledged_by) if name in by_name]
+        self._shared.minority_writes.add(self._key, self._record, holders, needs_hint=not targets)
+        if targets and self._shared.hints.add(self._key, self._record, targets, False, partial(self._succeed, True)):
+            self._enter(Phase.HINTING)
+        else:
+            self._succeed()
+        self._untrack()
+
+    def _missed_replicas(self) -> tuple[int, ...]:
+        """Return the replicas that need a hint. A replica that is only slow needs none, as the write was sent to it."""
+        protocol = self._protocol
+        is_writable = self._context.peer_health.is_writable
+        return tuple(
+            node_id
+            for node_id in self._node_ids
+            if (not is_writable(node_id, self._record.value is not None) or node_id in protocol.unreachable)
+            and self._topology.by_node_id[node_id].name not in protocol.acknowledged_by
+        )
+
+    def on_too_few_acks(self) -> None:
+        """Handle a write that too few replicas acknowledged: store it for later delivery if allowed, or fail it."""
+        protocol = self._protocol
+        # A record from a wrong clock may win over this write in the end, although the client never read it.
+        is_hintable = self._write.batch.is_hintable and not protocol.saw_future_version
+        if protocol.is_displaced and self._shared.hints.has_capacity(self._key, self._record):
+            self._enter(Phase.STORING)
+            on_stored = self._on_only_copy_stored if is_hintable else self._fail
+            self._shared.services.replica.states.store_displaced(self._key, self._record, on_stored)
+        elif is_hintable and not protocol.is_displaced:
+            self.hint()
+        else:
+            self._fail(HINT_STORAGE_FULL if protocol.is_displaced else "")
+
+    # -- storing the only copy on this node --------------------------------------------------------------------------
+
+    def defer(self) -> None:
+        """Store the write on this node and start its merge. Acknowledge it when the first of the two has finished."""
+        self._enter(Phase.RESERVING)
+        self._context.ballots.when_durable(self._store_deferred)
+
+    def _store_deferred(self) -> None:
+        if self._phase is Phase.RESERVING:
+            self._enter(Phase.STORING)
+            on_stored = partial(self._on_only_copy_stored, is_deferred=True)
+            self._shared.displaced.defer(self._key, self._record, on_stored, self._on_merged)
+
+    def _on_merged(self, outcome: WriteOk) -> None:
+        self._shared.minority_writes.discard(self._record.version)
+        self._report(outcome)
+
+    def hint(self) -> None:
+        """Store a write that reached no replica as a hint, which is then its only copy."""
+        self._enter(Phase.RESERVING)
+        self._context.ballots.when_durable(self._store_hint)
+
+    def _store_hint(self) -> None:
+        if self._phase is not Phase.RESERVING:
+            return
+        if self._shared.hints.add(self._key, self._record, self._node_ids, True, self._on_only_copy_stored):
+            self._enter(Phase.STORING)
+            self._untrack()
+        else:
+            self._fail(HINT_STORAGE_FULL)
+
+    def _on_only_copy_stored(self, is_deferred: bool = False) -> None:
+        """Acknowledge a write that is on this node's disk only, from where it will be delivered to the replicas."""
+        self._untrack()
+        if self._phase is Phase.REPORTED:
+            return
+        self._shared.minority_writes.add(self._key, self._record, (), needs_hint=False, is_deferred=is_deferred)
+        if self._shared.may_hold_only_copy:
+            own_name = self._topology.names([self._shared.services.node_id])
+            self._report(WriteOk(self._record.version, 1, own_name, hinted=True))
+        else:
+            self._fail()
+
+    # -- outcomes ----------------------------------------------------------------------------------------------------
+
+    def _enter(self, phase: Phase) -> None:
+        self._phase = phase
+        self._context.deadlines.add(self)
+
+    def expire(self, now_s: float) -> None:
+        """Respond at the deadline, so that a stalled disk cannot delay the response beyond it."""
+        if self._phase is Phase.HINTING:
+            self._succeed()
+        elif self._phase is Phase.STORING:  # The write stays in flight until it is on disk.
+            self._report(self._failure())
+        else:
+            self._fail()
+
+    def _succeed(self, hinted: bool = False) -> None:
+        names = tuple(sorted(self._protocol.acknowledged_by))
+        self._report(WriteOk(self._protocol.version, len(names), names, hinted))
+
+    def _fail(self, reason: str = "") -> None:
+        self._untrack()
+        self._report(self._failure(reason))
+
+    def _failure(self, reason: str = "") -> Unknown | ReplicasUnavailable:
+        names = tuple(sorted(self._protocol.acknowledged_by))
+        needed = self._write.batch.needed
+        if self._protocol.may_be_applied or self._phase is Phase.STORING:
+            return Unknown(needed, len(names), names, self._record.version)
+        return ReplicasUnavailable(needed, len(names), names, reason)
+
+    def _report(self, outcome: WriteOutcome) -> None:
+        if self._phase is not Phase.REPORTED:
+            self._phase = Phase.REPORTED
+            self._context.deadlines.discard(self)
+            self._write.report(outcome)
+
+    def _untrack(self) -> None:
+        """Remove the write from the in-flight map, because it is now stored elsewhere or has failed for good."""
+        self._shared.in_flight.pop(self._record.version, None)

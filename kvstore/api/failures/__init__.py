@@ -1,0 +1,1 @@
+"""Classifies failures, and turns them into the errors that users see."""

@@ -1,0 +1,1 @@
+"""The checks and calculations that must give the same result on a cluster, a file and an engine."""

@@ -1,0 +1,76 @@
+"""Describes the effects of a policy change that its author has not asked for."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from kvstore.api.settings.durations import shortest_duration_text
+from kvstore.cluster.model.policies import KEEP_VERSIONS_MAX, NO_POLICY, Policy, PolicyTable, PolicyUpdate
+
+_FIELDS = {"keep_versions": "keep_versions", "keep_for": "keep_for_ms", "value_bytes_max": "value_bytes_max"}
+"""The field of Policy for each public name of a setting."""
+_ADVICE = "To change some settings and keep the others, use `kvstore policy update`."
+
+
+def policy_warnings(before: PolicyTable, after: PolicyTable, prefix: bytes, change: Policy | PolicyUpdate) -> list[str]:
+    given = _given_settings(change)
+    return [
+        *_side_effects(before, after, prefix, given),
+        *_removed_quotas(before, prefix, change),
+        *_hidden_by_longer_prefixes(after, prefix, given),
+    ]
+
+
+def _removed_quotas(before: PolicyTable, prefix: bytes, change: Policy | PolicyUpdate) -> Iterator[str]:
+    for name in ("keys_max", "bytes_max") if isinstance(change, Policy) else ():
+        if (limit := getattr(before.by_prefix.get(prefix, NO_POLICY), name)) and not getattr(change, name):
+            yield f"The setting {name} is now off for {prefix.decode()!r}. It was {limit:,}. {_ADVICE}"
+
+
+def _given_settings(change: Policy | PolicyUpdate) -> set[str]:
+    if isinstance(change, PolicyUpdate):
+        return {name for name, field in _FIELDS.items() if getattr(change, field) is not None}
+    is_implied = change.keep_for_ms and change.keep_versions == KEEP_VERSIONS_MAX
+    return {name for name, field in _FIELDS.items() if getattr(change, field)} - {"keep_versions" if is_implied else ""}
+
+
+def _side_effects(before: PolicyTable, after: PolicyTable, prefix: bytes, given: set[str]) -> Iterator[str]:
+    """Describe each setting that has changed although it was not given, or that hides that of a shorter prefix."""
+    old, new = before.policy_of(prefix), after.policy_of(prefix)
+    for name, field in _FIELDS.items():
+        if getattr(old, field) in (0, getattr(new, field)):
+            continue
+        source = _source(before, prefix, name)
+        if source == prefix and name in given:
+            continue
+        if name == "keep_versions" and not new.keep_versions:
+            effect = f"History is now off for {prefix.decode()!r}. The setting keep_versions was {_text(old, name)}"
+        else:
+            effect = f"The setting {name} is now {_text(new, name)} for {prefix.decode()!r}. It was {_text(old, name)}"
+        cause = "" if source == prefix else f" in the policy of {source.decode()!r}, which the new policy hides"
+        yield f"{effect}{cause}." + ("" if name in given else f" {_ADVICE}")
+
+
+def _hidden_by_longer_prefixes(table: PolicyTable, prefix: bytes, given: set[str]) -> Iterator[str]:
+    own = table.by_prefix.get(prefix, NO_POLICY)
+    for longer in (other for other in table.by_prefix if other != prefix and other.startswith(prefix)):
+        for name, field in _FIELDS.items():
+            is_different = getattr(own, field) not in (0, getattr(table.by_prefix[longer], field))
+            if name in given and is_different and _source(table, longer, name) == longer:
+                yield (
+                    f"The setting {name} does not apply to {longer.decode()!r}, because the policy of that prefix "
+                    f"hides it. There it is {_text(table.by_prefix[longer], name)}."
+                )
+
+
+def _source(table: PolicyTable, key: bytes, name: str) -> bytes:
+    """Return the prefix whose policy decides a setting for a key. Both history settings come from one policy."""
+    field = name if name == "value_bytes_max" else "keep_versions"
+    deciding = (other for other, policy in table.by_prefix.items() if key.startswith(other) and getattr(policy, field))
+    return max(deciding, default=b"")
+
+
+def _text(policy: Policy, name: str) -> str:
+    if not (value := getattr(policy, _FIELDS[name])):
+        return "off"
+    return shortest_duration_text(value / 1000) if name == "keep_for" else f"{value:,}"

@@ -1,0 +1,324 @@
+"""Validates the parameters of a request. The HTTP server and the client's file and engine backends share these checks.
+
+Each function raises BadRequest, or a subclass of BadRequest, if its input is invalid. Most functions return the
+validated value.
+
+A check that can reject one operation of a batch also attaches the wording that an older release used. That wording is
+part of a stored hash by which retries are recognised (see idempotency/legacy_messages.py).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, get_args
+
+from msgspec import UNSET, UnsetType
+
+from kvstore.api import limits
+from kvstore.api.idempotency import legacy_messages
+from kvstore.api.operations import Operands, OperationSpec
+from kvstore.api.settings.durations import shortest_duration_text
+from kvstore.cluster.model.consistency import Level, QuorumTooLarge, QuorumTooSmall, quorum_size
+from kvstore.cluster.model.keys import KEY_BYTES_MAX
+from kvstore.cluster.model.locks import state
+from kvstore.cluster.model.locks.vote import VALUE_BYTES_MAX, Proposal
+from kvstore.cluster.model.operations import DIGITS_MAX, Action, AtomicOperation
+from kvstore.cluster.model.policies import KEEP_VERSIONS_MAX, QUOTA_MAX, Policy, PolicyUpdate
+from kvstore.cluster.model.requests import ALWAYS, Condition, FencingToken
+from kvstore.errors import BadFence, BadRequest, NeedsStrong, TooLarge
+from kvstore.values import Count
+
+NAMED_COUNTS = get_args(get_args(Count)[1])
+"""The words that the quorum parameters `r` and `w` accept in place of a number: one, quorum and all."""
+
+_COUNTER_BOUND = 10**DIGITS_MAX
+"""The smallest number that has too many digits for a counter."""
+
+
+def invalid_parameter(name: str, reason: str, code: str = "bad-parameter") -> BadRequest:
+    """Return the error for an invalid parameter, header or field. `reason` is a clause without a final full stop."""
+    # A header name can be a subclass of str, which the JSON encoder would reject.
+    return BadRequest(f"Invalid {name}: {reason}.", code=code, parameter=str(name))
+
+
+# -- text --------------------------------------------------------------------------------------------------------------
+
+
+def text(name: str, encoded: bytes, bytes_max: int, *, bytes_min: int = 1, code: str = "bad-parameter") -> bytes:
+    """Check that `encoded` is UTF-8 without NUL and has an allowed length, and return it unchanged."""
+    if (problem := _text_problem(encoded, bytes_min, bytes_max)) is not None:
+        raise invalid_parameter(
+            name, f"the text must be {bytes_min} to {bytes_max:,} bytes of UTF-8 without NUL, but it {problem}", code
+        )
+    return encoded
+
+
+def _text_problem(encoded: bytes, bytes_min: int, bytes_max: int) -> str | None:
+    if not bytes_min <= len(encoded) <= bytes_max:
+        return f"has {len(encoded):,} bytes"
+    if b"\0" in encoded:
+        return "contains a NUL character"
+    try:
+        encoded.decode()
+    except UnicodeDecodeError:
+        return "is not UTF-8"
+    return None
+
+
+def key(encoded: bytes) -> bytes:
+    """Validate a key, and return it unchanged."""
+    try:
+        return text("key", encoded, KEY_BYTES_MAX, code="bad-key")
+    except BadRequest as error:
+        legacy_messages.attach(error, legacy_messages.invalid_key(encoded))
+        raise
+
+
+def lock_name(encoded: bytes) -> str:
+    """Validate the name of a lock, a vote or an election, and return it as text."""
+    return text("name", encoded, state.NAME_BYTES_MAX, code="bad-key").decode()
+
+
+def owner(name: str, value: str) -> str:
+    """Validate the owner of a lock or the candidate of a vote or an election. `name` is the parameter's name."""
+    return text(name, value.encode(), state.OWNER_BYTES_MAX).decode()
+
+
+def content_type(value: str) -> str:
+    """Validate the content type that is stored with a value."""
+    try:
+        return _header_value("Content-Type", value, 0, limits.CONTENT_TYPE_CHARACTERS_MAX)
+    except BadRequest as error:
+        legacy_messages.attach(error, legacy_messages.INVALID_CONTENT_TYPE)
+        raise
+
+
+def token(value: str, name: str = "token") -> str:
+    """Validate the secret token with which the holder of a lock renews or releases the lock."""
+    return _header_value(name, value, 1, limits.TOKEN_CHARACTERS_MAX)
+
+
+def _header_value(name: str, value: str, length_min: int, length_max: int) -> str:
+    """Check that text is safe to send in an HTTP header. The text may be a secret, so the error does not quote it."""
+    if length_min <= len(value) <= length_max and value.isascii() and value.isprintable():
+        return value
+    raise invalid_parameter(name, f"the value must be {length_min} to {length_max} printable ASCII characters")
+
+
+# -- numbers -----------------------------------------------------------------------------------------------------------
+
+
+def whole_number(name: str, number: float, minimum: int, maximum: int) -> int:
+    """Check that a number is an integer within a range. As in JSON Schema, 2.0 counts as an integer."""
+    if minimum <= number <= maximum and number == int(number):
+        return int(number)
+    allowed = f"a whole number from {minimum} to {maximum:,}"
+    raise invalid_parameter(name, f"{number!a:.40} is out of range; it must be {allowed}")
+
+
+def permits(count: float) -> int:
+    """Validate the number of holders that a lock may have at the same time."""
+    return whole_number("permits", count, 1, state.PERMITS_MAX)
+
+
+def limit(count: int) -> int:
+    """Validate the number of keys that one page of a listing may have."""
+    return whole_number("limit", count, 1, limits.LIST_LIMIT_MAX)
+
+
+def time_ms(name: str, duration_ms: float, min_s: float, max_s: float) -> int:
+    """Check that a duration is within a range, and return it rounded to whole milliseconds."""
+    if min_s * 1000 <= round(duration_ms) <= max_s * 1000:
+        return round(duration_ms)
+    allowed = f"{shortest_duration_text(min_s)} to {shortest_duration_text(max_s)}"
+    raise invalid_parameter(name, f"{duration_ms / 1000:.10g}s is out of range; it must be from {allowed}")
+
+
+def ttl_ms(duration_ms: float) -> int:
+    """Validate the TTL of a value, and return it in whole milliseconds."""
+    try:
+        return time_ms("ttl", duration_ms, limits.TTL_S_MIN, limits.TTL_S_MAX)
+    except BadRequest as error:
+        legacy_messages.attach(error, legacy_messages.invalid_ttl(duration_ms))
+        raise
+
+
+def lease_ms(duration_ms: float) -> int:
+    """Validate the lease duration of a lock, and return it in whole milliseconds."""
+    return time_ms("ttl", duration_ms, state.TTL_S_MIN, state.TTL_S_MAX)
+
+
+def wait_s(duration_ms: float) -> float:
+    """Check how long one HTTP request may wait for a lock, and return that time in seconds."""
+    return time_ms("wait", duration_ms, 0, state.WAIT_S_MAX) / 1000
+
+
+def total_wait_s(seconds: float) -> float:
+    """Check how long a caller waits for a lock in total. There is no upper limit."""
+    if not seconds >= 0:
+        raise invalid_parameter("wait", f"{seconds:g}s is out of range; it must be 0 or more")
+    return seconds
+
+
+def value_size(size: int, bytes_max: int) -> None:
+    """Raise TooLarge if a value of `size` bytes exceeds the limit `bytes_max`."""
+    if size > bytes_max:
+        error = TooLarge(f"Value too large: the limit is {bytes_max:,} bytes. Nothing was written.", limit=bytes_max)
+        raise legacy_messages.attach(error, legacy_messages.VALUE_TOO_LARGE)
+
+
+def policy(
+    keep_versions: float | None,
+    keep_for_ms: float | None,
+    value_bytes_max: float | None,
+    keys_max: float | None,
+    bytes_max: float | None,
+) -> Policy:
+    """Validate the settings of a policy. A time limit alone keeps the highest possible number of versions."""
+    if all(value is None for value in (keep_versions, keep_for_ms, value_bytes_max, keys_max, bytes_max)):
+        raise invalid_parameter("policy", "it must set keep_versions, keep_for, value_bytes_max, keys_max or bytes_max")
+    if keep_versions is None and keep_for_ms is not None:
+        keep_versions = KEEP_VERSIONS_MAX
+    return Policy(*_policy_settings(keep_versions, keep_for_ms, value_bytes_max, keys_max, bytes_max))
+
+
+def policy_update(
+    keep_versions: float | UnsetType | None,
+    keep_for_ms: float | UnsetType | None,
+    value_bytes_max: float | UnsetType | None,
+    keys_max: float | UnsetType | None,
+    bytes_max: float | UnsetType | None,
+) -> PolicyUpdate:
+    """Validate a change of some settings of a policy. UNSET keeps a setting, and None removes it."""
+    given = keep_versions, keep_for_ms, value_bytes_max, keys_max, bytes_max
+    if all(value is UNSET for value in given):
+        raise invalid_parameter(
+            "policy", "the update must name keep_versions, keep_for, value_bytes_max, keys_max or bytes_max"
+        )
+    valid = _policy_settings(*(None if value is UNSET else value for value in given))
+    return PolicyUpdate(*(None if value is UNSET else number for value, number in zip(given, valid, strict=True)))
+
+
+def _policy_settings(
+    keep_versions: float | None,
+    keep_for_ms: float | None,
+    value_bytes_max: float | None,
+    keys_max: float | None,
+    bytes_max: float | None,
+) -> tuple[int, ...]:
+    size_max = limits.VALUE_BYTES_CEILING
+    return (
+        0 if keep_versions is None else whole_number("keep_versions", keep_versions, 1, KEEP_VERSIONS_MAX),
+        0 if keep_for_ms is None else time_ms("keep_for", keep_for_ms, limits.TTL_S_MIN, limits.TTL_S_MAX),
+        0 if value_bytes_max is None else whole_number("value_bytes_max", value_bytes_max, 1, size_max),
+        0 if keys_max is None else whole_number("keys_max", keys_max, 1, QUOTA_MAX),
+        0 if bytes_max is None else whole_number("bytes_max", bytes_max, 1, QUOTA_MAX),
+    )
+
+
+def proposal(candidate: str, value: bytes) -> Proposal:
+    """Check the size of the JSON value that is proposed in a vote, and return the proposal."""
+    if len(value) > VALUE_BYTES_MAX:
+        raise TooLarge(
+            f"Value too large: the value of a vote is limited to {VALUE_BYTES_MAX:,} bytes of JSON. Nothing was "
+            "proposed. Store the data under a key, and propose the name of that key.",
+            limit=VALUE_BYTES_MAX,
+        )
+    return Proposal(candidate, value)
+
+
+def operations(count: int) -> None:
+    """Raise TooLarge if a batch or a transaction has too many operations."""
+    if count > (maximum := limits.OPERATIONS_MAX):
+        raise TooLarge(
+            f"Too many operations: a batch or a transaction can have at most {maximum:,}, but this one has {count:,}. "
+            "Nothing was done.",
+            limit=maximum,
+        )
+
+
+def action(spec: OperationSpec[Any], given: Operands) -> Action:
+    """Validate the integer fields of an operation, and return the action that performs it."""
+    for name, number in given.integers.items():
+        if abs(number) >= _COUNTER_BOUND:
+            raise invalid_parameter(name, f"the number has more than {DIGITS_MAX:,} digits")
+    built: Action = spec.build(given)
+    return built
+
+
+def transaction(steps: Sequence[tuple[bytes, AtomicOperation]]) -> None:
+    """Check the number of comparisons and operations in a transaction, and the number of keys that it changes."""
+    operations(len(steps))
+    if not steps:
+        raise invalid_parameter("operations", "a transaction must have at least one comparison or operation")
+    if (count := len({key for key, operation in steps if operation.writes})) > limits.TRANSACTION_KEYS_MAX:
+        raise TooLarge(
+            f"Transaction too large: a transaction can change at most {limits.TRANSACTION_KEYS_MAX} keys, but this one "
+            f"changes {count}. Nothing was done.",
+            limit=limits.TRANSACTION_KEYS_MAX,
+        )
+
+
+# -- consistency levels, and the features that require the strong level ------------------------------------------------
+
+
+def level(name: str) -> Level:
+    """Parse the name of a consistency level."""
+    try:
+        return Level(name)
+    except ValueError:
+        reason = f"{name!a:.40} is not a consistency level; use strong, weak or eventual"
+        raise invalid_parameter("consistency", reason) from None
+
+
+def replicas(name: str, count: int | str | None, consistency: Level, n: int) -> int:
+    """Validate the parameter `r` or `w`, and return how many of the `n` replicas must respond.
+
+    If `count` is None, the result is the default for the consistency level.
+    """
+    if isinstance(count, str) and count not in NAMED_COUNTS:
+        raise invalid_parameter(name, f"{count!a:.40} is not a replica count; use a whole number, one, quorum or all")
+    try:
+        return quorum_size(consistency, n, count)
+    except QuorumTooSmall as error:
+        needed = quorum_size(consistency, n, None)
+        raise BadRequest(f"{error}.", code="quorum-too-small", needed=needed, level=str(consistency)) from None
+    except QuorumTooLarge as error:
+        needed = quorum_size(consistency, n, None)
+        raise BadRequest(f"{error}.", code="quorum-too-large", needed=needed, limit=n) from None
+
+
+def condition(precondition: Condition, consistency: Level) -> Condition:
+    """Return the condition of a write. Raise NeedsStrong if a conditional write is not at the strong level."""
+    if precondition is not ALWAYS:
+        require_strong("condition", consistency, "written")
+    return precondition
+
+
+def fence(lock: bytes, number: object, consistency: Level, verb: str) -> FencingToken:
+    """Validate the fencing token of a request. `verb` is "read" or "written", for the error message."""
+    if (problem := _text_problem(lock, 1, state.NAME_BYTES_MAX)) is not None:
+        reason = f"the lock name must be 1 to {state.NAME_BYTES_MAX} bytes of UTF-8 without NUL, but it {problem}"
+        legacy_message = legacy_messages.invalid_fence_lock(lock, verb)
+    elif isinstance(number, bool) or not isinstance(number, int) or not 1 <= number <= limits.FENCE_MAX:
+        reason = f"it must be a number from 1 to {limits.FENCE_MAX}, not {number!a:.40}"
+        legacy_message = legacy_messages.invalid_fence_number(number, verb)
+    else:
+        require_strong("fence", consistency, verb)
+        return FencingToken(lock.decode(), number)
+    raise legacy_messages.attach(BadFence(f"Invalid fencing token: {reason}. Nothing was {verb}."), legacy_message)
+
+
+def require_strong(feature: str, consistency: Level, verb: str) -> None:
+    """Raise NeedsStrong unless the consistency level is strong.
+
+    `feature` names what requires that level, such as "transaction". `verb` is "read" or "written". Both appear in the
+    error message.
+    """
+    if consistency is not Level.STRONG:
+        alternative = f", or without the {feature}" if feature in ("condition", "fence") else ""
+        error = NeedsStrong(
+            f"Strong consistency required: a {feature} works only at the strong level, but this request is "
+            f"{consistency}. Nothing was {verb}. Retry at the strong level{alternative}."
+        )
+        raise legacy_messages.attach(error, legacy_messages.needs_strong(feature, consistency.value, verb))

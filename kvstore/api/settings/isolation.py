@@ -1,0 +1,48 @@
+"""The address of a client that was given none, and the temporary store that replaces it during an isolated test.
+
+The pytest plugin sets `state`. The client, the command line and the adapters only read it.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping
+from dataclasses import dataclass
+
+from kvstore.api.settings.addresses import DEFAULT_ENDPOINTS
+
+VARIABLE = "PYTEST_KVSTORE_ENDPOINTS"
+"""The variable that passes the temporary store to subprocesses. It survives a test that unsets KVSTORE_* variables."""
+
+
+@dataclass
+class State:
+    """The isolation of this process. It is kept in memory, because a test can clear the whole environment."""
+
+    address: str | None = None
+    """The address of the temporary store, or None if the process is not isolated."""
+    is_importing: bool = False
+    """True while pytest imports isolated modules, which may load the real address from a `.env` file."""
+
+
+state = State()
+
+
+def temporary_store() -> str | None:
+    """Return the address of the temporary store if this process or its parent is isolated."""
+    return state.address or os.environ.get(VARIABLE) or None
+
+
+def is_isolated_test_running() -> bool:
+    """Return whether this process is isolated and is past its imports, so that the caller is a test or a fixture."""
+    return state.address is not None and not state.is_importing
+
+
+def default_endpoints() -> str:
+    """Return the address to use when KVSTORE_ENDPOINTS is unset or empty."""
+    return temporary_store() or DEFAULT_ENDPOINTS
+
+
+def configured_endpoints(environ: Mapping[str, str]) -> str:
+    """Return the address for a client that was given none."""
+    return default_endpoints() if state.is_importing else environ.get("KVSTORE_ENDPOINTS") or default_endpoints()

@@ -1,0 +1,1 @@
+"""Handles the requests with which operators inspect and manage a cluster."""

@@ -1,0 +1,1 @@
+"""Handles the requests that read or write one key."""

@@ -1,0 +1,1 @@
+"""Handles locks, elections and votes."""

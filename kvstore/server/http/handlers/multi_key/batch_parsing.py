@@ -1,0 +1,119 @@
+"""Parses the body of a batch request, and converts each operation to a request for the cluster."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Annotated, Any
+
+from msgspec import UNSET, Raw, Struct
+
+from kvstore.api.bodies.operation_json import BatchOperation
+from kvstore.api.limits import DEFAULT_CONTENT_TYPE
+from kvstore.api.operations import CHANGES, INCR
+from kvstore.api.rules import validation
+from kvstore.cluster.model.operations import AtomicOperation
+from kvstore.cluster.model.requests import FencingToken, ReadRequest, WriteRequest
+from kvstore.server.http.handlers.keys.operation_fields import (
+    parse_atomic,
+    parse_condition,
+    parse_fence_field,
+    parse_value,
+    reject_fields,
+)
+from kvstore.server.http.parsing.json_bodies import decode_json, documented, reject_duplicate_fields
+from kvstore.server.http.parsing.json_outline import outline_of
+from kvstore.server.http.parsing.parameters import QueryParams, parse_ttl
+from kvstore.server.http.responses.problems import Problem
+
+_OPERATION_SCHEMA = {
+    "anyOf": [
+        {"$ref": "#/components/schemas/Operation"},
+        {"description": "An invalid operation gets an error as its result, and does not affect the others."},
+    ]
+}
+"""The OpenAPI schema of one operation in a batch. It allows any JSON, because an invalid operation does not fail the
+whole batch.
+"""
+
+
+class RawBatchBody(Struct, forbid_unknown_fields=True):
+    """A batch whose operations are not parsed yet, so that an invalid operation does not fail the other ones."""
+
+    operations: Annotated[list[Raw], documented(override={"items": _OPERATION_SCHEMA})]
+
+
+ReceivedOperation = BatchOperation | Raw
+"""An operation of a batch, which stays raw JSON if it is malformed."""
+CHANGE_NAMES = tuple(spec.name for spec in CHANGES)
+_PUT_ONLY_FIELDS = ("value", "value_base64", "content_type", "ttl")
+
+
+class OperationSummary(Struct):
+    """The `op` and `key` fields of an operation that may be invalid, for its error result and the audit log."""
+
+    op: Any = None
+    key: Any = None
+
+
+class BatchChange(Struct, frozen=True, gc=False):
+    """An increment or append in a batch."""
+
+    key: bytes
+    edit: AtomicOperation
+    fence: FencingToken | None
+    value: bytes | None
+    """The bytes to append, which count towards the size limits of the batch."""
+
+
+def parse_batch(body: bytes) -> Sequence[ReceivedOperation]:
+    """Return the operations of a batch, which are not validated yet. Raises BadRequest (bad-json or too-large)."""
+    outline = outline_of(body)
+    operations = decode_json(body, RawBatchBody).operations
+    validation.operations(len(operations))
+    reject_duplicate_fields(outline)
+    return [*map(_decoded, operations)]
+
+
+def _decoded(raw: Raw) -> ReceivedOperation:
+    try:
+        return decode_json(raw, BatchOperation)
+    except Problem:
+        return raw
+
+
+def summarize(received: ReceivedOperation) -> OperationSummary | BatchOperation:
+    """Return the `op` and `key` fields of an operation, even if the rest of the operation is invalid."""
+    if isinstance(received, BatchOperation):
+        return received
+    try:
+        return decode_json(received, OperationSummary)
+    except Problem:
+        return OperationSummary()
+
+
+def parse_operation(
+    received: ReceivedOperation, params: QueryParams, value_bytes_max: int
+) -> ReadRequest | WriteRequest | BatchChange:
+    """Validate one operation of a batch, and return its request. Raises BadRequest."""
+    operation = received if isinstance(received, BatchOperation) else decode_json(received, BatchOperation)
+    key = validation.key(operation.key.encode())
+    level = params.level
+    if operation.op in CHANGE_NAMES:
+        edit = parse_atomic(operation, level, value_bytes_max)
+        return BatchChange(key, edit, edit.fence, getattr(edit.action, "value", None))
+    reject_fields(operation, tuple(INCR.integers))
+    if operation.op == "get":
+        reject_fields(operation, (*_PUT_ONLY_FIELDS, "if_match", "create"))
+        return ReadRequest(key, level, params.reads_needed, params.timeout_s, parse_fence_field(operation, level))
+    if operation.op == "delete":
+        reject_fields(operation, _PUT_ONLY_FIELDS)
+        value = None
+        content_type = ""
+    else:
+        value = parse_value(operation.value, operation.value_base64, value_bytes_max)
+        content_type = validation.content_type(operation.content_type or DEFAULT_CONTENT_TYPE)
+    condition = validation.condition(parse_condition(operation), level)
+    fence = parse_fence_field(operation, level)
+    ttl_ms = 0 if operation.ttl is UNSET else parse_ttl(operation.ttl)
+    needed = params.writes_needed
+    return WriteRequest(key, value, content_type, level, needed, params.timeout_s, condition, ttl_ms, fence)

@@ -1,0 +1,135 @@
+"""Handles DELETE /v1/kv, which deletes all keys that start with a prefix.
+
+The request is not atomic. It goes through the keys page by page until it reaches the end, reaches its `limit`, or has
+used half of its timeout. The field `next` in the response then says where to continue. So no request runs for long, and
+a client can show its progress. For a token with a rate limit, a request deletes one page of at most a second's keys.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator
+from contextlib import aclosing
+
+from kvstore.api.limits import LIST_LIMIT_MAX
+from kvstore.api.rules.validation import invalid_parameter
+from kvstore.cluster.model.consistency import Level
+from kvstore.cluster.runtime.workers import in_batches
+from kvstore.errors import Outcome
+from kvstore.server.http.admission.bulk_pacing import BUSY_STEP_KEYS
+from kvstore.server.http.handlers.multi_key.batch_run import prepare_deletes
+from kvstore.server.http.handlers.multi_key.listing import readable_page
+from kvstore.server.http.parsing.conditions import reject_conditions
+from kvstore.server.http.pipeline.context import RequestContext
+from kvstore.server.http.responses.failures import NEEDS_STRONG
+from kvstore.server.http.responses.problems import Problem
+from kvstore.server.http.responses.receipts import batch_receipt
+from kvstore.server.http.responses.response import Response, json_response
+
+TIMEOUT_FRACTION = 0.5
+"""A prefix delete starts no further page of keys after this fraction of its timeout, so that the last
+page can finish in time.
+"""
+DELETED_BYTES_MAX = 64 << 20
+"""The limit on the total size of the values that a prefix delete removes per page. Replicas load each value to delete
+it, which takes time.
+"""
+PAGE_KEYS_MAX = 8_192
+PAGE_S = 0.3
+PAGE_TIMEOUT_FRACTION = 0.1
+"""Larger pages cost less per key, but delay other requests for longer. The pages of a request therefore grow from
+LIST_LIMIT_MAX keys until one takes PAGE_S, or this fraction of the timeout, or has PAGE_KEYS_MAX keys.
+"""
+HISTORY_PAGE_KEYS = 128
+"""The size of a page if keys have history, which makes each delete many times as expensive."""
+_Page = tuple[dict[bytes, int], bytes | None]
+"""The keys of one page with the sizes of their values, and the key after which the next page starts."""
+
+
+async def delete(context: RequestContext) -> Response:
+    """Delete the keys that start with the requested prefix."""
+    if not context.params.prefix and not context.params.all:
+        raise invalid_parameter(
+            "prefix", "the prefix is empty, so nothing was deleted; to delete every key, add all=true"
+        )
+    reject_conditions(context.request.headers)
+    prefix = context.params.prefix.encode()
+    if context.params.level is not Level.STRONG and context.service.cluster.has_history_under(prefix):
+        raise invalid_parameter("consistency", NEEDS_STRONG)
+    await context.read_body(0)
+    scan = _PrefixScan(context)
+    deleted = 0
+    try:
+        async with aclosing(scan.pages()) as pages:
+            async for sizes in pages:
+                async with context.service.overload.bulk.step(len(sizes), context.params.timeout_s):
+                    failures = await (await prepare_deletes(context, sizes)).delete_all(sizes)
+                deleted += len(sizes) - len(failures)
+                context.audit_entries = [{"deleted": deleted}]
+                if failures:
+                    worst = max(failures, key=lambda result: result["outcome"] == "unknown")
+                    outcome: Outcome = "unknown" if worst["outcome"] == "unknown" else "not-applied"
+                    raise Problem(str(worst["code"]), str(worst["detail"]), outcome=outcome)
+    except Problem as problem:
+        if not deleted:
+            raise
+        detail = (
+            f"Prefix delete interrupted ({problem.code}): {deleted:,} keys were deleted, and others may remain. "
+            f"{problem.detail if problem.code == 'disk-full' else 'Send the same request again.'}"
+        )
+        raise Problem("outcome-unknown", detail, outcome="unknown", deleted=deleted) from None
+    continuation = {} if scan.after is None else {"next": scan.after.decode()}
+    receipt = batch_receipt(context.service.view, context.params.level)
+    return json_response({"deleted": deleted, **continuation}, headers=f"KV-Receipt: {receipt}\r\n")
+
+
+class _PrefixScan:
+    """Goes through the keys under a request's prefix, and remembers where the next request must continue."""
+
+    def __init__(self, context: RequestContext) -> None:
+        self._context = context
+        self.after: bytes | None = context.params.after.encode()
+        self._page_keys = LIST_LIMIT_MAX
+
+    async def pages(self) -> AsyncGenerator[dict[bytes, int], None]:
+        """Yield the keys page by page, each with the size of its value."""
+        context = self._context
+        params = context.params
+        now_s = asyncio.get_running_loop().time
+        counted = 0  # The first page uses the request's own count.
+        while self.after is not None:
+            context.reauthenticate()
+            sizes, self.after = await self._read(self.after)
+            context.count_operations(len(sizes) + counted)
+            counted = 1
+            began_s = now_s()
+            yield sizes
+            if params.limit or context.caller.rate_per_s or not self._has_time():
+                return
+            self._resize_pages(len(sizes), now_s() - began_s)
+            if self.after is not None:
+                context.exclude_from_latency()  # a scan of several pages is slow without the node being overloaded
+
+    def _resize_pages(self, keys: int, took_s: float) -> None:
+        """Choose the size of later pages, given that the caller needed `took_s` for a page of this many keys."""
+        target_s = min(PAGE_S, PAGE_TIMEOUT_FRACTION * self._context.params.timeout_s)
+        fitting = int(keys * target_s / took_s) if took_s else keys
+        self._page_keys = max(LIST_LIMIT_MAX, min(fitting, PAGE_KEYS_MAX))
+
+    def _has_time(self) -> bool:
+        context = self._context
+        return asyncio.get_running_loop().time() <= context.started_s + TIMEOUT_FRACTION * context.params.timeout_s
+
+    async def _read(self, after: bytes) -> _Page:
+        context = self._context
+        page_keys = BUSY_STEP_KEYS if context.service.overload.bulk.is_busy else self._page_keys
+        if context.service.cluster.has_history_under(context.params.prefix.encode()):
+            page_keys = min(page_keys, HISTORY_PAGE_KEYS)
+        page_keys = min(page_keys, context.caller.rate_per_s or page_keys)
+        page = await readable_page(context, after, context.params.limit or page_keys, "deleted")
+        sizes = {row.key: row.size for row in page.entries}
+        if not context.params.limit and sum(sizes.values()) > DELETED_BYTES_MAX:
+            keys = next(in_batches(sizes, sizes.__getitem__, DELETED_BYTES_MAX))
+            if len(keys) < len(sizes):
+                return {key: sizes[key] for key in keys}, keys[-1]
+        return sizes, page.next_after

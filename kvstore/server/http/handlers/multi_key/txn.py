@@ -1,0 +1,120 @@
+"""Handles POST /v1/txn, which compares, reads and changes several keys atomically.
+
+This module parses and authorises the request. The transaction protocol is in cluster/transactions/.
+"""
+
+from __future__ import annotations
+
+from msgspec import UNSET
+
+from kvstore.api.bodies.operation_json import TxnBody, TxnComparison, TxnOperation
+from kvstore.api.limits import BATCH_BODY_BYTES_MAX, VALUE_BYTES_CEILING
+from kvstore.api.rules import validation
+from kvstore.api.rules.size_limits import bytes_sent, check_sent
+from kvstore.api.rules.validation import invalid_parameter
+from kvstore.cluster.model.consistency import Level
+from kvstore.cluster.model.operations import AtomicOperation
+from kvstore.cluster.model.requests import ALWAYS
+from kvstore.cluster.transactions.outcomes import TxnCompleted
+from kvstore.errors import KvstoreError
+from kvstore.server.auth.permissions import Permission
+from kvstore.server.http.handlers.keys import atomic_operations
+from kvstore.server.http.handlers.keys.atomic_operations import JsonObject
+from kvstore.server.http.handlers.keys.operation_fields import PERMISSIONS, parse_atomic, parse_value
+from kvstore.server.http.idempotency import atomic_writes
+from kvstore.server.http.idempotency.atomic_writes import Edits
+from kvstore.server.http.idempotency.replays import Replay
+from kvstore.server.http.parsing.conditions import IF_ABSENT, IF_EXISTS, parse_if_match, reject_conditions
+from kvstore.server.http.parsing.json_bodies import decode_strictly
+from kvstore.server.http.parsing.parameters import parse_field
+from kvstore.server.http.pipeline import sessions
+from kvstore.server.http.pipeline.context import RequestContext
+from kvstore.server.http.responses.problems import Problem
+from kvstore.server.http.responses.response import Response, json_response
+
+_PERMISSIONS = {"compare": (Permission.READ,)} | PERMISSIONS
+
+
+def _parse_comparison(comparison: TxnComparison, value_bytes_max: int) -> AtomicOperation:
+    if [comparison.version, comparison.exists, comparison.value, comparison.value_base64].count(UNSET) != 3:
+        raise invalid_parameter(
+            "compare", "a comparison must have exactly one of version, exists, value and value_base64"
+        )
+    if comparison.exists is not UNSET or comparison.version is None:
+        return AtomicOperation(None, IF_EXISTS if comparison.exists is True else IF_ABSENT)
+    if comparison.version is UNSET:
+        return AtomicOperation(None, ALWAYS, parse_value(comparison.value, comparison.value_base64, value_bytes_max))
+    condition = parse_field("version", parse_if_match, comparison.version, "send the version that a read returned")
+    return AtomicOperation(None, condition)
+
+
+async def post_txn(context: RequestContext) -> Response:
+    """Run a transaction, and respond with one result for each operation. Comparisons have no result."""
+    validation.require_strong("transaction", context.params.level, "written")
+    edits, locations = await _parse_request(context, context.service.value_bytes_max)
+    context.count_operations(len(edits))
+    fingerprints = atomic_writes.fingerprints_of_transaction(context, edits)
+    completed = await atomic_operations.transact(context, edits, fingerprints)
+    return _response(context, edits, locations, completed)
+
+
+async def look_up_txn(context: RequestContext) -> Replay:
+    """Find the stored response to a transaction. Its values may be as large as any node allows."""
+    edits, locations = await _parse_request(context, VALUE_BYTES_CEILING)
+    fingerprints = atomic_writes.fingerprints_of_transaction(context, edits)
+    sessions.attach(context)
+    found = await atomic_writes.read(context, min(key for key, _ in edits))
+    return lambda: _response(context, edits, locations, atomic_writes.replay(context, found, fingerprints, len(edits)))
+
+
+def _response(context: RequestContext, edits: Edits, locations: list[JsonObject], completed: TxnCompleted) -> Response:
+    results = atomic_operations.results_of(context, edits, completed, locations)
+    reported = [
+        atomic_operations.result_fields(key, edit.action, result)
+        for (key, edit), result in zip(edits, results, strict=True)
+        if edit.action is not None
+    ]
+    return json_response({"results": reported}, headers=atomic_operations.success_headers(context, completed))
+
+
+async def _parse_request(context: RequestContext, value_bytes_max: int) -> tuple[Edits, list[JsonObject]]:
+    """Validate and authorise a transaction. Return its comparisons and operations, each with its index for errors.
+
+    The decoded JSON is not kept after this function returns, because it holds a second copy of all values.
+    """
+    reject_conditions(context.request.headers)
+    txn = decode_strictly(await context.read_body(BATCH_BODY_BYTES_MAX), TxnBody)
+    elements: list[TxnComparison | TxnOperation] = [*txn.compare, *txn.operations]
+    validation.operations(len(elements))
+    locations: list[JsonObject] = [
+        {"compare": position, "key": element.key} for position, element in enumerate(txn.compare)
+    ]
+    locations += [{"operation": position, "key": element.key} for position, element in enumerate(txn.operations)]
+    edits = [_parse_element(element, at, value_bytes_max) for element, at in zip(elements, locations, strict=True)]
+    validation.transaction(edits)
+    check_sent(bytes_sent(edit for _, edit in edits))
+    names = ["compare"] * len(txn.compare) + [operation.op for operation in txn.operations]
+    context.audit_entries = [
+        {"method": name.upper(), "right": next(iter(_PERMISSIONS[name]), None), "key": element.key}
+        for name, element in zip(names, elements, strict=True)
+    ]
+    if (access := context.service.access) is not None:
+        for name, (key, edit) in zip(names, edits, strict=True):
+            access.require_all(context.caller, _PERMISSIONS[name], key, edit.fence)
+    return edits, locations
+
+
+def _parse_element(
+    element: TxnComparison | TxnOperation, location: JsonObject, value_bytes_max: int
+) -> tuple[bytes, AtomicOperation]:
+    """Parse one comparison or operation of a transaction, and return its key and its internal form.
+
+    Raises a Problem that includes `location`, the element's position in the request.
+    """
+    try:
+        key = validation.key(element.key.encode())
+        if isinstance(element, TxnComparison):
+            return key, _parse_comparison(element, value_bytes_max)
+        return key, parse_atomic(element, Level.STRONG, value_bytes_max)
+    except KvstoreError as error:
+        raise Problem(error.code, error.detail, **error.fields, **location) from None

@@ -1,0 +1,1 @@
+"""Handles watches, the progress requests of mirrors, and the observers of elections."""
