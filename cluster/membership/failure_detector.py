@@ -17,7 +17,7 @@ HEARTBEAT_INTERVAL_S = 0.2
 The failure detector also uses it as the initial and the smallest value of a peer's mean time between messages.
 """
 SMALL_CLUSTER_MAX = 12
-"""In a larger cluster, peers that share no partition exchange only every second heartbeat."""
+"""In a larger cluster, peers that share no partition exchange only every second heartbeat, which saves idle CPU."""
 SUSPECT_AFTER_INTERVALS = 3.0
 """A peer is suspected to be down after a silence of this many times its mean time between messages.
 

@@ -3,7 +3,8 @@
 A block is first read by digest: one replica of each partition sends its rows, and just enough others for a quorum send
 only their digests. If the digests differ, or one of those replicas fails or is slow, every live node sends its rows and
 ballots, which are compared key by key. A long block whose digests differ is first cut shorter, so that only a few
-thousand keys are ever compared one by one.
+thousand keys are ever compared one by one. Digests save sending every row from every replica and comparing the rows
+in Python, which would make listings and backups much slower.
 """
 
 from __future__ import annotations

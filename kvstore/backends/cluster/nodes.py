@@ -22,7 +22,7 @@ __all__ = ["GET_JSON_TIMEOUT_S", "RELEASE_TIMEOUT_S", "AlreadyApplied", "Nodes",
 
 REQUESTS_MAX = 128
 """The most requests that one client has in progress for every three nodes, not counting waits for locks. More would
-only queue in the nodes.
+only queue in the nodes, and a fixed limit would leave the nodes of a large or distant cluster idle.
 """
 GET_JSON_TIMEOUT_S = 5.0
 

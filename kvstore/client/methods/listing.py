@@ -1,4 +1,7 @@
-"""Reads the keys with a prefix one page at a time, for the client's list() and pages() methods."""
+"""Reads the keys with a prefix one page at a time, for the client's list() and pages() methods.
+
+A long listing requests larger pages, and requests them ahead of time, so the nodes and the caller work in parallel.
+"""
 
 from __future__ import annotations
 

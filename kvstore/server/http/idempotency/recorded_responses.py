@@ -7,6 +7,7 @@ outcome stays unknown.
 The node normally stores the response before it sends it. A bulk load is the exception: while several batches with
 generated idempotency keys run at once, their responses are sent first and stored in groups. A client that has received
 such a response never sends its key again, and a crash would leave the running batches with unknown outcomes anyway.
+Each batch thus waits for one write less, which matters when the members are at different sites.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Sends the response to a rejected request: immediately, after a deliberate delay, or from a cache."""
+"""Sends the response to a rejected request: immediately, after a deliberate delay, or from a cache.
+
+The cache and the delay keep a token that floods the node beyond its rate limit from slowing down the other tokens.
+"""
 
 from __future__ import annotations
 

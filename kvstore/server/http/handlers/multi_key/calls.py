@@ -1,7 +1,8 @@
 """Handles POST /v1/calls, which carries several independent requests ("calls") in one HTTP request.
 
 Each call is dispatched, authorised, counted and audited like a request of its own. The responses are streamed as the
-calls finish, so that a slow key does not delay the other calls.
+calls finish, so that a slow key does not delay the other calls. Sharing a request saves the client and the node the
+cost of HTTP for each call, which is a large part of the cost of a get.
 """
 
 from __future__ import annotations
