@@ -18,8 +18,8 @@ from kvstore.cluster.membership.topology import ChangePhase
 from kvstore.cluster.model.changes import LOWEST_BALLOT
 from kvstore.cluster.protocol.messages.replication import PeerReply, Unhealthy
 from kvstore.cluster.protocol.messages.watches import ChangeLogEntry, ChangeLogPage, ReadChangeLog
-from kvstore.cluster.watching.events import rank_of
-from kvstore.storage.record import INTENT_TYPE, Record, ReplicaState
+from kvstore.cluster.watching.events import NEVER_WRITTEN_RANK, is_tombstone_rank, rank_of, tombstone_rank
+from kvstore.storage.record import INTENT_TYPE, Record, ReplicaState, is_intent
 
 PAGES_MAX = 32
 """The number of pages that the change log keeps. Together they hold about 35,000 entries with small values."""
@@ -88,17 +88,17 @@ class ChangeLog:
         for key, before, record in writes:
             if not key[0]:
                 continue
-            value = record.value
-            is_locked = record.content_type == INTENT_TYPE
-            rank = rank_of(record) if is_locked else 2 * record.version + (value is None)
-            size = len(value) if value else 0
-            was_locked = before is not None and before.content_type == INTENT_TYPE
-            if before is None:
-                previous_rank = self._rank_of_absent_key(key) if rank & 1 else 1
+            rank = rank_of(record)
+            if before is not None:
+                previous_rank = rank_of(before)
+            elif is_tombstone_rank(rank):
+                previous_rank = self._rank_of_absent_key(key)
             else:
-                previous_rank = rank_of(before) if was_locked else 2 * before.version + (before.value is None)
-            if rank == previous_rank and not is_locked and not was_locked:
+                previous_rank = NEVER_WRITTEN_RANK
+            is_locked = record.content_type == INTENT_TYPE
+            if rank == previous_rank and not is_locked and not is_intent(before):
                 continue
+            size = len(record.value) if record.value else 0
             has_value = size <= VALUE_BYTES_MAX and not is_locked
             logged = record
             if not has_value:
@@ -130,7 +130,8 @@ class ChangeLog:
         It is the rank of the placeholder tombstone that lets an absent key carry a fencing token or a transaction's
         lock.
         """
-        return 2 * max(self._services.watermarks.apply(key, ReplicaState()).watermark, LOWEST_BALLOT) + 1
+        watermark = self._services.watermarks.apply(key, ReplicaState()).watermark
+        return tombstone_rank(max(watermark, LOWEST_BALLOT))
 
     async def read(self, request: ReadChangeLog) -> PeerReply:
         """Return the requested page of the change log once its entries are on disk, or Unhealthy on a timeout."""

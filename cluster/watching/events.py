@@ -80,9 +80,28 @@ class WatchCursor(NamedTuple):
 
 def rank_of(record: Record) -> int:
     """Return the position of a record among the records of its key. The record must include its value."""
-    if record.content_type == INTENT_TYPE:
-        return 2 * record.version + locks_absent_key(record)
-    return 2 * record.version + (record.value is None)
+    is_absent = locks_absent_key(record) if record.content_type == INTENT_TYPE else record.value is None
+    return 2 * record.version + is_absent
+
+
+def tombstone_rank(version: int) -> int:
+    return rank_of(_tombstone(version))
+
+
+def is_tombstone_rank(rank: int) -> bool:
+    return rank % 2 == 1
+
+
+def _version_at(rank: int) -> int:
+    return rank // 2
+
+
+def _tombstone(version: int) -> Record:
+    return Record(version, version, False, None)
+
+
+NEVER_WRITTEN_RANK = tombstone_rank(0)
+"""The rank of a key before its first write, which is lower than that of any value."""
 
 
 def may_replace(accepted: Record, committed: Record) -> bool:
@@ -108,8 +127,8 @@ def kind_of(record: Record, entries: Sequence[ChangeLogEntry]) -> EventKind | No
 
 def purged_tombstone(entries: Sequence[ChangeLogEntry]) -> Record:
     """Return a tombstone for a key that has no record, with the version of the last delete in `entries`, or else 0."""
-    version = max((entry.rank // 2 for entry in entries if entry.rank % 2), default=0)
-    return Record(version, version, False, None)
+    version = max((_version_at(entry.rank) for entry in entries if is_tombstone_rank(entry.rank)), default=0)
+    return _tombstone(version)
 
 
 def intersects_all_quorums(topology: Topology, node_ids: Collection[int]) -> bool:
