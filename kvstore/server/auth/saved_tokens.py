@@ -31,6 +31,9 @@ class SavedTokens(msgspec.Struct, frozen=True):
     age_ms: int
     """The time from that read until `saved_ms`, on the monotonic clock. Setting the wall clock does not change it."""
 
+    def encode(self) -> bytes:
+        return msgspec.msgpack.encode(self)
+
     def age_at(self, now_ms: int) -> int:
         """Return the milliseconds since the strong read, including the time for which the node was down."""
         return self.age_ms + max(0, now_ms - self.saved_ms)
@@ -70,7 +73,7 @@ class TokenSaver:
                 self._store.save(b"")
             self._saved = None
         elif is_urgent or self._is_due(current, now_s):
-            self._store.save(msgspec.msgpack.encode(current))
+            self._store.save(current.encode())
             self._saved = current
             self._saved_s = now_s
         self._has_stored_copy = bool(current.tokens)

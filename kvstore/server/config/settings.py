@@ -97,6 +97,10 @@ def _parse_advertised(text: str) -> HostPort | None:
     return address
 
 
+def _parse_zone(text: str) -> str:
+    return parse_name(text) if text else ""
+
+
 def _parse_slow_request_s(text: str) -> float:
     return inf if text.lower() in ("off", "false") else text_values.seconds(0, 3600)(text)
 
@@ -203,7 +207,7 @@ class NodeConfig:
         "The number of partitions that the key space is divided into. The number is fixed when the cluster is created.",
     )
     zone: str = _setting(
-        _Value("ZONE", "", lambda text: parse_name(text) if text else ""),
+        _Value("ZONE", "", _parse_zone),
         "The failure domain of this node, such as a rack or a data centre. Replicas are spread across zones. Defaults "
         "to the node's zone in --members.",
     )

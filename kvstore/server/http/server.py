@@ -126,7 +126,10 @@ class HttpServer:
             budget=ValueBudget(cluster, view, config.value_bytes_max, wall_ms),
             change_ids=ChangeIds(str(config.advertised_http)),
         )
-        guard = RequestGuard(config, self._member_hosts, self.service.scheme)
+        own_hosts = [config.http.host, *(member.host for member in config.members)]
+        guard = RequestGuard(
+            own_hosts, config.allowed_hosts, member_hosts=self._member_hosts, scheme=self.service.scheme
+        )
         self._streams = WatchStreams(int(WATCHERS_SHARE * sockets_max()))
         overload.parked.watches = self._streams.open
         self.routes = build_route_table(self.service, self._streams)

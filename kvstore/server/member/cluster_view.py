@@ -10,13 +10,13 @@ import msgspec
 from kvstore.cluster.link.transport import PeerTransport
 from kvstore.cluster.membership.failure_detector import HEARTBEAT_INTERVAL_S
 from kvstore.cluster.membership.health import FLAG_DESCRIPTIONS, HealthFlag
-from kvstore.cluster.membership.links import BrokenLink
 from kvstore.cluster.membership.sickness import SICKNESS_DESCRIPTIONS, Sickness
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.node import ClusterNode
 from kvstore.cluster.protocol.versions import REQUEST_LOG_PROTOCOL
 from kvstore.cluster.snapshots.restore_status import UNFINISHED
 from kvstore.server.config.node_config import NodeConfig
+from kvstore.server.member.broken_links import BrokenLinkView, describe_links
 from kvstore.server.member.membership_state import MembershipState
 from kvstore.storage.ballot import unix_ms_of
 
@@ -62,34 +62,6 @@ class MemberView(msgspec.Struct, frozen=True):
     """The highest peer protocol version that the member supports, or None until the member has reported it."""
     sickness: SicknessView | None = None
     """Set while the member is sick. `unfit` has the description too, so that older clients avoid the member."""
-
-
-class BrokenLinkView(msgspec.Struct, frozen=True):
-    """A direction in which one member has no direct connection to another, although both are up."""
-
-    source: str
-    target: str
-    via: str | None
-    """The member that relays the requests of `source`, or None if no member does."""
-    description: str
-    """A sentence for the operator. If a link is broken in both directions, both have the same sentence."""
-
-
-def describe_links(links: Sequence[BrokenLink], name_of: Callable[[int], str]) -> list[BrokenLinkView]:
-    """Return the links with the names of their members, sorted by those names."""
-    relays = {
-        (name_of(link.source), name_of(link.target)): None if link.via is None else name_of(link.via) for link in links
-    }
-    views = []
-    for (source, target), via in sorted(relays.items()):
-        if (target, source) in relays:
-            problem = f"The link between {' and '.join(sorted((source, target)))} is broken"
-        else:
-            problem = f"The link from {source} to {target} is broken in that direction only"
-        names = sorted(filter(None, {via, relays.get((target, source))}))
-        relay = f"{' and '.join(names)} relay" if len(names) > 1 else f"{names[0] if names else 'no member'} relays"
-        views.append(BrokenLinkView(source, target, via, f"{problem}; {relay} its traffic"))
-    return views
 
 
 class ClusterView:

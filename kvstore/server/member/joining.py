@@ -44,8 +44,7 @@ class Joiner:
         while True:
             result: Topology | DiscoveryFailure = DiscoveryFailure("no member is known")
             if known is not None:
-                peers = [HostPort(member.peer_host, member.peer_port) for member in known.members]
-                result = await self.fetch_from_peers(peers, candidate_address=own)
+                result = await self.fetch_from_peers(peer_addresses(known), candidate_address=own)
             if isinstance(result, DiscoveryFailure) and config.join:
                 result = await self.fetch_from_seeds(candidate_address=own)
             if isinstance(result, DiscoveryFailure):
@@ -109,6 +108,10 @@ class Joiner:
         if status != self.status:
             self.status = status
             log.warning("this node is not a member of a cluster", state=status)
+
+
+def peer_addresses(topology: Topology) -> list[HostPort]:
+    return [HostPort(member.peer_host, member.peer_port) for member in topology.members]
 
 
 class _AiohttpResolver(AbstractResolver):

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import secrets
 from collections.abc import Callable
-from functools import partial
 
 from kvstore.api.settings.addresses import HostPort
 from kvstore.cluster.link.discovery import DiscoveryFailure
@@ -27,8 +26,6 @@ class MembershipState:
     """Holds a node's topology and node id, and decides whether the node may serve clients. Call `load` first."""
 
     membership: Membership
-    topology: Callable[[], Topology]
-    """Returns the newest topology that this node knows."""
     node_id: int
     is_founding: bool
     """True if the data directory is new and this node is one of the initial members of the cluster."""
@@ -82,7 +79,6 @@ class MembershipState:
         self.is_founding = known is None and not config.join
         topology, unknown_zones = self._initial_topology() if known is None else (known, set())
         self.membership = Membership(topology, unknown_zones=unknown_zones, on_formed=self._persist)
-        self.topology = partial(getattr, self.membership, "topology")  # A write calls this several times.
         self.node_id = int(engine.metadata.get(NODE_ID) or topology.by_name[config.name].node_id)
         if known is None and not unknown_zones:
             self._persist(topology)
@@ -122,6 +118,10 @@ class MembershipState:
             )
 
     # -- identity and status -----------------------------------------------------------------------------------
+
+    def topology(self) -> Topology:
+        """Return the newest topology that this node knows."""
+        return self.membership.topology
 
     def identity(self, topology: Topology | None = None) -> NodeIdentity:
         """Return the identity that this node presents in peer handshakes.

@@ -36,9 +36,9 @@ class CommitTimer:
 
     def __exit__(self, failure: type[BaseException] | None, *_: object) -> None:
         if failure is None and self.since_s is not None:
-            seconds = (now_s := self._now_s()) - self.since_s
+            seconds = self._now_s() - self.since_s
             self.since_s = None
-            self.samples.add((now_s, seconds))
+            self.samples.add(seconds)
             self._metrics.commits.observe(seconds)
 
 

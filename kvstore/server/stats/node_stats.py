@@ -61,8 +61,8 @@ class NodeStats:
 
     def record_loop_lag(self, now_s: float, late_s: float, stalled_s: float) -> None:
         """Record how late a timer fired and how much of that was a stall. Copy the request counters if that is due."""
-        self._lags.add((now_s, late_s))
-        self._stalls.add((now_s, stalled_s))
+        self._lags.add(late_s)
+        self._stalls.add(stalled_s)
         self.stalled_s += stalled_s
         if now_s - self._snapshots[-1].at_s >= 1:
             self._snapshots.append(self._snapshot_counters())
@@ -72,7 +72,7 @@ class NodeStats:
         self._traffic.record(self._cluster.context.clock.wall_ms() / 1000, *windows.traffic_totals(snapshot.requests))
 
     def record_round_trip(self, node_id: int, round_trip_s: float) -> None:
-        self._round_trips[node_id].add((self._now_s(), round_trip_s))
+        self._round_trips[node_id].add(round_trip_s)
 
     def round_trips(self) -> dict[str, LatencyStats]:
         """Return the round-trip statistics of each peer that has recently replied to a heartbeat, by node name."""

@@ -28,8 +28,10 @@ class DurationSamples:
     def __init__(self, now_s: Callable[[], float]) -> None:
         self._now_s = now_s
         self._samples: deque[tuple[float, float]] = deque(maxlen=SAMPLES_MAX)
-        self.add = self._samples.append
-        """Takes the time at which an event ended and its duration, as a pair."""
+
+    def add(self, seconds: float) -> None:
+        """Record the duration of an event that has just ended."""
+        self._samples.append((self._now_s(), seconds))
 
     def within(self, last_s: float) -> list[float]:
         """Return the durations of the events that ended in the last `last_s` seconds, oldest first."""

@@ -57,12 +57,16 @@ def load_chain(paths: Sequence[Path], key: EncryptionKey | None = None) -> list[
 def _newest_in(directory: Path, key: EncryptionKey | None) -> Backup:
     found = find_backups(directory.iterdir(), key)
     for path in directory.glob(f"[!.]*{SUFFIX}"):
-        if not found or path.name > found[-1].path.name or path.stat().st_mtime > found[-1].path.stat().st_mtime:
+        if not found or _may_be_newer(path, found[-1].path):
             # This raises if the file is unreadable. An older backup must not silently be used in its place.
             Backup(path)
     if not found:
         raise BackupError(f"Not found: there is no backup in {directory}")
     return found[-1]
+
+
+def _may_be_newer(path: Path, other: Path) -> bool:
+    return path.name > other.name or path.stat().st_mtime > other.stat().st_mtime
 
 
 def _find_base(backup: Backup, named: Sequence[Backup], key: EncryptionKey | None) -> Backup:

@@ -51,6 +51,10 @@ _READ_FLAGS = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC
 _CREATE_FLAGS = os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_NOFOLLOW | os.O_CLOEXEC
 
 
+def _parent_directories(paths: Iterable[str]) -> set[str]:
+    return {path[:index] for path in paths for index, character in enumerate(path) if character == "/"}
+
+
 def _is_safe_path(key: str) -> bool:
     """Return whether a key can serve as a file path in an export.
 
@@ -126,8 +130,7 @@ class TargetDirectory:
         If both `a` and `a/b` are keys, `a` must be a directory, so the value of the key `a` is written under a
         generated file name.
         """
-        for path in filter(_is_safe_path, keys):
-            self._reserved_directories.update(path[:index] for index, character in enumerate(path) if character == "/")
+        self._reserved_directories |= _parent_directories(key for key in keys if _is_safe_path(key))
 
     def store(self, key: str, stored: StoredValue) -> bool:
         """Export one key: write its file and its line in the manifest. Return False if both were already up to date.
@@ -135,8 +138,7 @@ class TargetDirectory:
         Call this method once per key. Several threads may call it at the same time. Raises OSError if the write fails.
         """
         fallback = fallback_path(key)
-        is_reserved = key in self._reserved_directories and key not in self._files
-        if fallback not in self._files and _is_safe_path(key) and not is_reserved:
+        if fallback not in self._files and self._can_use_key_as_path(key):
             try:
                 return self._store_at(key, key, stored)
             except OSError as error:
@@ -161,6 +163,9 @@ class TargetDirectory:
             if (key != path or _is_safe_path(path)) and not record.is_expired(now):
                 keys.append(key)
         return keys
+
+    def _can_use_key_as_path(self, key: str) -> bool:
+        return _is_safe_path(key) and (key not in self._reserved_directories or key in self._files)
 
     def _store_at(self, path: str, key: str, stored: StoredValue) -> bool:
         *parents, name = path.split("/")

@@ -95,6 +95,11 @@ class Requirement(NamedTuple):
     this applies only to weak and eventual requests.
     """
 
+    @property
+    def permission(self) -> Permission | None:
+        """The main permission, which the audit log shows."""
+        return self.permissions[0] if self.permissions else None
+
 
 def permissions_of(spec: OperationSpec[Any]) -> tuple[Permission, ...]:
     """Return the permissions that an operation needs for its key."""

@@ -17,7 +17,6 @@ from aiohttp.web import BaseRequest
 from yarl import URL
 
 from kvstore.api.settings.addresses import host_name, is_ip_address
-from kvstore.server.config.node_config import NodeConfig
 from kvstore.server.http.request_types import AnyRequest
 from kvstore.server.http.responses.problems import Problem
 
@@ -28,16 +27,23 @@ CACHED_HOSTS_MAX = 1_024
 class RequestGuard:
     """Rejects requests that are not addressed to this cluster, or that use unsupported HTTP features."""
 
-    def __init__(self, config: NodeConfig, member_hosts: Callable[[], Iterable[str]], scheme: str) -> None:
+    def __init__(
+        self,
+        own_hosts: Iterable[str],
+        allowed_hosts: Iterable[str],
+        *,
+        member_hosts: Callable[[], Iterable[str]],
+        scheme: str,
+    ) -> None:
         """Create the guard of a node.
 
         Args:
-            config: The node's settings. Web pages from the hosts in `--allowed-hosts` may also use the node.
+            own_hosts: The host names in this node's configuration.
+            allowed_hosts: The hosts in `--allowed-hosts`. Web pages from these hosts may also use the node.
             member_hosts: Returns the names and host names of the current cluster members.
             scheme: "http" or "https", whichever this node serves.
         """
-        own_hosts = [config.http.host, *(member.host for member in config.members)]
-        self._allowed_hosts = frozenset(host.lower() for host in config.allowed_hosts)
+        self._allowed_hosts = frozenset(host.lower() for host in allowed_hosts)
         self._own_hosts = self._allowed_hosts | {host.lower() for host in own_hosts}
         self._member_hosts = member_hosts
         self._scheme = scheme

@@ -50,8 +50,7 @@ def replaying(look_up: Lookup) -> Callable[[RequestContext, KvstoreError], Await
     """Return a function that gives a rejected retry the stored response of its first attempt, or else the rejection."""
 
     async def replay(context: RequestContext, rejection: KvstoreError) -> Response:
-        rejects_key = rejection.code == "bad-parameter" and rejection.fields.get("parameter") == "idempotency"
-        if context.idempotency.has_record or not (rejection.code in _TEMPORARY | _PERSISTENT or rejects_key):
+        if context.idempotency.has_record or not _may_have_passed_before(rejection):
             raise rejection
         assert context.route is not None
         topology = context.service.view.topology
@@ -98,3 +97,12 @@ async def read_record(context: RequestContext, register: bytes) -> ReadOk:
     if found.record is None or found.record.value is None:
         raise NoRecord
     return found
+
+
+def _may_have_passed_before(rejection: KvstoreError) -> bool:
+    """Return True if an earlier attempt of the same request may have passed the check that rejects this one."""
+    return rejection.code in _TEMPORARY or rejection.code in _PERSISTENT or _rejects_idempotency_key(rejection)
+
+
+def _rejects_idempotency_key(rejection: KvstoreError) -> bool:
+    return rejection.code == "bad-parameter" and rejection.fields.get("parameter") == "idempotency"

@@ -41,7 +41,7 @@ def audit_lines(context: RequestContext, routes: RouteTable, response: Response 
         "request_id": redact_secrets(context.request_id),
         "method": context.request.method,
         "path": _decode_and_redact(path.removesuffix(name)) if by_method else None,
-        "right": route and next(iter(route.requires.permissions), None),
+        "right": route and route.requires.permission,
         "status": response and response.status,
     }
     if context.is_offline:

@@ -98,8 +98,7 @@ class Dispatcher:
         self._id_prefix = secrets.token_hex(4)
         self._last_id = 0
         self._time_headers_ms = -1
-        self._time_headers = self._date = ""
-        self._date_until_s = float("-inf")
+        self._time_headers = ""
         self._offer_checked_ms = 0
         self._idle = asyncio.Event()
         self.in_flight = 0
@@ -278,17 +277,15 @@ class Dispatcher:
             hook(context, response)
 
     def _common_headers(self, request_id: str) -> str:
-        """Return the header lines that every response has. The lines with a time are formatted when it changes."""
-        now_ms = self._view.cluster_time_ms()
-        if now_ms != self._time_headers_ms:
-            self._time_headers_ms = now_ms
-            if (now_s := self.clock()) >= self._date_until_s:
-                wall_s, past_ms = divmod(self._wall_ms(), 1000)
-                self._date, self._date_until_s = http_date(wall_s), now_s + (999 - past_ms) / 1000
+        """Return the header lines that every response has. The lines with a time are formatted once per millisecond."""
+        wall_ms = self._wall_ms()
+        if wall_ms != self._time_headers_ms:
+            self._time_headers_ms = wall_ms
+            now_ms = self._view.cluster_time_ms()
             if abs(now_ms - self._offer_checked_ms) > OFFER_CHECK_MS:
                 self._offer_checked_ms = now_ms if self._view.offers_request_ids() else 0
             time_line = f"{request_ids.CLUSTER_TIME}: {now_ms}\r\n" if self._offer_checked_ms else ""
-            self._time_headers = f"Server: kvstore/{VERSION}\r\nDate: {self._date}\r\n{time_line}"
+            self._time_headers = f"Server: kvstore/{VERSION}\r\nDate: {http_date(wall_ms // 1000)}\r\n{time_line}"
             if sickness := self._view.sickness_for_clients():
                 self._time_headers += f"{SICK}: {sickness.label}\r\n"
         return f"X-Request-Id: {request_id}\r\n{self._time_headers}"

@@ -105,6 +105,11 @@ def adjust_for_overload(problem: Problem, view: ClusterView, took_s: float) -> P
     return adjusted
 
 
+def _outcome_if_not_started(method: str) -> Outcome:
+    """Return the `outcome` field of the error response to a request that was rejected before any work started."""
+    return "none" if method in ("GET", "HEAD", "OPTIONS") else "not-applied"
+
+
 def problem_document(problem: Problem, default_outcome: Outcome, request_id: str) -> dict[str, ProblemField]:
     """Return the JSON fields of an error response (RFC 9457). `default_outcome` is used if the error has no outcome."""
     status, title = CODES[problem.code]
@@ -122,8 +127,7 @@ def problem_document(problem: Problem, default_outcome: Outcome, request_id: str
 
 def problem_response(problem: Problem, method: str, request_id: str) -> Response:
     """Return an HTTP response whose body describes the error as JSON (RFC 9457)."""
-    default_outcome: Outcome = "none" if method in ("GET", "HEAD", "OPTIONS") else "not-applied"
-    body = msgspec.json.encode(problem_document(problem, default_outcome, request_id))
+    body = msgspec.json.encode(problem_document(problem, _outcome_if_not_started(method), request_id))
     receipt = f"KV-Receipt: {problem.receipt_header}\r\n" if problem.receipt_header else ""
     headers = f"{_PROBLEM_HEADERS}Cache-Control: no-store\r\n{receipt}{problem.headers}"
     response = Response(problem.status or CODES[problem.code][0], headers, body)

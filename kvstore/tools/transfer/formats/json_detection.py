@@ -40,8 +40,7 @@ def detect_json_format(source: TextSource, name: str) -> str:
 
 def _dump_format(position: Position, fields: _Fields) -> str | None:
     """Return "etcd" or "list" if an object has the structure of that command's output, and None otherwise."""
-    header = fields.get("header")
-    if _may_be_records(fields.get("kvs")) or header is _CUT_OFF or _field_names(header) & _ETCD_HEADER_FIELDS:
+    if _may_be_records(fields.get("kvs")) or _may_be_etcd_header(fields.get("header")):
         file_format, known = "etcd", ETCD_DUMP_FIELDS
     elif _may_be_records(fields.get("keys")):
         file_format, known = "list", LISTING_FIELDS
@@ -62,6 +61,10 @@ def _may_be_records(value: object) -> bool:
     if isinstance(value, list):
         return any("key" in _field_names(element) for element in value)
     return value is _CUT_OFF
+
+
+def _may_be_etcd_header(value: object) -> bool:
+    return value is _CUT_OFF or bool(_field_names(value) & _ETCD_HEADER_FIELDS)
 
 
 def _may_be_base64(value: object) -> bool:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from kvstore.cluster.membership.links import BrokenLink
-from kvstore.server.member.cluster_view import describe_links
+from kvstore.server.member.broken_links import describe_links
 
 NAMES = ("west", "east", "north", "south")
 

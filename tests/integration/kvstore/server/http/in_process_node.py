@@ -134,7 +134,6 @@ class HttpNode:
         """Fix the time from which the HTTP server computes dates, ages, remaining TTLs and the KV-Time header."""
         self._frozen_ms = unix_ms
         self.view.cluster_time_ms = lambda: unix_ms
-        self.server._dispatcher._date_until_s = float("-inf")  # The Date header is cached for up to a second.
 
     def pause_commits(self) -> None:
         """Block the storage engine's commits until resume() is called, which keeps every write in flight."""
