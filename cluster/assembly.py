@@ -202,7 +202,9 @@ class NodeComponents(ABC):
         self.primary_handoff = PrimaryHandoff(self.services, self.primary, coordinator.submit)
         deferred = self.displaced_writes.deferred
         self.lister = KeyLister(self.services, coordinator.read, self._announce_expiry, deferred)
-        self.snapshot_listings = SnapshotListings(self.services, self.lister, self._announce_expiry, deferred)
+        self.snapshot_listings = SnapshotListings(
+            self.services, self.lister, announce_expiry=self._announce_expiry, deferred=deferred
+        )
         internal_keys = InternalKeys(self.services, coordinator, self.lister.page)
         self.locks = ClusterLocks(self.services, self.primary, internal_keys)
 
@@ -248,7 +250,9 @@ class NodeComponents(ABC):
             self.weak_writes.minority_writes,
             self.fast_path.ballot_expiry,
         )
-        self.restorer = BackupRestorer(services, self.locks.registers, self.restore_status, self.heartbeats.flush)
+        self.restorer = BackupRestorer(
+            services, self.locks.registers, self.restore_status, send_heartbeats=self.heartbeats.flush
+        )
 
     def _build_repair(self) -> None:
         # Each name is the subject of the message that says what is holding back tombstone collection.
@@ -279,9 +283,9 @@ class NodeComponents(ABC):
             self.throttle,
             self.hints,
             self.displaced_writes,
-            self.outbox.acknowledged_count,
-            partial(self.state_loss.rounds.ballot_upper_bound, margin=False),
-            self.watches.needs_previous_epoch,
+            count_waiting_changes=self.outbox.acknowledged_count,
+            ballot_upper_bound=partial(self.state_loss.rounds.ballot_upper_bound, margin=False),
+            are_watches_behind=self.watches.needs_previous_epoch,
         )
         self.admin = MembershipAdmin(self.services, self.topology_register, self.rebalancer)
         self.first_balance = FirstBalance(self.services, self.admin)

@@ -50,7 +50,7 @@ class RequestRouter:
         self._guard = guard
         self._quotas = guard.ledger
         self._now_s = services.context.clock.monotonic_s
-        self.enforcer = PolicyEnforcer(services, policies, coordinator, self._execute)
+        self.enforcer = PolicyEnforcer(services, policies, coordinator, transact=self._execute)
         self.outbox = Outbox(
             services, coordinator, policies, self.enforcer, self._quotas, self._transact_admitted, outbox_bytes_max
         )

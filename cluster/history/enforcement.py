@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
-from dataclasses import dataclass
 
 from msgspec import msgpack
 from msgspec.structs import replace
@@ -60,17 +59,22 @@ WEAK_WAIT_S = 0.25
 """How long a weak write waits for a new node to read the policies, before it continues without them."""
 
 
-@dataclass(eq=False)
 class PolicyEnforcer:
     """The entry point for writes to keys that start with one of `Policies.prefixes`."""
 
-    _services: NodeServices
-    _policies: Policies
-    _coordinator: Coordinator
-    _transact: Callable[[TransactionRequest], Awaitable[TransactionOutcome]]
-
-    def __post_init__(self) -> None:
-        self._now_s = self._services.context.clock.monotonic_s
+    def __init__(
+        self,
+        services: NodeServices,
+        policies: Policies,
+        coordinator: Coordinator,
+        *,
+        transact: Callable[[TransactionRequest], Awaitable[TransactionOutcome]],
+    ) -> None:
+        self._services = services
+        self._policies = policies
+        self._coordinator = coordinator
+        self._transact = transact
+        self._now_s = services.context.clock.monotonic_s
 
     def needs_enforcing(self, request: WriteRequest) -> bool:
         """Return False if the write may take the ordinary path although its key has one of the prefixes."""

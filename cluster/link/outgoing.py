@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from dataclasses import dataclass
 from typing import cast
 
 import structlog
@@ -80,20 +79,26 @@ _STOPPING = "This node is shutting down"
 log = structlog.get_logger()
 
 
-@dataclass(eq=False, repr=False)
 class PeerDialler:
     """Keeps one outgoing connection to a peer open, and sends requests over it."""
 
-    peer: Member
-    _local: LocalNode
-    _on_heard: Callable[[int], None]
-    """Gets the peer's node id whenever data arrives from it."""
-    _on_up: Callable[[int, NodeIdentity], str | None]
-    """Is called at the end of the handshake, and returns the reason to reject the peer, or None."""
-    _on_down: Callable[[int], None]
-    """Is called when an established connection has ended."""
-
-    def __post_init__(self) -> None:
+    def __init__(
+        self,
+        peer: Member,
+        local: LocalNode,
+        *,
+        on_heard: Callable[[int], None],
+        on_up: Callable[[int, NodeIdentity], str | None],
+        on_down: Callable[[int], None],
+    ) -> None:
+        self.peer = peer
+        self._local = local
+        self._on_heard = on_heard
+        """Gets the peer's node id whenever data arrives from it."""
+        self._on_up = on_up
+        """Is called at the end of the handshake, and returns the reason to reject the peer, or None."""
+        self._on_down = on_down
+        """Is called when an established connection has ended."""
         self._connection: _OutgoingConnection | None = None
         self._wake = asyncio.Event()
         self._logged_reason = ""

@@ -179,7 +179,9 @@ class PeerTransport:
                 dialler.peer = peers[node_id]
                 dialler.dial_now()
         for node_id in peers.keys() - self._diallers.keys() - {self.node_id}:
-            dialler = PeerDialler(peers[node_id], self.local, self._on_heard, self._on_up, self._on_down)
+            dialler = PeerDialler(
+                peers[node_id], self.local, on_heard=self._on_heard, on_up=self._on_up, on_down=self._on_down
+            )
             self._diallers[node_id] = dialler
             self._dial_tasks[node_id] = self._tasks.spawn(dialler.run(), f"dial {dialler.peer.name}")
 

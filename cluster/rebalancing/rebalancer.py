@@ -10,7 +10,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass
 
 from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.coordination.weak_writing.displaced_writes import DisplacedWrites
@@ -51,23 +50,32 @@ The time equals the default request timeout.
 """
 
 
-@dataclass(eq=False)
 class Rebalancer:
     """Copies and drops this node's partitions in a membership change, and advances the change when all are ready."""
 
-    _services: NodeServices
-    _register: TopologyRegister
-    _throttle: Throttle
-    _hints: HintedHandoff
-    _displaced_writes: DisplacedWrites
-    _count_waiting_changes: Callable[[], int]
-    _ballot_upper_bound: Callable[[], int]
-    """Returns a ballot that is no lower than any issued so far."""
-    _are_watches_behind: Callable[[], bool]
-
-    def __post_init__(self) -> None:
-        self._now_s = self._services.context.clock.monotonic_s
-        self.source = PartitionSource(self._services, self._throttle)
+    def __init__(
+        self,
+        services: NodeServices,
+        register: TopologyRegister,
+        throttle: Throttle,
+        hints: HintedHandoff,
+        displaced_writes: DisplacedWrites,
+        *,
+        count_waiting_changes: Callable[[], int],
+        ballot_upper_bound: Callable[[], int],
+        are_watches_behind: Callable[[], bool],
+    ) -> None:
+        self._services = services
+        self._register = register
+        self._throttle = throttle
+        self._hints = hints
+        self._displaced_writes = displaced_writes
+        self._count_waiting_changes = count_waiting_changes
+        self._ballot_upper_bound = ballot_upper_bound
+        """Returns a ballot that is no lower than any issued so far."""
+        self._are_watches_behind = are_watches_behind
+        self._now_s = services.context.clock.monotonic_s
+        self.source = PartitionSource(services, throttle)
         self._stream: PartitionStream | None = None
         self._stream_task: asyncio.Task[None] | None = None
         self._cleanup_task: asyncio.Task[None] | None = None

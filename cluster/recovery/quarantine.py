@@ -14,7 +14,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from dataclasses import dataclass
 
 import msgspec
 import structlog
@@ -38,20 +37,25 @@ _UNREADABLE = -1
 log = structlog.get_logger()
 
 
-@dataclass(eq=False, repr=False)
 class Quarantine:
     """Tracks this replica's corrupt keys, and restores them from the other replicas in the background."""
 
-    _services: NodeServices
-    _rounds: RecoveryRounds
-    _recovery: PartitionRecovery
-    _on_state_lost: Callable[[str], None]
-    """Starts a recovery of the whole node. It gets the reason when the key of a corrupt row cannot be determined."""
-
-    def __post_init__(self) -> None:
-        self._commits = self._services.commits
-        self._states = self._services.replica.states
-        stored = self._services.engine.metadata.get(QUARANTINE)
+    def __init__(
+        self,
+        services: NodeServices,
+        rounds: RecoveryRounds,
+        recovery: PartitionRecovery,
+        *,
+        on_state_lost: Callable[[str], None],
+    ) -> None:
+        self._services = services
+        self._rounds = rounds
+        self._recovery = recovery
+        self._on_state_lost = on_state_lost
+        """Starts a recovery of the whole node. It gets the reason when the key of a corrupt row is unknown."""
+        self._commits = services.commits
+        self._states = services.replica.states
+        stored = services.engine.metadata.get(QUARANTINE)
         self._stored_keys = msgspec.msgpack.decode(stored, type=dict[bytes, str]) if stored else {}
         self._in_progress: set[bytes] = set()
         self._ignored_rows: set[int] = {0}

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass
 from functools import partial
 
 import structlog
@@ -32,7 +31,6 @@ A pass over a million rows then takes about 40 minutes.
 log = structlog.get_logger()
 
 
-@dataclass(eq=False)
 class Scrubber:
     """Checks all of this node's rows for corruption once per period, slowly enough not to affect requests.
 
@@ -40,14 +38,23 @@ class Scrubber:
     ends.
     """
 
-    _engine: StorageEngine
-    _clock: Clock
-    _traffic: TrafficMeter
-    _period_s: float
-    _on_corrupt: Callable[[list[CorruptRow]], Awaitable[None]]
-    """Receives the corrupt rows, and is awaited before the sweep continues."""
-    rows: int = 0
-    """The number of rows that have been checked since this node started."""
+    def __init__(
+        self,
+        engine: StorageEngine,
+        clock: Clock,
+        traffic: TrafficMeter,
+        *,
+        period_s: float,
+        on_corrupt: Callable[[list[CorruptRow]], Awaitable[None]],
+    ) -> None:
+        self._engine = engine
+        self._clock = clock
+        self._traffic = traffic
+        self._period_s = period_s
+        self._on_corrupt = on_corrupt
+        """Receives the corrupt rows, and is awaited before the sweep continues."""
+        self.rows = 0
+        """The number of rows that have been checked since this node started."""
 
     async def run(self) -> None:
         """Check all rows for corruption once per period, until cancelled."""

@@ -123,9 +123,11 @@ class StateLossDetector:
         if self.startup_check.is_copied:
             self.rounds.randomize_ballots()
         self.recovery = PartitionRecovery(services, self.rounds, self._on_recovered)
-        self.quarantine = Quarantine(services, self.rounds, self.recovery, self.report_loss)
+        self.quarantine = Quarantine(services, self.rounds, self.recovery, on_state_lost=self.report_loss)
         clock = services.context.clock
-        self.scrubber = Scrubber(engine, clock, traffic, scrub_period_s, self.quarantine.handle_corrupt_rows)
+        self.scrubber = Scrubber(
+            engine, clock, traffic, period_s=scrub_period_s, on_corrupt=self.quarantine.handle_corrupt_rows
+        )
         self._health.set_flag(HealthFlag.UNVERIFIED, self.startup_check.waiting_message)
 
     def _is_copied(self) -> bool:

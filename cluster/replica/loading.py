@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
 from functools import partial
 
 import structlog
@@ -36,17 +35,22 @@ class _Load:
         """The error message for each key that could not be read."""
 
 
-@dataclass(eq=False, repr=False)
 class RecordLoader:
     """Reads uncached keys from disk into a replica's cache, and resumes the requests that wait for them."""
 
-    _engine: StorageEngine
-    _states: KeyStates
-    _tasks: Tasks
-    _handle: Callable[[ReplicaRequest, Respond, int], None]
-    """Processes a request once its key has been read into the cache."""
-
-    def __post_init__(self) -> None:
+    def __init__(
+        self,
+        engine: StorageEngine,
+        states: KeyStates,
+        tasks: Tasks,
+        *,
+        handle: Callable[[ReplicaRequest, Respond, int], None],
+    ) -> None:
+        self._engine = engine
+        self._states = states
+        self._tasks = tasks
+        self._handle = handle
+        """Processes a request once its key has been read into the cache."""
         self._waiting: dict[bytes, _Load] = {}
         """The disk read for which each key is waiting."""
         self._next_load: _Load | None = None

@@ -84,7 +84,7 @@ class Replica:
         """The barriers that guard old records against late writes while tombstones are garbage-collected."""
         self.states = states
         self._cache = self.states.cache
-        self._loader = RecordLoader(engine, self.states, tasks, self.handle)
+        self._loader = RecordLoader(engine, self.states, tasks, handle=self.handle)
         self.weak_accepts = [0] * states.trees.partitions
         """For each partition, the number of weak writes that this replica has received directly, and not as merges."""
         self.partitions = PartitionOperations(engine, clock, self.states, self._loader)

@@ -90,18 +90,23 @@ class _Listing:
     outlasted_holds: int = 0
 
 
-@dataclass(eq=False)
 class SnapshotListings:
     """Takes, reads and drops the snapshots of listings."""
 
-    _services: NodeServices
-    _lister: KeyLister
-    _announce_expiry: Callable[[int], Awaitable[None]]
-    _deferred: Mapping[bytes, Record]
-
-    def __post_init__(self) -> None:
-        self._context = self._services.context
-        self._topology = self._services.topology
+    def __init__(
+        self,
+        services: NodeServices,
+        lister: KeyLister,
+        *,
+        announce_expiry: Callable[[int], Awaitable[None]],
+        deferred: Mapping[bytes, Record],
+    ) -> None:
+        self._services = services
+        self._lister = lister
+        self._announce_expiry = announce_expiry
+        self._deferred = deferred
+        self._context = services.context
+        self._topology = services.topology
         self._now_s = self._context.clock.monotonic_s
 
     async def first_page(self, request: ListRequest, ranges: Sequence[KeyRange], read_page: ReadPage) -> ListOutcome:

@@ -13,7 +13,6 @@ import asyncio
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
 from functools import partial
 from itertools import chain
 
@@ -62,19 +61,24 @@ _OTHER_UNFINISHED = (
 )
 
 
-@dataclass(eq=False)
 class BackupRestorer:
     """Writes the parts of a backup to the cluster, and maintains the marker that tracks the restore's progress."""
 
-    _services: NodeServices
-    _registers: ReplicatedRegisters
-    _status: RestoreStatus
-    _send_heartbeats: Callable[[float], Awaitable[None]]
-    """Takes a deadline, and returns once all live peers have received a heartbeat."""
-
-    def __post_init__(self) -> None:
-        self._context = self._services.context
-        self._marker_register = self._registers.of(RESTORE_KEY)
+    def __init__(
+        self,
+        services: NodeServices,
+        registers: ReplicatedRegisters,
+        status: RestoreStatus,
+        *,
+        send_heartbeats: Callable[[float], Awaitable[None]],
+    ) -> None:
+        self._services = services
+        self._registers = registers
+        self._status = status
+        self._send_heartbeats = send_heartbeats
+        """Takes a deadline, and returns once all live peers have received a heartbeat."""
+        self._context = services.context
+        self._marker_register = registers.of(RESTORE_KEY)
 
     async def restore_part(self, part: RestorePart) -> None:
         """Write one part of a backup. The first part starts the restore, and the last part finishes it.

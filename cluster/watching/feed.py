@@ -61,7 +61,7 @@ class EventFeed:
         self._tasks = Tasks()
         self.subscribers = SubscriberIndex()
         self.expiries = ExpiryScheduler(requester, self._tasks, self.subscribers)
-        self.tailer = LogTailer(requester, self._tasks, self._on_entry, self._on_gap)
+        self.tailer = LogTailer(requester, self._tasks, on_entry=self._on_entry, on_gap=self._on_gap)
         self._pending: dict[bytes, dict[int, Votes]] = {}
         """The change log entries whose writes are not yet known to be committed, by key and ballot."""
         self._pending_by_log: defaultdict[int, OrderedDict[ChangeLogEntry, float]] = defaultdict(OrderedDict)

@@ -45,18 +45,23 @@ class TailedLog:
     """
 
 
-@dataclass(eq=False, repr=False)
 class LogTailer:
     """Reads new entries from the change logs of all members. It runs until the tasks in `tasks` are cancelled."""
 
-    _requester: WatchRequester
-    _tasks: Tasks
-    _on_entry: Callable[[int, ChangeLogEntry], None]
-    """Gets each entry with the node id of its log, in the order of that log."""
-    _on_gap: Callable[[], None]
-    """Is called when so many logs have a gap at the same time that changes may have been missed."""
-
-    def __post_init__(self) -> None:
+    def __init__(
+        self,
+        requester: WatchRequester,
+        tasks: Tasks,
+        *,
+        on_entry: Callable[[int, ChangeLogEntry], None],
+        on_gap: Callable[[], None],
+    ) -> None:
+        self._requester = requester
+        self._tasks = tasks
+        self._on_entry = on_entry
+        """Gets each entry with the node id of its log, in the order of that log."""
+        self._on_gap = on_gap
+        """Is called when so many logs have a gap at the same time that changes may have been missed."""
         self.prefixes: tuple[bytes, ...] = ()
         self.complete_until_s = -inf
         """Every write that was committed before this time has been received from at least one replica's change log."""
@@ -65,7 +70,7 @@ class LogTailer:
 
         A log is long-polled only after it was read this far.
         """
-        self.topology = self._requester.services.topology()
+        self.topology = requester.services.topology()
         """The cluster topology at the time up to which all committed writes have been received (`complete_until_s`)."""
         self._latest = self.topology
         self._topology_changed_s = -inf

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Coroutine, Iterable, Mapping
-from dataclasses import dataclass
 from typing import Any, Generic, TypeVar
 
 from kvstore.backends.scheduling import waits
@@ -13,21 +12,24 @@ K = TypeVar("K")
 T = TypeVar("T")
 
 
-@dataclass(eq=False, repr=False)
 class Race(Generic[K, T]):
     """Concurrent attempts at several candidates, such as addresses or nodes.
 
     An attempt returns None if it has failed and the others should go on. If it raises, the race ends with its error.
     """
 
-    _attempt: Callable[[K], Coroutine[Any, Any, T | None]]
-    """Makes the attempt at one candidate."""
-    _delay_s: float
-    """How long an attempt runs before the next one starts beside it."""
-    _on_overtaken: Callable[[K], None] | None = None
-    """Receives each candidate whose attempt was still running when a later one decided the race."""
-
-    def __post_init__(self) -> None:
+    def __init__(
+        self,
+        attempt: Callable[[K], Coroutine[Any, Any, T | None]],
+        delay_s: float,
+        on_overtaken: Callable[[K], None] | None = None,
+    ) -> None:
+        self._attempt = attempt
+        """Makes the attempt at one candidate."""
+        self._delay_s = delay_s
+        """How long an attempt runs before the next one starts beside it."""
+        self._on_overtaken = on_overtaken
+        """Receives each candidate whose attempt was still running when a later one decided the race."""
         self._running: dict[K, waits.Task[T | None]] = {}
         self._newest: K | None = None
         self._next_start_s = -math.inf

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator
-from dataclasses import dataclass
 
 from kvstore.api.bodies.list_pages import LARGE_PAGE_FACTOR
 from kvstore.api.limits import LIST_LIMIT_MAX
@@ -34,20 +33,27 @@ LOOP_ITERATIONS_TO_SEND = 2
 """The number of event loop iterations after which a new task has written its request to an idle connection."""
 
 
-@dataclass(eq=False, repr=False)
 class KeyPager:
     """A cursor over the keys with a prefix. It reads each page on demand, or a snapshot as a single page."""
 
-    _open_store: StoreOpener
-    _prefix: str
-    _after: str | None
-    _remaining: int | None
-    _options: CallOptions
-    _snapshot: bool
-
-    def __post_init__(self) -> None:
+    def __init__(
+        self,
+        open_store: StoreOpener,
+        prefix: str,
+        *,
+        after: str | None,
+        limit: int | None,
+        options: CallOptions,
+        snapshot: bool,
+    ) -> None:
+        self._open_store = open_store
+        self._prefix = prefix
+        self._after = after
+        self._remaining = limit
+        self._options = options
+        self._snapshot = snapshot
         self._page_keys = FIRST_PAGE_KEYS
-        self.is_over = self._remaining is not None and self._remaining <= 0
+        self.is_over = limit is not None and limit <= 0
         """True once the last page has been read."""
 
     async def next_page(self) -> tuple[Entry, ...]:

@@ -72,7 +72,7 @@ class AsyncPrefixes(ClientBase):
         limit = to_limit(limit)
         options = self._call_options(consistency, timeout, r=r)
         options = replace(options, listing=to_list_options(start, end, reverse, delimiter), with_values=values)
-        return KeyPager(self._open_store, prefix, after, limit, options, snapshot)
+        return KeyPager(self._open_store, prefix, after=after, limit=limit, options=options, snapshot=snapshot)
 
     @overload
     def list(

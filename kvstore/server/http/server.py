@@ -159,7 +159,9 @@ class HttpServer:
         if self.service.access is not None:
             await self.service.access.keyring.load()
         http = self._config.http
-        sockets = ListeningSockets(self._new_protocol, self._connection_intake, self._listener.room)
+        sockets = ListeningSockets(
+            protocol_factory=self._new_protocol, intake=self._connection_intake, room=self._listener.room
+        )
         await sockets.open(addresses or http.host, http.port)
         self._sockets = sockets
         self.service.overload.lag.start()

@@ -2,18 +2,16 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-
 _ROUNDING_S = 1e-7
 
 
-@dataclass(slots=True)
 class TokenBucket:
     """Allows `rate_per_s` events per second on average, and those of `burst_s` seconds at once."""
 
-    rate_per_s: float
-    burst_s: float
-    _full_at_s: float = 0.0
+    def __init__(self, rate_per_s: float, burst_s: float) -> None:
+        self.rate_per_s = rate_per_s
+        self.burst_s = burst_s
+        self._full_at_s = 0.0
 
     def wait_s(self, now_s: float, count: int = 1) -> float:
         """Return the seconds until the bucket holds `count` events. The result is not positive if it does now."""

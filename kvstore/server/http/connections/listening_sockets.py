@@ -48,16 +48,16 @@ def reserved_port(address: str) -> Iterator[int]:
         yield placeholder.getsockname()[1]
 
 
-@dataclass(eq=False)
 class ListeningSockets:
     """Listens on the HTTP port, and turns each accepted socket into a connection when it is its turn."""
 
-    _protocol_factory: Callable[[], asyncio.Protocol]
-    _intake: Intake
-    _room: Callable[[], int]
-    """Returns how many more connections the node may have."""
-
-    def __post_init__(self) -> None:
+    def __init__(
+        self, *, protocol_factory: Callable[[], asyncio.Protocol], intake: Intake, room: Callable[[], int]
+    ) -> None:
+        self._protocol_factory = protocol_factory
+        self._intake = intake
+        self._room = room
+        """Returns how many more connections the node may have."""
         self._loop = asyncio.get_running_loop()
         self._listening: list[socket.socket] = []
         self._tasks = Tasks()

@@ -6,7 +6,6 @@ import binascii
 import re
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
-from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from typing import Any, NamedTuple
 
@@ -77,11 +76,11 @@ Records = Iterator[Record | InvalidInput]
 """What a reader yields."""
 
 
-@dataclass
 class Warnings:
     """Counts the places where a file says something that the import does not preserve, or that has two readings."""
 
-    _found: dict[str, tuple[Position, int]] = field(default_factory=dict)
+    def __init__(self) -> None:
+        self._found: dict[str, tuple[Position, int]] = {}
 
     def add(self, position: Position, text: str) -> None:
         if text not in self._found and len(self._found) >= WARNINGS_MAX:

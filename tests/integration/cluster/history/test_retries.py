@@ -33,7 +33,7 @@ async def test_retry_across_a_change_of_policy_is_not_applied_again(is_result_lo
     await node.policies.change(b"config/", Policy(keep_versions=5), 5.0)
     assert await node.policies.announce(5.0) == ()
 
-    enforcer = PolicyEnforcer(node.services, node.policies, node.coordinator, node.router.transact)
+    enforcer = PolicyEnforcer(node.services, node.policies, node.coordinator, transact=node.router.transact)
     (retried,) = await enforcer.write([request], 5.0, None)
 
     assert (await cluster.get(0, KEY)).record.value == b"second"

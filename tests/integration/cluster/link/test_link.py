@@ -122,9 +122,9 @@ class LinkedPair:
         dialler = PeerDialler(
             Member("a", 0, host, port),
             self._local_node("b", lambda: self.topology),
-            lambda _: None,
-            lambda _, __: None,
-            self.downs.append,
+            on_heard=lambda _: None,
+            on_up=lambda _, __: None,
+            on_down=self.downs.append,
         )
         self.dialling = self.tasks.spawn(dialler.run(), "dial a")
         return dialler

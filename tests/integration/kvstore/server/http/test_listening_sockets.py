@@ -19,7 +19,7 @@ CLIENTS = 120
 
 
 async def listen(protocol_factory=asyncio.Protocol, port=0) -> ListeningSockets:
-    sockets = ListeningSockets(protocol_factory, Intake(), lambda: CLIENTS)
+    sockets = ListeningSockets(protocol_factory=protocol_factory, intake=Intake(), room=lambda: CLIENTS)
     await sockets.open("127.0.0.1", port)
     return sockets
 
