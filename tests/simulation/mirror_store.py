@@ -10,8 +10,8 @@ from typing import Any
 import msgspec
 
 from kvstore.api.headers.watch_progress import node_id_of
+from kvstore.backends.cluster.stream_opener import SILENCE_S
 from kvstore.backends.cluster.transport.messages import NodeResponse
-from kvstore.backends.cluster.watch import SILENCE_S
 from kvstore.backends.cluster.watch_progress import CheckedStream, ProgressRequests
 from kvstore.backends.events import Event, EventBatch, Freshness
 from kvstore.backends.store import CallOptions

@@ -10,7 +10,7 @@ import orjson
 
 from kvstore.api.paths import OBSERVE
 from kvstore.backends.cluster.nodes import Nodes
-from kvstore.backends.cluster.watch import START_TIMEOUT, StreamOpener, as_read_failure
+from kvstore.backends.cluster.stream_opener import START_TIMEOUT, StreamOpener, as_read_failure
 from kvstore.backends.scheduling import timers
 from kvstore.backends.store import LeaderReport
 from kvstore.errors import KvstoreError, ReadFailed, Unsupported

@@ -2,38 +2,22 @@
 
 from __future__ import annotations
 
-import asyncio
-import logging
-from collections.abc import AsyncGenerator, Iterator
-from contextlib import aclosing, contextmanager
+from collections.abc import AsyncGenerator
+from contextlib import aclosing
 from typing import NamedTuple
 from urllib.parse import quote, urlencode
 
 import aiohttp
 import orjson
 
-from kvstore.api.failures.connection_problems import combined_problem_fields
-from kvstore.api.headers.rate_limits import is_rate_limited, retry_after_s
 from kvstore.api.headers.watch_progress import WATCH_ID
-from kvstore.api.paths import EVENT_STREAM, WATCH
-from kvstore.backends.cluster.encoding.responses import error_of_fields, problem_fields_of, value_bytes_of
+from kvstore.api.paths import WATCH
+from kvstore.backends.cluster.encoding.responses import value_bytes_of
 from kvstore.backends.cluster.nodes import Nodes
-from kvstore.backends.cluster.retries.retry_policy import BACKOFF
-from kvstore.backends.cluster.transport.messages import NodeResponse
-from kvstore.backends.cluster.transport.node_endpoints import reasons_by_url, url_of
+from kvstore.backends.cluster.stream_opener import START_TIMEOUT, Stream, StreamOpener, as_read_failure
 from kvstore.backends.cluster.watch_progress import CheckedStream, ProgressRequests
 from kvstore.backends.events import Event, EventBatch, Freshness
-from kvstore.backends.scheduling import timers
-from kvstore.backends.scheduling.race import Race
-from kvstore.errors import KvstoreError, NoNodeReachable, NotAllowed, ReadFailed, Unavailable, Unsupported
-
-SILENCE_S = 4.0
-"""A stream that is silent for this long is considered broken. A node sends a heartbeat every two seconds."""
-START_TIMEOUT = "2s"
-"""The node's timeout for starting a watch. It is below SILENCE_S, so that a node that fails has time to report why."""
-NEXT_NODE_S = 1.0
-"""How long a node may take to start a stream before the next node is asked too."""
-log = logging.getLogger("kvstore.client")
+from kvstore.errors import KvstoreError, ReadFailed
 
 
 class Checks(NamedTuple):
@@ -81,136 +65,6 @@ async def changes(
             yield EventBatch((), id=parser.id, error=reason)
 
 
-class _Stream(NamedTuple):
-    endpoint: str
-    response: aiohttp.ClientResponse
-
-
-class StreamOpener:
-    """Opens the streams of one watch, each at the first node that responds, and decides when to try a node again."""
-
-    def __init__(self, nodes: Nodes, target: str, timeout_s: float, *, is_mirror: bool = False) -> None:
-        self._is_mirror = is_mirror
-        self._nodes = nodes
-        self._target = target
-        self._now_s = timers.clock_of(asyncio.get_running_loop())
-        self._deadline_s = self._now_s() + timeout_s
-        self._next_node_s = min(NEXT_NODE_S, timeout_s / 4)
-        self._has_begun = False
-        self._opening_s = 0.0
-        """How long the last stream took to open."""
-        self._errors: dict[str, KvstoreError] = {}
-        """The last error of each endpoint that has failed since the last batch."""
-        self._pauses_s: dict[str, float] = {}
-        self._not_before_s: dict[str, float] = {}
-        self._reports: list[KvstoreError] = []
-
-    async def open(self, last_id: str) -> _Stream | None:
-        """Return a stream that continues after this event id, or None if the nodes that may be tried now all fail."""
-        headers = {"Accept": EVENT_STREAM} | ({"Last-Event-ID": quote(last_id)} if last_id else {})
-        # A watch that has begun reports its failures, so its attempts must end even if its timeout is long.
-        until_s = self._now_s() + max(SILENCE_S, 2 * self._opening_s) if self._has_begun else self._deadline_s
-        opened: list[aiohttp.ClientResponse] = []
-
-        async def attempt(endpoint: str) -> _Stream | None:
-            began_s = self._now_s()
-            connect_s = max(until_s - began_s, self._next_node_s)
-            try:
-                if not await self._nodes.addresses.is_one_node(endpoint, connect_s):
-                    return None
-                if self._nodes.follower is not None:
-                    await self._nodes.follower.verify(endpoint, connect_s)
-                with as_read_failure():
-                    request = self._nodes.stream(endpoint, self._target, headers, SILENCE_S, connect_s)
-                    opened.append(response := await request.__aenter__())
-                    await _require_event_stream(response, endpoint)
-            except KvstoreError as error:
-                self.note_failure(endpoint, error)
-                return None
-            self._opening_s = self._now_s() - began_s
-            return _Stream(endpoint, response)
-
-        race = Race(attempt, self._next_node_s, self._nodes.note_unavailable)
-        stream = None
-        try:
-            stream = await race.run(lambda: self._delays_s(may_retry=self._now_s() < until_s))
-        finally:
-            for response in opened:
-                if stream is None or response is not stream.response:
-                    response.close()
-        return stream
-
-    async def pause(self) -> None:
-        """Wait until some node may be tried again. Raise the error that ends a watch which has not begun."""
-        errors = self._errors
-        pause_s = min(self._delays_s().values())
-        temporary = (Unavailable, NoNodeReachable, ReadFailed)
-        is_permanent = not any(
-            isinstance(error, temporary) and "is_lasting" not in error.fields for error in errors.values()
-        )
-        if not self._has_begun and (is_permanent or self._now_s() + max(pause_s, 0) > self._deadline_s):
-            tried = "; ".join(f"{url}: {reason}" for url, reason in reasons_by_url(errors).items())
-            node_errors = (error for error in errors.values() if error.status is not None)
-            detail = f"Cannot connect to any node ({tried}). The watch was not started."
-            unreachable = NoNodeReachable(detail, **combined_problem_fields(errors.values()))
-            raise _rate_limit_among(errors) or next(node_errors, unreachable)
-        await timers.sleep(pause_s)
-
-    def note_batch(self) -> None:
-        self._has_begun = True
-        self._errors.clear()
-        self._pauses_s.clear()
-
-    def note_failure(self, endpoint: str, error: KvstoreError) -> None:
-        """Record when the endpoint may be tried again. Raise the error if it denies the watch."""
-        if isinstance(error, NotAllowed):
-            raise error
-        self._errors[endpoint] = error
-        log.info("watch failed at %s, trying the next endpoint: %s", url_of(endpoint), error)
-        if self._has_begun:
-            self._reports.append(_rate_limit_among(self._errors) or ReadFailed(f"{url_of(endpoint)}: {error}"))
-        backoff_s = self._pauses_s.get(endpoint, BACKOFF.first_s)
-        self._pauses_s[endpoint] = BACKOFF.next_delay_s(backoff_s)
-        pause_s = BACKOFF.with_jitter(backoff_s, self._nodes.random.uniform)
-        if is_rate_limited(error):
-            pause_s = max(pause_s, retry_after_s(error))
-        else:
-            self._nodes.note_unavailable(endpoint)
-            self._nodes.addresses.note_failure(endpoint)
-        self._not_before_s[endpoint] = self._now_s() + pause_s
-
-    def take_reports(self) -> list[KvstoreError]:
-        """Return an error for each failed attempt since the last call, if the watch has begun."""
-        reports, self._reports = self._reports, []
-        return reports
-
-    def _delays_s(self, may_retry: bool = True) -> dict[str, float]:
-        now_s = self._now_s()
-        first = self._nodes.endpoint_for_mirrors() if self._is_mirror else None
-        return {
-            endpoint: self._not_before_s.get(endpoint, now_s) - now_s
-            for endpoint in self._nodes.endpoints_in_order(None, first=first)
-            if may_retry or endpoint not in self._errors
-        }
-
-
-def _rate_limit_among(errors: dict[str, KvstoreError]) -> KvstoreError | None:
-    """Return the rate limit that ends first. It explains more than other errors, because its node is running."""
-    return min(filter(is_rate_limited, errors.values()), key=retry_after_s, default=None)
-
-
-async def _require_event_stream(response: aiohttp.ClientResponse, endpoint: str) -> None:
-    if response.status >= 400:
-        failure = NodeResponse(response.status, response.headers, await response.read(), endpoint)
-        error = error_of_fields(failure.status, problem_fields_of(failure), failure.headers, True)
-        if error.fields.get("parameter") == "progress":
-            detail = "Unsupported mirror: the node runs an older release. Upgrade the nodes, or use a watch."
-            raise Unsupported(detail, status=error.status, feature="mirror") from error
-        raise error
-    if response.content_type != EVENT_STREAM:
-        raise ReadFailed("the server is not a kvstore node", is_lasting=True)
-
-
 async def _batches(response: aiohttp.ClientResponse, parser: _EventStreamParser) -> AsyncGenerator[EventBatch]:
     """Yield the event batches from one node. The stream always ends by raising KvstoreError."""
     pending = bytearray()
@@ -223,7 +77,7 @@ async def _batches(response: aiohttp.ClientResponse, parser: _EventStreamParser)
     raise ReadFailed("the node closed the event stream")
 
 
-async def _checked_batches(stream: _Stream, parser: _EventStreamParser, checks: Checks) -> AsyncGenerator[EventBatch]:
+async def _checked_batches(stream: Stream, parser: _EventStreamParser, checks: Checks) -> AsyncGenerator[EventBatch]:
     """Yield the batches from one node, and make progress requests for them."""
     if (watch_id := stream.response.headers.get(WATCH_ID)) is None:
         raise ReadFailed(f"a proxy has removed the response header {WATCH_ID}", is_lasting=True)
@@ -235,16 +89,6 @@ async def _checked_batches(stream: _Stream, parser: _EventStreamParser, checks: 
             async for batch in batches:
                 yield batch
                 checked.note_applied(len(batch.events))
-
-
-@contextmanager
-def as_read_failure() -> Iterator[None]:
-    try:
-        yield
-    except TimeoutError as error:
-        raise ReadFailed(f"timeout: the node sent nothing for {SILENCE_S:g} s") from error
-    except (aiohttp.ClientError, OSError, ValueError, KeyError) as error:
-        raise ReadFailed(str(error) or type(error).__name__) from error
 
 
 class _EventStreamParser:

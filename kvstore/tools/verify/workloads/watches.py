@@ -19,7 +19,7 @@ import orjson
 
 from kvstore.api.paths import EVENT_STREAM, WATCH
 from kvstore.backends.cluster.nodes import Nodes
-from kvstore.backends.cluster.watch import SILENCE_S
+from kvstore.backends.cluster.stream_opener import SILENCE_S
 from kvstore.errors import ConditionFailed, KvstoreError
 from kvstore.tools.verify.history import OperationKind
 from kvstore.tools.verify.workloads.keys import RegisterWorkload, read_fields
