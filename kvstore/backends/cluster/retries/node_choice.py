@@ -36,11 +36,11 @@ class NodeChoice:
         self._pool = policy.pool
         self._route = route
         self._policy = policy
-        self._on_failure = on_failure
+        self._prober = _Prober(policy, on_failure)
         next_probe_s = min(PROBE_TIMEOUT_S, policy.timeout_s * NEXT_PROBE_SHARE)
         if policy.append_endpoint is not None:
             next_probe_s = min(APPEND_PROBE_S, policy.timeout_s * APPEND_PROBE_SHARE)
-        self._probes = Race(self._probe, next_probe_s, self._pool.deprioritize)
+        self._probes = Race(self._prober.probe, next_probe_s, self._pool.deprioritize)
 
     def pause_s(self) -> float:
         """Return the seconds until some node may be tried."""
@@ -64,14 +64,13 @@ class NodeChoice:
         """Return an endpoint to which a write may be sent now, or None if all that may be tried now have failed."""
         first = next((endpoint for endpoint, delay_s in self.delays_s(excluded).items() if delay_s <= 0), None)
         has_no_choice = len(self._pool.node_endpoints) == 1 and self._policy.only_endpoint is None
-        if first is None or has_no_choice or self._needs_no_probe(first):
+        if first is None or has_no_choice or self._prober.needs_no_probe(first):
             return first
         self._pool.liveness.require_open()
         return await self._probes.first_result(lambda: self.delays_s(excluded))
 
     async def stop(self) -> None:
         await self._probes.stop()
-        del self._probes  # This reference cycle would keep the request's body until the next garbage collection.
 
     def _endpoints(self) -> list[str]:
         if self._policy.only_endpoint is not None:
@@ -83,20 +82,32 @@ class NodeChoice:
             return [first]
         return list(self._pool.endpoints_in_order(self._route, self._policy.request.is_weak, first))
 
-    def _needs_no_probe(self, endpoint: str) -> bool:
+
+class _Prober:
+    """Checks that a node responds before a write is sent to it.
+
+    It must not refer to its NodeChoice. That cycle would keep the request's body until the next garbage collection.
+    """
+
+    def __init__(self, policy: RetryPolicy, on_failure: Callable[[str, KvstoreError], None]) -> None:
+        self._pool = policy.pool
+        self._policy = policy
+        self._on_failure = on_failure
+
+    def needs_no_probe(self, endpoint: str) -> bool:
         if self._policy.only_endpoint is not None:
             return False  # A long wait for a connection would make `retry_after_ms` too low, and could hide a restart.
         follower = self._pool.follower
         return self._pool.liveness.responded_recently(endpoint) and (follower is None or follower.is_verified(endpoint))
 
-    async def _probe(self, endpoint: str) -> str | None:
+    async def probe(self, endpoint: str) -> str | None:
         error: KvstoreError | None = None
         try:
             if not await self._pool.addresses.is_one_node(endpoint, self._policy.connect_s()):
                 if self._policy.only_endpoint is not None:
                     raise NoNodeReachable("the name now has several addresses", is_lasting=True)
                 return None
-            if not self._needs_no_probe(endpoint):
+            if not self.needs_no_probe(endpoint):
                 error = await self._pool.liveness.probe(endpoint, self._policy.connect_s())
         except NoNodeReachable as unresolved:
             error = unresolved
