@@ -12,7 +12,9 @@ from kvstore.backends.cluster.encoding.responses import decode_response
 from kvstore.backends.cluster.node_request import AlreadyApplied, Request
 from kvstore.backends.cluster.pool.node_pool import NodePool
 from kvstore.backends.cluster.request_slots import LoopSlots, wait_for_blocking_slot
-from kvstore.backends.cluster.retries.attempts import RELEASE_TIMEOUT_S, RequestAttempts
+from kvstore.backends.cluster.retries.attempts import RequestAttempts
+from kvstore.backends.cluster.retries.lock_tokens import RELEASE_TIMEOUT_S
+from kvstore.backends.cluster.retries.retry_loop import run_attempts
 from kvstore.backends.cluster.retries.retry_policy import RetryPolicy, rejects_idempotency_key
 from kvstore.backends.cluster.transport.messages import NodeResponse
 from kvstore.backends.scheduling import waits
@@ -60,13 +62,13 @@ class Nodes(NodePool):
         """
         if waits.is_blocking():
             self.reset_if_forked()
-            attempts = RequestAttempts(RetryPolicy(self, request, timeout_s), True)
+            attempts = RequestAttempts(RetryPolicy(self, request, timeout_s), is_blocking=True)
             requests = self._blocking_requests
             try:
                 requests[attempts.policy] = None
                 if len(requests) > self._requests_max() and not request.is_lease_update:
                     await wait_for_blocking_slot(requests, attempts.policy, self._requests_max())
-                response = await attempts.run()
+                response = await run_attempts(attempts)
             except KvstoreError:
                 await self.finish_measuring(attempts.policy.deadline_s)
                 raise
@@ -78,12 +80,12 @@ class Nodes(NodePool):
         # A wait for a lock may last minutes, and must not block other requests. A lease must not expire behind a flood,
         # or behind requests that wait for a rate limit.
         if request.wait_s > 0 or request.is_lease_update:
-            return await RequestAttempts(policy, False).run()
+            return await run_attempts(RequestAttempts(policy, is_blocking=False))
         slots = self._slots
         if not slots.try_acquire():
             await slots.wait(policy)
         try:
-            return await RequestAttempts(policy, False).run()
+            return await run_attempts(RequestAttempts(policy, is_blocking=False))
         finally:
             slots.release()
 

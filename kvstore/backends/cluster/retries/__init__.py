@@ -1,5 +1,13 @@
 """Makes the attempts of one request, until the request succeeds, fails permanently or reaches its deadline.
 
-Start with retry_policy.py, which decides when a retry is safe and which error the caller gets. attempts.py sends the
-attempts, and call_builder.py builds the HTTP request for each attempt.
+Start with retry_policy.py, which decides when a retry is safe and which error the caller gets.
+
+    retry_loop.py         repeats attempts until one is final
+    node_choice.py        chooses the node for the next attempt
+    hedging.py            overlaps the attempts of reads, lock renewals and lock waits
+    attempts.py           makes one attempt, and records its outcome
+    idempotency_keys.py   chooses its idempotency key
+    lock_tokens.py        tracks its lock token
+    call_builder.py       builds its HTTP request
+    delivery.py           waits for its response
 """

@@ -17,7 +17,7 @@ from kvstore.api.paths import LIVE, key_path
 from kvstore.api.settings.durations import duration_text
 from kvstore.backends.cluster.nodes import Nodes, Request
 from kvstore.backends.cluster.pool.liveness_probe import LivenessProbe
-from kvstore.backends.cluster.retries import attempts
+from kvstore.backends.cluster.retries import hedging
 from kvstore.backends.cluster.transport.messages import NodeResponse
 from kvstore.backends.cluster.transport.sockets import KEEP_ALIVE, new_keepalive_socket
 from kvstore.errors import KvstoreError, NoNodeReachable, OutcomeUnknown, ReadFailed, ReadTimedOut
@@ -106,7 +106,7 @@ async def test_write_is_not_sent_again_after_its_connection_breaks(method: str) 
 
 @pytest.mark.alone
 async def test_read_fails_over_and_later_reads_skip_the_unresponsive_node(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(attempts, "QUIET_S", 0.1)
+    monkeypatch.setattr(hedging, "QUIET_S", 0.1)
     async with (
         raw_node(b"", b"") as silent,
         raw_node(OK, OK) as other,
@@ -122,7 +122,7 @@ async def test_read_fails_over_and_later_reads_skip_the_unresponsive_node(monkey
 async def test_slow_node_may_still_respond_first_after_the_read_was_sent_to_another(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(attempts, "QUIET_S", 0.05)
+    monkeypatch.setattr(hedging, "QUIET_S", 0.05)
     second_got_request = asyncio.Event()
 
     async def slow(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -144,7 +144,7 @@ async def test_slow_node_may_still_respond_first_after_the_read_was_sent_to_anot
 
 @pytest.mark.alone
 async def test_one_deadline_covers_all_nodes(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(attempts, "QUIET_S", 0.1)
+    monkeypatch.setattr(hedging, "QUIET_S", 0.1)
     async with raw_node(b"") as first, raw_node(b"") as second, NodesWithoutRetries([first.url, second.url]) as client:
         start_s = time.monotonic()
         with pytest.raises(ReadTimedOut, match="no response within"):

@@ -8,7 +8,7 @@ import pytest
 
 import kvstore
 from kvstore.api.settings.durations import parse_duration
-from kvstore.backends.cluster.retries import attempts
+from kvstore.backends.cluster.retries import idempotency_keys
 from tests.support.scripted_node import (
     UNAVAILABLE,
     UNKNOWN,
@@ -67,7 +67,7 @@ async def test_rejected_retry_leaves_the_outcome_unknown(rejection: Action) -> N
 async def test_node_without_idempotency_support_gets_each_write_once_without_a_key(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(attempts, "KEYLESS_S", 600)
+    monkeypatch.setattr(idempotency_keys, "KEYLESS_S", 600)
     node = ScriptedNode(KEY_UNSUPPORTED, WRITTEN, Disconnect(), KEY_UNSUPPORTED)
     async with serve_nodes(node) as urls, kvstore.connect(urls) as client:
         await client.put("k", "v")

@@ -12,7 +12,7 @@ import pytest
 import kvstore
 from kvstore.api.settings.durations import parse_duration
 from kvstore.backends.cluster import nodes
-from kvstore.backends.cluster.retries import attempts
+from kvstore.backends.cluster.retries import hedging
 from kvstore.client.async_client import AsyncClient
 from kvstore.errors import KvstoreError
 from tests.support.scripted_node import (
@@ -229,7 +229,7 @@ async def test_failed_read_is_retried_on_the_next_node(action: Action) -> None:
 async def test_read_is_also_sent_to_the_next_node_if_the_first_does_not_respond(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(attempts, "QUIET_S", 0.3)
+    monkeypatch.setattr(hedging, "QUIET_S", 0.3)
     silent = ScriptedNode(StaySilent())
     other = ScriptedNode(VALUE)
     async with serve_nodes(silent, other) as urls, kvstore.connect(urls) as client:

@@ -1,0 +1,90 @@
+"""Chooses the idempotency key for each attempt of a write.
+
+A key that the caller chose is sent unchanged. For a key that the client generated, there are three choices, and the
+write falls back to the next if a node rejects one: a request id (pool/request_ids.py), a random key, and no key. Once
+an attempt may have been applied, the key no longer changes.
+"""
+
+from __future__ import annotations
+
+from kvstore.api.bodies.shared_calls import Call
+from kvstore.api.idempotency import request_ids
+from kvstore.api.paths import BATCH, LISTING, TXN
+from kvstore.backends.cluster.pool.request_ids import IssuedRequestId
+from kvstore.backends.cluster.retries.retry_policy import RetryPolicy, rejects_idempotency_key
+from kvstore.errors import KvstoreError
+
+KEYLESS_S = 2.0
+"""After a node rejects a generated idempotency key, writes of the same kind go to that node without a key for this
+long.
+"""
+
+
+class IdempotencyKeys:
+    """Sets RetryPolicy.key for a request that has an idempotency key. The owner must call finish() in the end."""
+
+    def __init__(self, policy: RetryPolicy) -> None:
+        self._policy = policy
+        self._pool = pool = policy.pool
+        self._request = request = policy.request
+        self._authorization = pool.connections.credentials.headers()
+        """The Authorization header for all attempts with an idempotency key.
+
+        Idempotency keys are scoped to an access token. If a retry used a newly rotated access token, the write would be
+        applied again.
+        """
+        self._may_have_id = request.may_have_id and request.is_key_optional
+        self._key = request.idempotency_key
+        self._may_date_key = request.is_key_optional and request.path == TXN
+        self._id: IssuedRequestId | None = None
+
+    def drop_or_restore(self, endpoint: str) -> None:
+        """Drop a generated key if this node has recently rejected one, and restore the request's key otherwise."""
+        if not self._policy.may_be_applied:
+            is_rejected = self._pool.now_s() < self._pool.keyless_until_s.get(self._write_kind(endpoint), 0.0)
+            self._policy.key = None if self._request.is_key_optional and is_rejected else self._key
+
+    def needs_clock(self, endpoint: str) -> bool:
+        """Return True if the client must fetch the cluster's time to give this write a timestamped request id."""
+        wants_id = self._may_have_id and self._id is None and self._policy.key and not self._policy.may_be_applied
+        return bool(wants_id) and self._pool.ids.needs_time(endpoint)
+
+    def choose(self, endpoint: str) -> None:
+        """Replace a generated key with a request id if possible, or add the cluster's time to that of a transaction."""
+        pool = self._pool
+        policy = self._policy
+        if policy.key and self._may_have_id and not policy.may_be_applied:
+            self._id = self._id or pool.ids.issue(endpoint)
+            policy.key = policy.key if self._id is None else self._id.key
+        elif self._may_date_key:
+            self._may_date_key = False  # All attempts must have the same key, because a proxy may repeat any of them.
+            if policy.key and (now_ms := pool.ids.node_ms(endpoint)):
+                policy.key = self._key = request_ids.with_creation_time(policy.key, now_ms)
+
+    def pin_access_token(self, call: Call, endpoint: str) -> None:
+        key = self._policy.key
+        if key and not key.startswith(request_ids.PREFIX) and self._pool.connections.uses_token(endpoint):
+            call.headers |= self._authorization
+
+    def fall_back(self, endpoint: str, error: KvstoreError) -> bool:
+        """Switch to the next kind of key if the error rejects a generated one, and return True in that case."""
+        key = self._policy.key
+        may_change = self._request.is_key_optional and not self._policy.may_be_applied
+        if not (key and may_change and rejects_idempotency_key(error)):
+            return False
+        if key.startswith(request_ids.PREFIX):
+            self._may_have_id = False
+        else:
+            self._pool.keyless_until_s[self._write_kind(endpoint)] = self._pool.now_s() + KEYLESS_S
+        return True
+
+    def finish(self, *, is_outcome_known: bool) -> None:
+        if self._id is not None:
+            self._pool.ids.finish(self._id, is_known=is_outcome_known)
+
+    def _write_kind(self, endpoint: str) -> tuple[object, ...]:
+        """Return the properties of this request that determine whether a node accepts a generated idempotency key for
+        it.
+        """
+        request = self._request
+        return endpoint, request.method, request.query.get("consistency"), request.path in (BATCH, LISTING)
