@@ -81,7 +81,7 @@ class StreamOpener:
             self._opening_s = self._now_s() - began_s
             return Stream(endpoint, response)
 
-        race = Race(attempt, self._next_node_s, self._nodes.note_unavailable)
+        race = Race(attempt, self._next_node_s, on_overtaken=self._nodes.note_unavailable)
         stream = None
         try:
             stream = await race.run(lambda: self._delays_s(may_retry=self._now_s() < until_s))

@@ -22,6 +22,7 @@ class Race(Generic[K, T]):
         self,
         attempt: Callable[[K], Coroutine[Any, Any, T | None]],
         delay_s: float,
+        *,
         on_overtaken: Callable[[K], None] | None = None,
     ) -> None:
         self._attempt = attempt

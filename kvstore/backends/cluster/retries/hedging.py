@@ -40,7 +40,8 @@ async def hedge_read(attempts: RequestAttempts, choice: NodeChoice) -> NodeRespo
 
     if len(pool.node_endpoints) == 1 and attempts.policy.request.only is None:
         return await attempts.attempt(attempts.started_at() or pool.node_endpoints[0])
-    return await Race(attempts.attempt, _read_hedge_delay_s(attempts.policy), pool.note_unavailable).run(delays_s)
+    race = Race(attempts.attempt, _read_hedge_delay_s(attempts.policy), on_overtaken=pool.note_unavailable)
+    return await race.run(delays_s)
 
 
 def _read_hedge_delay_s(policy: RetryPolicy) -> float:
@@ -79,7 +80,7 @@ async def hedge_lock_renewal(attempts: RequestAttempts, choice: NodeChoice) -> N
 
     endpoints: dict[int, str] = {}
     hedge_delay_s = min(RENEWAL_HEDGE_DELAY_S, attempts.policy.timeout_s * RENEWAL_HEDGE_SHARE)
-    race = Race(attempt, hedge_delay_s, lambda number: pool.note_unavailable(endpoints[number]))
+    race = Race(attempt, hedge_delay_s, on_overtaken=lambda number: pool.note_unavailable(endpoints[number]))
     return await race.run(delays_s)
 
 

@@ -40,7 +40,7 @@ class NodeChoice:
         next_probe_s = min(PROBE_TIMEOUT_S, policy.timeout_s * NEXT_PROBE_SHARE)
         if policy.append_endpoint is not None:
             next_probe_s = min(APPEND_PROBE_S, policy.timeout_s * APPEND_PROBE_SHARE)
-        self._probes = Race(self._prober.probe, next_probe_s, self._pool.deprioritize)
+        self._probes = Race(self._prober.probe, next_probe_s, on_overtaken=self._pool.deprioritize)
 
     def pause_s(self) -> float:
         """Return the seconds until some node may be tried."""
