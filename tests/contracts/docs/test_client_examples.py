@@ -27,6 +27,7 @@ PAGES = (
     PAGE.with_name("history.md"),
     ROOT / "docs/getting-started/consistency.md",
     PAGE.with_name("three-sites.md"),
+    *sorted(ROOT.glob("docs/advanced/*.md")),
 )
 BLOCK = re.compile(r"^## (.*?)$|^```python\n(.*?)^```", re.MULTILINE | re.DOTALL)
 PORTS = ("7001", "7002", "7003")
