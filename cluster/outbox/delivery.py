@@ -51,15 +51,21 @@ MARKER_PREFIX = REGISTER_PREFIX + b"outbox/"
 PAUSE_S = 0.15
 """The pause between two rounds of deliveries. Changes add up in that time, and other requests get at the keys."""
 TIMEOUT_S = 5.0
-"""The timeout of one step of a delivery, which is the default timeout of a request."""
+"""Each step of a delivery is an ordinary read or write, so it gets the default timeout of a request. A step that hangs
+holds up the partitions of its batch for this long.
+"""
 BATCHES_MAX = 8
 """Concurrent batches hide the round trips between sites. More would take memory and capacity from other requests."""
 BATCH_KEYS_MAX = 99
-"""A batch locks about as many keys as the largest transaction of a client."""
+"""A batch is one transaction, so its keys stay locked until it ends. This keeps it near the 100 keys that a client's
+transaction may change. The markers of its partitions are not counted.
+"""
 BATCH_CHANGES_MAX = 2_000
-"""Evaluating more changes at once would block the event loop."""
+"""A batch's changes are combined without yielding to the event loop, and one busy key can have any number of them."""
 BATCH_BYTES_MAX = 2 << 20
-"""The limit on the values of a batch's keys, as far as this node knows their sizes. One key always fits."""
+"""The limit on the values of a batch's keys, because a delivery holds them all in memory at once. It counts the sizes
+that this node knows, and one key always fits.
+"""
 BASE_MS_MIN = 2_000
 """A key's base is kept for at least this long after a delivery, because a read may ask a replica that is behind."""
 
