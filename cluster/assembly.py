@@ -160,7 +160,7 @@ class NodeComponents(ABC):
         states = KeyStates(
             self.hooks, self.commits, self.trees, self.watermarks, self.cache_bytes_max, self._on_displaced
         )
-        self.replica = Replica(self.engine, states, self.ballots, self.tasks, self.health, self.topology, self.node_id)
+        self.replica = Replica(self.engine, states, self.ballots, self.tasks, self.health)
 
     def _build_context(self) -> None:
         epoch = self.topology().epoch

@@ -8,13 +8,12 @@ requests for it wait in arrival order.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from functools import partial
 
 import structlog
 
 from kvstore.cluster.membership.health import NodeHealth
-from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.protocol.acceptor import Acceptor, AcceptorDecision
 from kvstore.cluster.protocol.disk_full import needs_disk_space
 from kvstore.cluster.protocol.limits import SCAN_VALUE_BYTES_MAX
@@ -42,7 +41,6 @@ from kvstore.cluster.protocol.messages.replication import (
 from kvstore.cluster.protocol.prepared import summary_of
 from kvstore.cluster.protocol.writes.fast_path import is_plain_promise
 from kvstore.cluster.replica.barriers import Barriers
-from kvstore.cluster.replica.large_values import SMALL_VALUE_BYTES_MAX
 from kvstore.cluster.replica.loading import RecordLoader
 from kvstore.cluster.replica.partition_operations import PartitionOperations
 from kvstore.cluster.replica.record_cache import CacheEntry
@@ -62,17 +60,8 @@ class Replica:
     """Stores this node's share of the keys, and acts as the Paxos acceptor for them."""
 
     def __init__(
-        self,
-        engine: StorageEngine,
-        states: KeyStates,
-        clock: BallotClock,
-        tasks: Tasks,
-        health: NodeHealth,
-        topology: Callable[[], Topology],
-        node_id: int,
+        self, engine: StorageEngine, states: KeyStates, clock: BallotClock, tasks: Tasks, health: NodeHealth
     ) -> None:
-        self._topology = topology
-        self._node_id = node_id
         self._health = health
         self._engine = engine
         self._commits = states.commits
@@ -284,22 +273,6 @@ class Replica:
         """Reply with the ballot of each key, or with UNKNOWN_BALLOT for a key that cannot be read immediately."""
         states = self._readable_states(digest_read.keys)
         respond(token, DigestReply([UNKNOWN_BALLOT if state is None else state.ballot for state in states]))
-
-    def cached_size(self, key: bytes) -> int | None:
-        """Return the size of a key's value if this replica knows it without reading its disk, or else None."""
-        if (entry := self._cache.get(key)) is not None:
-            record = entry.state.record
-            return 0 if record is None or record.value is None else len(record.value)
-        return 0 if self._cache.key_filter.is_new(key) and self._holds(key) else None
-
-    def size_bound(self, key: bytes) -> int | None:
-        """Return what cached_size() returns, or else an upper bound if the key's value is known to be small."""
-        if (size := self.cached_size(key)) is not None or not self._cache.large_values.is_small(key):
-            return size
-        return SMALL_VALUE_BYTES_MAX if self._holds(key) else None
-
-    def _holds(self, key: bytes) -> bool:
-        return not self._health.flags and self._node_id in self._topology().replicas_of(key)
 
     def peek(self, key: bytes) -> ReplicaState | None:
         """Return the key's cached state, whether or not it is committed, or None if the key is not cached."""

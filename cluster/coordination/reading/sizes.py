@@ -14,6 +14,7 @@ from kvstore.cluster.coordination.driver import SLOW_REPLICA_S
 from kvstore.cluster.coordination.reading.digest_reads import KEYS_MAX
 from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.protocol.messages.replication import DigestRead, DigestReply, Respond
+from kvstore.cluster.replica.large_values import SMALL_VALUE_BYTES_MAX
 from kvstore.cluster.runtime.tasks import set_result_once
 from kvstore.storage.engine import ScanEntry, StorageError
 
@@ -28,10 +29,25 @@ class ValueSizes:
     def __init__(self, services: NodeServices) -> None:
         self._services = services
         self._cache = services.replica.states.cache
-        self.cached_size = services.replica.cached_size
-        self.size_bound = services.replica.size_bound
         self._queued: dict[int, list[_Lookup]] = {}
         """The pending lookups of value sizes, grouped by the id of the node to ask. Each group is sent as one batch."""
+
+    def cached_size(self, key: bytes) -> int | None:
+        """Return the size of a key's value if this node knows it without reading its disk, or else None."""
+        if (entry := self._cache.get(key)) is not None:
+            record = entry.state.record
+            return 0 if record is None or record.value is None else len(record.value)
+        return 0 if self._cache.key_filter.is_new(key) and self._is_healthy_replica_of(key) else None
+
+    def size_bound(self, key: bytes) -> int | None:
+        """Return what cached_size() returns, or else an upper bound if the key's value is known to be small."""
+        if (size := self.cached_size(key)) is not None or not self._cache.large_values.is_small(key):
+            return size
+        return SMALL_VALUE_BYTES_MAX if self._is_healthy_replica_of(key) else None
+
+    def _is_healthy_replica_of(self, key: bytes) -> bool:
+        services = self._services
+        return not services.health.flags and services.node_id in services.topology().replicas_of(key)
 
     async def look_up(self, keys: Collection[bytes], timeout_s: float, *, quorum: bool = False) -> SizeEntries:
         """Return the value sizes of keys from one replica each, preferably this node. If that is slow, ask others too.

@@ -18,6 +18,7 @@ from kvstore.backends.cluster.pool.node_pool import NodePool
 from kvstore.backends.cluster.transport.pipeline import Pipeline
 from kvstore.cli.main import main
 from kvstore.cluster.coordination.reading.range_reader import RangeReader
+from kvstore.cluster.coordination.reading.sizes import ValueSizes
 from kvstore.cluster.coordination.writing import primary
 from kvstore.cluster.coordination.writing.fast_path_rules import FastPathRules
 from kvstore.cluster.coordination.writing.primary import Primary
@@ -25,7 +26,6 @@ from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.protocol.messages.replication import Accept
 from kvstore.cluster.protocol.prepared import PreparedBallot, PreparedBallots
 from kvstore.cluster.replica.key_filter import KeyFilter
-from kvstore.cluster.replica.replica import Replica
 from kvstore.cluster.transactions import service as transaction_service
 from kvstore.cluster.write_path.batch import PendingWrite
 from kvstore.server.http.connections import listener
@@ -92,7 +92,7 @@ PATCHES: dict[str, list[tuple[object, str, object]]] = {
         (writer, "ROWS_PER_SHARD", sys.maxsize),
     ],
     "key-filter": [(KeyFilter, "fill", _return_none_async)],
-    "large-value-filter": [(Replica, "size_bound", Replica.cached_size)],
+    "large-value-filter": [(ValueSizes, "size_bound", ValueSizes.cached_size)],
     "inline-reads": [(SqliteEngine, "try_load", _return_none)],
     "shared-rounds": [(Primary, "_propose", _propose_separately)],
     "coalescing": [(Primary, "_coalesced_accept", _accept_first_write_only)],
