@@ -10,7 +10,6 @@ import dataclasses
 import os
 import time
 from collections.abc import Callable, Mapping
-from functools import partial
 from pathlib import Path
 from random import SystemRandom
 from typing import TYPE_CHECKING
@@ -30,7 +29,7 @@ from kvstore.cluster.protocol.messages.replication import PeerRequest, Respond, 
 from kvstore.cluster.runtime.clock import Clock, SystemClock
 from kvstore.cluster.runtime.skewed_clock import TEST_CLOCK, SkewedClock
 from kvstore.cluster.runtime.tasks import Tasks, poll_until
-from kvstore.server.config.node_config import ConfigError, NodeConfig
+from kvstore.server.config.node_config import NodeConfig
 from kvstore.server.http.connections.listening_sockets import reserved_port
 from kvstore.server.http.server import HttpServer
 from kvstore.server.http.slow_requests import RequestTracer
@@ -41,12 +40,13 @@ from kvstore.server.member.sweeper import TokenAndCopySweeper
 from kvstore.server.metrics import Metrics
 from kvstore.server.node.allocator import trim_when_cache_shrinks
 from kvstore.server.node.database import NodeDatabase
+from kvstore.server.node.encryption import start_tls
 from kvstore.server.node.metrics import NodeParts, register_node_metrics
 from kvstore.server.node.prerequisites import ListenAddresses
 from kvstore.server.stats.disk_timing import CommitTimer
 from kvstore.server.stats.node_stats import NodeStats
 from kvstore.server.stats.stored_data import StoredData
-from kvstore.server.tls.files import HTTP, PEER, files_by_port
+from kvstore.server.tls.files import HTTP, PEER
 from kvstore.storage import disk_faults
 from kvstore.storage.file_birth_time import file_birth_time
 from kvstore.storage.sqlite.data_directory import DATABASE_NAME
@@ -110,7 +110,7 @@ class Node:
     async def _start(self) -> None:
         config = self._config
         database = self.database
-        tls = _start_tls(config, self._tasks)
+        tls = start_tls(config, self._tasks)
         await database.open()
         directory_identity = file_birth_time(config.data / DATABASE_NAME)
         self._state = MembershipState(config, database.engine, database.commits, self._tasks, tls.get(PEER))
@@ -293,25 +293,3 @@ def _enable_disk_faults_if_asked() -> None:
     if file := os.environ.get(disk_faults.TEST_DISK):
         log.warning("disk faults are being injected for a test; unset KVSTORE_TEST_DISK in production", file=file)
         disk_faults.enable(Path(file))
-
-
-def _start_tls(config: NodeConfig, tasks: Tasks) -> dict[str, PortTls]:
-    """Load the certificates of each TLS port, start watching their files, and return the PortTls objects by port name.
-
-    Raises ConfigError if a file has become invalid since the configuration was validated.
-    """
-    if not (port_files := files_by_port(partial(getattr, config))):
-        return {}
-    from kvstore.server.tls.port import PortTls  # noqa: PLC0415 - a node without TLS does not import cryptography
-
-    try:
-        ports = {port: PortTls(port, files, config.allow_plaintext) for port, files in port_files.items()}
-    except ValueError as error:
-        raise ConfigError([str(error)]) from None
-    for port, tls in ports.items():
-        tasks.spawn(tls.run(), f"watch the certificate files of the {port} port")
-    if PEER not in ports and not (config.peer_listen or config.peer).is_loopback:
-        log.warning("traffic between nodes is unencrypted although HTTP uses TLS; set --peer-tls-ca to encrypt it")
-    if config.allow_plaintext:
-        log.warning("unencrypted connections are allowed; remove --allow-plaintext once all nodes and clients use TLS")
-    return ports
