@@ -8,7 +8,7 @@ import sys
 
 import structlog
 
-from kvstore.server.http.handlers.streams.watch import WATCHERS_MAX
+from kvstore.server.http.handlers.streams.event_stream import WATCHERS_MAX
 
 FILES_KEPT_FREE = 192
 """The file descriptors that clients cannot use, because the database, peers, logs and listening sockets need them."""

@@ -23,8 +23,9 @@ from kvstore.server.http.handlers.multi_key.calls import begin_calls, post_calls
 from kvstore.server.http.handlers.multi_key.listing import count_keys, list_keys
 from kvstore.server.http.handlers.multi_key.txn import look_up_txn, post_txn
 from kvstore.server.http.handlers.reference.handler import home, openapi
+from kvstore.server.http.handlers.streams.event_stream import EventStreams
 from kvstore.server.http.handlers.streams.observe import LeaderStream
-from kvstore.server.http.handlers.streams.watch import WatchStream, WatchStreams
+from kvstore.server.http.handlers.streams.watch import watch_handler
 from kvstore.server.http.handlers.streams.watch_progress import begin_progress, post_progress
 from kvstore.server.http.idempotency.recorded_responses import idempotent, look_up_recorded
 from kvstore.server.http.idempotency.replays import replaying
@@ -32,7 +33,8 @@ from kvstore.server.http.parsing.conditions import reject_fence
 from kvstore.server.http.parsing.key_path import decode_key, decode_name
 from kvstore.server.http.parsing.lock_bodies import VOTE_BODY_BYTES_MAX
 from kvstore.server.http.parsing.media_types import reject_content_encoding, require_acceptable, require_json
-from kvstore.server.http.pipeline.context import Handler, HeaderCheck, RequestContext, Route, Serve
+from kvstore.server.http.pipeline.context import Handler, RequestContext
+from kvstore.server.http.pipeline.route import HeaderCheck, Route, Serve
 from kvstore.server.http.pipeline.route_table import RouteTable
 from kvstore.server.http.pipeline.service import HttpService
 from kvstore.server.http.request_types import Headers
@@ -94,14 +96,14 @@ class _Routes:
 
     def __init__(self, service: HttpService) -> None:
         self._parsers = service.query_parsers
-        self.by_prefix: dict[str, dict[str, Route]] = {}
-        self.by_path: dict[str, dict[str, Route]] = {}
+        self.by_prefix: dict[str, dict[str, Route[RequestContext]]] = {}
+        self.by_path: dict[str, dict[str, Route[RequestContext]]] = {}
 
     def add(
         self,
         method: str,
         path: str,
-        serve: Serve,
+        serve: Serve[RequestContext],
         requires: Requirement,
         kind: str,
         parser: str = "none",
@@ -119,7 +121,7 @@ class _Routes:
             by_method["HEAD"] = by_method[method]
 
 
-def build_route_table(service: HttpService, streams: WatchStreams) -> RouteTable:
+def build_route_table(service: HttpService, streams: EventStreams) -> RouteTable:
     """Return the table of all routes that a node serves."""
     routes = _Routes(service)
     _add_key_routes(routes)
@@ -139,7 +141,9 @@ def _add_key_routes(routes: _Routes) -> None:
     def requires(spec: OperationSpec[Any]) -> Requirement:
         return Requirement(Scope.NAME, permissions_of(spec), allows_offline=spec in (GET, PUT, DELETE, *CHANGES))
 
-    def write(spec: OperationSpec[Any], serve: Serve, check: HeaderCheck | None, **options: Any) -> None:
+    def write(
+        spec: OperationSpec[Any], serve: Serve[RequestContext], check: HeaderCheck | None, **options: Any
+    ) -> None:
         replay = replaying(partial(atomic_operations.look_up, spec))
         routes.add(spec.method, spec.path, serve, requires(spec), "write", spec.name, check, replay=replay, **options)
 
@@ -152,7 +156,7 @@ def _add_key_routes(routes: _Routes) -> None:
         write(spec, partial(serve, spec), _accepts_json, is_renewable=spec is TOUCH)
 
 
-def _add_multi_key_routes(routes: _Routes, streams: WatchStreams) -> None:
+def _add_multi_key_routes(routes: _Routes, streams: EventStreams) -> None:
     """Add the routes that work on many keys: listings, watches, batches, transactions and the data of copies."""
     add = routes.add
     add("GET", paths.LISTING, list_keys, READ_SOME, "page", "listing")
@@ -162,7 +166,7 @@ def _add_multi_key_routes(routes: _Routes, streams: WatchStreams) -> None:
     add("GET", paths.USAGE, show_usage, READ_SOME, "page", "usage")
     add("GET", paths.REPLICAS, replicas.list_compared, READ_SOME, "page", "replicas")
     add("GET", f"{paths.REPLICAS}/values", replicas.show_values, READ_KEY, "page", "values")
-    add("GET", paths.WATCH, partial(streams.serve, WatchStream), READ_SOME, "watch", "watch", reject_fence)
+    add("GET", paths.WATCH, watch_handler(streams), READ_SOME, "watch", "watch", reject_fence)
     # Like a lease, a mirror must not fail because of a flood or a rate limit.
     add("POST", paths.WATCH_PROGRESS, post_progress, ANY_TOKEN, VITAL, "none", _json_body, serve_fast=begin_progress)
     add("POST", paths.CALLS, post_calls, ANY_TOKEN, VITAL, "none", _json_body, serve_fast=begin_calls)

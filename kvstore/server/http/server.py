@@ -26,7 +26,7 @@ from kvstore.server.http.connections.listener import HttpListener
 from kvstore.server.http.connections.listening_sockets import ListeningSockets
 from kvstore.server.http.connections.paced_tls import PacedTlsLayer
 from kvstore.server.http.file_limits import connections_max, sockets_max
-from kvstore.server.http.handlers.streams.watch import WatchStreams
+from kvstore.server.http.handlers.streams.event_stream import EventStreams
 from kvstore.server.http.parsing.bodies import BodyReader
 from kvstore.server.http.parsing.parameters import query_parsers
 from kvstore.server.http.pipeline.change_ids import ChangeIds
@@ -130,7 +130,7 @@ class HttpServer:
         guard = RequestGuard(
             own_hosts, config.allowed_hosts, member_hosts=self._member_hosts, scheme=self.service.scheme
         )
-        self._streams = WatchStreams(int(WATCHERS_SHARE * sockets_max()))
+        self._streams = EventStreams(int(WATCHERS_SHARE * sockets_max()))
         overload.parked.watches = self._streams.open
         self.routes = build_route_table(self.service, self._streams)
         self._dispatcher = Dispatcher(self.service, guard, self.routes, tracer, config.log_level == "debug")

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from kvstore.server.auth.expiry import Expiry, most_urgent
 from kvstore.server.http.admission.rate_limits import TokenUsage
 from kvstore.server.http.connections.listener import HttpListener
-from kvstore.server.http.handlers.streams.watch import WatchStreams
+from kvstore.server.http.handlers.streams.event_stream import EventStreams
 from kvstore.server.http.pipeline.dispatcher import Dispatcher
 from kvstore.server.http.pipeline.service import HttpService
 from kvstore.server.metrics import Metrics, ValuesByLabel
@@ -57,7 +57,7 @@ def register_connection_metrics(metrics: Metrics, listener: HttpListener) -> Non
     metrics.counter("kvstore_http_connections_refused", help_text, lambda: listener.evicted)
 
 
-def register_watch_metrics(metrics: Metrics, streams: WatchStreams) -> None:
+def register_watch_metrics(metrics: Metrics, streams: EventStreams) -> None:
     metrics.gauge("kvstore_watchers", "Open watch streams", lambda: len(streams.open))
     metrics.counter("kvstore_watch_events", "Watch events, counted once for each watcher", lambda: streams.events)
     metrics.counter("kvstore_watch_resets", "Reset events sent to watchers", lambda: streams.resets)

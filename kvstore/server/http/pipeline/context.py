@@ -1,4 +1,4 @@
-"""RequestContext, which holds the state of one HTTP request, and Route, which says how to handle a request."""
+"""RequestContext, which holds the state of one HTTP request."""
 
 from __future__ import annotations
 
@@ -13,20 +13,21 @@ from aiohttp import web
 from multidict import istr
 
 from kvstore.api.headers import sessions
-from kvstore.api.idempotency import request_ids
 from kvstore.api.paths import REGISTRATION
 from kvstore.cluster.admission.controller import AdmissionController
 from kvstore.cluster.model.history import Author
 from kvstore.cluster.runtime.byte_pool import Reservation
 from kvstore.errors import KvstoreError, QuotaExceeded
 from kvstore.server.auth.keyring import Caller
-from kvstore.server.http.access.authorization import InvalidToken, ProtectedRoute
+from kvstore.server.http.access.authorization import InvalidToken
 from kvstore.server.http.admission.value_budget import release_when_sent
 from kvstore.server.http.parsing.conditions import IDEMPOTENCY_KEY
 from kvstore.server.http.parsing.parameters import QueryParams
 from kvstore.server.http.pipeline.errors import PATHS_WITH_RECEIPT, render_problem, unexpected_error_problem
+from kvstore.server.http.pipeline.retries import IdempotencyState
+from kvstore.server.http.pipeline.route import Route
 from kvstore.server.http.pipeline.service import HttpService
-from kvstore.server.http.request_types import AnyRequest, FastRequest, Headers
+from kvstore.server.http.request_types import AnyRequest, FastRequest
 from kvstore.server.http.responses.problems import Problem, adjust_for_overload, warn_of_earlier_attempt
 from kvstore.server.http.responses.response import LARGE_BODY_BYTES, Response
 
@@ -36,9 +37,7 @@ DEADLINE_EXCEEDED = 504
 """The HTTP status of a request that did not finish before its deadline."""
 
 T = TypeVar("T")
-HeaderCheck = Callable[[Headers], None]
 OnResponse = Callable[[Response], None]
-Serve = Callable[["RequestContext"], Awaitable[Response | None]]
 Handler = Callable[["RequestContext"], Awaitable[Response]]
 """A handler that always returns its response."""
 
@@ -58,55 +57,6 @@ class ClientInfo:
     connection: asyncio.BaseProtocol | None = None
     is_overdue: bool = False
     """True while the current request is one that has waited for too long in admission/intake.py."""
-
-
-@dataclass(frozen=True, slots=True)
-class Route(ProtectedRoute):
-    """The handler for one HTTP method of one path, and the checks that a request must pass before the handler runs."""
-
-    serve: Serve
-    """The handler. It returns the response, or None if it will send the response through the RequestContext."""
-    check_headers: HeaderCheck | None = None
-    """Raises a KvstoreError if the request has headers that the route does not support."""
-    serve_fast: Callable[[RequestContext, bytes], None] | None = None
-    """A synchronous handler for requests that arrive with their complete body. It saves the cost of creating an asyncio
-    task.
-    """
-    replay: Callable[[RequestContext, KvstoreError], Awaitable[Response]] | None = None
-    """Looks up the stored response to a request with an Idempotency-Key before it is rejected.
-
-    An earlier attempt may have succeeded.
-    """
-    is_rate_limited: bool = True
-    """Whether a request counts against its token's rate limit. A request of the kind VITAL never does."""
-    renewal: Route | None = None
-    """The route for a request with KV-Renewal whose token has a rate limit. Its handler applies the limit."""
-
-
-class IdempotencyState:
-    """Decides whether a rejected request may be a retry, and therefore what its error response may claim."""
-
-    def __init__(self, request: AnyRequest) -> None:
-        key = None if request.method in ("GET", "HEAD", "OPTIONS") else request.headers.get(IDEMPOTENCY_KEY)
-        is_request_id = key is not None and key.lstrip('"').startswith(request_ids.PREFIX)
-        query = request.raw_path.partition("?")[2]
-        is_change_retry = request.method == "POST" and "&retry_after_ms=" in f"&{query}"
-        self.may_be_unannounced_retry = is_change_retry or (
-            is_request_id and f"idempotency={request_ids.LOGGED}" not in query.split("&")
-        )
-        """True if this write may be a retry, so that an error response must not claim that it was "not applied".
-
-        This concerns a write whose Idempotency-Key is a request id. With `idempotency=logged`, the client library keeps
-        track of earlier attempts itself. Without that parameter, the caller has taken the id from a write with an
-        unknown outcome, and only the key's request log can tell whether that write was applied. It also concerns
-        every retry of a weak or eventual increment or append.
-        """
-        self.may_look_up = key is not None and not is_request_id
-        """True until the node has looked for a stored response, which it does at most once. There is no lookup for a
-        request id, because only a Paxos proposal can read the request log reliably.
-        """
-        self.has_record = False
-        """True once the node has found or stored an outcome under the request's idempotency key or change id."""
 
 
 class RequestOwner(Protocol):
@@ -171,7 +121,7 @@ class RequestContext:
         """
         self._on_response: OnResponse | None = on_response
         self._reservation: Reservation | None = None
-        self.route: Route | None = None
+        self.route: Route[RequestContext] | None = None
         """The route of the request, or None until the request has passed access control and admission control."""
         self.admission: AdmissionController | None = None
         self.started_s = dispatcher.clock()

@@ -33,9 +33,10 @@ from kvstore.server.http.admission.rate_limits import RateLimiter
 from kvstore.server.http.parsing.malformed import parse_error_problem, recover_request_line
 from kvstore.server.http.pipeline import event_source
 from kvstore.server.http.pipeline.audit import audit_lines
-from kvstore.server.http.pipeline.context import ClientInfo, OnResponse, RequestContext, Route
+from kvstore.server.http.pipeline.context import ClientInfo, OnResponse, RequestContext
 from kvstore.server.http.pipeline.errors import loggable_path, render_problem
 from kvstore.server.http.pipeline.rejections import RETRY_LATER_STATUSES, RejectionSender
+from kvstore.server.http.pipeline.route import Route
 from kvstore.server.http.pipeline.route_table import RouteTable, no_route_problem
 from kvstore.server.http.pipeline.service import HttpService
 from kvstore.server.http.request_types import AnyRequest, FastRequest
@@ -117,7 +118,7 @@ class Dispatcher:
         if log_requests:
             self.finish_hooks.append(_log_request)
 
-    def admit(self, context: RequestContext, request: AnyRequest) -> Route:
+    def admit(self, context: RequestContext, request: AnyRequest) -> Route[RequestContext]:
         """Run the checks that every request must pass, and return the request's route. The checks are, in order:
 
         1. The HTTP version, framing, Host and Origin are acceptable.
@@ -319,7 +320,7 @@ class Dispatcher:
             await self._idle.wait()
 
 
-def _limit_rate(rates: RateLimiter, context: RequestContext, route: Route) -> Route:
+def _limit_rate(rates: RateLimiter, context: RequestContext, route: Route[RequestContext]) -> Route[RequestContext]:
     """Count a request against its token's rate limit, and return the route that serves it. Raises RateLimited."""
     is_limited = context.caller.rate_per_s is not None
     if is_limited and route.renewal is not None and RENEWAL in context.request.headers:

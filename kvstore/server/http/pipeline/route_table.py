@@ -6,10 +6,11 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 
 from kvstore.api.paths import UNKNOWN_PATH_DETAIL
-from kvstore.server.http.pipeline.context import Route
+from kvstore.server.http.pipeline.context import RequestContext
+from kvstore.server.http.pipeline.route import Route
 from kvstore.server.http.responses.problems import Problem
 
-RoutesByMethod = Mapping[str, Route]
+RoutesByMethod = Mapping[str, Route[RequestContext]]
 
 
 @dataclass(frozen=True, slots=True)

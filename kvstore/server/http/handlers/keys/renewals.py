@@ -10,14 +10,15 @@ from __future__ import annotations
 from dataclasses import replace
 
 from kvstore.cluster.model.requests import ReadOk
-from kvstore.server.http.pipeline.context import RequestContext, Route
+from kvstore.server.http.pipeline.context import RequestContext
+from kvstore.server.http.pipeline.route import Route
 from kvstore.server.http.responses.response import Response
 
 LOOKUP_TIMEOUT_FRACTION = 0.25
 """The fraction of a request's timeout that may be spent on reading the key, so that the rest suffices to renew it."""
 
 
-def renewable(route: Route) -> Route:
+def renewable(route: Route[RequestContext]) -> Route[RequestContext]:
     """Return the route for a touch or a read, with a variant for the requests that are marked as renewals."""
 
     async def serve(context: RequestContext) -> Response | None:

@@ -10,7 +10,7 @@ from kvstore.cluster.locks.observers import UNREADABLE
 from kvstore.cluster.model.locks.leadership import Leadership
 from kvstore.cluster.model.locks.register import NotChanged
 from kvstore.cluster.watching.events import WatchUnavailable
-from kvstore.server.http.handlers.streams.watch import EventStream
+from kvstore.server.http.handlers.streams.event_stream import EventStream
 
 
 class LeaderStream(EventStream):

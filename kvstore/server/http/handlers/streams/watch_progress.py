@@ -10,7 +10,7 @@ from kvstore.api.headers.watch_progress import WATCH_ID_PATTERN, WATCHES_PER_REQ
 from kvstore.api.rules.validation import invalid_parameter
 from kvstore.cluster.snapshots.restore_status import UNFINISHED
 from kvstore.cluster.watching.events import WatchUnavailable
-from kvstore.server.http.handlers.streams.watch import unavailable
+from kvstore.server.http.handlers.streams.event_stream import unavailable
 from kvstore.server.http.parsing.json_bodies import decode_json, documented
 from kvstore.server.http.pipeline.context import RequestContext
 from kvstore.server.http.responses.problems import Problem

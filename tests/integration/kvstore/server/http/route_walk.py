@@ -5,20 +5,23 @@ from __future__ import annotations
 import asyncio
 
 from kvstore.api.bodies.shared_calls import may_share
-from kvstore.server.http.pipeline.context import Route
+from kvstore.server.http.pipeline.context import RequestContext
+from kvstore.server.http.pipeline.route import Route
 from tests.integration.kvstore.server.http.in_process_node import HttpNode
 from tests.integration.kvstore.server.http.probes import record_tasks
 from tests.integration.kvstore.server.http.raw_http import RawResponse, send
 
 
-def all_routes(node: HttpNode) -> list[tuple[str, str, Route]]:
+def all_routes(node: HttpNode) -> list[tuple[str, str, Route[RequestContext]]]:
     """Return the method, path and route of every endpoint. A path that needs a key or a name gets an invalid one."""
     table = node.server.routes
     paths = [(f"{prefix}%zz", by_method) for prefix, by_method in table.by_prefix.items()] + list(table.by_path.items())
     return [(method, path, route) for path, by_method in paths for method, route in by_method.items()]
 
 
-async def send_both_ways(node: HttpNode, method: str, path: str, route: Route, headers: str) -> list[RawResponse]:
+async def send_both_ways(
+    node: HttpNode, method: str, path: str, route: Route[RequestContext], headers: str
+) -> list[RawResponse]:
     """Send a request through aiohttp's handler, and then through the fast path if the route has one."""
     length = "Content-Length: 0\r\n" if method in ("PUT", "POST") else ""
     # The X-Route header differs for each route, so the first request is never in the header cache.

@@ -1,0 +1,40 @@
+"""Route, which says how to handle a request. The routes themselves are defined in ../routes.py."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+from typing import Generic, TypeVar
+
+from kvstore.errors import KvstoreError
+from kvstore.server.http.access.authorization import ProtectedRoute
+from kvstore.server.http.request_types import Headers
+from kvstore.server.http.responses.response import Response
+
+Context = TypeVar("Context")
+"""This is always RequestContext, which refers to its route and therefore cannot be imported here."""
+Serve = Callable[[Context], Awaitable[Response | None]]
+HeaderCheck = Callable[[Headers], None]
+
+
+@dataclass(frozen=True, slots=True)
+class Route(ProtectedRoute, Generic[Context]):
+    """The handler for one HTTP method of one path, and the checks that a request must pass before the handler runs."""
+
+    serve: Serve[Context]
+    """The handler. It returns the response, or None if it will send the response through the RequestContext."""
+    check_headers: HeaderCheck | None = None
+    """Raises a KvstoreError if the request has headers that the route does not support."""
+    serve_fast: Callable[[Context, bytes], None] | None = None
+    """A synchronous handler for requests that arrive with their complete body. It saves the cost of creating an asyncio
+    task.
+    """
+    replay: Callable[[Context, KvstoreError], Awaitable[Response]] | None = None
+    """Looks up the stored response to a request with an Idempotency-Key before it is rejected.
+
+    An earlier attempt may have succeeded.
+    """
+    is_rate_limited: bool = True
+    """Whether a request counts against its token's rate limit. A request of the kind VITAL never does."""
+    renewal: Route[Context] | None = None
+    """The route for a request with KV-Renewal whose token has a rate limit. Its handler applies the limit."""
