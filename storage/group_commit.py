@@ -79,6 +79,15 @@ class GroupCommit:
             self._pending.drop.discard(key)
         return self._schedule_commit()
 
+    def put_all(self, states: Mapping[bytes, ReplicaState], leaves: Mapping[int, int]) -> int:
+        """Queue the states of many keys and the hash tree leaves that they change. Return the batch number."""
+        pending = self._pending
+        pending.states.update(states)
+        pending.leaves.update(leaves)
+        if pending.drop:
+            pending.drop.difference_update(states)
+        return self._schedule_commit()
+
     def drop(self, key: bytes) -> int:
         """Queue the complete removal of a key, including its Paxos promise. Return the number of the commit batch."""
         self._pending.states.pop(key, None)

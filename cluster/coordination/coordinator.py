@@ -51,6 +51,7 @@ from kvstore.cluster.protocol.messages.replication import Change, ReadBackResult
 from kvstore.cluster.protocol.writes.retries import LoggedResult
 from kvstore.cluster.runtime.tasks import await_callback, call_safely
 from kvstore.cluster.write_path.batch import ChangeBatch, OnOutcomes, RunningWrites, batch_of_one, report_single
+from kvstore.storage.keyspace import slices_of
 
 BATCHED_VALUE_BYTES_MAX = 16 * 1024
 """A put with a larger value is forwarded in its own message, so that it does not delay the rest of its batch."""
@@ -199,9 +200,15 @@ class Coordinator:
             self._send_to(self._choose_primary(batch, indexes[0], rejected_by), batch, indexes, rejected_by)
             return
         indexes_by_primary: defaultdict[int | ReplicasUnavailable, list[int]] = defaultdict(list)
-        for index in indexes:
+        topology = self._topology()
+        depends_on_change = self._context.peer_health.has_unwritable_node  # A full disk still takes deletes.
+        primaries: dict[tuple[int, ...], int | ReplicasUnavailable] = {}
+        partitions = slices_of([changes[index][0] for index in indexes], topology.partitions)
+        for index, partition in zip(indexes, partitions, strict=True):
             _, change = changes[index]
-            primary = self._choose_primary(batch, index, rejected_by)
+            node_ids = topology.replica_ids[partition]
+            if (primary := primaries.get(node_ids)) is None or depends_on_change:
+                primary = primaries[node_ids] = self._choose_primary(batch, index, rejected_by)
             if type(change) is PutChange and change.value is not None and len(change.value) > BATCHED_VALUE_BYTES_MAX:
                 self._send_to(primary, batch, (index,), rejected_by)
             else:

@@ -16,6 +16,7 @@ import struct
 from array import array
 from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
 from hashlib import blake2b
+from itertools import starmap
 
 from kvstore.storage.ballot import NONE
 from kvstore.storage.engine import RowSummary, StorageEngine
@@ -91,6 +92,10 @@ class HashTrees:
         if self._roots:
             self._roots.pop(leaf // LEAVES, None)
         return leaf, total
+
+    def replace_digests(self, changes: Iterable[tuple[int, int, int]]) -> dict[int, int]:
+        """Call replace_digest() with each of the changes, and return the new checksum of each affected leaf."""
+        return dict(starmap(self.replace_digest, changes))
 
     async def rebuild(self, engine: StorageEngine) -> dict[int, int]:
         """Recompute all hash tree leaves from the rows on disk, and return the non-zero checksums for the caller to

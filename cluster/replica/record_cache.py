@@ -147,6 +147,19 @@ class RecordCache:
             self._note_absent((key,))
         return self.size_bytes > self._bytes_max
 
+    def update_sizes(self, entries: Mapping[bytes, CacheEntry]) -> None:
+        """Recompute the memory use of cache entries whose states have changed."""
+        growth = 0
+        for key, entry in entries.items():
+            record = entry.state.record
+            if record is not None and record.fences is None and record.requests is None:
+                size = ENTRY_OVERHEAD_BYTES + len(key) + len(record.value or b"")  # This is _size() for most records.
+            else:
+                size = _size(key, entry.state)
+            growth += size - entry.size
+            entry.size = size
+        self.size_bytes += growth
+
     def remove(self, key: bytes) -> None:
         entry = self._entries.pop(key, None)
         if entry is not None:

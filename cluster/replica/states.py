@@ -5,10 +5,11 @@ The cache is always at least as new as the disk: a state stays cached until the 
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
+from itertools import repeat
 
 from kvstore.cluster.model.locks.state import LOCK_PREFIX
 from kvstore.cluster.protocol.acceptor import AcceptorDecision
@@ -19,11 +20,14 @@ from kvstore.cluster.replica.record_cache import CacheEntry, RecordCache
 from kvstore.cluster.replica.watermarks import PartitionWatermarks
 from kvstore.cluster.write_path.hooks import WriteHooks
 from kvstore.storage.group_commit import GroupCommit
-from kvstore.storage.keyspace import hash_of
+from kvstore.storage.keyspace import hash_of, hashes_of, slices_of
 from kvstore.storage.record import Record, ReplicaState
 
 StateChange = tuple[bytes, CacheEntry, Record | None, AcceptorDecision]
 """A change to one key, as (key, cache entry, previous record, the Paxos acceptor's decision)."""
+
+BULK_KEYS_MIN = 3
+"""The number of keys that one message must change before the bulk path of write_all() is faster than single writes."""
 
 
 @dataclass(eq=False, repr=False)
@@ -88,13 +92,45 @@ class KeyStates:
         return ticket
 
     def write_all(self, changed: list[StateChange]) -> None:
-        """Apply the key changes of one peer message to the cache, the hash tree and the next disk commit.
+        """Apply the key changes of one peer message to the cache, the hash tree and the next disk commit, all at once.
 
+        Calling write() for each key would cost more than the work itself, and three replicas do that work for each put.
         The caller has already set the new state and the number of the next commit in each cache entry, which protects
         the entry from eviction. Afterwards the cache is shrunk to its memory limit, even if nothing has changed.
         """
-        for change in changed:
-            self.write(*change)
+        if len(changed) < BULK_KEYS_MIN:
+            for change in changed:
+                self.write(*change)
+            self.shrink()
+            return
+        hooks = self.hooks
+        states = {}
+        entries = {}
+        accepted = []
+        digests = []
+        for key, entry, before, decision in changed:
+            states[key] = state = decision.state
+            entries[key] = entry
+            record = state.record
+            if record is not before and record is not None:
+                accepted.append((key, before, record))
+                if not key[0] and key.startswith(LOCK_PREFIX):
+                    self.held_locks.note_write(key, record)
+                old_digest = digest_of_record(key, before) if entry.digest is None else entry.digest
+                entry.digest = digest = digest_of_record(key, record)
+                digests.append((entry.position, old_digest, digest))
+                if before is not None and before.weak and hooks.on_weak_overwritten:
+                    hooks.on_weak_overwritten(key, before.version, record)
+                if decision.displaced is not None:
+                    self._write_displaced(key, decision.displaced)
+        self._exclude_all_from_purge(states)
+        ticket = self.commits.put_all(states, self.trees.replace_digests(digests))
+        if accepted:
+            for on_change in hooks.on_change:
+                on_change(accepted)
+            if hooks.on_accepted:
+                hooks.on_accepted(accepted, ticket)
+        self.cache.update_sizes(entries)
         self.shrink()
 
     def store_displaced(self, key: bytes, record: Record, on_durable: Callable[[], None]) -> None:
@@ -124,17 +160,21 @@ class KeyStates:
         `ballots` has the ballot of each key's record, or NONE if there is no record. `fences` has the digest of the
         fencing tokens of each key that has any. The caller must update the cache.
         """
-        leaf_sums = dict(
-            self.trees.replace_digest(
-                hash_of(key), hash_trees.digest(key, ballot, fences.get(key, 0)) if ballot else 0, 0
-            )
-            for key, ballot in ballots.items()
-        )
+        digests = [
+            hash_trees.digest(key, ballot, fences.get(key, 0)) if ballot else 0 for key, ballot in ballots.items()
+        ]
+        leaf_sums = self.trees.replace_digests(zip(hashes_of(ballots), digests, repeat(0)))
         return self.commits.drop_all(ballots, leaf_sums)
 
     def exclude_from_purge(self, key: bytes) -> None:
         """Keep a purge that is in progress from deleting the key's row, because the row is about to change."""
         self.purging.get(self.trees.partition_of(key), set()).add(key)
+
+    def _exclude_all_from_purge(self, keys: Collection[bytes]) -> None:
+        if self.purging:
+            for key, partition in zip(keys, slices_of(keys, self.trees.partitions), strict=True):
+                if partition in self.purging:
+                    self.purging[partition].add(key)
 
     def cache_new(self, keys: list[bytes]) -> dict[bytes, CacheEntry]:
         """Cache those keys that this replica has certainly never held, and return their entries."""

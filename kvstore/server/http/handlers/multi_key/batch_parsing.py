@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import lru_cache
 from typing import Annotated, Any
 
 from msgspec import UNSET, Raw, Struct
@@ -44,6 +45,7 @@ class RawBatchBody(Struct, forbid_unknown_fields=True):
 
 ReceivedOperation = BatchOperation | Raw
 """An operation of a batch, which stays raw JSON if it is malformed."""
+_valid_content_type = lru_cache(64)(validation.content_type)
 CHANGE_NAMES = tuple(spec.name for spec in CHANGES)
 _PUT_ONLY_FIELDS = ("value", "value_base64", "content_type", "ttl")
 
@@ -101,7 +103,8 @@ def parse_operation(
     if operation.op in CHANGE_NAMES:
         edit = parse_atomic(operation, level, value_bytes_max)
         return BatchChange(key, edit, edit.fence, getattr(edit.action, "value", None))
-    reject_fields(operation, tuple(INCR.integers))
+    if not operation.by is operation.min is operation.max is UNSET:
+        reject_fields(operation, tuple(INCR.integers))
     if operation.op == "get":
         reject_fields(operation, (*_PUT_ONLY_FIELDS, "if_match", "create"))
         return ReadRequest(key, level, params.reads_needed, params.timeout_s, parse_fence_field(operation, level))
@@ -111,9 +114,11 @@ def parse_operation(
         content_type = ""
     else:
         value = parse_value(operation.value, operation.value_base64, value_bytes_max)
-        content_type = validation.content_type(operation.content_type or DEFAULT_CONTENT_TYPE)
+        content_type = _valid_content_type(operation.content_type or DEFAULT_CONTENT_TYPE)
+    needed = params.writes_needed
+    if operation.if_match is operation.create is operation.ttl is operation.fence is UNSET:  # This is a bulk load.
+        return WriteRequest(key, value, content_type, level, needed, params.timeout_s)
     condition = validation.condition(parse_condition(operation), level)
     fence = parse_fence_field(operation, level)
     ttl_ms = 0 if operation.ttl is UNSET else parse_ttl(operation.ttl)
-    needed = params.writes_needed
     return WriteRequest(key, value, content_type, level, needed, params.timeout_s, condition, ttl_ms, fence)

@@ -37,6 +37,7 @@ from kvstore.cluster.protocol.messages.replication import (
     Respond,
 )
 from kvstore.cluster.replica.hash_trees import HashTrees
+from kvstore.cluster.replica.states import BULK_KEYS_MIN
 from kvstore.cluster.write_path.batch import ChangeBatch
 from kvstore.storage.ballot import NONE
 from kvstore.storage.record import Record
@@ -363,15 +364,15 @@ async def test_replica_decides_batched_accepts_exactly_as_single_accepts(seed: i
     cluster = await form_cluster()
     together = cluster.nodes[1]
     alone = cluster.nodes[2]
-    keys = MANY_KEYS[:6]
+    keys = MANY_KEYS[: 2 * BULK_KEYS_MIN]
     ballots = [cluster.nodes[0].ballots.next_ballot() for _ in range(200)]
-    await put_batch(cluster, keys[:3], b"there")
+    await put_batch(cluster, keys[:BULK_KEYS_MIN], b"there")
     for key in keys:  # Cache the keys, because replies differ for keys that must be loaded.
         await cluster.send(1, ReadRecord(key, value=False))
         await cluster.send(2, ReadRecord(key, value=False))
     for _ in range(10):
         sent = []
-        for _ in range(random.randrange(1, 9)):
+        for _ in range(random.randrange(1, 3 * BULK_KEYS_MIN)):
             ballot = random.choice(ballots) + (random.randrange(3) << 22)
             weak = random.random() < 0.4
             next_ballot = NONE if weak else ballot + (random.randrange(3) << 10)
@@ -391,7 +392,7 @@ async def test_uncommitted_batch_stays_in_a_full_cache() -> None:
     """If the replica reloaded these keys from disk, it would forget what it has just accepted."""
     cluster = await form_cluster()
     node = cluster.nodes[1]
-    keys = MANY_KEYS[:12]
+    keys = MANY_KEYS[: 4 * BULK_KEYS_MIN]
     ballots = [cluster.nodes[0].ballots.next_ballot() for _ in range(len(keys) + 1)]
     for key in keys:
         await cluster.send(1, ReadRecord(key, value=False))
