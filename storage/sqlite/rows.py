@@ -6,7 +6,9 @@ Text is stored as BLOBs. With TEXT columns, one flipped bit that produces invali
 from __future__ import annotations
 
 import struct
+from collections.abc import Iterable
 from typing import Any
+from zlib import crc32
 
 import msgspec
 
@@ -17,10 +19,12 @@ from kvstore.storage.keyspace import hash_of
 from kvstore.storage.record import Hint, Lineage, Record, ReplicaState
 from kvstore.storage.request_log import RequestLog, request_log_digest
 from kvstore.storage.sqlite.integrity import (
+    ABSENT,
     append_checksum,
     header_checksum,
     hint_checksum,
     matches_checksum,
+    pack_header_numbers,
     strip_checksum,
     value_checksum,
 )
@@ -36,6 +40,8 @@ SIZE = 10
 _VALUE = SIZE + 1
 _EXTRA_FIELDS = SIZE + 2
 """The index of the extra fields in a fetched row. Every query that selects a record's value also selects them."""
+UPSERT_PARAMETERS = 13
+"""The number of parameters that upsert_parameters() returns for each row."""
 
 # This error handler can encode every Python string, so invalid bytes in a Content-Type header cannot fail a commit.
 _ANY_TEXT = "surrogatepass"
@@ -90,9 +96,41 @@ def record_row(key: bytes, state: ReplicaState) -> SqlRow:
     return (*header, checksum_of_value, checksum, value)
 
 
-def upsert_row(key: bytes, state: ReplicaState) -> SqlRow:
-    """Return the parameters of schema.upsert_records for one row."""
-    return (*record_row(key, state), _extra_fields_column(key, state.record), hash_of(key))
+def upsert_parameters(states: Iterable[tuple[bytes, ReplicaState]]) -> list[object]:
+    """Return the parameters of schema.upsert_records for all these states, as one flat list.
+
+    Each row has the columns of record_row(), then the extra fields, then the key hash. Every written row passes through
+    this loop, so it computes the checksums of an ordinary record inline. The sqlite3 module binds an int or a bytearray
+    several times faster than None, a bool or bytes, so the loop uses those types where that costs nothing.
+    """
+    parameters: list[object] = []
+    content_type = ""
+    encoded_type = bytearray()
+    for key, state in states:
+        record = state.record
+        if record is None or record.fences:
+            parameters += (*record_row(key, state), _extra_fields_column(key, record), hash_of(key))
+            continue
+        promised = state.promised
+        ballot = record.ballot
+        assert ballot > 0, "ballot 0 is reserved for rows without a record"
+        version = record.version
+        weak = 1 if record.weak else 0
+        expires_at_ms = record.expires_at_ms
+        if record.content_type != content_type:
+            content_type = record.content_type
+            encoded_type = bytearray(content_type, "utf-8", _ANY_TEXT)
+        value = record.value
+        size, checksum_of_value = (ABSENT, 0) if value is None else (len(value), crc32(value))
+        numbers = pack_header_numbers(
+            promised, ballot, version, weak, expires_at_ms, len(key), len(encoded_type), ABSENT, size, checksum_of_value
+        )
+        extra = 0 if record.lineage is None and record.requests is None else _extra_fields_column(key, record)
+        parameters += (
+            key, promised, ballot, version, weak, encoded_type, expires_at_ms, 0, checksum_of_value,
+            crc32(numbers + key + encoded_type), value, extra, hash_of(key),
+        )  # fmt: skip
+    return parameters
 
 
 def _extra_fields_column(key: bytes, record: Record | None) -> bytes | None:

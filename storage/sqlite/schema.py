@@ -237,10 +237,10 @@ def upsert_records(rows: int, *, has_shard: bool = True) -> str:
     """Return SQL that writes `rows` records with one statement, which releases the GIL only once.
 
     With `has_shard`, the first parameter is the shard of all inserted rows. The other parameters are those of
-    rows.upsert_row. An update changes neither the key hash nor the shard.
+    rows.upsert_parameters, in which 0 stands for NULL. An update changes neither the key hash nor the shard.
     """
     columns = list(_UPSERTED_COLUMNS)
-    values = ["?"] * len(columns)
+    values = ["nullif(?, 0)" if column in ("fences", EXTRA_FIELDS) else "?" for column in columns]
     if has_shard:
         columns.insert(0, "shard")
         values.insert(0, "?1")

@@ -15,7 +15,7 @@ from kvstore.storage.record import ReplicaState
 from kvstore.storage.sqlite import schema
 from kvstore.storage.sqlite.integrity import metadata_checksum
 from kvstore.storage.sqlite.journals.state_journal import CommitPlan
-from kvstore.storage.sqlite.rows import displaced_row, hint_row, upsert_row
+from kvstore.storage.sqlite.rows import UPSERT_PARAMETERS, displaced_row, hint_row, upsert_parameters
 from kvstore.storage.sqlite.schema import Statement, multi_row_statements, sql_by_size
 
 SHARED_STATEMENT_BYTES_MAX = 64 << 10
@@ -98,8 +98,10 @@ def _upserts(states: Sequence[tuple[bytes, ReplicaState]], shard: int | None) ->
 
 
 def _shared_upserts(states: Sequence[tuple[bytes, ReplicaState]], shard: int | None) -> Iterator[Statement]:
-    """Return as few statements as possible that write these states in order."""
-    rows = [upsert_row(key, state) for key, state in states]
-    if shard is None:
-        return multi_row_statements(_LEGACY_UPSERTS, rows)
-    return ((sql, [shard, *parameters]) for sql, parameters in multi_row_statements(_UPSERTS, rows))
+    """Yield as few statements as possible that write these states in order."""
+    parameters = upsert_parameters(states)
+    start = 0
+    for rows, sql in (_LEGACY_UPSERTS if shard is None else _UPSERTS).items():
+        while (end := start + rows * UPSERT_PARAMETERS) <= len(parameters):
+            yield sql, parameters[start:end] if shard is None else [shard, *parameters[start:end]]
+            start = end
