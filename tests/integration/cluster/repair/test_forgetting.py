@@ -212,6 +212,14 @@ async def test_held_locks_are_listed_from_the_indexes_or_else_from_all_locks(mon
     assert [lock.name for lock in listed.locks] == names[2::2]
 
 
+async def test_locks_that_are_granted_in_one_message_are_listed():
+    cluster = await form_cluster()
+    assert not (await cluster.nodes[0].locks.list_held("job/", "", 100, 5)).locks
+    names = [f"job/{number:02}" for number in range(40)]
+    await asyncio.gather(*(acquire(cluster, name) for name in names))
+    assert [lock.name for lock in (await cluster.nodes[0].locks.list_held("job/", "", 100, 5)).locks] == names
+
+
 async def test_retiring_a_token_does_not_restart_the_day_of_its_lock():
     cluster = await form_cluster()
     await use_once(cluster)

@@ -15,7 +15,6 @@ import asyncio
 import random
 from collections import deque
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from dataclasses import dataclass
 from functools import partial
 from itertools import chain
 from typing import Any
@@ -103,20 +102,29 @@ _PENDING: Result = {}
 log = structlog.get_logger()
 
 
-@dataclass(eq=False, repr=False)
 class BatchRun:
     """Schedules the operations of one batch and collects their results."""
 
-    _service: HttpService
-    _params: QueryParams
-    _request_id: str
-    _caller: Caller
-    _sizes: Mapping[bytes, int]
-    """The size of each key's stored value."""
-    _retry_until_s: float = 0.0
-    """The loop time until which rejections for overload are retried."""
+    def __init__(
+        self,
+        service: HttpService,
+        params: QueryParams,
+        request_id: str,
+        caller: Caller,
+        sizes: Mapping[bytes, int],
+        retry_until_s: float = 0.0,
+    ) -> None:
+        """Prepare to run a batch.
 
-    def __post_init__(self) -> None:
+        `sizes` has the size of each key's stored value. Rejections for overload are retried until the loop time
+        `retry_until_s`.
+        """
+        self._service = service
+        self._params = params
+        self._request_id = request_id
+        self._caller = caller
+        self._sizes = sizes
+        self._retry_until_s = retry_until_s
         self._bytes_in_flight = 0
         self._written_keys: set[bytes] = set()
         self._cluster = self._service.cluster
