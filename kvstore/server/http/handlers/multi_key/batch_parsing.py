@@ -6,9 +6,10 @@ from collections.abc import Sequence
 from functools import lru_cache
 from typing import Annotated, Any
 
+import msgspec
 from msgspec import UNSET, Raw, Struct
 
-from kvstore.api.bodies.operation_json import BatchOperation
+from kvstore.api.bodies.operation_json import BatchBody, BatchOperation
 from kvstore.api.limits import DEFAULT_CONTENT_TYPE
 from kvstore.api.operations import CHANGES, INCR
 from kvstore.api.rules import validation
@@ -26,6 +27,9 @@ from kvstore.server.http.parsing.json_outline import outline_of
 from kvstore.server.http.parsing.parameters import QueryParams, parse_ttl
 from kvstore.server.http.responses.problems import Problem
 
+FAST_PARSE_BYTES_MAX = 1 << 20
+"""The largest batch body that is decoded in a single step. That way of decoding holds the body in memory three times.
+"""
 _OPERATION_SCHEMA = {
     "anyOf": [
         {"$ref": "#/components/schemas/Operation"},
@@ -45,6 +49,8 @@ class RawBatchBody(Struct, forbid_unknown_fields=True):
 
 ReceivedOperation = BatchOperation | Raw
 """An operation of a batch, which stays raw JSON if it is malformed."""
+_decode_batch = msgspec.json.Decoder(BatchBody).decode
+_encode = msgspec.json.Encoder().encode
 _valid_content_type = lru_cache(64)(validation.content_type)
 CHANGE_NAMES = tuple(spec.name for spec in CHANGES)
 _PUT_ONLY_FIELDS = ("value", "value_base64", "content_type", "ttl")
@@ -69,11 +75,31 @@ class BatchChange(Struct, frozen=True, gc=False):
 
 def parse_batch(body: bytes) -> Sequence[ReceivedOperation]:
     """Return the operations of a batch, which are not validated yet. Raises BadRequest (bad-json or too-large)."""
+    if len(body) <= FAST_PARSE_BYTES_MAX and (decoded := _parse_fast(body)) is not None:
+        validation.operations(len(decoded))
+        return decoded
     outline = outline_of(body)
     operations = decode_json(body, RawBatchBody).operations
     validation.operations(len(operations))
     reject_duplicate_fields(outline)
     return [*map(_decoded, operations)]
+
+
+def _parse_fast(body: bytes) -> Sequence[ReceivedOperation] | None:
+    """Decode a whole batch in one step. Return None if an operation is malformed or a field may occur twice.
+
+    The decoder silently drops duplicate fields, so they are detected by counting quotes. In a body without escapes,
+    every quote starts or ends a string. If encoding the decoded batch again gives as many quotes as the body has, no
+    field was dropped.
+    """
+    if b"\\" in body:
+        return None
+    try:
+        batch = _decode_batch(body)
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+        return None
+    encoded = _encode(batch)  # The Python client sends exactly this encoding.
+    return batch.operations if encoded == body or encoded.count(b'"') == body.count(b'"') else None
 
 
 def _decoded(raw: Raw) -> ReceivedOperation:
