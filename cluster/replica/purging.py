@@ -156,6 +156,7 @@ class Purger:
         if states.hooks.on_change and states.before_purge is not None:
             await states.before_purge({key: ballot for key, ballot, _ in rows})
         cache = states.cache
+        absent_states: dict[_Purge, ReplicaState] = {}
         placeholders = {}
         ballots = {}
         fences = {}
@@ -166,7 +167,9 @@ class Purger:
                 if entry.ticket > self._commits.committed or entry.state.promised > purge.watermark:
                     continue
                 cache.remove(key)
-            placeholders[key] = states.watermarks.apply(key, ReplicaState())
+            if purge not in absent_states:
+                absent_states[purge] = states.watermarks.apply(key, ReplicaState())
+            placeholders[key] = absent_states[purge]
             ballots[key] = ballot
             if key in purge.fences:
                 fences[key] = purge.fences[key]

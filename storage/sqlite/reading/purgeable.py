@@ -1,7 +1,7 @@
 """Finds the rows that tombstone garbage collection may purge, and verifies their headers.
 
-The rows of one partition are spread thinly over the table. This module therefore takes the rowids from the purge index
-first, and then reads all rows in table order, so that each page is read once.
+The rows of one partition are spread thinly over the table. For several partitions, this module therefore takes the
+rowids from the purge index first, and then reads all rows in table order, so that each page is read once.
 
 For rows without fencing tokens, each query returns a single row of concatenated columns. Fetching a row for each key
 would make the reading thread compete with the event loop for the GIL once for each key.
@@ -40,12 +40,16 @@ _HEADERS = f"""SELECT group_concat(hex(key)), group_concat(' ' || hex(content_ty
 The query omits a row that the key index lacks, because a delete would not find that row.
 Each content type starts with a space, because group_concat() drops leading empty strings in some versions of SQLite.
 """
+_PURGEABLE_HEADERS = f"{_HEADERS}rowid IN ({PURGEABLE})"
 
 
 async def find_purgeable(
     fetch: Fetch, hash_ranges: Sequence[tuple[int, int]], ballot_max: int, expired_before_ms: int, limit: int
 ) -> dict[bytes, int]:
     """Return the result of StorageEngine.purgeable, as far as the records table has it. Raises StorageError."""
+    if len(hash_ranges) == 1:  # Every GC pass probes each partition, and listings wait behind those queries.
+        (result,) = await fetch(_PURGEABLE_HEADERS, (*hash_ranges[0], ballot_max, expired_before_ms, limit))
+        return _ballots_of_intact_rows(result)
     rowids = []
     for hashes in hash_ranges:
         parameters = (*hashes, ballot_max, expired_before_ms, limit)
