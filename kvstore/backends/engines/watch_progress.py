@@ -1,7 +1,7 @@
 """Proves to a mirror that its stream from an engine is current.
 
 A stream does not report the revisions that changed other keys, so it may never reach the engine's current revision.
-etcd's own progress notifications would help, but before 3.4.25 and 3.5.8 they could overtake events. A check therefore
+etcd's own progress notifications would help, but in older releases they can overtake events. A check therefore
 reads how many keys the range has, and the revision of the newest one. A stream that has passed that revision has every
 key of the range, and it has missed no deletion if it also has the same number of keys.
 """
