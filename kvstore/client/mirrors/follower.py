@@ -26,14 +26,14 @@ from kvstore.backends.scheduling.tasks import (
     start_background_task,
     wait_until_ended,
 )
-from kvstore.backends.store import StoreOpener
+from kvstore.backends.store import TEMPORARY_ERRORS, StoreOpener
 from kvstore.client.client_loop import ClientLoop
 from kvstore.client.mirrors.callbacks import ChangeQueue, OnChange
 from kvstore.client.mirrors.contents import Change, Contents, MirroredValue
 from kvstore.client.watches.outage import Outage
 from kvstore.client.watches.watched_keys import WatchedKeys
 from kvstore.cluster.runtime.backoff import BackoffSchedule
-from kvstore.errors import KvstoreError, NoNodeReachable, OutcomeUnknown, ReadFailed, TooLarge, Unavailable
+from kvstore.errors import KvstoreError, ReadFailed, TooLarge, Unavailable
 from kvstore.storage.unpatched import boot_time
 
 INTERVAL_SHARE = 0.4
@@ -46,7 +46,6 @@ BACKOFF = BackoffSchedule(first_s=0.02, max_s=1.0, jitter=(0.5, 1.0))
 """The pauses before a watch that has failed is started again."""
 TOO_LARGE_BACKOFF = BackoffSchedule(first_s=1.0, max_s=10.0, jitter=(0.5, 1.0))
 """The pauses while the prefix exceeds the limit are longer, because each attempt loads that much."""
-_TEMPORARY_ERRORS = (Unavailable, NoNodeReachable, ReadFailed, OutcomeUnknown)
 _Waiters = tuple[asyncio.Future[bool], ...]
 
 
@@ -258,7 +257,7 @@ class Follower:
     def _may_retry_start(self, error: Exception) -> bool:
         """Return True if the first watch had begun. Until then, the backend does the retrying."""
         has_time = self.now_s() < self.started_s + self.settings.timeout_s
-        return has_time and self._freshness is not None and isinstance(error, _TEMPORARY_ERRORS)
+        return has_time and self._freshness is not None and isinstance(error, (*TEMPORARY_ERRORS, ReadFailed))
 
     def _next_pause_s(self, backoff: BackoffSchedule) -> float:
         pause_s = min(max(self._pause_s, backoff.first_s), backoff.max_s)

@@ -97,7 +97,7 @@ class MirrorReads(Mapping[str, MirroredValue]):
             ValueError: The value is not valid JSON, or does not have the type.
             KvstoreError: The read failed, as for `get()`.
         """
-        follower = self._follower  # Calls of _values() and json() would make this method half as slow again.
+        follower = self._follower  # _values() and json() are inlined, to keep a read within a microsecond of a dict's.
         if follower.now_s() > follower.readable_until_s:
             self._require_readable()
         if (found := follower.values.get(key)) is None:

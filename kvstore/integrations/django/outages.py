@@ -20,6 +20,7 @@ from kvstore.api.failures.connection_problems import CERTIFICATE, connection_pro
 from kvstore.api.headers.rate_limits import is_rate_limited
 from kvstore.backends.scheduling import timers
 from kvstore.backends.scheduling.threads import is_uwsgi_master
+from kvstore.backends.store import TEMPORARY_ERRORS
 from kvstore.integrations.connection import Connection
 from kvstore.integrations.django.entries import DIGEST_MARK
 from kvstore.storage.unpatched import monotonic
@@ -41,7 +42,7 @@ UNPROBED_S_MAX = 5.0
 REMINDER_S = 60.0
 """The interval between the warnings about one outage."""
 
-_TEMPORARY_ERRORS = (kvstore.Unavailable, kvstore.NoNodeReachable, kvstore.ReadFailed, kvstore.OutcomeUnknown)
+_TEMPORARY_ERRORS = (*TEMPORARY_ERRORS, kvstore.ReadFailed)
 log = logging.getLogger(__package__)
 
 

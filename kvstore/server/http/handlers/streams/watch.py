@@ -25,8 +25,7 @@ from kvstore.server.http.pipeline.context import Handler, RequestContext
 from kvstore.storage.ballot import version_text
 
 BURST_BYTES_MAX = 32 * 1024 * 1024
-"""If a watch's unsent events exceed this size, they are dropped at once and the client is told to list the keys again.
-"""
+"""A watch resets at once if its unsent events exceed this size. Its client must then list the keys again."""
 CATCH_UP_POLL_S = 0.02
 """How often a watch that is sending past events checks whether its client has read those sent so far."""
 
