@@ -6,6 +6,7 @@ Start with retry_policy.py, which decides when a retry is safe and which error t
     node_choice.py        chooses the node for the next attempt
     hedging.py            overlaps the attempts of reads, lock renewals and lock waits
     attempts.py           makes one attempt, and records its outcome
+    fast_path.py          decides whether it can go out without a task or a timer
     idempotency_keys.py   chooses its idempotency key
     lock_tokens.py        tracks its lock token
     call_builder.py       builds its HTTP request

@@ -10,11 +10,10 @@ from typing import Any
 
 from kvstore.api.bodies.shared_calls import Call
 from kvstore.api.failures.connection_problems import PROTOCOL
-from kvstore.api.operations import ATOMIC_PATHS
-from kvstore.api.paths import KEYS, LOCKS, TXN
 from kvstore.backends.cluster.encoding.responses import error_of_fields, problem_fields_of
 from kvstore.backends.cluster.pool.liveness_probe import PROBE_TIMEOUT_S
 from kvstore.backends.cluster.pool.node_pool import MISDIRECTED
+from kvstore.backends.cluster.retries import fast_path
 from kvstore.backends.cluster.retries.call_builder import build_call
 from kvstore.backends.cluster.retries.delivery import Delivery
 from kvstore.backends.cluster.retries.idempotency_keys import IdempotencyKeys
@@ -24,11 +23,8 @@ from kvstore.backends.cluster.transport.messages import NodeResponse
 from kvstore.backends.cluster.transport.small_client import Exchange, SmallClient
 from kvstore.errors import KvstoreError, LockHeld, NoNodeReachable, OutcomeUnknown
 
-FAST_PATH_TIMEOUT_S_MIN = 0.5
-"""The shortest timeout for which a request's first attempt may be sent without a timer, to save processor time."""
 CLOCK_PROBE_SHARE = 0.125
 """The fraction of its remaining time that a write waits for a node to tell the cluster's time for its request id."""
-_SHORT_REQUESTS = (KEYS, *ATOMIC_PATHS, TXN, LOCKS)
 
 
 class RequestAttempts:
@@ -47,26 +43,10 @@ class RequestAttempts:
         """The request's first attempt, if try_fast_path() has sent it and its response has not arrived yet."""
 
     async def try_fast_path(self) -> NodeResponse | None:
-        """Send a request's first attempt cheaply, without a task or a timer, if the node is healthy.
-
-        Return None if the attempt was not sent, has failed or is slow. For a lock, it does not join the queue, so it
-        can go to the lock's primary and be combined with other calls in one HTTP request.
-        """
-        request = self._request
-        pool = self._pool
-        policy = self.policy
-        if request.only is not None or policy.timeout_s < FAST_PATH_TIMEOUT_S_MIN:
+        """Make the first attempt as fast_path.py describes. Return None if it was not sent, has failed or is slow."""
+        if (target := fast_path.choose_target(self.policy, self.route, self._keys)) is None:
             return None
-        route = self.route
-        deadline_s = policy.attempt_deadline_s()
-        if request.wait_s > 0:
-            if pool.is_contended(request.path):
-                return None
-            route = pool.route_of(request, may_wait=False)
-            deadline_s = self._now_s() + policy.timeout_s - ATTEMPT_S_MIN
-        endpoint = policy.append_endpoint or pool.first_endpoint(route, request.is_weak)
-        if not self._may_send_at_once(endpoint) or policy.remaining_s() < FAST_PATH_TIMEOUT_S_MIN:
-            return None
+        endpoint, deadline_s = target
         token = self._lock_tokens.token_for(started=None) if self._lock_tokens else ""
         call = self._prepare_call(endpoint, token, deadline_s)
         self._first_exchange = self._client.send(endpoint, call)
@@ -74,7 +54,7 @@ class RequestAttempts:
         if not isinstance(result, NodeResponse) or (token and result.status >= 400):
             return None  # attempt() handles the failures of a lock request.
         self._first_exchange = None
-        pool.note_response(result)
+        self._pool.note_response(result)
         if result.status >= 400:
             self._note_failure(endpoint, self._error_of(result), result)
             return None
@@ -133,28 +113,6 @@ class RequestAttempts:
         if self._keys:
             self._keys.finish(is_outcome_known=is_outcome_known)
 
-    def _may_send_at_once(self, endpoint: str) -> bool:
-        """Return True if the request can be pipelined to this endpoint without first checking the node."""
-        pool = self._pool
-        if not self._may_pipeline(endpoint) or endpoint in pool.stopping:
-            return False
-        if pool.follower is not None and not pool.follower.is_verified(endpoint):
-            return False
-        if self._request.is_read:
-            return True
-        if pool.keyless_until_s:
-            return False
-        if pool.liveness.responded_recently(endpoint):
-            return True
-        return len(pool.node_endpoints) == 1 and not (self._keys and self._keys.needs_clock(endpoint))
-
-    def _may_pipeline(self, endpoint: str) -> bool:
-        request = self._request
-        is_known = self._pool.ids.supports_request_ids(endpoint)
-        if not (is_known and request.path.startswith(_SHORT_REQUESTS) and self._pool.connections.uses_token(endpoint)):
-            return False
-        return not request.headers or "".join(request.headers.values()).isprintable()  # send() does not check them.
-
     async def _exchange(self, endpoint: str, token: str, on_suspect: Callable[[], None] | None) -> NodeResponse:
         """Send one attempt, or continue the attempt that try_fast_path() started."""
         policy = self.policy
@@ -166,7 +124,7 @@ class RequestAttempts:
         if (deadline_s := policy.attempt_deadline_s()) <= self._now_s():
             raise NoNodeReachable("timeout before the request was sent")
         call = self._prepare_call(endpoint, token, deadline_s)
-        exchange = self._client.send(endpoint, call) if self._may_pipeline(endpoint) else None
+        exchange = self._client.send(endpoint, call) if fast_path.may_pipeline(policy, endpoint) else None
         return await delivery.run(call, exchange, deadline_s, on_suspect)
 
     async def _check_node(self, endpoint: str) -> None:

@@ -8,6 +8,7 @@
 from __future__ import annotations
 
 import math
+import weakref
 
 from kvstore.api.paths import COUNT, LISTING
 from kvstore.backends.cluster.pool.liveness_probe import QUIET_S
@@ -99,7 +100,7 @@ async def hedge_lock_wait(attempts: RequestAttempts, choice: NodeChoice) -> Node
 
         def on_suspect() -> None:
             pool.note_unavailable(endpoint)
-            race.hurry(number)
+            weak_race.hurry(number)
 
         return await attempts.attempt(endpoint, on_suspect)
 
@@ -107,4 +108,5 @@ async def hedge_lock_wait(attempts: RequestAttempts, choice: NodeChoice) -> Node
         return {started: 0.0 if attempts.started_at() else min(choice.delays_s(used).values(), default=math.inf)}
 
     race = Race(attempt, math.inf)
+    weak_race = weakref.proxy(race)  # The race refers to attempt(), so a strong reference would form a cycle.
     return await race.run(delays_s)

@@ -1,0 +1,65 @@
+"""Decides whether a request's first attempt may go out at once, without a task, a timer or a check of its node.
+
+That saves much of the client's processor time. Such an attempt does not join a lock's queue, so it can go to the lock's
+primary and be combined with other calls in one HTTP request.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from kvstore.api.operations import ATOMIC_PATHS
+from kvstore.api.paths import KEYS, LOCKS, TXN
+from kvstore.backends.cluster.retries.idempotency_keys import IdempotencyKeys
+from kvstore.backends.cluster.retries.retry_policy import ATTEMPT_S_MIN, RetryPolicy
+
+if TYPE_CHECKING:
+    from kvstore.backends.cluster.routing.route import Destination
+
+TIMEOUT_S_MIN = 0.5
+"""The shortest timeout for which an attempt may be sent without a timer."""
+_SHORT_REQUESTS = (KEYS, *ATOMIC_PATHS, TXN, LOCKS)
+
+
+def choose_target(
+    policy: RetryPolicy, route: Destination | None, keys: IdempotencyKeys | None
+) -> tuple[str, float] | None:
+    """Return the endpoint and the deadline of the first attempt, or None if it cannot take the fast path."""
+    request = policy.request
+    pool = policy.pool
+    if request.only is not None or policy.timeout_s < TIMEOUT_S_MIN:
+        return None
+    deadline_s = policy.attempt_deadline_s()
+    if request.wait_s > 0:
+        if pool.is_contended(request.path):
+            return None
+        route = pool.route_of(request, may_wait=False)
+        deadline_s = pool.now_s() + policy.timeout_s - ATTEMPT_S_MIN
+    endpoint = policy.append_endpoint or pool.first_endpoint(route, request.is_weak)
+    if not _may_send_unchecked(policy, endpoint, keys) or policy.remaining_s() < TIMEOUT_S_MIN:
+        return None
+    return endpoint, deadline_s
+
+
+def may_pipeline(policy: RetryPolicy, endpoint: str) -> bool:
+    request = policy.request
+    pool = policy.pool
+    is_known = pool.ids.supports_request_ids(endpoint)
+    if not (is_known and request.path.startswith(_SHORT_REQUESTS) and pool.connections.uses_token(endpoint)):
+        return False
+    return not request.headers or "".join(request.headers.values()).isprintable()  # send() does not check them.
+
+
+def _may_send_unchecked(policy: RetryPolicy, endpoint: str, keys: IdempotencyKeys | None) -> bool:
+    pool = policy.pool
+    if not may_pipeline(policy, endpoint) or endpoint in pool.stopping:
+        return False
+    if pool.follower is not None and not pool.follower.is_verified(endpoint):
+        return False
+    if policy.request.is_read:
+        return True
+    if pool.keyless_until_s:
+        return False
+    if pool.liveness.responded_recently(endpoint):
+        return True
+    return len(pool.node_endpoints) == 1 and not (keys and keys.needs_clock(endpoint))
