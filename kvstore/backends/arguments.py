@@ -30,7 +30,7 @@ from kvstore.api.settings.durations import parse_seconds
 from kvstore.backends.store import ListOptions
 from kvstore.cluster.model.keys import KEY_BYTES_MAX
 from kvstore.errors import BadRequest
-from kvstore.values import BatchStep, Compare, Count, Fence, Fencing, MaybeVersioned, Put, TxnStep
+from kvstore.values import BatchStep, Compare, Count, Delete, Fence, Fencing, MaybeVersioned, Put, TxnStep
 from kvstore.values.fences import AbsoluteFence, NamespacedFence
 
 T = TypeVar("T")
@@ -325,8 +325,17 @@ def normalize_operation(operation: S) -> S:
     return replace(operation, **fields)
 
 
+def _is_ascii(key: object) -> bool:
+    return type(key) is str and key.isascii()
+
+
 def normalize_batch_operation(operation: object) -> BatchStep | BadRequest:
     """Normalize one operation of a batch. Return a BadRequest instead of raising it, so that the others still run."""
+    # Bulk loads and queues consist of operations without options, which need only these checks.
+    if type(operation) is Put and _is_ascii(operation.key) and operation == Put(operation.key, operation.value):
+        return operation if type(operation.value) is bytes else Put(operation.key, to_bytes(operation.value))
+    if type(operation) is Delete and _is_ascii(operation.key) and operation == Delete(operation.key):
+        return operation
     if not isinstance(operation, BatchStep):
         raise TypeError(
             f"A batch operation must be a Put, Get, Delete, Incr or Append, not {type(operation).__name__}. "
@@ -335,8 +344,6 @@ def normalize_batch_operation(operation: object) -> BatchStep | BadRequest:
     if isinstance(operation, Put) and operation.keep_ttl:
         return _invalid_argument("keep_ttl", "a batch does not support it; use put() or txn()")
     try:
-        if type(operation) is Put and operation == Put(operation.key, operation.value):  # A bulk load has no options.
-            return Put(to_text("a key", operation.key), to_bytes(operation.value))
         return normalize_operation(operation)
     except BadRequest as error:
         return error

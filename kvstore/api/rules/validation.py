@@ -56,7 +56,7 @@ def text(name: str, encoded: bytes, bytes_max: int, *, bytes_min: int = 1, code:
 def _text_problem(encoded: bytes, bytes_min: int, bytes_max: int) -> str | None:
     if not bytes_min <= len(encoded) <= bytes_max:
         return f"has {len(encoded):,} bytes"
-    if b"\0" in encoded:
+    if 0 in encoded:  # Searching for b"\0" would take ten times as long.
         return "contains a NUL character"
     try:
         encoded.decode()

@@ -305,12 +305,13 @@ class HttpStore:
         """Run a batch of independent operations, and return one result per operation, in the same order."""
         from kvstore.backends.cluster.encoding import legacy_batch_body  # noqa: PLC0415 - for a fast CLI start
 
-        reads = [isinstance(operation, values.Get) for operation in operations]
+        kinds = set(map(type, operations))
+        reads = [issubclass(kind, values.Get) for kind in kinds]
         body = legacy_batch_body.batch_body(operations)
-        has_values = any(isinstance(operation, values.Get | values.Incr | values.Append) for operation in operations)
+        has_values = any(issubclass(kind, values.Get | values.Incr | values.Append) for kind in kinds)
         first_key = operations[0].key.encode() if operations and not has_values else None
         request = Request("POST", BATCH, query_of(options), JSON, body, may_repeat=all(reads), routing_key=first_key)
-        if request.is_weak and any(isinstance(operation, values.Append) for operation in operations):
+        if request.is_weak and any(issubclass(kind, values.Append) for kind in kinds):
             request = replace(request, has_weak_append=True)
         # A batch with reads gets no generated idempotency key, because the node would have to store the response, with
         # up to 16 MiB of values.

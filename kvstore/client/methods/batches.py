@@ -94,7 +94,7 @@ class AsyncBatches(ClientBase):
             ReadFailed: The batch contains only reads, and it failed or timed out.
         """
         operations = [*operations]
-        if not consistency and any(isinstance(operation, Incr | Append) for operation in operations):
+        if not consistency and any(issubclass(kind, Incr | Append) for kind in set(map(type, operations))):
             consistency = "strong"
         options = self._call_options(consistency, timeout, idempotency_key, r=r, w=w)
         steps = [normalize_batch_operation(operation) for operation in operations]

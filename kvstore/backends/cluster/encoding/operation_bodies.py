@@ -19,7 +19,7 @@ from kvstore.backends.arguments import to_bytes, ttl_seconds
 from kvstore.backends.cluster.encoding.requests import JSON, fence_text, query_of, specific_fields
 from kvstore.backends.cluster.node_request import Request
 from kvstore.backends.store import CallOptions
-from kvstore.values import Compare, Fence, Get, TxnStep
+from kvstore.values import Compare, Fence, Get, Put, TxnStep
 
 _CONTROL_BYTES = bytes(set(range(32)) - set(b"\b\t\n\f\r"))
 """The control characters that JSON writes as six bytes each."""
@@ -49,6 +49,10 @@ def transaction_of(compare: Sequence[Compare], steps: Sequence[TxnStep], options
 
 def operation_json(json_type: type[OperationT], step: Any, set_value: _ValueSetter) -> OperationT:
     """Convert an operation of the Python API to its JSON form."""
+    if type(step) is Put and step == Put(step.key, step.value):  # The puts of a bulk load have no options.
+        operation = json_type("put", step.key)
+        set_value(operation, to_bytes(step.value))
+        return operation
     spec = spec_of(step)
     operation = json_type(cast(Any, spec.name), step.key, **specific_fields(spec, step))
     if isinstance(step.fence, Fence):

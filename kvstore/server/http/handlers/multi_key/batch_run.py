@@ -126,6 +126,8 @@ class BatchRun:
         self._sizes = sizes
         self._retry_until_s = retry_until_s
         self._bytes_in_flight = 0
+        self._fits_at_once = False
+        """True if the values of all operations may be in flight together, so that their bytes need no counting."""
         self._written_keys: set[bytes] = set()
         self._cluster = self._service.cluster
         loop = asyncio.get_running_loop()
@@ -177,6 +179,7 @@ class BatchRun:
         self._results = [_PENDING] * len(keys)
         self._ready.extend(enumerate([WriteRequest(key, None, "", level, needed, timeout_s) for key in keys]))
         self._unfinished = len(keys)
+        self._fits_at_once = sum(self._sizes.values()) <= IN_FLIGHT_BYTES_MAX
         await self._run()
         return [result for result in self._results if result["status"] != 200]
 
@@ -218,6 +221,7 @@ class BatchRun:
                 keys.add(key)
                 self._ready.append((index, request))
         check_sent(sent_bytes)
+        self._fits_at_once = sent_bytes + sum(self._sizes.values()) <= IN_FLIGHT_BYTES_MAX
 
     def _rejected_result(self, operation: ReceivedOperation, problem: Problem) -> Result:
         """Build the error result of an invalid or forbidden operation. It includes the key if the key is a string."""
@@ -251,6 +255,8 @@ class BatchRun:
 
     def _take_fitting(self, count: int) -> list[IndexedRequest]:
         """Take up to `count` ready operations, as long as the values in flight stay within IN_FLIGHT_BYTES_MAX."""
+        if self._fits_at_once:
+            return [self._ready.popleft() for _ in range(count)]
         group: list[IndexedRequest] = []
         while len(group) < count:
             cost = self._cost(self._ready[0][1])
@@ -389,7 +395,8 @@ class BatchRun:
                 continue
             results[index] = self._build_result(request, outcome)
             finished += 1
-            self._bytes_in_flight -= self._cost(request)
+            if not self._fits_at_once:
+                self._bytes_in_flight -= self._cost(request)
             if queued := self._queued_by_key.get(request.key):
                 self._ready.appendleft(queued.popleft())
         self._in_flight -= finished
