@@ -63,8 +63,7 @@ class ClusterNode(NodeComponents):
         """Start the node's background tasks, such as heartbeats, hinted handoff and anti-entropy."""
         self.tasks.spawn(self.disk_monitor.run(), "monitor the disk")
         self.tasks.spawn(self.sickness_monitor.run(), "measure the delays of the disk and the process")
-        self.tasks.spawn(self.replica.states.cache.key_filter.fill(self.engine), "fill the key filter")
-        self.tasks.spawn(self.replica.states.cache.large_values.fill(self.engine), "find the large values")
+        self._keep_filters_filled()
         self.tasks.spawn(self.superseded_writes.outages.run(), "record the outages of peers")
         self.tasks.spawn(self.displaced_writes.run(), "re-propose displaced writes")
         self.tasks.spawn(self.hints.run(), "replay hints")
@@ -86,6 +85,12 @@ class ClusterNode(NodeComponents):
         self.tasks.spawn(self.outbox.delivery.forget_bases(), "forget delivered changes")
         self.tasks.spawn(self.marker_sweeper.run(), "delete old outbox markers")
         self.rebalancer.on_new_topology()
+
+    def _keep_filters_filled(self) -> None:
+        cache = self.replica.states.cache
+        keys, large_values = cache.key_filter, cache.large_values
+        self.tasks.spawn(keys.refills.run(lambda: keys.fill(self.engine, cache)), "fill the key filter")
+        self.tasks.spawn(large_values.refills.run(lambda: large_values.fill(self.engine)), "find the large values")
 
     def _before_heartbeat(self) -> None:
         self.fast_path.check_isolation()

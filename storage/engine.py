@@ -448,12 +448,12 @@ class StorageEngine(Protocol):
         CommitFailed otherwise.
         """
 
-    async def reclaim(self, bytes_max: int) -> int:
+    async def reclaim(self, bytes_max: int, spare_share: float = 0.0) -> int:
         """Return up to about `bytes_max` bytes of unused database space to the file system, and report the amount.
 
-        A large write-ahead log is emptied as well. The call must not overlap a write. Moving pages needs some temporary
-        disk space, so it can raise RetryableWriteError, in which case nothing was changed. It can also raise
-        CommitFailed.
+        Unused space stays as long as it is no more than `spare_share` of the database. A large write-ahead log is
+        emptied as well. The call must not overlap a write. Moving pages needs some temporary disk space, so it can
+        raise RetryableWriteError, in which case nothing was changed. It can also raise CommitFailed.
         """
 
     def free_bytes(self) -> tuple[int, int]:

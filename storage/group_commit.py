@@ -96,8 +96,9 @@ class GroupCommit:
 
     def drop_all(self, keys: Collection[bytes], leaves: Mapping[int, int]) -> int:
         """Queue the removal of many keys and the hash tree leaves that it changes. Return the batch number."""
-        for key in keys:
-            self.drop(key)
+        for key in self._pending.states.keys() & keys:
+            del self._pending.states[key]
+        self._pending.drop.update(keys)
         self._pending.leaves.update(leaves)
         return self._schedule_commit()
 

@@ -196,3 +196,7 @@ class Hint(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     This stored hint may then be the only copy of the write, so it is never dropped before it is delivered.
     """
+
+
+EMPTY_STATE = ReplicaState()
+"""The state of a key that has no row."""

@@ -57,6 +57,11 @@ PAUSE_S = 0.25
 DELAYS_MAX = 6
 """The most delays that a SpaceReclaimer waits in a row, so that space is returned even if rows are deleted constantly.
 """
+SPARE_SHARE = 0.25
+"""While rows are deleted constantly, this share of the database may stay unused.
+
+A queue needs that space again within seconds. Returning it would move the newest pages, and hold up the writes.
+"""
 LARGE_WAL_BYTES = 96 << 20
 """A write-ahead log of this size means that a long read transaction holds it open. Normally it is emptied much earlier.
 """
@@ -236,11 +241,10 @@ class SpaceReclaimer:
 
     async def _run(self) -> None:
         """Reclaim space until none is left. If the disk is too full even for that, give up until the next start()."""
-        step = partial(self._services.engine.reclaim, self._step_bytes)
         try:
             while self._is_requested:
-                await self._wait_until_deletions_pause()
-                self._is_requested = False
+                has_paused = await self._wait_until_deletions_pause()
+                step = partial(self._services.engine.reclaim, self._step_bytes, 0.0 if has_paused else SPARE_SHARE)
                 is_any_left = True
                 while is_any_left:
                     await asyncio.sleep(self._pause_s)
@@ -254,9 +258,12 @@ class SpaceReclaimer:
             self._has_failed = True
             await asyncio.sleep(PAUSE_S)
 
-    async def _wait_until_deletions_pause(self) -> None:
-        for _ in range(DELAYS_MAX if self._delay_s else 0):
+    async def _wait_until_deletions_pause(self) -> bool:
+        """Return False if there is no pause within DELAYS_MAX delays. Another pass then stays requested."""
+        for _ in range(DELAYS_MAX):
             self._is_requested = False
-            await asyncio.sleep(self._delay_s)
+            if self._delay_s:
+                await asyncio.sleep(self._delay_s)
             if not self._is_requested:
-                return
+                return True
+        return False

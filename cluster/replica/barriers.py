@@ -51,6 +51,8 @@ class Barriers:
         self._pending: dict[int, _Barrier] = {}
         self.committed: dict[int, int] = {}
         """The ballot of each committed barrier, by partition."""
+        self.highest = NONE
+        """An upper bound for the ballots of all barriers. Nearly every write is above it, and needs no check."""
         self.ended = 0
         """How often a barrier has been confirmed or cancelled. No tombstone is purged without that, on any member."""
 
@@ -63,10 +65,14 @@ class Barriers:
 
         This opens a barrier. It replaces the partition's open barrier, unless that one has the same ballot.
         """
-        self._on_active()
+        self._activate(watermark)
         barrier = self._pending.get(partition)
         if barrier is None or barrier.watermark != watermark:
             self._pending[partition] = _Barrier(watermark, now_s + BARRIER_TIMEOUT_S)
+
+    def _activate(self, watermark: int) -> None:
+        self.highest = max(self.highest, watermark)
+        self._on_active()
 
     def note_write(self, partition: int, ballot: int, reason: str) -> None:
         """Record a write, so that tombstone garbage collection notices if an old record has changed.
@@ -95,7 +101,7 @@ class Barriers:
         The caller has checked that no such write has arrived since open(), and that all replicas are equal up to that
         ballot.
         """
-        self._on_active()
+        self._activate(watermark)
         self.committed[partition] = max(watermark, self.committed.get(partition, NONE))
         self.cancel(partition)
 

@@ -16,7 +16,6 @@ import struct
 from array import array
 from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
 from hashlib import blake2b
-from itertools import starmap
 
 from kvstore.storage.ballot import NONE
 from kvstore.storage.engine import RowSummary, StorageEngine
@@ -57,8 +56,9 @@ def digest_of_record(key: bytes, record: Record | None) -> int:
 def digest(key: bytes, ballot: int, fences: int = 0) -> int:
     """Return the 64-bit digest of a key, its ballot and the digest of its fencing tokens (0 if it has none)."""
     # The tokens go into the salt, so that they cannot be confused with the end of the key. Zeros are the default salt.
-    hashed = blake2b(ballot.to_bytes(8, "big") + key, digest_size=DIGEST_BYTES, salt=fences.to_bytes(8, "big"))
-    return int.from_bytes(hashed.digest(), "big")
+    hashing = blake2b(digest_size=DIGEST_BYTES, salt=fences.to_bytes(8, "big")) if fences else _empty.copy()
+    hashing.update(ballot.to_bytes(8, "big") + key)
+    return int.from_bytes(hashing.digest(), "big")
 
 
 class HashTrees:
@@ -94,8 +94,17 @@ class HashTrees:
         return leaf, total
 
     def replace_digests(self, changes: Iterable[tuple[int, int, int]]) -> dict[int, int]:
-        """Call replace_digest() with each of the changes, and return the new checksum of each affected leaf."""
-        return dict(starmap(self.replace_digest, changes))
+        """Do the work of replace_digest() for each change, and return the new checksum of each affected leaf."""
+        sums = self._sums
+        leaf_count = self._leaf_count
+        totals = {}
+        for position, before, after in changes:
+            leaf = position * leaf_count >> HASH_BITS
+            totals[leaf] = sums[leaf] = (sums[leaf] + after - before) & MASK
+        if self._roots:
+            for leaf in totals:
+                self._roots.pop(leaf // LEAVES, None)
+        return totals
 
     async def rebuild(self, engine: StorageEngine) -> dict[int, int]:
         """Recompute all hash tree leaves from the rows on disk, and return the non-zero checksums for the caller to

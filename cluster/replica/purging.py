@@ -19,7 +19,6 @@ from kvstore.cluster.replica.states import KeyStates
 from kvstore.storage.engine import PURGEABLE_KEYS_MAX, StorageEngine, StorageError
 from kvstore.storage.fences import fences_digest
 from kvstore.storage.keyspace import slices_of
-from kvstore.storage.record import ReplicaState
 
 PURGE_KEYS = 1_024
 """The number of rows that one transaction deletes. A write that shares the transaction takes about 10 ms longer.
@@ -45,6 +44,7 @@ class _Purge:
 
 _Row = tuple[bytes, int, _Purge]
 """A row to delete, as its key, its ballot and the purge of its partition."""
+_key_of = itemgetter(0)
 
 
 class Purger:
@@ -106,7 +106,7 @@ class Purger:
                     self._raise_watermark(purge.partition, purge.watermark)
             await self._commits.wait(self._commits.ticket)  # No row is deleted before its watermark is on disk.
             deleted_before = [purge.deleted for purge in group]
-            rows.sort(key=itemgetter(0))
+            rows.sort(key=_key_of)
             for start in range(0, len(rows), PURGE_KEYS):
                 await self._delete(rows[start : start + PURGE_KEYS])
             # Rows that were skipped are found again, so a purge ends when they make up half of the limit.
@@ -148,38 +148,23 @@ class Purger:
         return [(row.key, row.record.ballot, purge) for row in rows]
 
     async def _delete(self, rows: Sequence[_Row]) -> None:
-        """Delete those of the rows that are not in use, and wait until the deletion is on disk.
-
-        Until then, the keys are cached as absent. Otherwise a request could load a row that is about to be deleted.
-        """
+        """Delete those of the rows that are not in use, and wait until the deletion is on disk."""
         states = self._states
         if states.hooks.on_change and states.before_purge is not None:
             await states.before_purge({key: ballot for key, ballot, _ in rows})
         cache = states.cache
-        absent_states: dict[_Purge, ReplicaState] = {}
-        placeholders = {}
         ballots = {}
         fences = {}
-        for key, ballot, purge in rows:
+        for (key, ballot, purge), entry in zip(rows, cache.get_all(map(_key_of, rows)), strict=True):
             if key in purge.changed_keys or key in self._loader or key in states.corrupt:
                 continue
-            if (entry := cache.get(key)) is not None:
+            if entry is not None:
                 if entry.ticket > self._commits.committed or entry.state.promised > purge.watermark:
                     continue
                 cache.remove(key)
-            if purge not in absent_states:
-                absent_states[purge] = states.watermarks.apply(key, ReplicaState())
-            placeholders[key] = absent_states[purge]
             ballots[key] = ballot
             if key in purge.fences:
                 fences[key] = purge.fences[key]
             purge.deleted += 1
-        if not ballots:
-            return
-        ticket = states.drop_all(ballots, fences)
-        for entry in cache.add_loaded(placeholders).values():
-            entry.ticket = ticket
-        await self._commits.wait(ticket)
-        for (key, absent), entry in zip(placeholders.items(), cache.get_all(placeholders), strict=True):
-            if entry is not None and entry.state is absent:
-                cache.remove(key)
+        if ballots:
+            await states.drop_all(ballots, fences)

@@ -9,14 +9,14 @@ distant memory locations on each hit.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 
 import msgspec
 
 from kvstore.cluster.replica.key_filter import KeyFilter
 from kvstore.cluster.replica.large_values import SMALL_VALUE_BYTES_MAX, LargeValueFilter
 from kvstore.storage.keyspace import hashes_of
-from kvstore.storage.record import ReplicaState
+from kvstore.storage.record import EMPTY_STATE, ReplicaState
 
 ENTRY_OVERHEAD_BYTES = 720
 """The memory that Python needs for one cached key apart from its data, as measured with a million entries."""
@@ -55,9 +55,6 @@ class CacheEntry(msgspec.Struct, eq=False, gc=False):
     """True if the entry has been used since eviction last passed over it."""
 
 
-_EMPTY_STATE = ReplicaState()
-
-
 class RecordCache:
     """Maps keys to their cached replica states, within a memory limit."""
 
@@ -72,12 +69,15 @@ class RecordCache:
         self.size_bytes = 0
         """The estimated memory use of all cache entries."""
         self.key_filter = KeyFilter()
-        """A Bloom filter that contains every key that has ever been cached."""
+        """A Bloom filter that contains every key that is cached or stored."""
         self.large_values = LargeValueFilter()
         """A Bloom filter that contains every key that was evicted with a large value."""
 
     def __len__(self) -> int:
         return len(self._entries)
+
+    def __iter__(self) -> Iterator[bytes]:
+        return iter(self._entries)
 
     def get(self, key: bytes) -> CacheEntry | None:
         """Return the key's cache entry and mark it as recently used, or return None if the key is not cached."""
@@ -94,9 +94,9 @@ class RecordCache:
         return entries
 
     def add_new(self, keys: list[bytes]) -> dict[bytes, CacheEntry]:
-        """Cache an empty state for each key that this replica has certainly never held, and return the new entries."""
+        """Cache an empty state for each key that is certainly new to this replica, and return the new entries."""
         added = {
-            key: CacheEntry(_EMPTY_STATE, 0, ENTRY_OVERHEAD_BYTES + len(key), position, 0)
+            key: CacheEntry(EMPTY_STATE, 0, ENTRY_OVERHEAD_BYTES + len(key), position, 0)
             for key, position in self.key_filter.add_new(keys).items()
         }
         self._insert(added, ENTRY_OVERHEAD_BYTES * len(added) + sum(map(len, added)))

@@ -280,7 +280,7 @@ class Replica:
         return entry.state if entry is not None else None
 
     def peek_or_new(self, key: bytes) -> ReplicaState | None:
-        """Return the key's cached state, an empty state if it was never stored, or None if a disk read is needed."""
+        """Return the key's cached state, an empty state if the key is new, or None if a disk read is needed."""
         entry = self._cache.get(key)
         if entry is not None:
             return entry.state
@@ -319,8 +319,10 @@ class Replica:
         """
         if not self.barriers.is_active:
             self._hooks.decide_accept = None
-        partition = self._trees.partition_of(request.key)
         ballot = request.record.ballot
+        if ballot > self.barriers.highest:
+            return self._acceptor.accept(state, request)
+        partition = self._trees.partition_of(request.key)
         refusal = self._acceptor.refuse_below_barrier(state, request, self.barriers.committed_ballot(partition))
         if refusal is not None:
             return refusal

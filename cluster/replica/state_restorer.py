@@ -18,11 +18,10 @@ from kvstore.cluster.replica.states import KeyStates
 from kvstore.cluster.runtime.tasks import Tasks
 from kvstore.storage.ballot import NONE
 from kvstore.storage.engine import CorruptState, StorageEngine
-from kvstore.storage.record import Record, ReplicaState
+from kvstore.storage.record import EMPTY_STATE, Record
 
 LEAF_ATTEMPTS = 20
 """The most attempts to recompute the checksum of a hash tree leaf while concurrent writes keep changing the leaf."""
-_EMPTY_STATE = ReplicaState()
 Rows = TypeVar("Rows")
 
 
@@ -51,6 +50,7 @@ class StateRestorer:
         A record of None means that no other replica holds the key. `promised` must be higher than any ballot that this
         replica can have promised for these keys.
         """
+        self._states.cache_dropping(records)
         # Keep references to the entries, because a small cache may evict them while other keys are loaded and written.
         entries = {key: self._states.cache.get(key) for key in records}
         missing = [key for key, entry in entries.items() if entry is None]
@@ -63,7 +63,7 @@ class StateRestorer:
             self._barriers.invalidate(self._trees.partition_of(key))
             is_corrupt = isinstance(state, CorruptState) or key in self._states.corrupt
             if isinstance(state, CorruptState):
-                state = _EMPTY_STATE  # A readable row that only a corrupt index had hidden is valid, and is kept.
+                state = EMPTY_STATE  # A readable row that only a corrupt index had hidden is valid, and is kept.
             decision = Acceptor().restore(self._watermarks.apply(key, state), record, promised)
             self._loader.invalidate(key)
             ticket = self._states.write(key, None, state.record, decision)

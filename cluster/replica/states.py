@@ -21,7 +21,7 @@ from kvstore.cluster.replica.watermarks import PartitionWatermarks
 from kvstore.cluster.write_path.hooks import WriteHooks
 from kvstore.storage.group_commit import GroupCommit
 from kvstore.storage.keyspace import hash_of, hashes_of, slices_of
-from kvstore.storage.record import Record, ReplicaState
+from kvstore.storage.record import EMPTY_STATE, Record, ReplicaState
 
 StateChange = tuple[bytes, CacheEntry, Record | None, AcceptorDecision]
 """A change to one key, as (key, cache entry, previous record, the Paxos acceptor's decision)."""
@@ -49,6 +49,8 @@ class KeyStates:
         """The keys whose checksum did not match, each with an error message. The replica rejects requests for them."""
         self.purging: dict[int, set[bytes]] = {}
         """For each partition whose tombstones are being purged, the keys that have changed since the purge began."""
+        self._dropping: dict[int, set[bytes]] = {}
+        """The keys whose rows each unfinished commit purges. Few are ever requested, so they are not cached."""
         self._watermarks_ticket = 0
         self._is_eviction_paused = False
         self.before_purge: Callable[[Mapping[bytes, int]], Awaitable[None]] | None = None
@@ -154,17 +156,36 @@ class KeyStates:
             self.commits.set_leaf(*self.trees.replace_digest(hash_of(key), digest_of_record(key, record), 0))
         return self.commits.drop(key)
 
-    def drop_all(self, ballots: Mapping[bytes, int], fences: Mapping[bytes, int]) -> int:
-        """Delete rows in the next disk commit, and return that commit's number.
+    async def drop_all(self, ballots: Mapping[bytes, int], fences: Mapping[bytes, int]) -> None:
+        """Delete the rows of keys that are neither cached nor being loaded, and wait until that is on disk.
 
         `ballots` has the ballot of each key's record, or NONE if there is no record. `fences` has the digest of the
-        fencing tokens of each key that has any. The caller must update the cache.
+        fencing tokens of each key that has any.
         """
         digests = [
             hash_trees.digest(key, ballot, fences.get(key, 0)) if ballot else 0 for key, ballot in ballots.items()
         ]
         leaf_sums = self.trees.replace_digests(zip(hashes_of(ballots), digests, repeat(0)))
-        return self.commits.drop_all(ballots, leaf_sums)
+        ticket = self.commits.drop_all(ballots, leaf_sums)
+        self._dropping.setdefault(ticket, set()).update(ballots)
+        self.commits.on_durable(ticket, partial(self._forget_dropped, ticket))
+        await self.commits.wait(ticket)
+
+    def _forget_dropped(self, ticket: int) -> None:
+        self._dropping.pop(ticket, None)
+
+    def cache_dropping(self, keys: Collection[bytes]) -> dict[bytes, CacheEntry]:
+        """Cache those keys as absent whose rows are being purged, and return the new entries.
+
+        Call this before reading uncached keys from disk, which would bring such a row back.
+        """
+        added: dict[bytes, CacheEntry] = {}
+        for ticket, dropping in self._dropping.items():
+            if ticket > self.commits.committed and not dropping.isdisjoint(keys):
+                for key, entry in self.cache_loaded({key: EMPTY_STATE for key in keys if key in dropping}).items():
+                    entry.ticket = max(entry.ticket, ticket)
+                    added[key] = entry
+        return added
 
     def exclude_from_purge(self, key: bytes) -> None:
         """Keep a purge that is in progress from deleting the key's row, because the row is about to change."""
@@ -177,8 +198,12 @@ class KeyStates:
                     self.purging[partition].add(key)
 
     def cache_new(self, keys: list[bytes]) -> dict[bytes, CacheEntry]:
-        """Cache those keys that this replica has certainly never held, and return their entries."""
-        return self._with_watermarks(self.cache.add_new(keys))
+        """Cache those keys that are known to be absent without a disk read, and return their entries in order."""
+        dropping = self.cache_dropping(keys) if self._dropping else None
+        added = self._with_watermarks(self.cache.add_new(keys))
+        if dropping:
+            return {key: entry for key in keys if (entry := dropping.get(key) or added.get(key))}
+        return added
 
     def cache_loaded(self, found: Mapping[bytes, ReplicaState]) -> dict[bytes, CacheEntry]:
         """Cache states that were read from disk, and return the new entries."""
@@ -222,8 +247,9 @@ class KeyStates:
 
     def is_being_written(self, key: bytes) -> bool:
         """Return True if the key has a change that is not yet committed to disk."""
-        entry = self.cache.get(key)
-        return entry is not None and entry.ticket > self.commits.committed
+        if (entry := self.cache.get(key)) is not None:
+            return entry.ticket > self.commits.committed
+        return any(key in dropping for dropping in self._dropping.values())
 
     def shrink(self) -> None:
         """Evict committed entries until the cache is within its memory limit."""

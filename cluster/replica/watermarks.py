@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 
 from kvstore.storage.ballot import NONE
-from kvstore.storage.record import ReplicaState
+from kvstore.storage.record import EMPTY_STATE, ReplicaState
 
 _WATERMARK_PREFIX = "floor/"
 _PROMISE_PREFIX = "promise/"
@@ -32,6 +32,8 @@ class PartitionWatermarks:
         """For each partition that has one, the GC watermark."""
         self.promises = _read_ballots(metadata, _PROMISE_PREFIX)
         """For each partition that has one, the ballot of a Paxos promise that covers all keys of the partition."""
+        self._absent_states: dict[int, ReplicaState] = {}
+        """Caches the state that all new and all purged keys of a partition share."""
 
     def apply(self, key: bytes, state: ReplicaState) -> ReplicaState:
         """Return the key's state with its partition's tombstone GC watermark and partition-wide Paxos promise applied.
@@ -41,6 +43,13 @@ class PartitionWatermarks:
         if not self.gc_watermarks and not self.promises:
             return state
         partition = self._partition_of(key)
+        if state is not EMPTY_STATE:
+            return self._applied(partition, state)
+        if partition not in self._absent_states:
+            self._absent_states[partition] = self._applied(partition, state)
+        return self._absent_states[partition]
+
+    def _applied(self, partition: int, state: ReplicaState) -> ReplicaState:
         promised = max(state.promised, self.promises.get(partition, NONE))
         watermark = state.watermark
         if state.record is None:
@@ -52,16 +61,19 @@ class PartitionWatermarks:
 
     def raise_watermark(self, partition: int, ballot: int) -> tuple[str, bytes]:
         """Raise a partition's GC watermark. Return the metadata entry for the caller to store."""
+        self._absent_states.pop(partition, None)
         self.gc_watermarks[partition] = max(ballot, self.gc_watermarks.get(partition, NONE))
         return _WATERMARK_PREFIX + str(partition), str(self.gc_watermarks[partition]).encode()
 
     def raise_promise(self, partition: int, ballot: int) -> tuple[str, bytes]:
         """Raise the Paxos promise for all keys of a partition. Return the metadata entry to store before replying."""
+        self._absent_states.pop(partition, None)
         self.promises[partition] = max(ballot, self.promises.get(partition, NONE))
         return _PROMISE_PREFIX + str(partition), str(self.promises[partition]).encode()
 
     def clear(self, partition: int) -> list[tuple[str, bytes]]:
         """Forget a partition that this node no longer holds, and return the metadata entries that record this."""
+        self._absent_states.pop(partition, None)
         kinds = ((_WATERMARK_PREFIX, self.gc_watermarks), (_PROMISE_PREFIX, self.promises))
         return [(prefix + str(partition), b"") for prefix, ballots in kinds if ballots.pop(partition, None) is not None]
 

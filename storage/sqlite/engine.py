@@ -401,10 +401,10 @@ class SqliteEngine:
         self._usable_reader()
         return await self._in_thread(partial(self._writer.compact, remaining, limit), self._record_failure)
 
-    async def reclaim(self, bytes_max: int) -> int:
+    async def reclaim(self, bytes_max: int, spare_share: float = 0.0) -> int:
         """Return unused database pages to the file system, and report the number of bytes freed."""
         self._usable_reader()
-        return await self._in_thread(partial(self._writer.reclaim, bytes_max), self._record_failure)
+        return await self._in_thread(partial(self._writer.reclaim, bytes_max, spare_share), self._record_failure)
 
     def free_bytes(self) -> tuple[int, int]:
         """Return the available and the total bytes of the disk that holds the data directory."""

@@ -1,7 +1,10 @@
 """Supports the databases of older releases, which created both indexes of indexes.py on the key hash alone.
 
 migrate_indexes() replaces these legacy indexes when a node starts. Until it has succeeded, every query must pass
-through for_legacy_indexes().
+through for_legacy_indexes(). Existing rows stay in shard 0.
+
+The schema version, the names of the indexes and the condition of the partial index do not change, so an older release
+can still use the database. It inserts its rows into shard 0, and scans the new purge index instead of searching it.
 """
 
 from __future__ import annotations

@@ -11,6 +11,9 @@ update changes neither the hash nor the column `shard`. indexes.py defines that 
 Some stored names differ from the terms in the code: `origin` is the version, `sole` marks an only-copy hint,
 `history` holds a record's lineage and request log, `kept_aside` holds displaced writes, `facts` holds node metadata,
 and `folder` describes the data directory.
+
+A node adds the column `history` without changing the schema version, so that it can still be downgraded. An older
+release replaces a record without updating that column, which therefore names the ballot that it describes.
 """
 
 from __future__ import annotations
@@ -34,7 +37,9 @@ SCHEMA_VERSION = 4
 """The schema version of a new database. It is stored in PRAGMA user_version."""
 
 MEMBERS_CHANGED_VERSION = 5
-"""The schema version of a database after the cluster's first membership change. The tables are those of version 4.
+"""The schema version of a database after the cluster's first membership change.
+
+The tables are those of version 4, but they contain metadata that older releases would misread.
 
 This is the highest version that this release understands, so it rejects newer databases.
 """
@@ -309,6 +314,8 @@ def scan_records(values: bool, bounded: bool) -> str:
 
 KEYS = "SELECT key FROM records WHERE key > ? ORDER BY key LIMIT ?"
 """Lists keys through the same index that lookups use, so it returns every key that a lookup can find."""
+ARE_NEXT_VALUES_SMALL = """SELECT ifnull(max(size), 0) <= ?3
+    FROM (SELECT length(value) AS size FROM records WHERE rowid > ?1 ORDER BY rowid LIMIT ?2)"""
 NEXT_ROWIDS = "SELECT max(id), count(*) FROM (SELECT rowid AS id FROM records WHERE rowid > ? ORDER BY rowid LIMIT ?)"
 """Finds the end of the next step of a pass over the table in storage order, and counts the rows of that step."""
 LARGE_KEYS = "SELECT key FROM records WHERE rowid > ? AND rowid <= ? AND length(value) > ?"

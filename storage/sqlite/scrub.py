@@ -27,6 +27,9 @@ from kvstore.storage.sqlite.rows import SIZE, SqlRow, find_row_corruption, forma
 ROWS_PER_STEP = 16
 """The number of rows that the corruption check fetches with one query. It is small because a row can hold a megabyte.
 """
+SMALL_ROWS_PER_STEP = 64
+SMALL_VALUE_BYTES_MAX = 16 << 10
+"""A query fetches more rows if their values are small, because it costs the event loop as much as dozens of rows."""
 
 KEYS_PER_STEP = 256
 """The number of index entries that the background corruption check examines with one query."""
@@ -93,8 +96,9 @@ async def scrub_step(fetch: Fetch, after: int, limit: int, pause: Pause = no_pau
     corrupt: list[CorruptRow] = []
     checked = 0
     last = after
+    are_small = await _try_fetch(fetch, schema.ARE_NEXT_VALUES_SMALL, after, limit, SMALL_VALUE_BYTES_MAX) == [(1,)]
     while checked < limit:
-        count = min(ROWS_PER_STEP, limit - checked)
+        count = min(SMALL_ROWS_PER_STEP if are_small else ROWS_PER_STEP, limit - checked)
         step = await _check_rows(fetch, last, count)
         corrupt += step.corrupt
         checked += step.checked

@@ -60,6 +60,7 @@ from kvstore.cluster.repair.tombstone_gc.collector import TombstoneCollector
 from kvstore.cluster.repair.tombstone_gc.fences import FenceRetirer
 from kvstore.cluster.replica.key_filter import KeyFilter
 from kvstore.cluster.replica.partition_operations import PartitionOperations
+from kvstore.cluster.replica.record_cache import RecordCache
 from kvstore.cluster.replica.replica import Replica
 from kvstore.cluster.replica.states import KeyStates
 from kvstore.cluster.routing import RequestRouter
@@ -218,10 +219,17 @@ MUTANTS = (
     ),
     Mutant(
         "keys-on-disk-taken-for-new",
-        "The disk lookup is skipped only for keys that were never stored.",
+        "The disk lookup is skipped only for keys that are not stored.",
         "An acknowledged write is lost after a restart.",
         lambda: [patch.object(KeyFilter, "fill", mutant_patches.skip_filling_filter)],
         KILLED,
+    ),
+    Mutant(
+        "refill-forgets-cached-keys",
+        "A refilled key filter includes the keys that are cached but not on disk yet.",
+        "An acknowledged write is lost once its key leaves the cache.",
+        lambda: [patch.object(RecordCache, "__iter__", lambda _: iter(()))],
+        replace(ROUGH, keys=30, batches=0.5, commit_s=0.05, cache_bytes_max=2_000, refills_filters=True),
     ),
     Mutant(
         "ballot-reused-after-restart",

@@ -137,8 +137,9 @@ def frozen_time(self: BallotClock) -> int:
     return WALL_START_MS
 
 
-async def skip_filling_filter(self: KeyFilter, engine: Any) -> None:
+async def skip_filling_filter(self: KeyFilter, engine: Any, cached_keys: Any) -> int:
     self.is_complete = True
+    return 0
 
 
 def never_detect_loss(self: StartupCheck, node_id: int, remembered: Any) -> None:

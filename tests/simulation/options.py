@@ -122,6 +122,8 @@ class SimulationOptions:
     corruption: float = 0.0
     """If not zero, single records become corrupt on disk, as often as nodes are killed."""
     cache_bytes_max: int = 1 << 24
+    refills_filters: bool = False
+    """Rebuild the Bloom filter of keys after every few cache misses."""
 
     # The clocks.
     skew_s: float = 0.0
@@ -355,4 +357,5 @@ def _draw_fixed_member_options(seed: int) -> SimulationOptions:
         batches=maybe(0.4, 0.05, 0.5),
         hidden_rollbacks_rate=maybe(0.5, 0.05, 0.3) if has_state_loss else 0.0,
         clones_rate=maybe(0.2, 0.05, 0.3),
+        refills_filters=chance(0.2),
     )

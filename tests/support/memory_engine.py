@@ -403,7 +403,7 @@ class MemoryEngine:
         self._check_usable()
         return range(0)
 
-    async def reclaim(self, bytes_max: int) -> int:
+    async def reclaim(self, bytes_max: int, spare_share: float = 0.0) -> int:
         """Return 0, because there is no disk space to reclaim."""
         self._check_usable()
         return 0

@@ -39,6 +39,16 @@ class ValueSizes:
             return 0 if record is None or record.value is None else len(record.value)
         return 0 if self._cache.key_filter.is_new(key) and self._is_healthy_replica_of(key) else None
 
+    def cached_sizes(self, keys: Sequence[bytes]) -> list[int | None]:
+        """Return cached_size() of each key. This is several times faster for the new keys of a bulk load."""
+        services = self._services
+        topology = services.topology()
+        has_every_partition = topology.change is None and len(topology.replica_ids[0]) == len(topology.members)
+        if services.health.flags or not has_every_partition:
+            return list(map(self.cached_size, keys))
+        are_new = self._cache.key_filter.are_new(keys)
+        return [0 if is_new else self.cached_size(key) for key, is_new in zip(keys, are_new, strict=True)]
+
     def size_bound(self, key: bytes) -> int | None:
         """Return what cached_size() returns, or else an upper bound if the key's value is known to be small."""
         if (size := self.cached_size(key)) is not None or not self._cache.large_values.is_small(key):

@@ -160,7 +160,8 @@ class ReplicaComparer:
     async def _recheck_leaves(self, session: PeerSession, differing: dict[int, set[int]], leaves_max: int) -> None:
         """Remove from `differing` the hash tree leaves that match the peer's in a later check.
 
-        Nothing is checked if more than `leaves_max` leaves differ.
+        Nothing is checked if more than `leaves_max` leaves differ. A partition that cannot be checked again, usually
+        because its purge has begun, is removed and left to the next comparison.
         """
         for _ in range(LEAF_CHECKS_MAX - 1):
             before = sum(map(len, differing.values()))
@@ -168,8 +169,12 @@ class ReplicaComparer:
                 return
             await asyncio.sleep(RECHECK_DELAY_S)
             partitions = [partition for partition in differing if differing[partition]]
-            for partition, leaves in (await self._differing_leaves(session, partitions)).items():
-                differing[partition] &= leaves
+            rechecked = await self._differing_leaves(session, partitions)
+            for partition in partitions:
+                if partition in rechecked:
+                    differing[partition] &= rechecked[partition]
+                else:
+                    del differing[partition]
             if sum(map(len, differing.values())) > before / 2:
                 return
 

@@ -76,8 +76,8 @@ class _NotServing:
     def size_bound(self, key: bytes) -> int:
         return 0
 
-    def cached_size(self, key: bytes) -> int:
-        return 0
+    def cached_sizes(self, keys: Sequence[bytes]) -> list[int]:
+        return [0] * len(keys)
 
     async def look_up(self, keys: Collection[bytes], timeout_s: float, *, quorum: bool) -> SizeEntries:
         return {}

@@ -52,6 +52,10 @@ def _return_none(*_: object) -> None:
     return None
 
 
+async def _fill_nothing(*_: object) -> int:
+    return 0
+
+
 async def _return_none_async(*_: object) -> None:
     return None
 
@@ -91,7 +95,7 @@ PATCHES: dict[str, list[tuple[object, str, object]]] = {
         (StateJournal, "_start_flush", _flush_in_arrival_order),
         (writer, "ROWS_PER_SHARD", sys.maxsize),
     ],
-    "key-filter": [(KeyFilter, "fill", _return_none_async)],
+    "key-filter": [(KeyFilter, "fill", _fill_nothing)],
     "large-value-filter": [(ValueSizes, "size_bound", ValueSizes.cached_size)],
     "inline-reads": [(SqliteEngine, "try_load", _return_none)],
     "shared-rounds": [(Primary, "_propose", _propose_separately)],

@@ -45,10 +45,14 @@ class RangeScanner:
 
     async def read(self, fetch: Fetch, query: RangeQuery) -> RangeBlock:
         """Return the block for a query. Raises StorageError."""
-        if not 0 < query.limit <= min(PIECE_ROWS, query.scan_max):
+        if not 0 < query.limit <= min(PIECE_ROWS, query.scan_max) or self._begins_with_dead_rows(query):
             return await self._walk(fetch, query)
         block = await _read_live_rows(fetch, query)
         return await self._walk(fetch, query) if block is None else block
+
+    def _begins_with_dead_rows(self, query: RangeQuery) -> bool:
+        _, cached = self._cached_span(query.keys, query)
+        return cached is not None and cached.is_dead
 
     async def _walk(self, fetch: Fetch, query: RangeQuery) -> RangeBlock:
         """Return the block for any query, by reading one piece after the other or taking it from the cache."""

@@ -17,7 +17,7 @@ from kvstore.storage.ranges import UNLIMITED, KeyRange, RangeBlock, RangeQuery
 from kvstore.storage.sqlite.ranges.pieces import Piece
 
 ROWS_MIN = 64
-"""A piece with fewer rows is not cached, because reading it again is cheap."""
+"""A piece with fewer rows is not cached on its own, because reading it again is cheap."""
 JOINED_ROWS_MAX = 4_096
 """Short neighbouring ranges are merged up to this many rows. A change to one row makes all of them be read again."""
 SUMMARIES_MAX = 65_536
@@ -124,23 +124,31 @@ class SummaryCache:
                 self._remove(position)
                 return
             interval.piece = piece
-            if not self._join(position if reverse else position - 1) and piece.block.scanned < ROWS_MIN:
+            with_previous, with_next = (position, position - 1) if reverse else (position - 1, position)
+            # A queue begins with the range that has been purged. It is empty, but every listing would read it.
+            is_useful = piece.block.scanned >= ROWS_MIN or self._dead_neighbours(with_next) is not None
+            if not self._join(with_previous) and not is_useful:
                 self._remove(position)
+
+    def _dead_neighbours(self, position: int) -> tuple[Piece, Piece] | None:
+        """Return the pieces of a range and the next one, if they touch and have only dead rows."""
+        if not 0 <= position < len(self.intervals) - 1:
+            return None
+        lower, upper = self.intervals[position : position + 2]
+        if lower.end != upper.start or lower.slices != upper.slices or lower.piece is None or upper.piece is None:
+            return None
+        return (lower.piece, upper.piece) if lower.piece.is_dead and upper.piece.is_dead else None
 
     def _join(self, position: int) -> bool:
         """Merge a range with the next one if they touch, are short, and have only dead rows that are not purged yet.
 
         The consumer of a queue adds a few tombstones at a time, and would otherwise fill the cache with tiny ranges.
         """
-        if not 0 <= position < len(self.intervals) - 1:
+        if (pieces := self._dead_neighbours(position)) is None:
             return False
         lower, upper = self.intervals[position : position + 2]
-        if lower.end != upper.start or lower.slices != upper.slices or lower.piece is None or upper.piece is None:
-            return False
-        if not lower.piece.is_dead or not upper.piece.is_dead:
-            return False
-        joined = lower.piece.plus(upper.piece)
-        if joined.block.scanned > JOINED_ROWS_MAX and lower.piece.last_key and upper.piece.last_key:
+        joined = Piece.plus(*pieces)
+        if joined.block.scanned > JOINED_ROWS_MAX and all(piece.last_key for piece in pieces):
             return False
         highest_watermark = max((0, *lower.watermarks, *upper.watermarks))
         if lower.watermarks != upper.watermarks and joined.oldest_dead <= highest_watermark:
@@ -159,9 +167,13 @@ class SummaryCache:
         A range of dead rows stays. Its digest still names deletions that this replica has accepted, and it keeps
         matching the digests of the other replicas while each purges at its own pace.
         """
-        for key in keys:
+        done_until = b""
+        for key in sorted(keys):
+            if key < done_until:
+                continue
             position = bisect_right(self.intervals, key, key=_start_of) - 1
             if position >= 0 and key < (interval := self.intervals[position]).end:
+                done_until = interval.end
                 if interval.has_purged_rows or (interval.piece is not None and interval.piece.is_dead):
                     interval.has_purged_rows = True
                 else:

@@ -1,13 +1,13 @@
 """Translation of a StorageBatch into the SQL statements of one transaction.
 
 The statements are built on the event loop, so the writer thread only has to execute them. Every SQLite call releases
-the GIL and must win it back from a busy event loop, which costs more than the SQL itself. Up to 64 rows therefore
+the GIL and must win it back from a busy event loop, which costs more than the SQL itself. Many rows therefore
 share one statement.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
 
 from kvstore.storage.engine import MEMBERS_CHANGED_METADATA, StorageBatch
@@ -25,11 +25,13 @@ DELETED_BYTES_KEPT_MAX = 512
 
 Moving a row rewrites its index entries, which would slow down queues and prefix deletes of small values.
 """
+KEYS_PER_DELETE = (1, 8, 32, 64, 128, 256, 512)
+"""The numbers of keys that one DELETE can take. A shorter list is padded, which is cheaper than a second statement."""
 
 _UPSERTS = sql_by_size(schema.upsert_records)
 _LEGACY_UPSERTS = sql_by_size(partial(schema.upsert_records, has_shard=False))
-_DROPS = sql_by_size(schema.drop_records)
-_VALUE_DROPS = sql_by_size(schema.drop_larger_values)
+_DROPS = {keys: schema.drop_records(keys) for keys in KEYS_PER_DELETE}
+_VALUE_DROPS = {keys: schema.drop_larger_values(keys) for keys in KEYS_PER_DELETE}
 _HINTS = sql_by_size(schema.put_hints)
 _HINT_DROPS = sql_by_size(schema.drop_hints)
 
@@ -49,7 +51,7 @@ def batch_statements(batch: StorageBatch, plan: CommitPlan, shard: int | None) -
         statements += _free_replaced_values(plan.direct)
         statements += _upserts(plan.direct, shard)
     if batch.drop:
-        statements += multi_row_statements(_DROPS, [(key,) for key in sorted(batch.drop)])
+        statements += _deletes(_DROPS, sorted(batch.drop))
     statements += plan.statements
     if batch.hints:
         statements += multi_row_statements(_HINTS, [hint_row(number, hint) for number, hint in batch.hints.items()])
@@ -74,13 +76,21 @@ def _free_replaced_values(states: Sequence[tuple[bytes, ReplicaState]]) -> Itera
     SQLite merges pages after a delete, but not after an update, so a row that shrinks in place frees nothing. The
     tombstone of an expired value, whose ballot is not its version, and one with fencing tokens may stay for days.
     """
-    by_bytes_kept: dict[int, list[tuple[bytes]]] = {}
+    by_bytes_kept: dict[int, list[bytes]] = {}
     for key, state in states:
         if (record := state.record) is not None and record.value is None:
             may_stay_long = record.fences is not None or record.ballot != record.version
-            by_bytes_kept.setdefault(0 if may_stay_long else DELETED_BYTES_KEPT_MAX, []).append((key,))
+            by_bytes_kept.setdefault(0 if may_stay_long else DELETED_BYTES_KEPT_MAX, []).append(key)
     for bytes_kept, keys in by_bytes_kept.items():
-        yield from ((sql, [*parameters, bytes_kept]) for sql, parameters in multi_row_statements(_VALUE_DROPS, keys))
+        yield from _deletes(_VALUE_DROPS, keys, bytes_kept)
+
+
+def _deletes(sql_by_keys: Mapping[int, str], keys: Sequence[bytes], *last_parameters: int) -> Iterator[Statement]:
+    for start in range(0, len(keys), KEYS_PER_DELETE[-1]):
+        chunk = keys[start : start + KEYS_PER_DELETE[-1]]
+        size = next(size for size in KEYS_PER_DELETE if size >= len(chunk))
+        parameters = list(map(bytearray, chunk))  # The sqlite3 module binds a bytearray faster than bytes.
+        yield sql_by_keys[size], [*parameters, *parameters[-1:] * (size - len(chunk)), *last_parameters]
 
 
 def _upserts(states: Sequence[tuple[bytes, ReplicaState]], shard: int | None) -> Iterator[Statement]:

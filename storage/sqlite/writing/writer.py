@@ -181,12 +181,13 @@ class SqliteWriter:
             "will find the row."
         )
 
-    def reclaim(self, bytes_max: int) -> int:
+    def reclaim(self, bytes_max: int, spare_share: float) -> int:
         """Return free pages to the file system, as described in StorageEngine.reclaim."""
         with self._fail_on_error() as connection:
             page_bytes = read_pragma(connection, "page_size")
             pages_before = read_pragma(connection, "page_count")
-            pages_max = min(read_pragma(connection, "freelist_count"), -(-bytes_max // page_bytes))
+            excess_pages = max(read_pragma(connection, "freelist_count") - int(spare_share * pages_before), 0)
+            pages_max = min(excess_pages, -(-bytes_max // page_bytes))
             is_log_long = os.stat(self._directory.log).st_size > schema.WAL_CHECKPOINT_PAGES * page_bytes
             try:
                 if pages_max:  # SQLite would take 0 to mean all pages.

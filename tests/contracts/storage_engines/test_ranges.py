@@ -178,6 +178,24 @@ async def test_consumer_of_a_queue_reads_few_rows_after_a_purge(database, monkey
     assert sum(rows_read) < 2 * 40
 
 
+async def test_listing_does_not_query_the_purged_start_of_a_queue_again(database, monkeypatch):
+    monkeypatch.setattr(summary_cache, "JOINED_ROWS_MAX", 32)
+    monkeypatch.setattr(scanner, "PIECE_ROWS", 32)
+    monkeypatch.setattr(summary_cache, "ROWS_MIN", 4)
+    await write(
+        database, {key: Record(n + 1, n + 1, False, b"value" if n >= 90 else None) for n, key in enumerate(KEYS)}
+    )
+    await database.read_range(RangeQuery(ALL_KEYS, 1))
+    await database.write(StorageBatch(drop=set(KEYS[:40])))
+    query = RangeQuery(ALL_KEYS, 1, wants_rows=True, watermarks=(40,))
+    await database.read_range(query)
+    rows_read = count_rows_read(monkeypatch)
+    assert [row.key for row in (await database.read_range(query)).rows] == [KEYS[90]]
+    assert rows_read == [1]
+    await write(database, {KEYS[5]: Record(999, 999, False, b"value")})
+    assert [row.key for row in (await database.read_range(query)).rows] == [KEYS[5]]
+
+
 async def test_first_summary_is_dropped_if_it_is_cached_during_a_transaction(database):
     records = dict.fromkeys(KEYS, Record(1, 1, False, b"old"))
     await write(database, records)

@@ -91,6 +91,21 @@ async def test_space_of_deleted_rows_is_returned_to_the_file_system_in_steps(tmp
     assert run_sql(tmp_path / "kvstore.db", "PRAGMA integrity_check") == [("ok",)]
 
 
+@pytest.mark.parametrize(("dropped", "share_left"), [(200, 1.0), (700, 0.4)])
+async def test_spare_share_of_the_database_is_not_returned(tmp_path, dropped, share_left):
+    engine = await open_engine(tmp_path)
+    keys = [b"%04d" % number for number in range(1_000)]
+    await engine.write(StorageBatch(dict.fromkeys(keys, accepted(5, bytes(3_000)))))
+    await engine.flush_journal()
+    await engine.reclaim(1 << 30)
+    ((pages,),) = run_sql(tmp_path / "kvstore.db", "PRAGMA page_count")
+    await engine.write(StorageBatch(drop=set(keys[:dropped])))
+    while await engine.reclaim(1 << 20, 0.25):
+        pass
+    await engine.close()
+    assert run_sql(tmp_path / "kvstore.db", "PRAGMA page_count") == [(pytest.approx(share_left * pages, rel=0.1),)]
+
+
 async def test_reclaim_truncates_a_long_write_ahead_log(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(schema, "WAL_CHECKPOINT_PAGES", 100)
     engine = await open_engine(tmp_path)

@@ -187,7 +187,7 @@ class ValueBudget:
         return cast(Sizes, sizes)
 
     def _cached_sizes(self, keys: Sequence[bytes]) -> dict[bytes, int | None]:
-        return {key: self._cluster.sizes.cached_size(key) for key in keys}
+        return dict(zip(keys, self._cluster.sizes.cached_sizes(keys), strict=True))
 
     async def _live_sizes(self, context: BudgetedRequest, keys: Collection[bytes], began_s: float) -> Sizes:
         """Return the sizes of the keys' values as read from a majority of replicas, counting an expired value as 0.

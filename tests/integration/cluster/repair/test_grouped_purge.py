@@ -6,9 +6,12 @@ import pytest
 
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.requests import ListRequest
-from kvstore.cluster.monitors.disk import DELAYS_MAX
+from kvstore.cluster.monitors.disk import DELAYS_MAX, SPARE_SHARE
 from kvstore.cluster.protocol.messages.repair import CompareEntries, CompareLeaves
-from kvstore.cluster.protocol.messages.replication import Accept, Accepted
+from kvstore.cluster.protocol.messages.replication import Accept, Accepted, ReadRecord
+from kvstore.cluster.repair.anti_entropy.comparison import RECHECK_DELAY_S
+from kvstore.cluster.repair.anti_entropy.peer_session import PeerSession
+from kvstore.cluster.repair.anti_entropy.stats import ComparisonCounters
 from kvstore.cluster.repair.tombstone_gc import collector
 from kvstore.cluster.repair.tombstone_gc.collector import PURGE_AFTER_S
 from kvstore.cluster.repair.tombstone_gc.participant import RECLAIM_DELAY_S
@@ -61,6 +64,26 @@ async def test_partitions_of_one_pass_are_deleted_together_in_key_order(monkeypa
     transactions = record_drops(cluster.nodes[0], monkeypatch)
     await cluster.nodes[0].tombstone_gc.run_pass()
     assert transactions == [KEYS[:16], KEYS[16:32], KEYS[32:]]
+
+
+async def test_key_that_is_read_while_its_row_is_deleted_does_not_return_to_the_cache(monkeypatch):
+    cluster = await form_cluster(1, replicas=1, partitions=1)
+    node = cluster.nodes[0]
+    ballot = await accept(cluster, [0], KEYS, None)
+    write = node.engine.write
+    replies = []
+
+    async def read_before_deleting(batch):
+        if batch.drop:
+            node.replica.handle(ReadRecord(KEYS[0], value=True), lambda _, reply: replies.append(reply.record), 0)
+            await asyncio.sleep(0.1)
+            replies.append("deleted")
+        await write(batch)
+
+    monkeypatch.setattr(node.engine, "write", read_before_deleting)
+    await node.replica.partitions.purge(0, ballot, 0)
+    assert replies == ["deleted", None]
+    assert node.replica.peek(KEYS[0]).watermark == ballot
 
 
 async def test_partition_whose_replicas_differ_does_not_block_the_rest_of_its_group():
@@ -119,6 +142,27 @@ async def test_anti_entropy_lists_no_rows_because_one_replica_purges_more_slowly
     assert set(requests) == {CompareLeaves}
 
 
+async def test_anti_entropy_lists_no_rows_if_a_long_purge_begins_between_two_checks(monkeypatch):
+    monkeypatch.setattr(purging, "PURGE_KEYS", 1)
+    cluster = await form_cluster(2, replicas=2, partitions=1)
+    ballot = await accept(cluster, range(2), KEYS, None)
+    await accept(cluster, [0], [b"in flight"], b"value")
+    write = cluster.nodes[1].engine.write
+
+    async def slow_write(batch):
+        await asyncio.sleep(0.1)
+        await write(batch)
+
+    monkeypatch.setattr(cluster.nodes[1].engine, "write", slow_write)
+    gc = cluster.nodes[0].tombstone_gc
+    session = PeerSession(gc._services, 1, ComparisonCounters())
+    comparing = asyncio.create_task(gc._comparer.find_differences(session, [0]))
+    await asyncio.sleep(RECHECK_DELAY_S / 2)
+    await cluster.nodes[1].replica.partitions.purge(0, ballot, 0)
+    found = await comparing
+    assert (found.differences, found.incomplete) == ([], {0})
+
+
 async def test_weak_listing_sees_a_late_delete_below_the_gc_watermark():
     """Blocks leave out tombstones below the watermark, but this one is not on all replicas."""
     cluster = await form_cluster(partitions=1)
@@ -155,8 +199,8 @@ async def test_disk_space_is_returned_when_purges_pause_or_have_gone_on_for_long
     node.tombstone_gc._purge_after_s = 1
     reclaims = []
 
-    async def reclaim(_):
-        reclaims.append(True)
+    async def reclaim(_, spare_share):
+        reclaims.append(spare_share)
         return 0
 
     async def purge_for(seconds):
@@ -169,5 +213,5 @@ async def test_disk_space_is_returned_when_purges_pause_or_have_gone_on_for_long
     await purge_for((DELAYS_MAX - 1) * RECLAIM_DELAY_S)
     assert not reclaims
     await purge_for(2 * RECLAIM_DELAY_S)
-    assert len(reclaims) == 1
-    await until(lambda: len(reclaims) == 2, timeout_s=2 * RECLAIM_DELAY_S + 1)
+    assert reclaims == [SPARE_SHARE]
+    await until(lambda: reclaims == [SPARE_SHARE, 0], timeout_s=2 * RECLAIM_DELAY_S + 1)
