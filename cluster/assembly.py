@@ -158,7 +158,12 @@ class NodeComponents(ABC):
         self.engine.expect_range_slices(slices_of_digests(self.topology()))
         self.watermarks = PartitionWatermarks(self.trees.partition_of, self.engine.metadata)
         states = KeyStates(
-            self.hooks, self.commits, self.trees, self.watermarks, self.cache_bytes_max, self._on_displaced
+            self.hooks,
+            self.commits,
+            self.trees,
+            self.watermarks,
+            cache_bytes_max=self.cache_bytes_max,
+            on_displaced=self._on_displaced,
         )
         self.replica = Replica(self.engine, states, self.ballots, self.tasks, self.health)
 

@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Container
-from dataclasses import dataclass
 from functools import partial
 from math import inf
 
@@ -44,20 +43,28 @@ on other connections, so they may arrive after the confirmation.
 """
 
 
-@dataclass(eq=False, repr=False)
 class Heartbeats:
     """Exchanges heartbeats with the other members, and passes what they report to the components that need it."""
 
-    services: NodeServices
-    state_loss: StateLossDetector
-    clock_monitor: ClockSkewMonitor
-    sickness_monitor: SicknessMonitor
-    restore: RestoreStatus
-    links: LinkReports
-    minority_writes: MinorityWrites
-    ballot_expiry: BallotExpiry
-
-    def __post_init__(self) -> None:
+    def __init__(
+        self,
+        services: NodeServices,
+        state_loss: StateLossDetector,
+        clock_monitor: ClockSkewMonitor,
+        sickness_monitor: SicknessMonitor,
+        restore: RestoreStatus,
+        links: LinkReports,
+        minority_writes: MinorityWrites,
+        ballot_expiry: BallotExpiry,
+    ) -> None:
+        self.services = services
+        self.state_loss = state_loss
+        self.clock_monitor = clock_monitor
+        self.sickness_monitor = sickness_monitor
+        self.restore = restore
+        self.links = links
+        self.minority_writes = minority_writes
+        self.ballot_expiry = ballot_expiry
         self._clock = self.services.context.clock
         self._ballots = self.services.context.ballots
         self._peer_health = self.services.context.peer_health

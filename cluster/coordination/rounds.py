@@ -15,7 +15,6 @@ from __future__ import annotations
 import asyncio
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass, field
 from typing import Generic, Protocol, TypeVar
 
 from kvstore.cluster.coordination.driver import HasDeadline, ProtocolContext
@@ -52,7 +51,6 @@ Accepts = dict[PendingWrite, Accept]
 """Writes that have the same replicas, each with its Paxos accept."""
 
 
-@dataclass(eq=False, repr=False)
 class TickBatch(HasDeadline):
     """Collects the writes of one event loop iteration, and then starts them in arrival order, grouped by replicas.
 
@@ -60,17 +58,27 @@ class TickBatch(HasDeadline):
     started, so they can still go to another node or fail as not applied if the disk hangs.
     """
 
-    context: ProtocolContext
-    topology: Callable[[], Topology]
-    start: Callable[[list[PendingWrite], list[int], Topology], None]
-    """Is called for each group with its writes, the replicas that seem able to take them, and the topology."""
-    may_wait: Callable[[PendingWrite], bool]
-    """Is called repeatedly for a write that waits for the disk. It returns False if it has disposed of the write."""
-    in_any_order: bool = False
-    """True to also group writes whose preference lists have the same nodes in a different order."""
-    _writes: list[PendingWrite] = field(init=False, default_factory=list)
-    _awaits_disk: bool = field(init=False, default=False)
     slow_after_s = float("-inf")
+
+    def __init__(
+        self,
+        context: ProtocolContext,
+        topology: Callable[[], Topology],
+        *,
+        start: Callable[[list[PendingWrite], list[int], Topology], None],
+        may_wait: Callable[[PendingWrite], bool],
+        in_any_order: bool = False,
+    ) -> None:
+        self.context = context
+        self.topology = topology
+        self.start = start
+        """Is called for each group with its writes, the replicas that seem able to take them, and the topology."""
+        self.may_wait = may_wait
+        """Is called repeatedly for a write that waits for the disk. It returns False if it has ended that wait."""
+        self.in_any_order = in_any_order
+        """True to also group writes whose preference lists have the same nodes in a different order."""
+        self._writes: list[PendingWrite] = []
+        self._awaits_disk = False
 
     def add(self, write: PendingWrite) -> None:
         """Add a write that will start at the end of the current event loop iteration."""

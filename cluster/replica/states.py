@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
-from dataclasses import dataclass
 from functools import partial
 from itertools import repeat
 
@@ -30,20 +29,26 @@ BULK_KEYS_MIN = 3
 """The number of keys that one message must change before the bulk path of write_all() is faster than single writes."""
 
 
-@dataclass(eq=False, repr=False)
 class KeyStates:
     """Applies changes to the keys of one replica, in its cache, its next group commit and its hash trees."""
 
-    hooks: WriteHooks
-    commits: GroupCommit
-    trees: HashTrees
-    watermarks: PartitionWatermarks
-    cache_bytes_max: int
-    on_displaced: Callable[[bytes, Record], None]
-    """Is called after an overwritten weak write has been saved on disk to be proposed again."""
-
-    def __post_init__(self) -> None:
-        self.cache = RecordCache(self.cache_bytes_max)
+    def __init__(
+        self,
+        hooks: WriteHooks,
+        commits: GroupCommit,
+        trees: HashTrees,
+        watermarks: PartitionWatermarks,
+        *,
+        cache_bytes_max: int,
+        on_displaced: Callable[[bytes, Record], None],
+    ) -> None:
+        self.hooks = hooks
+        self.commits = commits
+        self.trees = trees
+        self.watermarks = watermarks
+        self.on_displaced = on_displaced
+        """Is called after an overwritten weak write has been saved on disk to be proposed again."""
+        self.cache = RecordCache(cache_bytes_max)
         self.held_locks = HeldLocks()
         self.corrupt: dict[bytes, str] = {}
         """The keys whose checksum did not match, each with an error message. The replica rejects requests for them."""
@@ -125,7 +130,7 @@ class KeyStates:
                     hooks.on_weak_overwritten(key, before.version, record)
                 if decision.displaced is not None:
                     self._write_displaced(key, decision.displaced)
-        self._exclude_all_from_purge(states)
+        self.exclude_all_from_purge(states)
         ticket = self.commits.put_all(states, self.trees.replace_digests(digests))
         if accepted:
             for on_change in hooks.on_change:
@@ -191,7 +196,7 @@ class KeyStates:
         """Keep a purge that is in progress from deleting the key's row, because the row is about to change."""
         self.purging.get(self.trees.partition_of(key), set()).add(key)
 
-    def _exclude_all_from_purge(self, keys: Collection[bytes]) -> None:
+    def exclude_all_from_purge(self, keys: Collection[bytes]) -> None:
         if self.purging:
             for key, partition in zip(keys, slices_of(keys, self.trees.partitions), strict=True):
                 if partition in self.purging:

@@ -6,7 +6,6 @@ import asyncio
 import socket
 from collections.abc import Coroutine, Mapping
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, closing, nullcontext, suppress
-from dataclasses import dataclass, field
 from pathlib import Path
 from time import monotonic
 from typing import Any
@@ -58,25 +57,40 @@ RETRY_NOTICE_INTERVAL_S = 5.0
 """The minimum time between two messages about retries, so that an outage does not flood the terminal."""
 
 
-@dataclass
 class CopyJob:
     """One execution of `kvstore copy`, with the parsed arguments and options."""
 
-    source: CopyLocation
-    target: CopyLocation
-    prefix: str
-    follows: bool
-    only_checks: bool
-    deletes: bool
-    timeout_s: float
-    """How long to keep retrying when the source or the target does not respond."""
-    metrics_address: HostPort | None = None
-    accepted_source: str | None = None
-    """The value of --accept-source."""
-    with_policies: bool = False
-    into_promoted: bool = False
-    credential_files: Mapping[str, str] = field(default_factory=dict)
-    """The credential files on the command line, which the commands in error messages repeat."""
+    def __init__(
+        self,
+        source: CopyLocation,
+        target: CopyLocation,
+        prefix: str,
+        *,
+        follows: bool,
+        only_checks: bool,
+        deletes: bool,
+        timeout_s: float,
+        metrics_address: HostPort | None,
+        accepted_source: str | None,
+        with_policies: bool,
+        into_promoted: bool,
+        credential_files: Mapping[str, str],
+    ) -> None:
+        self.source = source
+        self.target = target
+        self.prefix = prefix
+        self.follows = follows
+        self.only_checks = only_checks
+        self.deletes = deletes
+        self.timeout_s = timeout_s
+        """How long to keep retrying when the source or the target does not respond."""
+        self.metrics_address = metrics_address
+        self.accepted_source = accepted_source
+        """The value of --accept-source."""
+        self.with_policies = with_policies
+        self.into_promoted = into_promoted
+        self.credential_files = credential_files
+        """The credential files on the command line, which the commands in error messages repeat."""
 
     def run(self) -> CopyReport:
         """Run the copy or the comparison, and return its report.

@@ -12,7 +12,6 @@ import logging
 import os
 import signal
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -90,19 +89,27 @@ def run_command(options: CliOptions, /, *, command: tuple[str, ...], owner: str 
         return 128 + (lock_run.interrupted_by or signal.SIGINT)
 
 
-@dataclass
 class LockRun:
     """One execution of `lock run`, which acquires the lock, runs the user's command and releases the lock."""
 
-    options: CliOptions
-    command: Sequence[str]
-    owner: str
-    name: str
-    ttl: float
-    wait: float
-    permits: int
-
-    def __post_init__(self) -> None:
+    def __init__(
+        self,
+        options: CliOptions,
+        command: Sequence[str],
+        owner: str,
+        *,
+        name: str,
+        ttl: float,
+        wait: float,
+        permits: int,
+    ) -> None:
+        self.options = options
+        self.command = command
+        self.owner = owner
+        self.name = name
+        self.ttl = ttl
+        self.wait = wait
+        self.permits = permits
         self._process: CommandProcess | None = None
         self._has_command_exited = False
         self._acquiring_task: asyncio.Task[object] | None = None

@@ -39,7 +39,7 @@ class WeakWriter:
         self._topology = shared.services.topology
         self._own_id = shared.services.node_id
         self._announcer = WeakWriteAnnouncer(self.context, self._topology().partitions)
-        self._tick_batch = TickBatch(self.context, self._topology, self._start, self._may_wait_for_disk)
+        self._tick_batch = TickBatch(self.context, self._topology, start=self._start, may_wait=self._may_wait_for_disk)
 
     def submit(self, batch: ChangeBatch, indexes: Iterable[int], level: Level) -> None:
         """Write the batch's puts at `indexes`. Each put gets exactly one outcome, by its deadline."""

@@ -97,7 +97,9 @@ class Primary:
         """The queue of waiting writes for each key that is being written. The value is None until a second write has to
         wait.
         """
-        self._tick_batch = TickBatch(context, topology, self._propose, self._may_wait_for_disk, in_any_order=True)
+        self._tick_batch = TickBatch(
+            context, topology, start=self._propose, may_wait=self._may_wait_for_disk, in_any_order=True
+        )
         self._cas_queues = CasQueues(context, partial(self.submit, from_cas_queue=True))
         self.intent_waiters = IntentWaitQueues(context, self._requeue)
         self.rejected = 0

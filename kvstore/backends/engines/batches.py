@@ -8,7 +8,6 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
 from copy import copy
-from dataclasses import dataclass
 
 from kvstore.api.limits import DEFAULT_CONTENT_TYPE
 from kvstore.backends.engines.calls import EngineCall, map_concurrently
@@ -31,19 +30,25 @@ One is the idempotency record. The other is the marker that lets a watch tell a 
 """
 
 
-@dataclass
 class EngineBatch:
     """Runs one batch of operations on an engine such as etcd, and collects the result or error of each operation."""
 
-    call: EngineCall
-    leases: LeaseCache
-    items: Sequence[BatchItem]
-    level: Level
-    idempotency_key: str | None
-    idempotent: bool
-    """Whether each commit has an idempotency record even if the caller gave no key."""
-
-    def __post_init__(self) -> None:
+    def __init__(
+        self,
+        call: EngineCall,
+        leases: LeaseCache,
+        items: Sequence[BatchItem],
+        level: Level,
+        idempotency_key: str | None,
+        idempotent: bool,
+    ) -> None:
+        self.call = call
+        self.leases = leases
+        self.items = items
+        self.level = level
+        self.idempotency_key = idempotency_key
+        self.idempotent = idempotent
+        """Whether each commit has an idempotency record even if the caller gave no key."""
         self._steps = {index: item for index, item in enumerate(self.items) if isinstance(item, ValidatedOp)}
         self._results: BatchResults = [None if isinstance(item, ValidatedOp) else item for item in self.items]
         self._failures: list[KvstoreError] = []

@@ -8,7 +8,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
 
 from kvstore.cluster.runtime.tasks import Tasks
 from kvstore.cluster.runtime.workers import for_each_concurrently
@@ -46,22 +45,29 @@ async def check(source: CopySource, target: CopySource, report: CopyReport) -> N
         report.different.add(pairs)
 
 
-@dataclass
 class Copier:
     """Copies the keys of a store or a backup into a target store.
 
     Its methods raise KvstoreError, and pass on the errors of the source and the checkpoint.
     """
 
-    source: CopySource
-    target: StoreEndpoint
-    checkpoint: CopyCheckpoint
-    report: CopyReport
-    deletes: bool
-    """Whether all keys that exist only in the target are deleted."""
-    policies: PolicyCopier | None = None
-
-    def __post_init__(self) -> None:
+    def __init__(
+        self,
+        source: CopySource,
+        target: StoreEndpoint,
+        checkpoint: CopyCheckpoint,
+        report: CopyReport,
+        *,
+        deletes: bool,
+        policies: PolicyCopier | None = None,
+    ) -> None:
+        self.source = source
+        self.target = target
+        self.checkpoint = checkpoint
+        self.report = report
+        self.deletes = deletes
+        """Whether all keys that exist only in the target are deleted."""
+        self.policies = policies
         self._recorded_equal_keys = False
         """Whether the checkpoint file already lists the keys that were equal in source and target from the start."""
 
