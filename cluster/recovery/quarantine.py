@@ -106,6 +106,7 @@ class Quarantine:
             log.error(
                 "Corrupt rows cannot be removed. Restart this node with an empty data directory soon", error=str(error)
             )
+        self._states.cache.key_filter.invalidate()
 
     async def _block_permanently(self, reason: str) -> None:
         """Take this node out of service until it gets a new database, because database pages are unreadable.

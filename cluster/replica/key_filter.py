@@ -99,11 +99,18 @@ class KeyFilter:
                 count += len(keys)
                 last = keys[-1]
                 await asyncio.sleep(PAUSE_S)
+            if self._next_words is words:
+                self._words = words
+                self.is_complete = True
         finally:
             self._next_words = None
-        self._words = words
-        self.is_complete = True
         return count
+
+    def invalidate(self) -> None:
+        """Discard the filter and any running fill, because a corrupt index may have hidden keys from them."""
+        self.is_complete = False
+        self._next_words = None
+        self.refills.request()
 
 
 def _empty_words() -> memoryview:

@@ -39,15 +39,18 @@ class LargeValueFilter:
 
     def add(self, position: int) -> None:
         """Record that a key has a large value. `position` is the key's hash (keyspace.hash_of)."""
-        _set_bit(self._bits, position)
+        if not self._has_bit(position):
+            _set_bit(self._bits, position)
+            self.refills.count(1)
         if self._next_bits is not None:
             _set_bit(self._next_bits, position)
-        self.refills.count(1)
 
     def is_small(self, key: bytes) -> bool:
         """Return True if the key, which must not be cached, certainly has no large value on this replica."""
-        position = hash_of(key)
-        return self._is_complete and not self._bits[(position >> 3) % FILTER_BYTES] >> (position & 7) & 1
+        return self._is_complete and not self._has_bit(hash_of(key))
+
+    def _has_bit(self, position: int) -> bool:
+        return bool(self._bits[(position >> 3) % FILTER_BYTES] >> (position & 7) & 1)
 
     async def fill(self, engine: StorageEngine) -> int:
         """Rebuild the filter, and return the number of large values on disk. Raises StorageError."""

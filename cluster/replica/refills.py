@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from math import inf
 
 import structlog
 
@@ -23,22 +24,26 @@ class RefillSchedule:
 
     def __init__(self, keys_min: int) -> None:
         self._keys_min = keys_min
-        self._keys_left = keys_min
+        self._keys_left = inf
         self._is_due = asyncio.Event()
 
     def count(self, keys: int) -> None:
         self._keys_left -= keys
         if self._keys_left <= 0:
-            self._is_due.set()
+            self.request()
+
+    def request(self) -> None:
+        self._is_due.set()
 
     async def run(self, fill: Callable[[], Awaitable[int]]) -> None:
         """Call `fill` now and whenever it is due, until cancelled. It returns the number of keys that it has found."""
         while True:
+            self._is_due.clear()
+            self._keys_left = inf
             try:
                 self._keys_left = max(self._keys_min, await fill())
             except StorageError as error:
                 log.warning("Failed to fill a Bloom filter; uncached keys may cost more disk reads", error=str(error))
                 await asyncio.sleep(RETRY_S)
             else:
-                self._is_due.clear()
                 await self._is_due.wait()

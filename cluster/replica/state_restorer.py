@@ -50,6 +50,7 @@ class StateRestorer:
         A record of None means that no other replica holds the key. `promised` must be higher than any ballot that this
         replica can have promised for these keys.
         """
+        self._states.exclude_all_from_purge(records)
         self._states.cache_dropping(records)
         # Keep references to the entries, because a small cache may evict them while other keys are loaded and written.
         entries = {key: self._states.cache.get(key) for key in records}

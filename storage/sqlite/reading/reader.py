@@ -8,6 +8,7 @@ storage/engine.py documents the methods in full.
 
 from __future__ import annotations
 
+import operator
 import sqlite3
 from collections.abc import Awaitable, Iterator, Mapping, Sequence
 from functools import partial
@@ -197,11 +198,18 @@ class SqliteReader:
         return displaced
 
     async def keys(self, after: bytes, limit: int) -> list[bytes]:
-        """Return up to `limit` keys that sort after `after`, in byte order."""
-        ((count, joined),) = await self.fetch_step(_JOINED_KEYS, (after, limit))
-        if len(keys := bytes_of(joined).split(SEPARATOR)) == count:
-            return sorted(keys)
-        return [key for (key,) in await self.fetch_step(schema.KEYS, (after, limit))]  # A key contains the separator.
+        """Return up to `limit` keys that sort after `after`, in byte order. Raises StorageError.
+
+        A corrupt last key would make the next call skip intact ones, so the order is checked up to one key further.
+        """
+        ((count, joined),) = await self.fetch_step(_JOINED_KEYS, (after, limit + 1))
+        keys = bytes_of(joined).split(SEPARATOR)
+        # A key may contain the separator, and SQLite does not promise the order of an aggregate's input.
+        if len(keys) != count or not _are_ascending([after, *keys]):
+            keys = [key for (key,) in await self.fetch_step(schema.KEYS, (after, limit + 1))]
+            if not all(type(key) is bytes for key in keys) or not _are_ascending([after, *keys]):
+                raise StorageError(f"Corrupt index: the keys after {format_key(after)} are out of order.")
+        return keys[:limit]
 
     async def large_keys(self, cursor: int, rows_max: int, bytes_max: int) -> tuple[list[bytes], int | None]:
         """Return the keys with large values among the rows after the rowid `cursor`, and the last rowid examined."""
@@ -311,3 +319,7 @@ def _has_correct_hash(row: SqlRow) -> bool:
 def successor(key: bytes) -> bytes:
     """Return the smallest key that sorts after `key` in byte order."""
     return key + b"\0"
+
+
+def _are_ascending(keys: Sequence[bytes]) -> bool:
+    return all(map(operator.lt, keys, keys[1:]))

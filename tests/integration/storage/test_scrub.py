@@ -198,6 +198,15 @@ async def test_repair_restores_a_record_whose_index_entry_is_corrupt(database: P
     await repair_and_verify(engine, database, findings, dict(STATES))
 
 
+@pytest.mark.parametrize("limit", [138, 200], ids=["last of its page", "within its page"])
+async def test_pass_over_the_keys_fails_instead_of_skipping_past_a_corrupt_index_entry(database, limit):
+    flip_bit_in_pages(database, KEY, INDEX_LEAF, at=len(KEY) - 4)  # Key 0137 becomes 1137.
+    engine = await open_engine(database.parent)
+    with pytest.raises(StorageError, match="out of order"):
+        await engine.keys(b"", limit)
+    await engine.close()
+
+
 @pytest.mark.parametrize("page_type", [TABLE_LEAF, INDEX_LEAF])
 async def test_key_corrupted_into_another_existing_key_is_repaired(database: Path, page_type: int) -> None:
     """Key 0137 becomes 0136, which exists. The unique index cannot be rebuilt until the corrupt row is deleted."""

@@ -16,6 +16,7 @@ from kvstore.cluster.repair.tombstone_gc import collector
 from kvstore.cluster.repair.tombstone_gc.collector import PURGE_AFTER_S
 from kvstore.cluster.repair.tombstone_gc.participant import RECLAIM_DELAY_S
 from kvstore.cluster.replica import purging
+from kvstore.cluster.replica.hash_trees import digest
 from kvstore.storage.ballot import NONE
 from kvstore.storage.engine import StorageError
 from kvstore.storage.record import Record
@@ -84,6 +85,25 @@ async def test_key_that_is_read_while_its_row_is_deleted_does_not_return_to_the_
     await node.replica.partitions.purge(0, ballot, 0)
     assert replies == ["deleted", None]
     assert node.replica.peek(KEYS[0]).watermark == ballot
+
+
+async def test_purge_leaves_a_row_that_a_recovery_is_reading(monkeypatch):
+    cluster = await form_cluster(1, replicas=1, partitions=1)
+    node = cluster.nodes[0]
+    ballot = await accept(cluster, [0], KEYS, None)
+    node.replica.states.cache.remove(KEYS[0])
+    load = node.engine.load
+    purge = asyncio.create_task(node.replica.partitions.purge(0, ballot, 0))
+
+    async def load_until_purged(keys):
+        found = await load(keys)
+        await purge
+        return found
+
+    monkeypatch.setattr(node.engine, "load", load_until_purged)
+    await asyncio.sleep(0)
+    await node.commits.wait(await node.replica.restorer.restore({KEYS[0]: None}, node.ballots.next_ballot()))
+    assert (keys_on_disk(node), node.trees.root(0)) == (KEYS[:1], digest(KEYS[0], ballot))
 
 
 async def test_partition_whose_replicas_differ_does_not_block_the_rest_of_its_group():

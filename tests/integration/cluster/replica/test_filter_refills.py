@@ -1,6 +1,7 @@
 """Tests that the Bloom filters forget keys that are gone, and no others."""
 
 import asyncio
+from unittest.mock import AsyncMock
 
 from kvstore.cluster.protocol.messages.replication import ReadRecord
 from kvstore.cluster.repair.tombstone_gc.collector import PASS_INTERVAL_S, PURGE_AFTER_S
@@ -60,6 +61,23 @@ async def test_keys_that_are_written_behind_the_scan_of_a_refill_stay_readable(m
     await refill
     empty_cache(node)
     assert [(await cluster.get(0, key)).record.value for key in keys] == keys
+
+
+async def test_key_that_a_corrupt_index_hid_from_a_refill_is_found_after_a_repair(monkeypatch):
+    cluster = await form_cluster()
+    node = cluster.nodes[0]
+    cache = node.replica.states.cache
+    for key in (b"corrupt", b"hidden"):
+        await cluster.put(0, key, b"value")
+    await asyncio.sleep(1)
+    empty_cache(node)
+    with monkeypatch.context() as corrupt_index:
+        corrupt_index.setattr(node.engine, "keys", AsyncMock(return_value=[]))
+        await cache.key_filter.fill(node.engine, cache)
+    node.engine.corrupt_row(b"corrupt", "its checksum is wrong")
+    await node.state_loss.scrubber.sweep()
+    await asyncio.sleep(1)
+    assert cache.key_filter.are_new([b"hidden", b"other"]) == [False, True]
 
 
 async def test_value_that_has_shrunk_counts_as_small_after_a_refill(monkeypatch):
