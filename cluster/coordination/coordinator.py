@@ -292,12 +292,15 @@ class Coordinator:
         if rejection.is_stale and may_be_retry:
             return await self.granted_fences.shut_out(key, FencingToken(fence.lock, lowest), deadline_s)
         if rejection.is_stale or fence.number < rejection.highest:
-            found = await self.read(ReadRequest(key, Level.STRONG, self._topology().majority, timeout_s))
-            if (
-                isinstance(found, ReadOk)
-                and (seen := max(lowest, highest_fence_seen(found.record, fence))) > fence.number
-            ):
-                return Conflict(live_version(found.record), found.acks, found.replicas, fence=seen)
+            majority = self._topology().majority
+            found = await self.read(ReadRequest(key, Level.STRONG, majority, timeout_s))
+            if isinstance(found, ReadOk):
+                if (seen := max(lowest, highest_fence_seen(found.record, fence))) > fence.number:
+                    return Conflict(live_version(found.record), found.acks, found.replicas, fence=seen)
+            elif rejection.is_stale:  # InvalidFence would tell a former holder that its token was never granted.
+                if isinstance(found, ReplicasUnavailable | NodeOverloaded):
+                    return found
+                return ReplicasUnavailable(majority, 0, ())
         return rejection
 
 

@@ -16,7 +16,14 @@ from kvstore.cluster.model.locks.state import (
     encode,
     lock_key,
 )
-from kvstore.cluster.model.requests import Conflict, FencingToken, InvalidFence, WriteOk, WriteRequest
+from kvstore.cluster.model.requests import (
+    Conflict,
+    FencingToken,
+    InvalidFence,
+    ReplicasUnavailable,
+    WriteOk,
+    WriteRequest,
+)
 from kvstore.cluster.model.snapshot_entries import RESTORE_KEY
 from kvstore.cluster.protocol.messages.locks import ListHeldLocks
 from kvstore.cluster.protocol.messages.ranges import ReadRange
@@ -76,6 +83,15 @@ async def test_lock_and_token_are_forgotten_after_a_day_whatever_the_clocks_do(d
     await assert_refused(cluster, stale)
     assert isinstance(await cluster.put(0, b"other", b"v", fence=FencingToken("lock", 7)), InvalidFence)
     assert (await use_once(cluster)).number > last.number
+
+
+async def test_forgotten_token_is_not_called_invented_while_its_key_cannot_be_read():
+    cluster = await form_cluster()
+    stale, _ = await use_once(cluster), await use_once(cluster)
+    await skip_days(cluster, 2)
+    for node in cluster.nodes[1:]:
+        node.replica.states.mark_corrupt(b"key", "its checksum is wrong")
+    assert isinstance(await cluster.put(0, b"key", b"v", fence=stale), ReplicasUnavailable)
 
 
 async def test_token_rises_when_another_node_than_the_primary_grants_a_forgotten_lock():
