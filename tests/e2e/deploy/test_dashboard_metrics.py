@@ -48,6 +48,7 @@ def test_node_exports_every_metric_and_label_that_panels_and_alerts_use(tmp_path
         call_with_token(cluster, "n1", ROOT_TOKEN, "POST", "/v1/locks/l", owner="o", ttl="10s")
         call_with_token(cluster, "n1", ROOT_TOKEN, "POST", "/v1/tokens", name="app", expires="90d")
         call_with_token(cluster, "n1", ROOT_TOKEN, "POST", "/v1/tokens/app", grace="1d")
+        call_with_token(cluster, "n1", ROOT_TOKEN, "PUT", "/v1/policies?prefix=app/", keys_max=10, bytes_max=1_000)
         try:
             wait_until(lambda: not missing_series(client), "the metrics that need a heartbeat")
         finally:

@@ -12,6 +12,7 @@ from kvstore.cluster.membership.topology import initial_topology
 from kvstore.cluster.model.changes import READ_BACK
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.requests import ReadOk, WriteOk
+from kvstore.cluster.monitors.sickness import IDLE_PROBE_S
 from kvstore.cluster.protocol.messages.heartbeats import Heartbeat, HeartbeatReply, RememberedState
 from kvstore.cluster.protocol.messages.replication import Accept, Forward, Prepare, ReadRecord, Unhealthy
 from kvstore.cluster.recovery.startup_check import (
@@ -405,7 +406,7 @@ async def test_two_processes_on_copies_of_one_data_directory_are_detected() -> N
 
 @pytest.mark.usefixtures("slow_background_checks")
 @pytest.mark.extended
-async def test_remembered_peers_are_persisted_and_idle_nodes_stop_writing_them() -> None:
+async def test_remembered_peers_are_persisted_and_idle_nodes_do_not_trigger_each_other() -> None:
     cluster = await form_cluster()
     for number in range(3 * PERSIST_AFTER_COMMITS):
         await cluster.put(0, b"key-%d" % number, b"value", needed=3)
@@ -415,9 +416,12 @@ async def test_remembered_peers_are_persisted_and_idle_nodes_stop_writing_them()
         for other in cluster.nodes:
             if other is not node:
                 assert commits_heard(written, other.node_id) > other.engine.commit_sequence - 2 * PERSIST_AFTER_COMMITS
-    before = [node.engine.directory.metadata[PEERS] for node in cluster.nodes]
-    await asyncio.sleep(600)
-    assert [node.engine.directory.metadata[PEERS] for node in cluster.nodes] == before
+    saved = set()
+    for _ in range(600):
+        saved.add(cluster.nodes[0].engine.directory.metadata[PEERS])
+        await asyncio.sleep(1)
+    disk_probes_of_peers = 2 * 600 / IDLE_PROBE_S
+    assert len(saved) <= disk_probes_of_peers / PERSIST_AFTER_COMMITS
 
 
 async def test_record_of_a_peer_is_persisted_when_the_peer_goes_down() -> None:
