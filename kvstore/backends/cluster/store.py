@@ -40,6 +40,7 @@ from kvstore.cluster.model.locks.outcomes import BreakResult
 from kvstore.errors import (
     BadRequest,
     KvstoreError,
+    NotAllowed,
     NotFound,
     OutcomeUnknown,
     Overloaded,
@@ -240,6 +241,7 @@ class HttpStore:
         except OutcomeUnknown as error:
             if not only_reads:
                 raise
+            _raise_refusal_of_retry(error)
             raise ReadFailed("Read failed: no response to the read-only transaction. It is safe to retry.") from error
 
     async def count_page(self, prefix: str, after: str | None, options: CallOptions) -> PageCount:
@@ -321,6 +323,7 @@ class HttpStore:
         except OutcomeUnknown as error:
             if not all(reads):
                 raise
+            _raise_refusal_of_retry(error)
             detail = "Read failed: no node completed the batch of reads. Nothing was changed. Try again."
             raise ReadFailed(detail, status=error.status) from error
 
@@ -474,3 +477,9 @@ def _txn_results(steps: Sequence[values.TxnStep], response: NodeResponse) -> lis
 
 def _path(kind: str, name: str) -> str:
     return f"/v1/{kind}/{quote(name, safe='/')}"
+
+
+def _raise_refusal_of_retry(error: OutcomeUnknown) -> None:
+    """Raise the NotAllowed that a retry got, if any. It is final for a read, whatever became of the lost attempt."""
+    if isinstance(error.__cause__, NotAllowed):
+        raise error.__cause__ from None

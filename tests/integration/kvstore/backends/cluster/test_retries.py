@@ -290,6 +290,15 @@ async def test_permanent_error_is_raised_without_a_retry(response: Respond, erro
         assert caught.value.limit == 3
 
 
+@pytest.mark.parametrize("method", ["txn", "batch"])
+async def test_read_of_several_keys_reports_that_its_retry_was_not_allowed(method):
+    node = ScriptedNode(Disconnect(), problem(403, "forbidden"))
+    async with serve_nodes(node) as urls, kvstore.connect(urls) as client:
+        with pytest.raises(kvstore.NotAllowed):
+            await getattr(client, method)([kvstore.Get("a"), kvstore.Get("b")])
+    assert len(node.requests) == 2
+
+
 async def test_retries_share_one_deadline_and_send_the_remaining_time() -> None:
     node = ScriptedNode(UNAVAILABLE, UNAVAILABLE, UNAVAILABLE, WRITTEN)
     async with serve_nodes(node) as urls, kvstore.connect(urls) as client:
