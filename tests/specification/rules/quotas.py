@@ -8,6 +8,7 @@ from tests.specification.model.state import Policy
 from tests.specification.rules.history import has_history
 from tests.specification.rules.operations import for_client
 from tests.specification.rules.writes import DELIVERY_S, WriteRules
+from tests.specification.stores.sizes import set_constant
 
 FREED_AFTER_S = 1.0
 """A cluster frees the space of an expired value within this time."""
@@ -18,6 +19,8 @@ class QuotaRules(WriteRules):
 
     def begin(self) -> None:
         super().begin()
+        # A quota counts the entries of a history page as equally large. With one entry each, that count is exact.
+        set_constant(self.environment.replace, "cluster.model.history", "PAGE_ENTRIES_MAX", 1)
         self.model.namespace = self.store.namespace
         if self.store.has_history:
             self.run_within_step("set_quota")
