@@ -24,6 +24,7 @@ class Model(Quotas, Listings, Retries, Locks, Registrations, Rollbacks, Gaps):
         self.registrations, self.granted_fences, self.first_calls = [], set(), {}
         for lock in self.locks.values():
             lock.holders.clear()
+            lock.leaders = [None]
         self.advance(now)
         self.restored_at = now
         renewed = {key: replace(self.current(key), version=self.new_version(key)) for key in self.live_keys()}
