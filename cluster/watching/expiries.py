@@ -12,6 +12,7 @@ import heapq
 from collections.abc import Iterable, Sequence
 
 from kvstore.cluster.coordination.services import NodeServices
+from kvstore.cluster.model.keys import AFTER_INTERNAL_KEYS
 from kvstore.cluster.protocol.messages.replication import PeerReply, Unhealthy
 from kvstore.cluster.protocol.messages.watches import ExpiringKeys, ListExpiringKeys
 from kvstore.cluster.runtime.tasks import Tasks
@@ -135,7 +136,7 @@ class ExpiryScheduler:
         """Schedule the expiring values that one member reports. Return its node id, or None if a request failed."""
         until_ms = self._requester.now_ms() + 1000 * LOOKAHEAD_S
         for prefix in prefixes:
-            after: bytes | None = b""
+            after: bytes | None = AFTER_INTERNAL_KEYS
             while after is not None:
                 request = ListExpiringKeys(prefix, after, from_ms, until_ms)
                 page = await self._requester.services.send(node_id, request, PAGE_TIMEOUT_S)
