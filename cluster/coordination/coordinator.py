@@ -87,9 +87,7 @@ class Coordinator:
         if request.fence is not None:
             may_be_retry = request.request_id is not None
             rejection: WriteOutcome | None = self._check_request(request)
-            rejection = rejection or await self.check_fence(
-                request.fence, request.key, remaining_s, may_be_retry=may_be_retry
-            )
+            rejection = rejection or await self.check_fence(request.fence, request.key, remaining_s)
             # A retry-safe write with a stale token continues. The key rejects it too, unless the key's request log
             # shows that an earlier attempt was applied.
             if rejection is not None and not (may_be_retry and isinstance(rejection, Conflict)):
@@ -276,31 +274,25 @@ class Coordinator:
         assert_never(outcome)
 
     async def check_fence(
-        self, fence: FencingToken, key: bytes, timeout_s: float, *, may_be_retry: bool = False
+        self, fence: FencingToken, key: bytes, timeout_s: float
     ) -> Conflict | InvalidFence | ReplicasUnavailable | NodeOverloaded | None:
         """Check that the lock really granted a request's fencing token. Return None if so, and otherwise the rejection.
 
         A fencing token that passes this check can still be rejected later, if the key has seen a higher one. If the
-        token was never granted and the key has also seen a higher one, the rejection is a Conflict (stale token). With
-        `may_be_retry`, the key is certain to refuse a token that gets a Conflict, so the request can go on to it.
+        token was never granted and the key has also seen a higher one, the rejection is a Conflict (stale token). The
+        key is certain to refuse a token that gets a Conflict, so a possible retry can go on to it.
         """
         deadline_s = self._context.clock.monotonic_s() + timeout_s
         rejection = await self.granted_fences.check(fence, timeout_s)
         if not isinstance(rejection, InvalidFence):
             return rejection
-        lowest = max(rejection.lowest_usable, fence.number + 1) if rejection.is_stale else 0
-        if rejection.is_stale and may_be_retry:
-            return await self.granted_fences.shut_out(key, FencingToken(fence.lock, lowest), deadline_s)
-        if rejection.is_stale or fence.number < rejection.highest:
-            majority = self._topology().majority
-            found = await self.read(ReadRequest(key, Level.STRONG, majority, timeout_s))
-            if isinstance(found, ReadOk):
-                if (seen := max(lowest, highest_fence_seen(found.record, fence))) > fence.number:
-                    return Conflict(live_version(found.record), found.acks, found.replicas, fence=seen)
-            elif rejection.is_stale:  # InvalidFence would tell a former holder that its token was never granted.
-                if isinstance(found, ReplicasUnavailable | NodeOverloaded):
-                    return found
-                return ReplicasUnavailable(majority, 0, ())
+        if rejection.is_stale:
+            lowest = FencingToken(fence.lock, max(rejection.lowest_usable, fence.number + 1))
+            return await self.granted_fences.shut_out(key, lowest, deadline_s)
+        if fence.number < rejection.highest:
+            found = await self.read(ReadRequest(key, Level.STRONG, self._topology().majority, timeout_s))
+            if isinstance(found, ReadOk) and (seen := highest_fence_seen(found.record, fence)) > fence.number:
+                return Conflict(live_version(found.record), found.acks, found.replicas, fence=seen)
         return rejection
 
 

@@ -139,7 +139,7 @@ class TransactionService:
                 continue
             may_be_retry = request.idempotency_key is not None or operation.request_id is not None
             left_s = deadline_s - self._now_s()
-            rejection = await self._coordinator.check_fence(operation.fence, key, left_s, may_be_retry=may_be_retry)
+            rejection = await self._coordinator.check_fence(operation.fence, key, left_s)
             if isinstance(rejection, Conflict):
                 # A retryable request continues, because an earlier attempt may have been applied. If none was, the
                 # key itself rejects the stale fencing token.

@@ -97,7 +97,8 @@ class GrantedFences:
     ) -> Conflict | ReplicasUnavailable | NodeOverloaded:
         """Make a key refuse the tokens below `lowest`, and return the Conflict with which it does so.
 
-        A stale request may be the retry of one that was applied. Only the key can tell, so the key must refuse it.
+        A stale request may be the retry of one that was applied. Only the key can tell, so the key must refuse it. The
+        key must also refuse the lower tokens from now on, although a coordinator may still have one in its cache.
         """
         outcome = await self._services.propose(key, new_read_back(self._services.context, lowest), deadline_s)
         if isinstance(outcome, ReadBackResult):

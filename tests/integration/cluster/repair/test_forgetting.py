@@ -85,6 +85,14 @@ async def test_lock_and_token_are_forgotten_after_a_day_whatever_the_clocks_do(d
     assert (await use_once(cluster)).number > last.number
 
 
+async def test_key_stores_the_token_that_it_reports_when_it_refuses_a_forgotten_one():
+    cluster = await form_cluster()
+    stale, _ = await use_once(cluster), await use_once(cluster)
+    await skip_days(cluster, 2)
+    refusal = await cluster.put(0, b"key", b"v", fence=stale)
+    assert (await cluster.get(0, b"key")).record.fences == {"lock": refusal.fence}
+
+
 async def test_forgotten_token_is_not_called_invented_while_its_key_cannot_be_read():
     cluster = await form_cluster()
     stale, _ = await use_once(cluster), await use_once(cluster)
