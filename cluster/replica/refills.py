@@ -15,7 +15,7 @@ import structlog
 from kvstore.storage.engine import StorageError
 
 RETRY_S = 60.0
-"""The pause after a failed fill. A full disk or a corrupt row is rarely mended sooner."""
+"""The pause after a failed fill. Its usual causes, a full disk or a corrupt index, last at least this long."""
 log = structlog.get_logger()
 
 
