@@ -290,7 +290,8 @@ class Coordinator:
             lowest = FencingToken(fence.lock, max(rejection.lowest_usable, fence.number + 1))
             return await self.granted_fences.shut_out(key, lowest, deadline_s)
         if fence.number < rejection.highest:
-            found = await self.read(ReadRequest(key, Level.STRONG, self._topology().majority, timeout_s))
+            remaining_s = deadline_s - self._context.clock.monotonic_s()
+            found = await self.read(ReadRequest(key, Level.STRONG, self._topology().majority, remaining_s))
             if isinstance(found, ReadOk) and (seen := highest_fence_seen(found.record, fence)) > fence.number:
                 return Conflict(live_version(found.record), found.acks, found.replicas, fence=seen)
         return rejection

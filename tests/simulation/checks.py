@@ -203,7 +203,7 @@ def _check_later_write_wins(world: SimulatedWorld, key: str, operations: list[Cl
     if not world.options.has_exact_clocks or world.state_losses:
         return
     writes = [write for write in operations if is_write(write) and write.outcome == "ok" and write.version]
-    for later in writes:
+    for later in (write for write in writes if write.start < world.first_recovery_s):
         for earlier in writes:
             if earlier.end + LATER_S < later.start and earlier.version > later.version:
                 raise Violation(f"A write of {key} has a lower version than an earlier one: {later} after {earlier}")

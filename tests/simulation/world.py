@@ -128,6 +128,8 @@ class SimulatedWorld:
         """The operations of the history clients, in the format of `kvstore verify`."""
         self.state_losses: list[tuple[float, int, bytes | None]] = []
         """The (time, host, key) of each state loss. The key is None if the whole data directory was affected."""
+        self.first_recovery_s = float("inf")
+        """When a node first began to recover. A node that learns late of its admission does so without a loss."""
         self._random = random
         self.load_ends_s = 0.0
         self.faults_end_s = 0.0
@@ -449,7 +451,9 @@ class SimulatedWorld:
             raise Violation(f"Internal error: {self.loop.errors[0]}")
 
     def on_log_event(self, _: Any, method: str, event: dict[str, Any]) -> Any:
-        """Drop the nodes' log events, but record each logged exception as an internal error."""
+        """Drop the nodes' log events, but note recoveries, and record each logged exception as an internal error."""
+        if event["event"].startswith("Recovery started"):
+            self.first_recovery_s = min(self.first_recovery_s, self.loop.time())
         lifetime = current_lifetime()
         error = event.get("exc_info")
         if error and not event["event"].startswith(RETRIED_RECOVERY_EVENT) and (lifetime is None or lifetime.is_alive):

@@ -167,7 +167,8 @@ class PrimaryHandoff:
         is_redirecting = self._has_stepped_down or is_sick or now_s < self._redirect_until_s
         is_local_only = isinstance(write.change, Compute)  # A Compute holds a function, which cannot be sent.
         may_redirect = is_redirecting and write.batch.redirects < REDIRECTS_MAX and not is_local_only
-        if may_redirect and self._primary_of(key) not in (None, self._own_id):
+        is_overdue = write.deadline_s <= now_s  # The other nodes would reject it, and it would come back even later.
+        if may_redirect and not is_overdue and self._primary_of(key) not in (None, self._own_id):
             redirected = write.detach(write.report)
             redirected.redirects += 1
             self._primary.release(key)
