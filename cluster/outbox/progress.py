@@ -10,14 +10,17 @@ from __future__ import annotations
 import asyncio
 
 from kvstore.cluster.coordination.coordinator import Coordinator
-from kvstore.cluster.coordination.reading.at_least import read_at_least, restored_ms
+from kvstore.cluster.coordination.reading.at_least import restored_ms
 from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.model.consistency import Level
+from kvstore.cluster.model.intents import intent_of, visible_record
 from kvstore.cluster.model.keys import REGISTER_PREFIX
 from kvstore.cluster.model.requests import ReadOk, ReadRequest, ReplicasUnavailable
 from kvstore.cluster.outbox.store import OutboxStore
+from kvstore.cluster.protocol.messages.replication import ReadRecord, RecordReply
 from kvstore.storage.ballot import NONE, node_id_of, unix_ms_of
 from kvstore.storage.keyspace import key_in_partition
+from kvstore.storage.record import Record
 
 PROGRESS_PREFIX = REGISTER_PREFIX + b"outbox-progress/"
 POLL_S = 0.03
@@ -78,7 +81,7 @@ class DeliveryProgress:
             return not self.is_waiting_here(key, version)
         if node_id not in topology.by_node_id:
             return True
-        marker = progress_key(node_id, services.trees.partition_of(key), topology.partitions)
+        marker = self._marker_key(key, version)
         found = await self._reader.read(self._best_read(marker, deadline_s - self._now_s(), ignores_intent=True))
         if not isinstance(found, ReadOk):
             return False
@@ -92,14 +95,40 @@ class DeliveryProgress:
         if (left_s := deadline_s - self._now_s()) <= 0:
             return None
         request = self._best_read(key, left_s, ignores_intent=False)
-        if request.level is Level.STRONG:
-            found = await self._reader.read(request)
-        else:  # A delivered change has given the key a higher version than its provisional one.
-            request = ReadRequest(key, Level.WEAK, 1, request.timeout_s, at_least=version)
-            found = await read_at_least(self._services, self._reader, request)
+        if request.level is not Level.STRONG:
+            return await self._version_without_majority(key, version, deadline_s)
+        found = await self._reader.read(request)
         if not isinstance(found, ReadOk):
             return None
         return NONE if found.record is None else found.record.version
+
+    async def _version_without_majority(self, key: bytes, version: int, deadline_s: float) -> int | None:
+        """Return the key's version at a replica that shows the delivery, or else the one that this node delivered.
+
+        A version above the provisional one is not enough, because another write may have come before the delivery.
+        """
+        services = self._services
+        is_own_change = node_id_of(version) == services.node_id
+        for node_id in services.context.peer_health.readable(services.topology().replicas_of(key)):
+            # The outbox keeps a key until this node's replica shows its deliveries.
+            has_caught_up = is_own_change and node_id == services.node_id and key not in self._store.by_key
+            marker = await self._stored_at(node_id, self._marker_key(key, version), deadline_s)
+            stored = await self._stored_at(node_id, key, deadline_s)
+            record = visible_record(stored)
+            if record and record.version > version and (has_caught_up or _shows_delivery(marker, stored, version)):
+                return record.version
+        outbox = self._store.by_key.get(key) if is_own_change else None
+        base = outbox.start_from(None) if outbox else None
+        return base.version if base and base.version > version else None
+
+    async def _stored_at(self, node_id: int, key: bytes, deadline_s: float) -> Record | None:
+        timeout_s = min(READ_TIMEOUT_S, deadline_s - self._now_s())
+        reply = await self._services.send(node_id, ReadRecord(key, value=True), timeout_s)
+        return reply.record if isinstance(reply, RecordReply) else None
+
+    def _marker_key(self, key: bytes, version: int) -> bytes:
+        services = self._services
+        return progress_key(node_id_of(version), services.trees.partition_of(key), services.topology().partitions)
 
     def _best_read(self, key: bytes, timeout_s: float, *, ignores_intent: bool) -> ReadRequest:
         """Return a strong read, or a weak one if this node reaches no majority."""
@@ -108,3 +137,15 @@ class DeliveryProgress:
         level, needed = (Level.STRONG, services.topology().majority) if is_strong else (Level.WEAK, 1)
         timeout_s = min(timeout_s, max(READ_TIMEOUT_S, timeout_s / 2))
         return ReadRequest(key, level, needed, timeout_s, ignores_intent=ignores_intent)
+
+
+def _shows_delivery(marker: Record | None, stored: Record | None, version: int) -> bool:
+    """Return True if a replica's marker has passed a change, and the delivery no longer locks its copy of the key."""
+    progress = visible_record(marker)
+    if progress is None or int(progress.value or 0) < version:
+        return False
+    key_lock = intent_of(stored)
+    if key_lock is None or key_lock.attempt.node_id != node_id_of(version):
+        return True
+    later_delivery = intent_of(marker)
+    return later_delivery is not None and later_delivery.attempt == key_lock.attempt

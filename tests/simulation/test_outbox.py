@@ -223,6 +223,29 @@ def test_change_can_be_followed_while_its_node_is_down() -> None:
     at_sites(script)
 
 
+@pytest.mark.parametrize(("host", "cut_after_s"), [(HERE, 0), (HERE, 10), (2, 10)])
+def test_cut_off_site_does_not_take_an_earlier_write_for_the_delivery(host: int, cut_after_s: float) -> None:
+    async def script(site: Site) -> None:
+        key = site.name_with_primary(1)
+        site.world.network.isolate(HERE)
+        await asyncio.sleep(2)
+        provisional = (await change(site, key)).version
+        earlier = await site.put(key, b"10", host=1)
+        assert earlier.version > provisional
+        site.world.network.heal_all()
+        delivered = site.loop.create_future()
+        store = node_of(site).outbox.store
+        store.on_removed[store.last_number] = delivered.set_result
+        await delivered
+        await asyncio.sleep(cut_after_s)
+        site.world.network.isolate(host)
+        await asyncio.sleep(2)
+        followed = await site.send(lambda node: node.outbox.progress.wait(key.encode(), provisional, 1.0), host)
+        assert followed > earlier.version
+
+    at_sites(script)
+
+
 def test_changes_that_do_not_fit_are_counted_and_block_no_others() -> None:
     async def script(site: Site) -> None:
         site.world.network.isolate(HERE)
