@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 
 from kvstore.cluster.coordination.coordinator import Coordinator
-from kvstore.cluster.coordination.reading.at_least import restored_ms
+from kvstore.cluster.coordination.reading.at_least import read_at_least, restored_ms
 from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.intents import intent_of, visible_record
@@ -119,7 +119,16 @@ class DeliveryProgress:
                 return record.version
         outbox = self._store.by_key.get(key) if is_own_change else None
         base = outbox.start_from(None) if outbox else None
-        return base.version if base and base.version > version else None
+        if base and base.version > version:
+            return base.version
+        return NONE if await self._is_purged(key, version, deadline_s) else None
+
+    async def _is_purged(self, key: bytes, version: int, deadline_s: float) -> bool:
+        """Return True if the key is absent at a replica that has purged the tombstones up to this version."""
+        timeout_s = min(READ_TIMEOUT_S, deadline_s - self._now_s())
+        request = ReadRequest(key, Level.WEAK, 1, timeout_s, at_least=version)
+        found = await read_at_least(self._services, self._reader, request)
+        return isinstance(found, ReadOk) and found.record is None
 
     async def _stored_at(self, node_id: int, key: bytes, deadline_s: float) -> Record | None:
         timeout_s = min(READ_TIMEOUT_S, deadline_s - self._now_s())

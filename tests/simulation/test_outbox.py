@@ -246,6 +246,20 @@ def test_cut_off_site_does_not_take_an_earlier_write_for_the_delivery(host: int,
     at_sites(script)
 
 
+def test_cut_off_site_follows_a_change_whose_key_has_been_purged() -> None:
+    async def script(site: Site) -> None:
+        provisional = (await change(site, "k")).version
+        await heal_and_deliver(site)
+        await site.put("k", None)
+        await site.world.wait_until(lambda: site.world.stored_record(HERE, b"k") is None, 60.0, "the key is purged")
+        await asyncio.sleep(5)
+        site.world.network.isolate(HERE)
+        await asyncio.sleep(2)
+        assert await site.send(lambda node: node.outbox.progress.wait(b"k", provisional, 1.0)) == 0
+
+    at_sites(script, aggressive_gc=True, purge_after_s=1.0)
+
+
 def test_changes_that_do_not_fit_are_counted_and_block_no_others() -> None:
     async def script(site: Site) -> None:
         site.world.network.isolate(HERE)

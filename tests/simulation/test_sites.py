@@ -90,12 +90,12 @@ class Site(SimulatedClient):
         return RequestId(1, number, self.world.machines[HERE].process.node.ballots.now_ms(), number)
 
 
-def at_sites(script: Callable[[Site], Awaitable[None]], delay_s: float = SITES.delay_s) -> None:
+def at_sites(script: Callable[[Site], Awaitable[None]], delay_s: float = SITES.delay_s, **options: Any) -> None:
     async def settle_and_run(world: SimulatedWorld) -> None:
         await asyncio.sleep(SETTLED_S)
         await script(Site(world, "site", 0))
 
-    run_seed(0, replace(SITES, delay_s=delay_s), script=settle_and_run)
+    run_seed(0, replace(SITES, delay_s=delay_s, **options), script=settle_and_run)
 
 
 @pytest.mark.parametrize("delay_s", [0.03, 0.075])
