@@ -86,7 +86,7 @@ class DeliveryProgress:
         if not isinstance(found, ReadOk):
             return False
         if found.record is not None and found.record.value:
-            return int(found.record.value) >= version
+            return _has_passed(found.record, version)
         timeout_s = min(deadline_s - self._now_s(), READ_TIMEOUT_S)
         return unix_ms_of(version) < (await restored_ms(services, self._reader, timeout_s) or 0)
 
@@ -106,11 +106,12 @@ class DeliveryProgress:
         """Return the key's version at a replica that shows the delivery, or else the one that this node delivered.
 
         A version above the provisional one is not enough, because another write may have come before the delivery.
+        The result is NONE for a key that has been purged, and None if nothing confirms the delivery.
         """
         services = self._services
         is_own_change = node_id_of(version) == services.node_id
         for node_id in services.context.peer_health.readable(services.topology().replicas_of(key)):
-            # The outbox keeps a key until this node's replica shows its deliveries.
+            # The outbox keeps a key until this node's replica shows its deliveries, unless its cache is full.
             has_caught_up = is_own_change and node_id == services.node_id and key not in self._store.by_key
             marker = await self._stored_at(node_id, self._marker_key(key, version), deadline_s)
             stored = await self._stored_at(node_id, key, deadline_s)
@@ -148,10 +149,13 @@ class DeliveryProgress:
         return ReadRequest(key, level, needed, timeout_s, ignores_intent=ignores_intent)
 
 
+def _has_passed(marker: Record | None, version: int) -> bool:
+    return marker is not None and int(marker.value or 0) >= version
+
+
 def _shows_delivery(marker: Record | None, stored: Record | None, version: int) -> bool:
     """Return True if a replica's marker has passed a change, and the delivery no longer locks its copy of the key."""
-    progress = visible_record(marker)
-    if progress is None or int(progress.value or 0) < version:
+    if not _has_passed(visible_record(marker), version):
         return False
     key_lock = intent_of(stored)
     if key_lock is None or key_lock.attempt.node_id != node_id_of(version):
