@@ -68,8 +68,8 @@ class DeliveryProgress:
             await asyncio.sleep(min(POLL_S, deadline_s - self._now_s()))
         name = services.topology().name_of(node_id)
         reason = (
-            f"the request must follow a weak increment or append that {name} has not delivered yet; "
-            f"if {name} has lost its disk, start a new session"
+            f"the request must follow a weak increment or append that {name} has not delivered yet, "
+            f"as far as this node can tell; if {name} has lost its disk, start a new session"
         )
         return ReplicasUnavailable(services.topology().majority, 0, (), reason)
 

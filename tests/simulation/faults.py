@@ -42,7 +42,7 @@ from kvstore.cluster.model.history import History, PreparedChange
 from kvstore.cluster.model.intents import ResolveIntent
 from kvstore.cluster.model.outbox import Base, RetiredRuns
 from kvstore.cluster.model.requests import ALWAYS
-from kvstore.cluster.outbox import delivery
+from kvstore.cluster.outbox import delivery, progress
 from kvstore.cluster.outbox.progress import DeliveryProgress
 from kvstore.cluster.outbox.service import Outbox
 from kvstore.cluster.outbox.store import KeyOutbox, OutboxStore
@@ -83,6 +83,7 @@ from tests.simulation import (
     mutant_patches,
     outbox_clients,
     outbox_markers,
+    outbox_sessions,
     partitions,
     scenarios,
     weak_races,
@@ -869,6 +870,22 @@ MUTANTS = (
         "A session misses its own change.",
         lambda: [patch.object(DeliveryProgress, "_is_delivered", AsyncMock(return_value=True))],
         _OUTBOX,
+    ),
+    Mutant(
+        "outbox-any-version-taken-for-delivery",
+        "Without a majority, a session takes its version only from a replica that shows the delivery.",
+        "A session misses its own change if another write came before the delivery.",
+        lambda: [patch.object(progress, "_shows_delivery", lambda *_: True)],
+        outbox_sessions.OPTIONS,
+        outbox_sessions.cut_after_delivery,
+    ),
+    Mutant(
+        "outbox-later-delivery-blocks-session",
+        "A lock of a later delivery does not hide an earlier one.",
+        "A session fails at a cut-off site whose replica has its change.",
+        lambda: [patch.object(progress, "_shows_delivery", lambda _, stored, __: progress.intent_of(stored) is None)],
+        outbox_sessions.OPTIONS,
+        outbox_sessions.cut_during_later_delivery,
     ),
     Mutant(
         "outbox-delivered-below-provisional",

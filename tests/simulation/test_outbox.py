@@ -22,6 +22,7 @@ from kvstore.cluster.model.outbox import OutboxFull
 from kvstore.cluster.model.requests import ReplicasUnavailable
 from kvstore.cluster.outbox.store import CACHE_BYTES_MAX, OVERHEAD_BYTES
 from kvstore.cluster.transactions.outcomes import TransactionRequest
+from tests.simulation import outbox_sessions
 from tests.simulation.faults import BY_NAME, catch
 from tests.simulation.outbox_clients import change_at
 from tests.simulation.outbox_markers import member_is_replaced
@@ -223,27 +224,9 @@ def test_change_can_be_followed_while_its_node_is_down() -> None:
     at_sites(script)
 
 
-@pytest.mark.parametrize(("host", "cut_after_s"), [(HERE, 0), (HERE, 10), (2, 10)])
-def test_cut_off_site_does_not_take_an_earlier_write_for_the_delivery(host: int, cut_after_s: float) -> None:
-    async def script(site: Site) -> None:
-        key = site.name_with_primary(1)
-        site.world.network.isolate(HERE)
-        await asyncio.sleep(2)
-        provisional = (await change(site, key)).version
-        earlier = await site.put(key, b"10", host=1)
-        assert earlier.version > provisional
-        site.world.network.heal_all()
-        delivered = site.loop.create_future()
-        store = node_of(site).outbox.store
-        store.on_removed[store.last_number] = delivered.set_result
-        await delivered
-        await asyncio.sleep(cut_after_s)
-        site.world.network.isolate(host)
-        await asyncio.sleep(2)
-        followed = await site.send(lambda node: node.outbox.progress.wait(key.encode(), provisional, 1.0), host)
-        assert followed > earlier.version
-
-    at_sites(script)
+@pytest.mark.parametrize("host", [outbox_sessions.OWNER, outbox_sessions.BYSTANDER])
+def test_cut_off_site_follows_a_change_that_its_replica_has_received(host: int) -> None:
+    run_seed(0, outbox_sessions.OPTIONS, script=lambda world: outbox_sessions.cut_after_delivery(world, host, 10.0))
 
 
 def test_cut_off_site_follows_a_change_whose_key_has_been_purged() -> None:

@@ -329,14 +329,16 @@ class SimulatedWorld:
             elif machine.process.lifetime.is_paused:
                 machine.process.lifetime.resume()
 
-    async def wait_until(self, condition: Any, within_s: float, description: str) -> None:
+    async def wait_until(
+        self, condition: Any, within_s: float, description: str, *, poll_s: float = POLL_INTERVAL_S
+    ) -> None:
         """Wait until `condition` is true. Raises Violation if that takes longer than `within_s`."""
         ends_s = self.loop.time() + within_s
         while not condition():
             self.raise_if_failed()
             if self.loop.time() > ends_s:
                 raise Violation(f"Timeout after {within_s:g} s waiting until {description}. {self.pending_work()}")
-            await asyncio.sleep(POLL_INTERVAL_S)
+            await asyncio.sleep(poll_s)
 
     def pending_work(self) -> str:
         """Describe why the cluster has not converged yet, or return an empty string if it has."""
