@@ -17,6 +17,8 @@ from kvstore.cluster.model.operations import AddAction, AtomicOperation, Operati
 from kvstore.cluster.model.requests import (
     Condition,
     ConditionKind,
+    FencingToken,
+    InvalidFence,
     ListRequest,
     ReadRequest,
     ReplicasUnavailable,
@@ -298,3 +300,19 @@ def test_returning_node_does_not_give_up_its_primary_role(absent_s: float) -> No
             await asyncio.sleep(0.01)
 
     at_sites(script, delay_s=0.001)
+
+
+def test_all_reads_that_check_an_invented_fencing_token_share_one_deadline() -> None:
+    async def script(site: Site) -> None:
+        lock = LockRequest(token=bytes(32), owner="", ttl_ms=60_000)
+        granted = await site.send(lambda node: node.locks.acquire("lock", lock, 0, 4.0, Connected()))
+        invented = FencingToken("lock", granted.fence - 1)
+
+        async def put_within(timeout_s: float) -> Any:
+            request = WriteRequest(b"k", b"v", "", Level.STRONG, 2, timeout_s, fence=invented)
+            return await site.call(HERE, lambda node: node.router.write(request), timeout_s)  # It checks the deadline.
+
+        outcomes = [await put_within(tenths / 10) for tenths in range(1, 20)]
+        assert {type(outcome) for outcome in outcomes} == {ReplicasUnavailable, InvalidFence}
+
+    at_sites(script, delay_s=0.15)
