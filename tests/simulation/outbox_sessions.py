@@ -20,6 +20,12 @@ OPTIONS = SimulationOptions(
 )
 OWNER, PRIMARY, BYSTANDER = 0, 1, 2
 TIMEOUT_S = 4.0
+SETTLED_S = 6.0
+"""After this long, the nodes know their distances."""
+CUT_NOTICED_S = 2.0
+"""Within this time, a node notices that it is cut off."""
+REPLICATED_S = 10.0
+"""Within this time, a delivered change reaches all replicas."""
 
 
 class SessionClient(SimulatedClient):
@@ -36,11 +42,11 @@ class SessionClient(SimulatedClient):
 
     async def cut_off(self, host: int) -> None:
         self.world.network.isolate(host)
-        await asyncio.sleep(2)
+        await asyncio.sleep(CUT_NOTICED_S)
 
     async def deliver_after_another_write(self) -> tuple[int, int]:
         """Return the provisional version of an increment, and the version of a put that came before its delivery."""
-        await asyncio.sleep(6)
+        await asyncio.sleep(SETTLED_S)
         await self.cut_off(OWNER)
         provisional = await self.increment()
         request = WriteRequest(self.key, b"10", "", Level.STRONG, 2, TIMEOUT_S)
@@ -70,7 +76,7 @@ async def cut_after_delivery(world: SimulatedWorld, host: int = OWNER, after_s: 
 async def cut_during_later_delivery(world: SimulatedWorld) -> None:
     client = SessionClient(world)
     provisional, earlier = await client.deliver_after_another_write()
-    await asyncio.sleep(10)
+    await asyncio.sleep(REPLICATED_S)
     await client.increment()
     await world.wait_until(
         lambda: intent_of(world.stored_record(BYSTANDER, client.key)), 5.0, "the delivery locks the key", poll_s=0.005

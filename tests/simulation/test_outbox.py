@@ -226,7 +226,10 @@ def test_change_can_be_followed_while_its_node_is_down() -> None:
 
 @pytest.mark.parametrize("host", [outbox_sessions.OWNER, outbox_sessions.BYSTANDER])
 def test_cut_off_site_follows_a_change_that_its_replica_has_received(host: int) -> None:
-    run_seed(0, outbox_sessions.OPTIONS, script=lambda world: outbox_sessions.cut_after_delivery(world, host, 10.0))
+    async def script(world) -> None:
+        await outbox_sessions.cut_after_delivery(world, host, after_s=outbox_sessions.REPLICATED_S)
+
+    run_seed(0, outbox_sessions.OPTIONS, script=script)
 
 
 def test_cut_off_site_follows_a_change_whose_key_has_been_purged() -> None:
