@@ -800,6 +800,14 @@ MUTANTS = (
         _LATER_WRITE,
     ),
     Mutant(
+        "recovery-far-ahead-of-the-clock",
+        "A recovery moves ballots only so far ahead that the clocks catch up within the documented time.",
+        "An earlier weak write replaces a later one, long after the recovery.",
+        lambda: [patch("kvstore.cluster.recovery.rounds.RESERVE_MS", 30_000)],
+        scenarios.SLOW_ANTI_ENTROPY,
+        scenarios.overwrite_hidden_writes_after_a_recovery,
+    ),
+    Mutant(
         "no-relay",
         "A node reaches a peer through a third member if their link is broken.",
         "Keys get two primaries, and their writes fail.",

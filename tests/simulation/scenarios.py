@@ -18,8 +18,10 @@ from kvstore.cluster.runtime.tasks import poll_until
 from tests.simulation.machine import Machine
 from tests.simulation.operators import Operator
 from tests.simulation.options import SimulationOptions
+from tests.simulation.partitions import LATER_S
 from tests.simulation.snapshot_listings import list_one_moment
 from tests.simulation.world import SimulatedWorld
+from tests.support.memory_engine import MemoryDirectory
 
 THREE_NODES = SimulationOptions(spares=1, clients=0, keys=12, partitions=8, timeout_s=8.0)
 ONE_NODE = SimulationOptions(
@@ -122,6 +124,29 @@ async def defer_at_a_cut_off_node(world: SimulatedWorld) -> None:
     world.network.isolate(host)
     await operator.write("deferred", host, "k0", "deferred", level=Level.WEAK)
     world.machines[host].kill("before the merge has reached a majority")
+
+
+async def overwrite_hidden_writes_after_a_recovery(world: SimulatedWorld) -> None:
+    """Overwrite weak writes that a partition hides, as soon after a recovery as the later write must win again.
+
+    Use SLOW_ANTI_ENTROPY.
+    """
+    operator = await _write_initial_values(world)
+    wiped = world.machines[2]
+    wiped.kill("so that it loses its data directory")
+    world.note_state_loss(wiped, MemoryDirectory(), is_rolled_back=False)
+    world.heal()
+
+    def is_suspended() -> bool:
+        return world.recoveries.may_versions_be_ahead(world.loop.time())
+
+    await world.wait_until(is_suspended, WITHIN_S, "n2 has begun to recover")
+    await world.wait_until(lambda: not is_suspended(), 6 * WITHIN_S, "the clocks have had time to catch up")
+    world.network.isolate(2)
+    for number in range(10):  # While ballots are ahead of the clocks, the node that issues more has the higher ones.
+        await operator.write("hidden", 2, "new", f"hidden {number}", level=Level.WEAK)
+    await asyncio.sleep(2 * LATER_S)
+    await operator.write("later", 0, "new", "later", level=Level.WEAK)
 
 
 async def replace_the_only_copy(world: SimulatedWorld) -> None:

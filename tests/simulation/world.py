@@ -50,6 +50,7 @@ from tests.simulation.network import ADDRESS, FIRST_PORT, LinkConditions, Simula
 from tests.simulation.operators import Operator
 from tests.simulation.options import SimulationOptions
 from tests.simulation.outbox_clients import Change, OutboxClient
+from tests.simulation.recoveries import RecoveryHistory
 from tests.simulation.trace import Trace
 from tests.simulation.transaction_checks import TransactionHistory
 from tests.simulation.transaction_clients import TransactingLockClient, TransactionClient
@@ -128,8 +129,7 @@ class SimulatedWorld:
         """The operations of the history clients, in the format of `kvstore verify`."""
         self.state_losses: list[tuple[float, int, bytes | None]] = []
         """The (time, host, key) of each state loss. The key is None if the whole data directory was affected."""
-        self.first_recovery_s = float("inf")
-        """When a node first began to recover. A node that learns late of its admission does so without a loss."""
+        self.recoveries = RecoveryHistory(options.clock_offset_max_s)
         self._random = random
         self.load_ends_s = 0.0
         self.faults_end_s = 0.0
@@ -454,9 +454,9 @@ class SimulatedWorld:
 
     def on_log_event(self, _: Any, method: str, event: dict[str, Any]) -> Any:
         """Drop the nodes' log events, but note recoveries, and record each logged exception as an internal error."""
-        if event["event"].startswith("Recovery started"):
-            self.first_recovery_s = min(self.first_recovery_s, self.loop.time())
         lifetime = current_lifetime()
+        if lifetime is not None:
+            self.recoveries.note_log_message(lifetime, event["event"])
         error = event.get("exc_info")
         if error and not event["event"].startswith(RETRIED_RECOVERY_EVENT) and (lifetime is None or lifetime.is_alive):
             error = sys.exception() if error is True else error
