@@ -135,7 +135,7 @@ class BadFence(BadRequest):
 
 
 class Unsupported(BadRequest):
-    """An engine such as etcd (see docs/guides/etcd.md), or a node of an older release, lacks the feature."""
+    """The store lacks the feature. The cases are listed in docs/guides/etcd.md and docs/guides/upgrade.md."""
 
     code = "unsupported"
 

@@ -143,7 +143,7 @@ class AsyncElection(AsyncLeaseHolder):
             The observer, which is an iterator and a context manager.
 
         Raises:
-            Unsupported: All nodes run a release without observers.
+            Unsupported: The store lacks observers.
             KvstoreError: The observer could not be started. An asynchronous observer raises both errors when it starts.
         """
         return self._new_observer(self.name)

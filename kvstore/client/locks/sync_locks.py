@@ -233,7 +233,7 @@ class Election(LeaseHolder):
             The observer, which is an iterator and a context manager.
 
         Raises:
-            Unsupported: All nodes run a release without observers.
+            Unsupported: The store lacks observers.
             KvstoreError: The observer could not be started. An asynchronous observer raises both errors when it starts.
         """
         return Observer(self._run, self._election.observe())

@@ -62,7 +62,7 @@ class AsyncHistory(AsyncKeys):
 
         Raises:
             NotFound: The key has no history, and no policy turns history on for it.
-            Unsupported: The store is an engine such as etcd, or its nodes run an older release.
+            Unsupported: The store lacks this feature, as etcd does.
             NotApplied: The request is invalid or not permitted, or the store is unavailable.
             ReadFailed: The read failed or timed out, and can safely be retried.
         """
@@ -196,7 +196,7 @@ class AsyncHistory(AsyncKeys):
             The number of erased entries.
 
         Raises:
-            Unsupported: The store is an engine such as etcd, or its nodes run an older release.
+            Unsupported: The store lacks this feature, as etcd does.
             NotApplied: The request was rejected or the store was unavailable, and nothing was erased.
             OutcomeUnknown: The history may or may not have been erased. Repeat the call.
         """
@@ -215,7 +215,7 @@ class AsyncHistory(AsyncKeys):
             The number of erased entries.
 
         Raises:
-            Unsupported: The store is an engine such as etcd, or its nodes run an older release.
+            Unsupported: The store lacks this feature, as etcd does.
             NotApplied: The request was rejected or the store was unavailable, and nothing was erased.
             OutcomeUnknown: Some entries may have been erased, and others may remain. Repeat the call.
         """
@@ -273,7 +273,7 @@ class AsyncHistory(AsyncKeys):
 
         Raises:
             BadRequest: No setting is given, a setting is out of range, or the store already has 256 policies.
-            Unsupported: The store is an engine such as etcd, or a node runs an older release.
+            Unsupported: The store lacks this feature, as etcd does.
             NotApplied: The request was rejected or the store was unavailable, and the policy is unchanged.
             OutcomeUnknown: The policy may apply to only some writes. Repeat the call.
         """
@@ -339,7 +339,7 @@ class AsyncHistory(AsyncKeys):
             The policies, in the byte order of their prefixes. Those with a quota have its usage.
 
         Raises:
-            Unsupported: The store is an engine such as etcd, or its nodes run an older release.
+            Unsupported: The store lacks this feature, as etcd does.
             NotApplied: The request is not permitted, or the store is unavailable.
             ReadFailed: The read failed or timed out, and can safely be retried.
         """

@@ -129,7 +129,7 @@ class AsyncPrefixes(ClientBase):
         Raises:
             TooLarge: The range is too large for a snapshot.
             NeedsStrong: `snapshot` is True, and `consistency` is "weak" or "eventual".
-            Unsupported: `snapshot` is True, and a node runs an older release.
+            Unsupported: `snapshot` is True, and the store lacks snapshot listings.
             NotApplied: The request is invalid or not permitted, or the store is unavailable.
             ReadFailed: The read failed or timed out, and can safely be retried.
         """
