@@ -20,7 +20,10 @@ class _Recovery:
 
 
 class RecoveryHistory:
-    """Follows the nodes' logs, because a node that learns late of its admission recovers without an injected fault."""
+    """Records when each recovery starts and ends, from the nodes' log messages.
+
+    The injected faults do not show all recoveries, because a new member that starts late also recovers.
+    """
 
     def __init__(self, clock_offset_max_s: float) -> None:
         self._catch_up_s = 3.0 + 4 * clock_offset_max_s

@@ -127,9 +127,9 @@ async def defer_at_a_cut_off_node(world: SimulatedWorld) -> None:
 
 
 async def overwrite_hidden_writes_after_a_recovery(world: SimulatedWorld) -> None:
-    """Overwrite weak writes that a partition hides, as soon after a recovery as the later write must win again.
+    """Wipe n2, and wait until its recovery no longer suspends the rule that the later write wins.
 
-    Use SLOW_ANTI_ENTROPY.
+    Then cut n2 off, write a key there, and overwrite that key through n0. Use SLOW_ANTI_ENTROPY.
     """
     operator = await _write_initial_values(world)
     wiped = world.machines[2]

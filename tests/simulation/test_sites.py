@@ -309,8 +309,9 @@ def test_all_reads_that_check_an_invented_fencing_token_share_one_deadline() -> 
         invented = FencingToken("lock", granted.fence - 1)
 
         async def put_within(timeout_s: float) -> Any:
+            """Raises Violation if the response comes after the deadline."""
             request = WriteRequest(b"k", b"v", "", Level.STRONG, 2, timeout_s, fence=invented)
-            return await site.call(HERE, lambda node: node.router.write(request), timeout_s)  # It checks the deadline.
+            return await site.call(HERE, lambda node: node.router.write(request), timeout_s)
 
         outcomes = [await put_within(tenths / 10) for tenths in range(1, 20)]
         assert {type(outcome) for outcome in outcomes} == {ReplicasUnavailable, InvalidFence}
