@@ -83,6 +83,7 @@ def _locks_and_votes(run: Recorder) -> None:
     run("elect resign c", token)
     run("vote c one --value 1")
     run("vote c one --file votes.db")
+    run("vote brief one --ttl 1h")
 
 
 def _bulk_transfers(run: Recorder) -> None:
@@ -115,6 +116,8 @@ def _bulk_transfers(run: Recorder) -> None:
 def _history(run: Recorder) -> None:
     run("policy set c/h/ --keep-versions 5 --keep-for 30d --value-bytes-max 1KiB")
     run("policy list")
+    run("policy update c/h/ --keys-max 100 --bytes-max 1MiB")
+    run("usage -o json", varies=True, depth=1)
     old, new = (run(f"put c/h/a {value}").json()["version"] for value in ("first", "second"))
     run("history c/h/a --limit 2")
     run("rollback c/h/a --if-match", new, old)
@@ -137,6 +140,9 @@ def _copies(run: Recorder) -> None:
         file.unlink()
     run("--file source.db put p/b second")
     run("copy source.db target.db --delete --accept-source=always")
+    run("promote target.db")
+    run("copy source.db target.db --into-promoted")
+    run("demote target.db")
 
 
 def _administration(run: Recorder) -> None:
@@ -147,6 +153,8 @@ def _administration(run: Recorder) -> None:
     run("token create shop --allow read:app/ --expires 90d -o json")
     run("token create importer --allow write:c/ --offline 24h --rate 500/s -o json")
     run("token list")
+    run("token extend shop --expires 180d -o json")
+    run("token rotate shop --grace 1d -o json")
     run("token revoke shop")
     run("top --once -o json", varies=True, depth=2)
     run("trace c/a -o json", varies=True, depth=1)

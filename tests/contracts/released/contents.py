@@ -91,6 +91,14 @@ def assert_same_policies_and_histories(node: Node, expected: dict[str, Any]) -> 
     assert_includes(node.json("GET", f"/v1/history/config/app?{TIMEOUT}")["entries"], entries)
 
 
+def assert_same_quotas_and_fence_floor(node: Node, expected: dict[str, Any]) -> None:
+    for key, size, status in (("few/c", 1, 409), ("light/b", 7, 409), ("light/b", 6, 200)):
+        assert node.call("PUT", f"/v1/kv/{key}?{TIMEOUT}", bytes(size)).status == status, key
+    stale_fence, last_fence = expected["retired"]
+    assert node.json("POST", f"/v1/locks/order?{TIMEOUT}", {"owner": "next"})["fence"] > last_fence
+    assert node.call("PUT", f"/v1/kv/order?{TIMEOUT}", b"late", {"KV-Fence": f"order={stale_fence}"}).status == 412
+
+
 def assert_rate_is_limited(node: Node, token: dict[str, Any]) -> HttpResponse:
     """Use up several minutes of the token's rate with one batch, and return the rejection of the next request."""
     batch = {"operations": [{"op": "get", "key": "app/name"}] * 1000}

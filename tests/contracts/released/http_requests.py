@@ -38,7 +38,7 @@ def http_facts(node: Node) -> Facts:
     send = Recorder(node)
     for step in (
         *(_keys, _bad_requests, _locks_and_votes, _atomic_operations, _administration, _watch),
-        *(_listings, _snapshot_listings, _history, _prefix_history, _weak_changes, _copy_records),
+        *(_listings, _snapshot_listings, _history, _prefix_history, _weak_changes, _copy_records, _quotas),
     ):
         step(send)
     return send.facts
@@ -104,6 +104,7 @@ def _locks_and_votes(send: Recorder) -> None:
     send("POST /v1/votes/t~", {"candidate": "one", "value": {"plan": 1}})
     send("POST /v1/votes/t~", {"candidate": "two"}, case="decided")
     send("GET /v1/votes/t~")
+    send("POST /v1/votes/t/brief~", {"candidate": "one", "ttl": "1h"})
 
 
 def _atomic_operations(send: Recorder) -> None:
@@ -177,12 +178,15 @@ def _administration(send: Recorder) -> None:
     send("POST /v1/tokens~", {"name": "shop", "allow": ["read:app/"], "expires": "90d"})
     send("POST /v1/tokens~", {"name": "shop"}, case="exists")
     send("GET /v1/tokens~")
+    send("PATCH /v1/tokens/shop~", {"expires": "180d"})
+    send("POST /v1/tokens/shop~", {"grace": "1d"})
     send("DELETE /v1/tokens/shop~")
     limited = {"name": "till", "allow": ["read:app/"], "offline": "24h", "rate": "500/s"}
     send("POST /v1/tokens~", limited, case="offline, with a rate")
 
 
 def _watch(send: Recorder) -> None:
+    send("POST /v1/watch/progress", {"watches": ["0-" + "0" * 24]})
     with closing(HTTPConnection("127.0.0.1", send.node.port, timeout=RESPONSE_TIMEOUT_S)) as connection:
         connection.request("GET", f"/v1/watch?prefix=t/w&values=true&{TIMEOUT}")
         stream = connection.getresponse()
@@ -267,3 +271,13 @@ def _copy_records(send: Recorder) -> None:
     send("GET /v1/copy-marks~")
     send("PUT /v1/copy-sources?prefix=r/~", {"copy_id": "0" * 16, "record": "a text"})
     send("GET /v1/copy-sources?prefix=r/~")
+    send("PUT /v1/promotion~")
+    send("DELETE /v1/promotion~")
+
+
+def _quotas(send: Recorder) -> None:
+    send("PUT /v1/policies?prefix=q/~", {"keys_max": 100})
+    send("PATCH /v1/policies?prefix=q/~", {"bytes_max": 100})
+    send("PUT /v1/kv/q/a~", bytes(200), case="above the quota")
+    send("GET /v1/usage?prefix=r/~", varies=True, depth=1)
+    send.node.json("DELETE", f"/v1/policies?prefix=q/&{TIMEOUT}")

@@ -13,7 +13,14 @@ from pathlib import Path
 from typing import Any
 
 PINNED = Path(__file__).with_name("pinned")
-RELEASED_VERSIONS = {"4faefa2": "0.1.0", "4ccdb3c": "0.1.0", "c600f83": "0.2.0", "32bb0d1": "0.2.0", "f5cd2a7": "0.3.0"}
+RELEASED_VERSIONS = {
+    "4faefa2": "0.1.0",
+    "4ccdb3c": "0.1.0",
+    "c600f83": "0.2.0",
+    "32bb0d1": "0.2.0",
+    "f5cd2a7": "0.3.0",
+    "d637f23": "0.4.0",
+}
 """The version that each pinned commit reports."""
 Facts = dict[str, list[str]]
 

@@ -14,6 +14,7 @@ from tests.contracts.released.contents import (
     assert_rate_is_limited,
     assert_same_keys,
     assert_same_policies_and_histories,
+    assert_same_quotas_and_fence_floor,
     assert_same_votes_fences_and_tokens,
     list_node,
 )
@@ -81,7 +82,12 @@ def test_encrypted_backup_is_restored_only_with_its_key(open_sample):
 
 @pytest.mark.parametrize(
     ("commit", "name"),
-    [extended("32bb0d1", "full.kvbackup"), ("32bb0d1", "later.kvbackup"), ("f5cd2a7", "full.kvbackup")],
+    [
+        extended("32bb0d1", "full.kvbackup"),
+        ("32bb0d1", "later.kvbackup"),
+        ("f5cd2a7", "full.kvbackup"),
+        ("d637f23", "full.kvbackup"),
+    ],
 )
 def test_backup_restores_policies_histories_and_rate_limits(open_sample, commit, name):
     """In f5cd2a7, one history has pages, one was erased, and one has a period without a policy."""
@@ -93,5 +99,7 @@ def test_backup_restores_policies_histories_and_rate_limits(open_sample, commit,
     assert_same_keys(expected["keys"], lambda: list_node(node), operator.gt)
     assert_same_votes_fences_and_tokens(node, sample.expected)
     assert_same_policies_and_histories(node, expected["recorded"])
+    if "retired" in sample.expected:
+        assert_same_quotas_and_fence_floor(node, sample.expected)
     if "importer" in sample.expected["tokens"]:
         assert_rate_is_limited(node, sample.expected["tokens"]["importer"])

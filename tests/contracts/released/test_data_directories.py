@@ -18,6 +18,7 @@ from tests.contracts.released.contents import (
     assert_rate_is_limited,
     assert_same_keys,
     assert_same_policies_and_histories,
+    assert_same_quotas_and_fence_floor,
     assert_same_votes_fences_and_tokens,
     bearer,
     list_node,
@@ -62,7 +63,7 @@ def test_cluster_of_the_first_release_keeps_its_data_and_serves_every_released_i
     assert_pinned_facts_hold("api", facts)
 
 
-@pytest.mark.parametrize("commit", ["4ccdb3c", "c600f83", "32bb0d1", "f5cd2a7"])
+@pytest.mark.parametrize("commit", ["4ccdb3c", "c600f83", "32bb0d1", "f5cd2a7", "d637f23"])
 def test_cluster_keeps_its_members_keys_locks_tokens_and_idempotency_records(open_sample, commit):
     """In 4ccdb3c, the membership has changed, one node was killed, and one missed the last writes.
 
@@ -73,6 +74,8 @@ def test_cluster_keeps_its_members_keys_locks_tokens_and_idempotency_records(ope
 
     In f5cd2a7, the killed node had weak increments and appends in its outbox. One of them was already applied, and only
     a marker keeps it from counting twice.
+
+    In d637f23, the cluster also has quotas and rotated tokens, is promoted, and has forgotten a lock.
     """
     sample = open_sample(commit)
     expected = sample.expected["cluster"]
@@ -110,7 +113,10 @@ def test_cluster_keeps_its_members_keys_locks_tokens_and_idempotency_records(ope
 
     if "recorded" in sample.expected:
         assert_same_policies_and_histories(last, sample.expected["recorded"])
-    if "copies" in sample.expected:
+    if commit == "d637f23":
+        assert_same_quotas_and_fence_floor(last, sample.expected)
+        assert_promotion_stops_copies(last, sample.expected)
+    if commit == "f5cd2a7":
         assert_copies_recognise_their_sources(last, sample.expected["copies"])
     if "importer" in sample.expected["tokens"]:
         rejection = assert_rate_is_limited(last, sample.expected["tokens"]["importer"])
@@ -179,6 +185,13 @@ def assert_copies_recognise_their_sources(node: Node, expected: dict[str, Any]) 
         # A record identifies a file by its absolute path, for which the sample has the placeholder FILE.
         node.json("PUT", path, stored | {"record": stored["record"].replace("FILE", str(Path(file).resolve()))})
         assert copy(file, node.url, "copied/") == code, file
+
+
+def assert_promotion_stops_copies(node: Node, expected: dict[str, Any]) -> None:
+    shop = replace(node, token=expected["tokens"]["shop"]["secret"])
+    assert_includes(shop.json("GET", f"/v1/copy-marks?{TIMEOUT}"), expected["copies"])
+    run_ok("copy", node.url, "data/standby.db", "--prefix", "app/", "--delete", KVSTORE_TOKEN=shop.token)
+    assert Cli([])("copy", "data/standby.db", node.url, "--prefix", "app/", KVSTORE_TOKEN=node.token).code == 4
 
 
 def facts_without_quorum(survivor: Node, *others: Node) -> Facts:

@@ -11,6 +11,7 @@ import pytest
 import kvstore
 from tests.contracts.released.contents import assert_includes, assert_same_keys, list_file
 from tests.contracts.released.sample import AGE_S, run_ok, unpack
+from tests.support.cli_runner import Cli
 
 FILE = "data/embedded.db"
 
@@ -45,7 +46,7 @@ def test_file_keeps_its_keys_events_votes_locks_and_idempotency_records(open_sam
         assert db.txn([kvstore.Incr("paid", 1)], idempotency_key="order 7") == [seen["repeated"][1]]
 
 
-@pytest.mark.parametrize("commit", ["32bb0d1", "f5cd2a7"])
+@pytest.mark.parametrize("commit", ["32bb0d1", "f5cd2a7", "d637f23"])
 def test_file_keeps_its_policies_and_histories(open_sample, commit):
     expected = open_sample(commit).expected["embedded"]
     assert_same_keys(expected["keys"], lambda: list_file(FILE), operator.eq)
@@ -69,6 +70,24 @@ def test_file_keeps_the_gaps_in_its_history_and_counts_down_the_ttl_of_a_replaye
         replayed = db.getset("swapped", "new", idempotency_key="swap 1")
     assert replayed.text == "old"
     assert time.time() + replayed.expires_in == pytest.approx(expected["swapped expires at"], abs=AGE_S / 2)
+
+
+def test_file_keeps_its_quotas_expiring_votes_fence_floor_and_promotion(open_sample):
+    expected = open_sample("d637f23").expected["embedded"]
+    stale_fence, last_fence = expected["retired"]
+    with kvstore.open(FILE, timeout=30) as db:
+        assert db.namespace("shop/").incr("paid", 20, idempotency_key="invoice 7") == 20
+        for key in ("few/c", "light/b"):
+            with pytest.raises(kvstore.QuotaExceeded):
+                db.put(key, bytes(7))
+        db.put("light/b", bytes(6))
+        decision = db.vote("for-years", "late")
+        assert {field: getattr(decision, field) for field in expected["vote"]} == expected["vote"]
+        with db.lock("order", wait=0) as lock:
+            assert lock.fence > last_fence
+        with pytest.raises(kvstore.Fenced):
+            db.put("order", "late", fence=kvstore.Fence("order", stale_fence))
+    assert Cli([])("copy", "data/standby.db", FILE, "--prefix", "app/").code == 4
 
 
 def test_backup_of_a_file_restores_its_keys_policies_and_histories(open_sample):

@@ -275,3 +275,18 @@ def test_history_of_a_prefix(db):
     assert first.time <= deleted.time
     assert db.remove_policy("p/g/")
     assert db.erase_prefix_history("p/g/") == 2
+
+
+def test_quotas(db):
+    db.set_policy("p/q/", keys_max=5)
+    policy = db.update_policy("p/q/", bytes_max=100)
+    assert (policy.keys_max, policy.bytes_max) == (5, 100)
+    error = error_of(kvstore.QuotaExceeded, db.put, "p/q/a", bytes(200))
+    assert (error.prefix, error.unit, error.limit) == ("p/q/", "bytes", 100)
+    assert db.remove_policy("p/q/")
+
+
+def test_namespaces_and_mirrors(db):
+    db.namespace("p/m/").put("pool", "20")
+    with db.mirror("p/m/") as mirror:
+        assert [each.text for each in mirror.values()] == ["20"]

@@ -7,10 +7,12 @@ import tomllib
 
 from packaging.version import Version
 
+from kvstore.cluster.protocol.versions import LATEST_PROTOCOL
 from tests.contracts.released.pins import PINNED, RELEASED_VERSIONS
 from tests.support.repository import ROOT
 
 VERSION = Version(tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]["version"])
+DATE = r"\d{4}-\d\d-\d\d"
 
 
 def test_version_is_above_that_of_every_pinned_release():
@@ -20,8 +22,17 @@ def test_version_is_above_that_of_every_pinned_release():
     assert max(map(Version, RELEASED_VERSIONS.values())) < VERSION
 
 
-def test_changelog_has_a_dated_section_for_every_release():
-    changelog = (ROOT / "CHANGELOG.md").read_text("utf-8")
-    dated = re.findall(r"^## ([\d.]+)(?:, commit \w+)? \(\d{4}-\d\d-\d\d\)$", changelog, re.MULTILINE)
-    current = [] if VERSION.is_prerelease else [str(VERSION)]
-    assert dated == [*current, *reversed(RELEASED_VERSIONS.values())]
+def test_changelog_has_one_section_for_the_current_version_and_a_dated_one_for_every_release():
+    """A section above that of the current version would mean that two different builds report this version."""
+    current, *released = re.findall(r"^## (.*)$", (ROOT / "CHANGELOG.md").read_text("utf-8"), re.MULTILINE)
+    assert re.fullmatch(rf"{re.escape(VERSION.base_version)} \((unreleased|{DATE})\)", current)
+    for heading, (commit, version) in zip(released, reversed(RELEASED_VERSIONS.items()), strict=True):
+        assert re.fullmatch(rf"{re.escape(version)}(, commit {commit})? \({DATE}\)", heading)
+
+
+def test_upgrade_guide_lists_every_release_and_the_current_version():
+    guide = (ROOT / "docs/guides/upgrade.md").read_text("utf-8")
+    *released, current = re.findall(r"^\| (?:Early |Late )?([\d.]+) \| (\w*) ?\| (\d+) \|", guide, re.MULTILINE)
+    assert {commit: version for version, commit, _ in released} == RELEASED_VERSIONS
+    assert current == (VERSION.base_version, "", str(LATEST_PROTOCOL))
+    assert f"`kvstore --version` reports {VERSION.base_version}" in guide
