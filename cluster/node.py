@@ -68,7 +68,7 @@ class ClusterNode(NodeComponents):
         self.tasks.spawn(self.displaced_writes.run(), "re-propose displaced writes")
         self.tasks.spawn(self.hints.run(), "replay hints")
         self.tasks.spawn(self.hints.sweep_expired(), "drop the hints of expired values")
-        self.state_loss.start()
+        await self.state_loss.start()
         self.tasks.spawn(self.anti_entropy.run(), "run anti-entropy")
         self.tasks.spawn(self.tombstone_gc.run(), "collect tombstones")
         self.tasks.spawn(self.locks.manager.run(), "expire lock leases")

@@ -7,7 +7,7 @@ about Paxos and writes unconditionally whatever it is given. Its asynchronous me
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Protocol
 
@@ -57,6 +57,12 @@ LOG_TRUNCATED_METADATA = "log_cut_short"
 The entry is cleared when the node has recovered its data.
 """
 
+LOG_IN_DOUBT_METADATA = "log_in_doubt"
+"""The name of the metadata entry that says, in UTF-8, why the write-ahead log may have lost commits.
+
+A power cut that loses nothing can leave the same signs. The entry is removed when the node may vote again.
+"""
+
 MEMBERS_CHANGED_METADATA = "members_changed"
 """The name of the metadata entry that records that the cluster's membership has changed.
 
@@ -76,6 +82,8 @@ class CorruptState(msgspec.Struct, frozen=True):
     """Returned instead of a key's state when its row fails the checksum. It must never be treated as a missing key."""
 
     reason: str
+    is_unreadable: bool = False
+    """True if the row could not be read at all. It may be intact, so the next read may succeed."""
 
 
 class RowSummary(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -152,6 +160,28 @@ class ScrubPage:
     """The rowid after which the background corruption check continues, or None if all rows have been checked."""
 
 
+RecordVersion = tuple[bytes, int, int]
+"""What a hash tree covers of a record: its key, its ballot and the digest of its fencing tokens."""
+SumLeaves = Callable[[Iterable[RecordVersion]], Mapping[int, int]]
+"""A function that returns the sum of each hash tree leaf that has any of these records."""
+
+
+@dataclass(frozen=True, slots=True)
+class LeafComparison:
+    """The result of comparing consecutive hash tree leaves with their rows."""
+
+    end: int
+    """The first leaf that was not compared."""
+    rows: int
+    differences: dict[int, int]
+    """What must be added to each leaf that does not match its rows."""
+
+    @classmethod
+    def of(cls, end: int, rows: int, stored: Mapping[int, int], actual: Mapping[int, int]) -> LeafComparison:
+        differences = {leaf: actual.get(leaf, 0) - stored.get(leaf, 0) for leaf, _ in actual.items() ^ stored.items()}
+        return cls(end, rows, {leaf: difference for leaf, difference in differences.items() if difference})
+
+
 @dataclass(frozen=True, slots=True)
 class ScanPage:
     """One page of a key listing, in byte order. `complete` is False if more keys may follow."""
@@ -171,6 +201,7 @@ class StorageError(Exception):
     │   ├── OutOfDiskSpace        the disk is full
     │   └── WriteLocked           another program holds the database's write lock
     ├── RepairFailed              corrupt rows could not be removed; nothing was changed
+    ├── DiskReadFailed            the disk failed a read; the stored data may be intact
     ├── CorruptPages              the requested data is on malformed pages; other reads may succeed
     └── CommitFailed              the write may or may not be on disk; the process must restart
         └── CommitHitCorruption   the database is corrupt, so the commit would also fail after a restart
@@ -207,6 +238,10 @@ class RepairFailed(StorageError):
 
 class CommitFailed(StorageError):
     """A commit or fsync failed. The write may or may not be on disk, so the state in memory is no longer reliable."""
+
+
+class DiskReadFailed(StorageError):
+    """The disk failed a read. The stored data may be intact."""
 
 
 class CorruptPages(StorageError):
@@ -427,6 +462,15 @@ class StorageEngine(Protocol):
         may be reported twice.
 
         The final call may also have to search the whole key index for lost rows. It awaits `pause` between its queries.
+
+        Only corruption that repeated reads confirm is reported. Raises DiskReadFailed if the disk fails a read.
+        """
+
+    async def compare_leaves(self, leaves: range, leaf_count: int, rows_max: int, sums_of: SumLeaves) -> LeafComparison:
+        """Compare the first of these committed hash tree leaves with their committed rows. Raises StorageError.
+
+        The key hashes are divided into `leaf_count` leaves. The call covers as many as have `rows_max` rows, and at
+        least one. Concurrent writes never cause a difference.
         """
 
     async def repair_rows(self, rows: Sequence[int]) -> None:

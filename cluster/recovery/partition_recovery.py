@@ -209,6 +209,7 @@ class PartitionRecovery:
         else:
             self.progress.partitions_lost += 1
             ballot = self._rounds.ballot_upper_bound()
+        await self._restorer.leaves.correct(services.trees.leaves_of(partition))
         await self._commits.wait(services.replica.partitions.raise_promise(partition, ballot))
 
     async def _choose_ballot(self, partition: int, others: tuple[int, ...]) -> int:

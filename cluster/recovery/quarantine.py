@@ -137,7 +137,8 @@ class Quarantine:
             await asyncio.sleep(INTERVAL_S)
             if self._services.health.flags & (HealthFlag.UNVERIFIED | HealthFlag.RECOVERING):
                 continue  # wait for the startup check; a full recovery restores these keys anyway
-            if restored := self._stored_keys.keys() - self._states.corrupt:
+            restored = self._stored_keys.keys() - self._states.corrupt
+            if restored and not self._services.replica.restorer.leaves.outdated:
                 self._stored_keys = {key: reason for key, reason in self._stored_keys.items() if key not in restored}
                 self._store_keys()
             waiting = [key for key in self._states.corrupt if key not in self._in_progress]

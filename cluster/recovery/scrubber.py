@@ -2,7 +2,7 @@
 
 Corruption on disk goes unnoticed until the data is read. SQLite checks the structure of its pages, but not the bytes of
 a value. And a row whose key is corrupt can no longer be looked up, so the key appears never to have existed. Reading
-all rows finds both kinds of corruption.
+all rows finds both kinds of corruption. Each sweep then compares the rows with the hash trees (replica/leaf_check.py).
 """
 
 from __future__ import annotations
@@ -13,9 +13,9 @@ from functools import partial
 
 import structlog
 
-from kvstore.cluster.runtime.clock import Clock
+from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.runtime.traffic import TrafficMeter
-from kvstore.storage.engine import CorruptRow, StorageEngine, StorageError
+from kvstore.storage.engine import CorruptRow, DiskReadFailed, StorageError
 
 STEP_ROWS = 250
 """The number of rows that the scrub reads in one batch."""
@@ -28,6 +28,11 @@ BUSY_ROWS_PER_S = 500
 
 A pass over a million rows then takes about 40 minutes.
 """
+COMPARISON_COST = 0.4
+"""The cost of comparing a row with the hash trees, relative to that of checking it."""
+STARTUP_SWEEP_BYTES_MAX = 8 << 20
+"""A database up to this size is checked at full speed before the node votes, which takes less than a second."""
+BLOCKED_POLL_S = 0.05
 log = structlog.get_logger()
 
 
@@ -40,33 +45,52 @@ class Scrubber:
 
     def __init__(
         self,
-        engine: StorageEngine,
-        clock: Clock,
+        services: NodeServices,
         traffic: TrafficMeter,
         *,
         period_s: float,
         on_corrupt: Callable[[list[CorruptRow]], Awaitable[None]],
     ) -> None:
-        self._engine = engine
-        self._clock = clock
+        self._services = services
+        self._engine = services.engine
+        self._clock = services.context.clock
         self._traffic = traffic
         self._period_s = period_s
         self._on_corrupt = on_corrupt
         """Receives the corrupt rows, and is awaited before the sweep continues."""
         self.rows = 0
         """The number of rows that have been checked since this node started."""
+        self.disk_error: str | None = None
+        """The description of the failed read that ended the last sweep, or None if that sweep could read every row."""
+        self._is_starting = False
 
-    async def run(self) -> None:
-        """Check all rows for corruption once per period, until cancelled."""
+    async def start(self) -> None:
+        """Start the sweeps. If the database is small, wait for the first, unless that has to wait for disk space."""
+        is_small = self._engine.disk_usage().database_bytes <= STARTUP_SWEEP_BYTES_MAX
+        self._is_starting = is_small
+        first = self._services.tasks.spawn(self._try_sweep(), "scrub for the first time")
+        self._services.tasks.spawn(self._repeat(first), "scrub")
+        while is_small and not first.done() and not self._services.commits.blocked_by:
+            await asyncio.wait([first], timeout=BLOCKED_POLL_S)
+        self._is_starting = False
+
+    async def _repeat(self, sweep: Awaitable[None]) -> None:
         while True:
             started_s = self._clock.monotonic_s()
-            try:
-                await self.sweep()
-            except StorageError as error:
-                log.error("Scrub failed to read the database; the next sweep will retry", error=str(error))
-            except Exception:
-                log.exception("Scrub failed; the next sweep will retry")
-            await asyncio.sleep(max(self._period_s - (self._clock.monotonic_s() - started_s), self._period_s / 10))
+            await sweep
+            left_s = 0.0 if self.disk_error else self._period_s - (self._clock.monotonic_s() - started_s)
+            await asyncio.sleep(max(left_s, self._period_s / 10))
+            sweep = self._try_sweep()
+
+    async def _try_sweep(self) -> None:
+        try:
+            await self.sweep()
+            self.disk_error = None
+        except StorageError as error:
+            self.disk_error = str(error) if isinstance(error, DiskReadFailed) else self.disk_error
+            log.error("Scrub failed to read the database; the next sweep will retry", error=str(error))
+        except Exception:
+            log.exception("Scrub failed; the next sweep will retry")
 
     async def sweep(self) -> None:
         """Check every row for corruption once."""
@@ -79,7 +103,10 @@ class Scrubber:
             last = page.last
             if last is not None:
                 await self._pause(STEP_ROWS)
+        leaves = range(self._services.trees.leaf_count)
+        await self._services.replica.restorer.leaves.verify(leaves, lambda rows: self._pause(rows * COMPARISON_COST))
 
-    async def _pause(self, rows: int) -> None:
+    async def _pause(self, rows: float) -> None:
         """Sleep for as long as the rate limit requires after checking this many rows."""
-        await asyncio.sleep(rows / (ROWS_PER_S - self._traffic.load() * (ROWS_PER_S - BUSY_ROWS_PER_S)))
+        if not self._is_starting:
+            await asyncio.sleep(rows / (ROWS_PER_S - self._traffic.load() * (ROWS_PER_S - BUSY_ROWS_PER_S)))

@@ -5,8 +5,9 @@ its own whether its data directory is empty, belongs elsewhere or is out of date
 unverified until a majority of the members, itself included, have reported what they remember of it. If any peer has
 seen a later state, at startup or afterwards, the node starts a recovery (partition_recovery.py).
 
-A node also recovers if corruption has truncated its write-ahead log, if an earlier recovery did not finish, if another
-process has started as the same member, or if a row is corrupt and its key cannot be determined.
+A node also recovers if its write-ahead log has lost commits, if an earlier recovery did not finish, if another process
+has started as the same member, if its rows do not match its hash trees, or if a row is corrupt and its key cannot be
+determined.
 """
 
 from __future__ import annotations
@@ -55,7 +56,7 @@ class CountQuality(IntEnum):
     UNRELIABLE = 0
     """The peer's memory of another member's commit count cannot be trusted.
 
-    Either the peer's own data directory was copied or moved, or the peer runs an older release that does not say how
+    Either the peer's own data directory may be out of date, or the peer runs an older release that does not say how
     reliable its memory is.
     """
     EXACT = 1
@@ -71,7 +72,14 @@ class StartupCheck:
     """
 
     def __init__(
-        self, own_id: int, topology: Callable[[], Topology], *, incarnation: str, initial_sequence: int, is_copied: bool
+        self,
+        own_id: int,
+        topology: Callable[[], Topology],
+        *,
+        incarnation: str,
+        initial_sequence: int,
+        is_copied: bool,
+        log_doubt: str = "",
     ) -> None:
         """Start the check for lost state. The node counts as unverified until enough peers have replied.
 
@@ -82,12 +90,17 @@ class StartupCheck:
             initial_sequence: The number of disk commits in the data directory when it was opened.
             is_copied: True if the data directory was copied or moved since the last run. A lost write may be known only
                 to the other nodes of one majority, so a node from every such majority must then reply.
+            log_doubt: The reason why the write-ahead log may have lost commits, if any. The same nodes must then reply.
         """
         self._own_id = own_id
         self._topology = topology
         self._incarnation = incarnation
         self._initial_sequence = initial_sequence
         self.is_copied = is_copied
+        self.log_doubt = log_doubt
+        self._sources: set[int] = set()
+        """The peers that have replied, and that are neither recovering nor in doubt about their own state."""
+        self._recovering: set[int] = set()
         self._replied: set[int] = set()
         self._count_qualities: dict[int, int] = {}
         self._is_recovered = False
@@ -106,9 +119,12 @@ class StartupCheck:
         directory too. Its reply does not count towards the majority, but a loss that it reports still counts.
         """
         if reply.health_flags & HealthFlag.RECOVERING:
+            self._sources.discard(node_id)
+            self._recovering.add(node_id)
             if self._is_only_survivor(node_id):
                 self._replied.add(node_id)
             return self.evaluate()
+        self._recovering.discard(node_id)
         reason = self._loss_reason(node_id, reply.remembered)
         if reason is not None and reply.health_flags & HealthFlag.UNVERIFIED:
             return self.evaluate()
@@ -117,6 +133,8 @@ class StartupCheck:
         if reply.is_remembered_on_disk:
             self._replied.add(node_id)
             self._count_qualities[node_id] = reply.count_quality
+            if reply.count_quality != CountQuality.UNRELIABLE or not reply.health_flags & HealthFlag.UNVERIFIED:
+                self._sources.add(node_id)
         return self.evaluate()
 
     def _is_only_survivor(self, recovering: int) -> bool:
@@ -132,9 +150,20 @@ class StartupCheck:
         """Return True if the data directory is neither new nor a copy."""
         return self._initial_sequence > 0 and not self.is_copied
 
+    @property
+    def is_in_doubt(self) -> bool:
+        """Return True if the data directory may be out of date for a reason that this node knows by itself."""
+        return self.is_copied or bool(self.log_doubt)
+
     def evaluate(self) -> StateIntegrity:
         """Finish the check if enough peers have replied, and return the integrity of this node's state."""
-        if self.integrity is StateIntegrity.UNVERIFIED and self._is_quorum(self._replied):
+        if self.integrity is not StateIntegrity.UNVERIFIED or not self._is_quorum(self._replied):
+            return self.integrity
+        # No peer knows of this node's very last commits, so only a recovery removes a doubt about its log. If the peers
+        # that it needs cannot serve one, as after a power cut of all nodes, they would wait for each other forever.
+        if self.log_doubt and self._sources and self._covers_all_writes(self._sources):
+            self.mark_lost(self.log_doubt)
+        elif not self.log_doubt or self._covers_all_writes(self._replied | self._recovering):
             self.integrity = StateIntegrity.INTACT
             self._distrust_unconfirmed_copy()
         return self.integrity
@@ -163,8 +192,12 @@ class StartupCheck:
         others = set(replied) - {self._own_id}
         if len(others & members) + 1 < majority(len(members)):
             return False
+        return not self.is_copied or self._covers_all_writes(others)
+
+    def _covers_all_writes(self, others: set[int]) -> bool:
+        """Return True if these peers include a member of every majority that this node can have been part of."""
         topology = self._topology()
-        sets = chain(*topology.replica_sets, [topology.voters]) if self.is_copied else ()
+        sets = chain(*topology.replica_sets, [topology.voters])
         shared = (replicas for replicas in sets if self._own_id in replicas and len(replicas) > 1)
         return all(intersects_every_majority(others, replicas) for replicas in shared)
 
@@ -185,6 +218,11 @@ class StartupCheck:
         """Return the message that tells operators which peers must still confirm that this node has lost no state."""
         members = self._members()
         silent = map(self._topology().name_of, sorted(members - self._replied - {self._own_id}))
+        if self.log_doubt and not self.is_copied:
+            return (
+                f"this node may have lost its latest commits ({self.log_doubt}). It serves no strong requests until "
+                f"the other members have replied. Waiting for: {', '.join(silent)}"
+            )
         if self.is_copied:
             return (
                 "this node's data directory was copied or moved since the last run and may be out of date. "

@@ -48,6 +48,7 @@ from kvstore.cluster.recovery.startup_check import (
     StateIntegrity,
 )
 from kvstore.cluster.runtime.traffic import TrafficMeter
+from kvstore.storage.engine import LOG_IN_DOUBT_METADATA
 
 PERSIST_CHECK_S = 1.0
 """How often a node checks whether to save what it remembers about its peers' data directories and commit counts."""
@@ -113,6 +114,7 @@ class StateLossDetector:
             incarnation=engine.incarnation,
             initial_sequence=initial_sequence,
             is_copied=self._is_copied(),
+            log_doubt=engine.metadata.get(LOG_IN_DOUBT_METADATA, b"").decode(),
         )
         if unfinished := engine.metadata.get(RECOVERY):
             self.startup_check.mark_lost(unfinished.decode())
@@ -120,14 +122,15 @@ class StateLossDetector:
             self.startup_check.mark_lost(engine.log_truncation_reason)
             commits.set_metadata(RECOVERY, engine.log_truncation_reason.encode())
         self.rounds = RecoveryRounds(services)
-        if self.startup_check.is_copied:
+        if self.startup_check.is_in_doubt:
             self.rounds.randomize_ballots()
         self.recovery = PartitionRecovery(services, self.rounds, self._on_recovered)
         self.quarantine = Quarantine(services, self.rounds, self.recovery, on_state_lost=self.report_loss)
-        clock = services.context.clock
         self.scrubber = Scrubber(
-            engine, clock, traffic, period_s=scrub_period_s, on_corrupt=self.quarantine.handle_corrupt_rows
+            services, traffic, period_s=scrub_period_s, on_corrupt=self.quarantine.handle_corrupt_rows
         )
+        self._holds_partition = services.holds_partition
+        services.replica.restorer.leaves.on_mismatch = self._on_stale_rows
         self._health.set_flag(HealthFlag.UNVERIFIED, self.startup_check.waiting_message)
 
     def _is_copied(self) -> bool:
@@ -135,17 +138,18 @@ class StateLossDetector:
         stored = self._engine.metadata.get(DIRECTORY_IDENTITY, b"").split()
         return bool(stored and self._directory_identity) and stored[0] != self._directory_identity
 
-    def start(self) -> None:
+    async def start(self) -> None:
         """Start the background tasks, and start a recovery if this node is already known to have lost state."""
+        if self.startup_check.integrity is StateIntegrity.LOST:
+            self._begin_recovery()
+        elif self.startup_check.log_doubt:
+            log.warning("this node may have lost its latest commits", reason=self.startup_check.log_doubt)
+        await self.scrubber.start()
         self._tasks.spawn(self._persist_peers_periodically(), "store the remembered peers")
         if self.startup_check.is_own_directory:
             self._tasks.spawn(self._trust_own_data_later(), "serve weak requests without a majority")
         self._tasks.spawn(self.quarantine.run(), "recover corrupt keys")
-        self._tasks.spawn(self.scrubber.run(), "scrub")
-        if self.startup_check.integrity is StateIntegrity.LOST:
-            self._begin_recovery()
-        else:
-            self._apply_integrity(self.startup_check.evaluate())
+        self._apply_integrity(self.startup_check.evaluate())
 
     async def _trust_own_data_later(self) -> None:
         await asyncio.sleep(ALONE_AFTER_S)
@@ -169,7 +173,7 @@ class StateLossDetector:
 
     def count_quality(self, heartbeat: Heartbeat) -> CountQuality:
         """Return how reliably this node remembers the commit count of the peer that sent the heartbeat."""
-        if self.startup_check.is_copied:
+        if self.startup_check.is_in_doubt:
             return CountQuality.UNRELIABLE
         may_be_outdated = self.peers.may_be_outdated(heartbeat.node_id, heartbeat.boot_id)
         return CountQuality.LOWER_BOUND if may_be_outdated else CountQuality.EXACT
@@ -218,6 +222,14 @@ class StateLossDetector:
         self.startup_check.mark_lost(reason)
         self._begin_recovery()
 
+    def _on_stale_rows(self, partition: int) -> None:
+        """Recover all partitions, because the lost page may also have held promises, which no hash tree covers."""
+        if self._holds_partition(partition) and partition not in self._health.recovering:
+            self.report_loss(
+                f"rows of partition {partition} are missing or out of date: they do not match the stored hash trees, "
+                "so the disk has lost a write"
+            )
+
     def on_new_topology(self, replica_sets_changed: bool) -> None:
         """For a new topology, repeat the check for lost state, and restart any recovery if its replicas changed."""
         if replica_sets_changed and self._health.flags & HealthFlag.RECOVERING:
@@ -235,6 +247,7 @@ class StateLossDetector:
             if not self._is_storing_verified:
                 self._is_storing_verified = True
                 self._store_directory_identity()
+                self._drop_log_doubt()
                 self._commits.on_durable(self._commits.set_metadata(UNVERIFIED_FROM, b""), self._on_verified)
             elif self._commits.blocked_by:
                 self._start_serving()
@@ -259,6 +272,7 @@ class StateLossDetector:
         self._durable_peers = set()  # a new set, so that pending commit callbacks update only the old one
         self._store_peers()
         self.recovery.begin(self.startup_check.reason)
+        self._drop_log_doubt()
         self._health.clear_flag(HealthFlag.UNVERIFIED)
         self._on_changed()
 
@@ -274,6 +288,11 @@ class StateLossDetector:
         identities = self._engine.metadata.get(DIRECTORY_IDENTITY, b"").split()
         if self._directory_identity and identities[:1] != [self._directory_identity]:
             self._commits.set_metadata(DIRECTORY_IDENTITY, b" ".join([self._directory_identity, *identities[:1]]))
+
+    def _drop_log_doubt(self) -> None:
+        if self.startup_check.log_doubt:
+            self.startup_check.log_doubt = ""
+            self._commits.drop_metadata(LOG_IN_DOUBT_METADATA)
 
     def _new_boot_id(self) -> int:
         return self._context.random.getrandbits(_BOOT_BITS) or 1

@@ -18,7 +18,7 @@ from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
 from hashlib import blake2b
 
 from kvstore.storage.ballot import NONE
-from kvstore.storage.engine import RowSummary, StorageEngine
+from kvstore.storage.engine import RecordVersion, RowSummary, StorageEngine
 from kvstore.storage.fences import fences_digest
 from kvstore.storage.keyspace import HASH_BITS, hash_of, hash_range_of, partition_of
 from kvstore.storage.record import Record
@@ -67,8 +67,8 @@ class HashTrees:
     def __init__(self, partitions: int, sums: Mapping[int, int]) -> None:
         """Create the hash trees from the leaf checksums stored on disk, by leaf number. A missing leaf is empty."""
         self.partitions = partitions
-        self._leaf_count = partitions * LEAVES
-        self._sums = array("Q", bytes(8 * self._leaf_count))
+        self.leaf_count = partitions * LEAVES
+        self._sums = array("Q", bytes(8 * self.leaf_count))
         self._roots: dict[int, int] = {}
         """The cached root checksum of each partition's hash tree. A write to the partition removes its entry."""
         for leaf, total in sums.items():
@@ -76,7 +76,7 @@ class HashTrees:
 
     def leaf_of(self, key: bytes) -> int:
         """Return the number of the hash tree leaf that contains the key. The leaf's partition is leaf // LEAVES."""
-        return hash_of(key) * self._leaf_count >> HASH_BITS
+        return hash_of(key) * self.leaf_count >> HASH_BITS
 
     def partition_of(self, key: bytes) -> int:
         return partition_of(key, self.partitions)
@@ -87,7 +87,7 @@ class HashTrees:
         `position` is the key's hash. `before` and `after` are the digests of the old and the new record, or 0 for no
         record.
         """
-        leaf = position * self._leaf_count >> HASH_BITS
+        leaf = position * self.leaf_count >> HASH_BITS
         total = self._sums[leaf] = (self._sums[leaf] + after - before) & MASK
         if self._roots:
             self._roots.pop(leaf // LEAVES, None)
@@ -96,7 +96,7 @@ class HashTrees:
     def replace_digests(self, changes: Iterable[tuple[int, int, int]]) -> dict[int, int]:
         """Do the work of replace_digest() for each change, and return the new checksum of each affected leaf."""
         sums = self._sums
-        leaf_count = self._leaf_count
+        leaf_count = self.leaf_count
         totals = {}
         for position, before, after in changes:
             leaf = position * leaf_count >> HASH_BITS
@@ -106,6 +106,14 @@ class HashTrees:
                 self._roots.pop(leaf // LEAVES, None)
         return totals
 
+    def sums_of(self, versions: Iterable[RecordVersion]) -> dict[int, int]:
+        """Return the checksums that the leaves would have with only these records. The trees do not change."""
+        sums: dict[int, int] = {}
+        for key, ballot, fences in versions:
+            leaf = self.leaf_of(key)
+            sums[leaf] = (sums.get(leaf, 0) + digest(key, ballot, fences)) & MASK
+        return sums
+
     async def rebuild(self, engine: StorageEngine) -> dict[int, int]:
         """Recompute all hash tree leaves from the rows on disk, and return the non-zero checksums for the caller to
         store.
@@ -113,7 +121,7 @@ class HashTrees:
         This is needed when the stored checksums are lost. Nothing may be written meanwhile, so it runs before the node
         serves requests.
         """
-        self._sums = array("Q", bytes(8 * self._leaf_count))
+        self._sums = array("Q", bytes(8 * self.leaf_count))
         self._roots.clear()
         async for rows in row_pages(engine, 0, 1 << HASH_BITS):
             for row in rows:
@@ -153,7 +161,7 @@ class HashTrees:
 
     def leaf_bounds(self, leaf: int) -> tuple[int, int]:
         """Return the range of key hashes that a hash tree leaf covers, as (inclusive start, exclusive end)."""
-        return hash_range_of(leaf, self._leaf_count)
+        return hash_range_of(leaf, self.leaf_count)
 
 
 def position_of(row: RowSummary) -> RowPosition:

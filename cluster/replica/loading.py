@@ -168,6 +168,9 @@ class RecordLoader:
                 self._invalidated.discard(key)
             elif type(found) is ReplicaState and key not in corrupt:  # A scrub may have found it corrupt meanwhile.
                 intact[key] = found
+            elif isinstance(found, CorruptState) and found.is_unreadable:  # The scrub decides whether it is corrupt.
+                load.errors[key] = f"Disk error: {found.reason}"
+                log.error("cannot read records from disk", keys=1, error=found.reason)
             else:
                 if isinstance(found, CorruptState):
                     corrupt[key] = found.reason

@@ -12,16 +12,13 @@ from typing import TypeVar
 
 from kvstore.cluster.protocol.acceptor import Acceptor
 from kvstore.cluster.replica.barriers import Barriers
-from kvstore.cluster.replica.hash_trees import digest, row_pages
+from kvstore.cluster.replica.leaf_check import LeafCheck
 from kvstore.cluster.replica.loading import RecordLoader
 from kvstore.cluster.replica.states import KeyStates
 from kvstore.cluster.runtime.tasks import Tasks
-from kvstore.storage.ballot import NONE
-from kvstore.storage.engine import CorruptState, StorageEngine
+from kvstore.storage.engine import CorruptState, StorageEngine, StorageError
 from kvstore.storage.record import EMPTY_STATE, Record
 
-LEAF_ATTEMPTS = 20
-"""The most attempts to recompute the checksum of a hash tree leaf while concurrent writes keep changing the leaf."""
 Rows = TypeVar("Rows")
 
 
@@ -32,7 +29,7 @@ class StateRestorer:
         self, engine: StorageEngine, tasks: Tasks, states: KeyStates, loader: RecordLoader, barriers: Barriers
     ) -> None:
         self._engine = engine
-        self._tasks = tasks
+        self.leaves = LeafCheck(engine, states, tasks)
         self._barriers = barriers
         self._states = states
         self._loader = loader
@@ -81,7 +78,7 @@ class StateRestorer:
         """
         self._states.corrupt.pop(key, None)
         self.repaired_count += 1
-        self._tasks.spawn(self.rebuild_leaf(self._trees.leaf_of(key)), "rebuild a leaf")
+        self.leaves.correct_later(self._trees.leaf_of(key))
 
     async def read_between_repairs(self, read: Callable[[], Awaitable[Rows]]) -> Rows:
         """Repeat a read of a key range until no key was repaired during it. Such a key could be missing."""
@@ -102,20 +99,5 @@ class StateRestorer:
                 self.changes += 1
                 self._states.cache.remove(key)
                 self._states.drop(key, state.record)
-
-    async def rebuild_leaf(self, leaf: int) -> None:
-        """Recompute a hash tree leaf from its rows, because the digest of a corrupt row cannot be subtracted from it.
-
-        Give up if the leaf keeps changing. Anti-entropy then finds no differing keys in the leaf, and the next corrupt
-        row in it, or the next restart, tries again.
-        """
-        first, end = self._trees.leaf_bounds(leaf)
-        for _ in range(LEAF_ATTEMPTS):
-            before = self._trees.sum_of(leaf)
-            await self._commits.wait(self._commits.ticket)
-            total = 0
-            async for rows in row_pages(self._engine, first, end):
-                total += sum(digest(row.key, row.ballot, row.fences) for row in rows if row.ballot != NONE)
-            if self._trees.sum_of(leaf) == before:
-                await self._commits.wait(self._commits.repair_leaf(*self._trees.set_sum(leaf, total)))
-                return
+            elif state.is_unreadable:
+                raise StorageError(state.reason)

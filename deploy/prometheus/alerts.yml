@@ -164,6 +164,15 @@ groups:
           description: The growth during the last day and during the last six hours both lead to this estimate. The metric kvstore_usage_bytes shows which kind of data grows.
           action: Run `kvstore usage` to see what takes the space. Delete keys, enlarge the disks, or add nodes. If a member is down, only its return or removal frees the tombstones of deleted and expired keys.
 
+      - alert: KvstoreDiskReadsFail
+        expr: kvstore_disk_read_failing == 1
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "Disk reads fail on {{ $labels.instance }}"
+          description: The node cannot read a part of its database, so the keys in that part have one replica less.
+          action: Check the disk and the kernel log, as described in docs/guides/troubleshooting.md#the-disk-fails-reads.
+
       - alert: KvstoreCorruptFilesKept
         expr: kvstore_set_aside_bytes > 0
         for: 1h

@@ -21,24 +21,35 @@ from kvstore.storage.disk_faults import wait_for_disk
 from kvstore.storage.disk_usage import DiskUsage
 from kvstore.storage.engine import DataDirectoryLocked
 from kvstore.storage.fsync import sync_directory, sync_parent_directories
-from kvstore.storage.sqlite.log_inspection import find_log_corruption, log_bytes
+from kvstore.storage.sqlite.log_inspection import log_bytes
+from kvstore.storage.sqlite.open_files import OpenFiles
 
 DATABASE_NAME = "kvstore.db"
 LOG_NAME = f"{DATABASE_NAME}-wal"
 LOG_INDEX_NAME = f"{DATABASE_NAME}-shm"
+COMMIT_COUNT_NAME = f"{DATABASE_NAME}-commits"
 LOCK_NAME = "lock"
 RESERVE_NAME = "reserve"
 LOG_TRUNCATED_MARKER = "log-cut-short"
 """The name of a file that records why the write-ahead log lost commits, until the reason is stored in the database."""
+LOG_IN_DOUBT_MARKER = "log-in-doubt"
+"""The same for a log that may have lost commits."""
 CORRUPT_MARKER = "to-be-set-aside"
 """The name of a file that records why the database is corrupt, until the database is renamed and replaced.
 
-A database that is found corrupt at startup is renamed immediately. If a commit or the scrub finds corruption later,
-this marker makes the next start rename it. Until then, the node has either exited or stopped taking part in the
-cluster.
+If a commit or the scrub finds corruption, this marker makes the next start check the whole database, and rename it if
+the damage is still there. Until then, the node has either exited or stopped taking part in the cluster.
 """
 
-STATE_FILE_NAMES = (DATABASE_NAME, LOG_NAME, LOG_INDEX_NAME, LOG_TRUNCATED_MARKER, CORRUPT_MARKER)
+STATE_FILE_NAMES = (
+    DATABASE_NAME,
+    LOG_NAME,
+    LOG_INDEX_NAME,
+    COMMIT_COUNT_NAME,
+    LOG_TRUNCATED_MARKER,
+    LOG_IN_DOUBT_MARKER,
+    CORRUPT_MARKER,
+)
 """The files that hold a node's state. A data directory without them is treated as new."""
 _SET_ASIDE_NAME = re.compile(rf"(({'|'.join(map(re.escape, STATE_FILE_NAMES))})\.)?damaged-\d+|{RESERVE_NAME}\.damaged")
 """Matches the names that corrupt files get from `set_aside`, and from the commands that `kvstore check` prints."""
@@ -49,6 +60,8 @@ _PAGE_COUNTS_OFFSET = 16
 
 The second count includes pages that exist only in the log. See https://sqlite.org/walformat.html#the_wal_index_header
 """
+_COPIED_PAGES_OFFSET = 96
+"""The offset in that index of the number of log pages that checkpoints have copied into the database."""
 
 _PRIVATE_DIRECTORY = 0o700
 _PRIVATE_FILE = 0o600
@@ -61,6 +74,8 @@ class DataDirectory:
         self.path = path
         self.database = path / DATABASE_NAME
         self.log = path / LOG_NAME
+        self.commit_count = path / COMMIT_COUNT_NAME
+        self.open_files = OpenFiles(())
         self._lock: int | None = None
         self._log_index: int | None = None
         self._index_header: mmap.mmap | None = None
@@ -94,38 +109,28 @@ class DataDirectory:
         os.close(os.open(self.database, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, _PRIVATE_FILE))
         sync_parent_directories(self.database)
 
-    def detect_log_truncation(self) -> str | None:
-        """Return the reason why SQLite will discard commits from a corrupt write-ahead log, or None if it will not.
+    def watch_files(self) -> None:
+        """Fill `open_files` with the database and its log, until `release`. Raises OSError."""
+        self.open_files = OpenFiles((self.database, self.log))
 
-        Call this before SQLite opens the database, because its first write may overwrite the evidence. The reason is
-        saved in a marker file, so it survives crashes until `clear_log_truncation_marker` is called. Raises OSError.
-        """
-        if (recorded := self._read_marker(LOG_TRUNCATED_MARKER)) is not None:
-            return recorded or "the write-ahead log is corrupt and lost committed transactions"
-        reason = find_log_corruption(self.log.read_bytes()) if self.log.exists() else None
-        if reason is not None:
-            self._write_marker(LOG_TRUNCATED_MARKER, reason)
-        return reason
-
-    def clear_log_truncation_marker(self) -> None:
-        """Delete the marker file for a truncated log, once the reason has been stored in the database."""
-        (self.path / LOG_TRUNCATED_MARKER).unlink(missing_ok=True)
+    def clear_marker(self, name: str) -> None:
+        (self.path / name).unlink(missing_ok=True)
         sync_directory(self.path)
 
     def mark_corrupt(self, reason: str) -> None:
         """Write a marker file that makes the next start treat the database as corrupt. Raises OSError."""
-        self._write_marker(CORRUPT_MARKER, reason)
+        self.write_marker(CORRUPT_MARKER, reason)
 
     @property
     def corruption_reason(self) -> str | None:
         """The reason why the database was marked as corrupt, or None if it is not marked. Raises OSError."""
-        return self._read_marker(CORRUPT_MARKER)
+        return self.read_marker(CORRUPT_MARKER)
 
-    def _read_marker(self, name: str) -> str | None:
+    def read_marker(self, name: str) -> str | None:
         marker = self.path / name
         return marker.read_text(errors="replace") if marker.exists() else None
 
-    def _write_marker(self, name: str, text: str) -> None:
+    def write_marker(self, name: str, text: str) -> None:
         descriptor = os.open(self.path / name, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, _PRIVATE_FILE)
         try:
             os.write(descriptor, text.encode())
@@ -169,6 +174,16 @@ class DataDirectory:
             os.pwrite(self._log_index, bytes(max(0, size - current_size)), current_size)
         if self._index_header is None:
             self._index_header = mmap.mmap(self._log_index, mmap.PAGESIZE, prot=mmap.PROT_READ)
+
+    def forget_copied_pages(self) -> None:
+        """Make the next checkpoint copy the whole log again, because a failed sync may have dropped any copied page.
+
+        SQLite does not sync a checkpoint that a reader cuts short, but counts its pages as copied. That count survives
+        a restart if another program has the database open.
+        """
+        if self._log_index is not None:
+            with mmap.mmap(self._log_index, mmap.PAGESIZE) as header:
+                header[_COPIED_PAGES_OFFSET : _COPIED_PAGES_OFFSET + 4] = bytes(4)
 
     def pages_in_log(self) -> int:
         """Return the number of pages in the write-ahead log, or 0 if the database is closed. The file may be longer."""
@@ -215,8 +230,9 @@ class DataDirectory:
             if self.log.stat().st_size > end:
                 os.truncate(self.log, end)
 
-    def release_log_index(self) -> None:
-        """Close the log's index file after SQLite has deleted it, which frees its disk space. Safe to call twice."""
+    def close_files(self) -> None:
+        """Close the log and its index after SQLite has deleted them, which frees their space. Safe to call twice."""
+        self.open_files.close()
         if self._index_header is not None:
             self._index_header.close()
             self._index_header = None
@@ -226,10 +242,18 @@ class DataDirectory:
 
     def release(self) -> None:
         """Unlock the data directory. SQLite must have closed the database first. Safe to call twice."""
-        self.release_log_index()
+        self.close_files()
         if self._lock is not None:
             os.close(self._lock)
             self._lock = None
+
+
+def read_file(path: Path, size: int = -1) -> bytes:
+    """Return the first `size` bytes of a file (all by default), or empty bytes if it is missing. Raises OSError."""
+    if not path.is_file():
+        return b""
+    with path.open("rb") as file:
+        return file.read(size)
 
 
 def _size_of(path: Path) -> int:

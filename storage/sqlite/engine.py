@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import sqlite3
-from collections.abc import Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 from functools import partial
 from pathlib import Path
 from typing import TypeVar
@@ -26,6 +26,7 @@ from kvstore.storage.engine import (
     DataDirectoryUnusable,
     DeadRow,
     HintPage,
+    LeafComparison,
     Pause,
     RepairFailed,
     RetryableWriteError,
@@ -35,6 +36,7 @@ from kvstore.storage.engine import (
     ScrubPage,
     StorageBatch,
     StorageError,
+    SumLeaves,
     no_pause,
 )
 from kvstore.storage.ranges import KeyRange, RangeBlock, RangeQuery
@@ -46,6 +48,7 @@ from kvstore.storage.sqlite.errors import is_malformed
 from kvstore.storage.sqlite.journals.flusher import JournalFlusher
 from kvstore.storage.sqlite.journals.journal_slots import JournalSlots
 from kvstore.storage.sqlite.journals.state_journal import CommitPlan, StateJournal
+from kvstore.storage.sqlite.live_checks import ConfirmedScrub, LeafComparer
 from kvstore.storage.sqlite.log_inspection import log_bytes
 from kvstore.storage.sqlite.ranges.preparation import SummaryPreparer
 from kvstore.storage.sqlite.ranges.scanner import RangeScanner
@@ -53,7 +56,7 @@ from kvstore.storage.sqlite.ranges.sizes import size_block_of, sizes_query
 from kvstore.storage.sqlite.ranges.summary_updates import SummaryChange, apply_commit, plan_changes, read_old_rows
 from kvstore.storage.sqlite.reading.purgeable import find_dead_fenced, find_purgeable
 from kvstore.storage.sqlite.reading.reader import SqliteReader, overlay_journal
-from kvstore.storage.sqlite.scrub import scrub_step
+from kvstore.storage.sqlite.rows import SqlRow
 from kvstore.storage.sqlite.thread import OnDone, WorkerThread
 from kvstore.storage.sqlite.writing.statements import batch_statements
 from kvstore.storage.sqlite.writing.writer import SqliteWriter
@@ -105,6 +108,13 @@ class SqliteEngine:
         self._ranges = RangeScanner()
         self._preparer = SummaryPreparer(
             self._ranges, lambda *query: self._usable_reader().fetch_step(*query), self._flusher
+        )
+        self._scrub = ConfirmedScrub(self._directory, self._fetch_uncached)
+        self._leaf_comparer = LeafComparer(
+            self._fetch_uncached,
+            self._writer.leaf_sums,
+            lambda: self._journal.all(),  # noqa: PLW0108 - open() replaces the journal
+            self._between_commits,
         )
         self._in_flight: asyncio.Future[None] | None = None
         """A future that completes when the current transaction is committed or rolled back. None if there is none."""
@@ -182,6 +192,26 @@ class SqliteEngine:
         self._in_flight = asyncio.get_running_loop().create_future()
         assert self._thread is not None
         await self._thread.submit(commit, partial(self._on_commit_finished, batch, plan, summary_changes))
+        await self.verify_files()
+
+    async def verify_files(self) -> None:
+        """Raise CommitFailed if the database or its log was removed or replaced, because commits are then not durable.
+
+        The check runs on the event loop, because each system call in the writer thread would wait for the GIL again.
+        """
+        if (problem := self._directory.open_files.find_missing()) is not None:
+            failure = CommitFailed(f"Commit failed: {problem}. Unacknowledged writes may or may not be on disk.")
+            self._record_failure(failure)
+            with contextlib.suppress(CommitFailed):  # A removed log is still open, so its commits can be saved.
+                await self._in_thread(self._writer.finish)
+            raise failure
+
+    @contextlib.asynccontextmanager
+    async def _between_commits(self) -> AsyncIterator[None]:
+        async with self._write_turn:
+            while self._in_flight is not None:
+                await asyncio.shield(self._in_flight)
+            yield
 
     async def load(self, keys: Sequence[bytes]) -> dict[bytes, ReplicaState | CorruptState]:
         """Return the committed state of each key, from the state journal if it is there, or else from the table."""
@@ -381,12 +411,21 @@ class SqliteEngine:
         if after == 0:
             await self.flush_journal()
             await self._preparer.refresh_updated()
-        page = await scrub_step(self._usable_reader().fetch_uncached, after, limit, pause)
+        page = await self._scrub.step(after, limit, pause)
         if page.corrupt:
             self._ranges.cache.clear()
             await self.flush_journal()
-            page = await scrub_step(self._usable_reader().fetch_uncached, after, limit, pause)
+            page = await self._scrub.step(after, limit, pause)
         return page
+
+    async def compare_leaves(self, leaves: range, leaf_count: int, rows_max: int, sums_of: SumLeaves) -> LeafComparison:
+        comparison = await self._leaf_comparer.compare(leaves, leaf_count, rows_max, sums_of)
+        if comparison.differences:
+            self._ranges.cache.clear()
+        return comparison
+
+    async def _fetch_uncached(self, sql: str, parameters: Sequence[object]) -> list[SqlRow]:
+        return await self._usable_reader().fetch_uncached(sql, parameters)
 
     async def repair_rows(self, rows: Sequence[int]) -> None:
         """Flush journalled writes to the table, delete the given rows if they are still corrupt, and rebuild the
@@ -439,8 +478,12 @@ class SqliteEngine:
         if self._in_flight is not None:
             await self._in_flight
         if self._reader is not None and self._failure is None:
-            with contextlib.suppress(StorageError):  # If the flush fails, the next start replays the journal.
-                await self._flusher.flush(commit=self._transact)
+            try:
+                with contextlib.suppress(RetryableWriteError):  # The next start replays the journal.
+                    await self._flusher.flush(commit=self._transact)
+                await self._in_thread(self._writer.finish)
+            except CommitFailed as failure:
+                self._on_failure(failure)
         if self._reader is not None:
             await self._reader.close()
         try:
@@ -501,6 +544,7 @@ class SqliteEngine:
 
     def _on_repair_finished(self, outcome: int | BaseException) -> None:
         self._ranges.cache.clear()
+        self._scrub.is_malformed = False
         self._record_failure(outcome)
         if isinstance(outcome, int):
             self.commit_sequence = outcome

@@ -12,14 +12,11 @@ that is *stored* in the previous frame, each frame can be verified regardless of
 If a frame fails its checksum, this module searches its 33,000 bits for a single flip that makes the 64-bit checksum
 match. If there is one, the frame's original content is known. Otherwise the frame counts as lost.
 
-Each of the following counts as proof that a commit was synced, and so may have been acknowledged:
+A valid frame directly after a commit frame proves that this commit was synced, because a transaction starts only after
+the previous one has been. Two other findings are only reasons for doubt, because a power cut can cause them too:
 
-- A valid frame directly follows a commit frame. A transaction starts only after the previous one has been synced.
-- The last transaction is complete up to its commit frame, apart from single flipped bits. A crash does not cause that.
-- The last transaction is complete apart from exactly one lost frame, which is not its commit frame. This case is
-  ambiguous, because a power failure that tears a single sector has the same effect. That is rare: a power failure
-  usually loses a 4096-byte page of the system's cache, which spans two 4120-byte frames. The case is treated as
-  corruption, because an unnecessary recovery only costs time, while undetected state loss costs data.
+- The last transaction has its commit frame, and is complete apart from single flipped bits and one lost frame.
+- The log's index, which is never synced, counts more frames than the log has.
 
 Any other bad frame is the torn end of a transaction that was never acknowledged.
 
@@ -27,8 +24,7 @@ These rules assume that one process wrote the whole log. Frames left after a tor
 look like corruption once a shorter transaction overwrote the first of them. The writer therefore empties the log
 whenever it opens the database. Transactions that were rolled back leave no valid commit frame.
 
-A log that has cleanly lost its end looks like a shorter log. Only the node's peers can detect that, because they
-remember its highest commit sequence.
+A log that has cleanly lost its end looks like a shorter log. commit_count.py detects that.
 """
 
 from __future__ import annotations
@@ -75,6 +71,12 @@ If more frames than this are corrupt, flipped bits are not the cause.
 Checksum = tuple[int, int]
 
 
+class LogDamage(NamedTuple):
+    reason: str
+    is_proof: bool
+    """False if a power cut that lost no commit can have had the same effect."""
+
+
 class _LogHeader(NamedTuple):
     is_big_endian: bool
     """True if the log's checksums read the data as big-endian 32-bit words."""
@@ -110,12 +112,20 @@ def log_bytes(pages: int, page_bytes: int = _PAGE_BYTES_USUAL) -> int:
     return _HEADER_BYTES + pages * (_FRAME_BYTES + page_bytes) if pages else 0
 
 
-def find_log_corruption(log: bytes) -> str | None:
-    """Describe the corruption that will make SQLite discard synced commits from this log, or return None.
+def inspect_log(log: bytes, index: bytes = b"") -> LogDamage | None:
+    """Describe the damage that keeps SQLite from finding commits in this log, or return None.
 
-    Call this before SQLite opens the log, because its first write may overwrite the evidence. A 16 MiB log takes about
-    50 ms.
+    `index` is the first INDEX_HEADER.size bytes of the log's index file. Call this before SQLite opens the log, because
+    its first write may overwrite the evidence. A 16 MiB log takes about 50 ms.
     """
+    damage = _find_corruption(log)
+    if damage is None and (missing := _count_missing_frames(log, index)):
+        state = "truncated" if log else "missing or empty"
+        return LogDamage(f"the write-ahead log is {state}: {missing:,} committed pages are lost", is_proof=False)
+    return damage
+
+
+def _find_corruption(log: bytes) -> LogDamage | None:
     if len(log) < _HEADER_BYTES + _FRAME_BYTES:
         return None
     header = _parse_header(log[:_HEADER_BYTES])
@@ -124,7 +134,7 @@ def find_log_corruption(log: bytes) -> str | None:
     for header in _headers_to_try(log):
         lost = sum(frame.is_commit and frame.is_verified for frame in _parse_frames(log, header))
         if lost:
-            return _format_reason("its header is invalid", lost)
+            return LogDamage(_format_reason("its header is invalid", lost), is_proof=True)
     return None
 
 
@@ -133,11 +143,10 @@ def may_hold_commits(log: bytes) -> bool:
     return len(log) > _HEADER_BYTES and _parse_header(log[:_HEADER_BYTES]) is not None
 
 
-def count_missing_frames(log: bytes, index: bytes) -> int:
+def _count_missing_frames(log: bytes, index: bytes) -> int:
     """Count the committed frames missing from the end of a write-ahead log, according to the log's index file.
 
-    `index` is the first INDEX_HEADER.size bytes of the index file that a killed process left behind. That file is never
-    synced, so it is used only if its header is consistent and belongs to this log.
+    That file is never synced, so it is used only if its header is consistent and belongs to this log.
     """
     if len(index) < INDEX_HEADER.size:
         return 0
@@ -148,12 +157,16 @@ def count_missing_frames(log: bytes, index: bytes) -> int:
     return max(0, int(frames) - max(0, len(log) - _HEADER_BYTES) // (_FRAME_BYTES + _PAGE_BYTES_USUAL))
 
 
-def _find_frame_corruption(frames: Sequence[_LogFrame]) -> str | None:
+def _find_frame_corruption(frames: Sequence[_LogFrame]) -> LogDamage | None:
     first = next((position for position, frame in enumerate(frames) if frame.status is not _FrameStatus.VALID), None)
-    if first is None or not (_has_frame_after_commit(frames[first:]) or _is_last_transaction_whole(frames[first:])):
+    if first is None:
+        return None
+    is_proof = _has_frame_after_commit(frames[first:])
+    if not is_proof and not _is_last_transaction_whole(frames[first:]):
         return None
     lost = sum(frame.is_commit and (frame.is_verified or frame.has_log_salts) for frame in frames[first:])
-    return _format_reason(f"frame {first + 1} of {len(frames)} is invalid ({frames[first].problem})", lost)
+    problem = f"frame {first + 1} of {len(frames)} is invalid ({frames[first].problem})"
+    return LogDamage(_format_reason(problem, lost), is_proof)
 
 
 def _has_frame_after_commit(frames: Sequence[_LogFrame]) -> bool:

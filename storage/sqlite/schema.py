@@ -55,7 +55,7 @@ APPLICATION_ID = 0x6B767331
 """The PRAGMA application_id ("kvs1" in ASCII) that distinguishes a node's database from other SQLite files."""
 
 WAL_CHECKPOINT_PAGES = 4_000
-"""SQLite checkpoints the write-ahead log when it has this many 4 KiB pages.
+"""The writer checkpoints the write-ahead log when it has this many 4 KiB pages.
 
 A lower value copies frequently changed pages too often. A higher value makes the pause of a checkpoint noticeable: 16
 MiB take about 50 ms on an ordinary SSD.
@@ -182,7 +182,7 @@ WRITER_SETTINGS = (
     PragmaSetting("synchronous", 2, "FULL mode syncs the log before a commit returns"),
     PragmaSetting("fullfsync", 1, "on macOS, fsync leaves commits in the drive's cache"),
     PragmaSetting("checkpoint_fullfsync", 1, "on macOS, fsync leaves checkpoints in the drive's cache"),
-    PragmaSetting("wal_autocheckpoint", WAL_CHECKPOINT_PAGES, "passive checkpoints by the writer bound the log's size"),
+    PragmaSetting("wal_autocheckpoint", 0, "automatic checkpoints ignore disk errors"),
     PragmaSetting("temp_store", 2, "MEMORY mode can roll back a large statement without a temporary file"),
     PragmaSetting("secure_delete", 0, "overwriting deleted data needs log space, which a full disk does not have"),
     PragmaSetting("journal_size_limit", WAL_BYTES_MAX, "the log file must shrink after a burst of writes"),
@@ -336,6 +336,11 @@ ROWS_BY_HASH = f"""SELECT place, key, promised, ballot, origin, typeof(value) = 
 
 The start hash must not be below the hash to resume after.
 """
+
+HASH_AFTER_ROWS = f"SELECT place {_BY_HASH} place >= ?1 AND place < ?2 ORDER BY place LIMIT 1 OFFSET ?3"
+VERSIONS_BY_HASH = f"""SELECT key, ballot, fences {_BY_HASH} place >= ?1 AND place < ?2
+    AND typeof(key) = 'blob' AND typeof(ballot) = 'integer' AND ballot > 0"""
+"""Lists what the hash trees cover of the records in the hash range [?1, ?2)."""
 
 ESTIMATE_SIZE = f"""SELECT count(*), count(size), total(size), max(place) FROM (
     SELECT place, length(key) + length(value) AS size {_IN_WINDOW} ORDER BY place LIMIT ?3)"""

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 from kvstore.cluster.membership.remembered_peers import PEERS, RememberedPeers
 from kvstore.cluster.model.consistency import Level, majority
 from kvstore.cluster.model.requests import WriteRequest
+from kvstore.storage.engine import LOG_IN_DOUBT_METADATA
 from tests.simulation.machine import PLENTY_BYTES, RESERVE_BYTES, Machine, NodeProcess
 from tests.support.memory_engine import MemoryDirectory
 
@@ -200,7 +201,11 @@ class FaultInjector:
             self._record(f"{victim.name} is rolled back while {witness.name} is down", "hidden rollback")
             witness.kill("kill -9")
             victim.kill("kill -9")
+            generation = victim.directory_generation
             world.note_state_loss(victim, copy, is_rolled_back=True)
+            if options.loses_logs:
+                victim.directory_generation = generation
+                copy.metadata[LOG_IN_DOUBT_METADATA] = b"the write-ahead log is missing"
             self._start(victim)
             self._start(absent)
             await self._sleep(random.expovariate(1 / options.down_s))

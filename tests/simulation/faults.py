@@ -168,6 +168,9 @@ _TOMBSTONE_GC = replace(
     anti_entropy_interval_s=10.0,
 )
 """One replica misses deletes, and keys stay untouched for long enough that the miss shows."""
+_HIDDEN_ROLLBACKS = replace(
+    ROUGH, hidden_rollbacks_rate=2.0, down_s=0.7, duration_s=12.0, loss=0.0, tail=0.0, clock_offset_max_s=1.0
+)
 _STATE_LOSS = replace(
     ROUGH,
     duration_s=15.0,
@@ -414,9 +417,14 @@ MUTANTS = (
         "A node on a copied data directory must hear from one peer of every majority that it was part of.",
         "Writes are lost when the only peer that is up has missed them too.",
         lambda: [patch.object(StateLossDetector, "_is_copied", lambda _: False)],
-        replace(
-            ROUGH, hidden_rollbacks_rate=2.0, down_s=0.7, duration_s=12.0, loss=0.0, tail=0.0, clock_offset_max_s=1.0
-        ),
+        _HIDDEN_ROLLBACKS,
+    ),
+    Mutant(
+        "doubtful-log-asks-only-a-majority",
+        "A node that may have lost its log must hear from one peer of every majority that it was part of.",
+        "Writes are lost when the only peer that is up has missed them too.",
+        lambda: [patch("kvstore.cluster.recovery.state_loss.LOG_IN_DOUBT_METADATA", "never stored")],
+        replace(_HIDDEN_ROLLBACKS, loses_logs=True),
     ),
     Mutant(
         "copy-taken-for-its-node",

@@ -117,6 +117,8 @@ class SimulationOptions:
     """The weight of kills that replace the data directory with an older copy."""
     hidden_rollbacks_rate: float = 0.0
     """How often a node is rolled back while the only peer that knows its newer state is down."""
+    loses_logs: bool = False
+    """Such a node keeps its data directory and loses its write-ahead log, instead of getting an older copy."""
     clones_rate: float = 0.0
     """How often data directories are copied, and clones run on the copies beside the original nodes."""
     corruption: float = 0.0
@@ -250,6 +252,7 @@ def _draw_options_without_history(seed: int) -> SimulationOptions:
     options = _draw_single_key_options(seed)
     random = Random(f"transactions of {seed}")
     options = replace(options, request_ids=Random(f"request ids of {seed}").choice((0.0, 0.5, 1.0)))
+    options = replace(options, loses_logs=Random(f"lost logs of {seed}").random() < 0.5)
     if seed % 3 != 1:
         return options
     return replace(

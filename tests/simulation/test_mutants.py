@@ -15,6 +15,7 @@ QUICK = (
     "second-proposer-after-silence",
     "silence-taken-for-a-no",
     "old-folder-asks-only-a-majority",
+    "doubtful-log-asks-only-a-majority",
     "copy-taken-for-its-node",
     "expiry-not-settled",
     "early-reply-without-witness",

@@ -26,6 +26,7 @@ from kvstore.storage.engine import (
     DataDirectoryLocked,
     DeadRow,
     HintPage,
+    LeafComparison,
     OutOfDiskSpace,
     Pause,
     RowPage,
@@ -35,10 +36,11 @@ from kvstore.storage.engine import (
     ScrubPage,
     StorageBatch,
     StorageError,
+    SumLeaves,
     no_pause,
 )
 from kvstore.storage.fences import fences_digest
-from kvstore.storage.keyspace import hash_of
+from kvstore.storage.keyspace import hash_of, partition_of
 from kvstore.storage.ranges import KeyRange, RangeBlock, RangeQuery, block_of
 from kvstore.storage.record import Hint, Record, ReplicaState
 from kvstore.storage.request_log import request_log_digest
@@ -390,6 +392,16 @@ class MemoryEngine:
         ]
         other_rows = len(self.directory.displaced_writes) + len(self.directory.hints)
         return ScrubPage(len(checked) + other_rows, corrupt_found, None)
+
+    async def compare_leaves(self, leaves: range, leaf_count: int, rows_max: int, sums_of: SumLeaves) -> LeafComparison:
+        self._check_usable()
+        versions = [
+            (key, state.ballot, fences_digest(state.record.fences))
+            for key, state in self.directory.states.items()
+            if state.record is not None and partition_of(key, leaf_count) in leaves
+        ]
+        stored = {leaf: total for leaf, total in self.directory.leaves.items() if leaf in leaves}
+        return LeafComparison.of(leaves.stop, len(versions), stored, sums_of(versions))
 
     async def repair_rows(self, rows: Sequence[int]) -> None:
         self._check_usable()

@@ -15,10 +15,10 @@ from kvstore.cli.common.options import common_options
 from kvstore.cli.common.signals import run
 from kvstore.cli.common.terminal.output import show_fields, wants_json
 from kvstore.cli.common.terminal.progress import ProgressDisplay
-from kvstore.storage.engine import DataDirectoryLocked, DataDirectoryUnusable
+from kvstore.storage.engine import DataDirectoryLocked, DataDirectoryUnusable, DiskReadFailed
 from kvstore.storage.shared_file.schema import is_shared_file as is_embedded
-from kvstore.storage.sqlite.checking.files import HEADER_BYTES, is_data_directory, read_file
-from kvstore.storage.sqlite.data_directory import DATABASE_NAME, STATE_FILE_NAMES
+from kvstore.storage.sqlite.checking.files import HEADER_BYTES, is_data_directory
+from kvstore.storage.sqlite.data_directory import DATABASE_NAME, STATE_FILE_NAMES, read_file
 
 _PATH_ADVICE = "pass the directory that the node uses as --data"
 
@@ -46,7 +46,7 @@ def check_command(options: CliOptions, data_dir: Path) -> ExitCode:
     except DataDirectoryLocked as error:
         message = f"{str(error).rstrip('.')}. Stop the node first, or use `kvstore status` while it is running."
         raise CommandFailed(message, ExitCode.USAGE) from None
-    except DataDirectoryUnusable as error:
+    except (DataDirectoryUnusable, DiskReadFailed) as error:
         raise CommandFailed(str(error), ExitCode.USAGE) from None
     except OSError as error:
         hint = "Run this command as the node's user." if isinstance(error, PermissionError) else "Nothing was checked."

@@ -360,8 +360,7 @@ class ReplicaComparer:
 
         All earlier writes are on disk before the read starts. Raises StorageError if the read fails.
 
-        If a leaf's checksum does not match its rows, the leaf is rebuilt. Otherwise that leaf would differ in every
-        comparison without any differing key being found.
+        A leaf that does not seem to match its rows is verified at once, instead of waiting for the scrub.
         """
         trees = self._services.trees
         commits = self._services.commits
@@ -378,6 +377,5 @@ class ReplicaComparer:
             totals[trees.leaf_of(row.key) - first] += digest
         for leaf, (total, sum_) in enumerate(zip(totals, before, strict=True), start=first):
             if sum_ == trees.sum_of(leaf) != total & MASK:
-                log.warning("Hash tree leaf does not match its rows; rebuilding the leaf", leaf=leaf)
-                self._services.tasks.spawn(self._services.replica.restorer.rebuild_leaf(leaf), "rebuild a leaf")
+                await self._services.replica.restorer.leaves.verify(range(leaf, leaf + 1))
         return found

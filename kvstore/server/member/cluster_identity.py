@@ -27,7 +27,13 @@ from kvstore.cluster.recovery.startup_check import DIRECTORY_IDENTITY, RECOVERY,
 from kvstore.cluster.replica.hash_trees import HashTrees
 from kvstore.cluster.runtime.ballot_clock import RESERVE_MS
 from kvstore.server.config.node_config import NodeConfig
-from kvstore.storage.engine import DataDirectoryUnusable, StorageBatch, StorageEngine
+from kvstore.storage.engine import (
+    LOG_IN_DOUBT_METADATA,
+    LOG_TRUNCATED_METADATA,
+    DataDirectoryUnusable,
+    StorageBatch,
+    StorageEngine,
+)
 
 FetchTopology = Callable[[Topology, list[HostPort]], Awaitable[Topology | DiscoveryFailure]]
 """A function that asks the peers at the given addresses for their cluster topology, and returns the newest one. Its
@@ -233,7 +239,9 @@ async def _convert_copy(
             RECOVERY: b"",
             DIRECTORY_IDENTITY: b"",
             CLOCK_CEILING: str(ceiling_ms).encode(),
-        }
+            LOG_TRUNCATED_METADATA: b"",  # The node may have committed more while its files were being copied.
+        },
+        drop_metadata={LOG_IN_DOUBT_METADATA},
     )
     if not await _is_consistent(engine, known.partitions):
         log.error("incomplete copy: the data directory was copied while its node was writing", data=str(config.data))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import sys
 
@@ -23,9 +24,13 @@ from kvstore.storage.engine import (
 )
 from kvstore.storage.group_commit import GroupCommit
 from kvstore.storage.sqlite.engine import SqliteEngine
+from kvstore.storage.sqlite.open_files import READS_TO_CONFIRM
+from kvstore.storage.sqlite.recheck import rule_out_read_errors
 
 STARTUP_BYTES = 1 << 20
 """A new database and its log fit into this much disk space. With less, a full disk explains a failure to open them."""
+FILES_CHECK_S = 1.0
+"""How often a node checks that its files are still in place. Every commit checks that too."""
 log = structlog.get_logger()
 
 
@@ -67,12 +72,29 @@ class NodeDatabase:
             log.warning("cannot upgrade the database's indexes; writes are slower until a restart can", reason=reason)
 
     async def _open_or_replace(self) -> None:
+        """Open the database. It counts as corrupt only if that fails repeatedly while its files can be read."""
+        for attempts_left in reversed(range(READS_TO_CONFIRM)):
+            try:
+                await self.engine.open()
+                return
+            except DataDirectoryCorrupt as corruption:
+                if attempts_left:
+                    log.warning("the disk failed or the database is corrupt; reading it again", error=str(corruption))
+                    await asyncio.to_thread(rule_out_read_errors, self._config.data)
+                    self._create_engine()
+                elif self._has_other_replicas:
+                    await self._replace_corrupt_database(corruption)
+                else:
+                    raise
+
+    async def watch_files(self) -> None:
+        """Exit the process when the database or its log is removed or replaced, even if the node is idle."""
         try:
-            await self.engine.open()
-        except DataDirectoryCorrupt as corruption:
-            if not self._has_other_replicas:
-                raise
-            await self._replace_corrupt_database(corruption)
+            while True:
+                await asyncio.sleep(FILES_CHECK_S)
+                await self.engine.verify_files()
+        except CommitFailed as failure:
+            self._exit_after_failed_commit(failure)
 
     async def close(self) -> None:
         """Commit the queued writes and close the database. This is safe to call after `open` has failed."""
@@ -81,7 +103,7 @@ class NodeDatabase:
             await self.engine.close()
 
     def mark_corrupt(self, reason: str) -> bool:
-        """Mark the database as corrupt, so that the next start replaces it and recovers the data from other nodes.
+        """Mark the database as corrupt, so that the next start checks it, and replaces it if it is damaged.
 
         Returns False if no other node has replicas, or if the marker cannot be written.
         """
@@ -113,7 +135,7 @@ class NodeDatabase:
             log.error("commit failed; this node is exiting without acknowledging the affected writes", error=str(error))
             message = str(error)
             if isinstance(error, CommitHitCorruption) and self.mark_corrupt(f"a commit failed: {error.__cause__}"):
-                message += ". At its next start, the node moves this database aside and recovers from other replicas"
+                message += " If the damage is still there at its next start, the node moves this database aside."
             print(f"kvstore: {message}", file=sys.stderr, flush=True)
         finally:  # Exit even if logging fails. The log may be on the disk that has just failed.
             exit_now()

@@ -157,6 +157,11 @@ def kvstore_set_aside_bytes(node: NodeParts) -> float:
     return node.cluster.disk_monitor.usage.set_aside_bytes
 
 
+@gauge("1 if the disk failed a read during the last background check for corruption.")
+def kvstore_disk_read_failing(node: NodeParts) -> float:
+    return int(node.cluster.state_loss.scrubber.disk_error is not None)
+
+
 # -- quotas ------------------------------------------------------------------------------------------------------------
 
 

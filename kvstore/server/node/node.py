@@ -112,6 +112,7 @@ class Node:
         database = self.database
         tls = start_tls(config, self._tasks)
         await database.open()
+        self._tasks.spawn(database.watch_files(), "watch the database files")
         directory_identity = file_birth_time(config.data / DATABASE_NAME)
         self._state = MembershipState(config, database.engine, database.commits, self._tasks, tls.get(PEER))
         await self._state.load(directory_identity, self._clock.wall_ms(), self._admitted_to)

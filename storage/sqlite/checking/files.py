@@ -17,18 +17,15 @@ from kvstore.storage.sqlite.data_directory import (
     CORRUPT_MARKER,
     DATABASE_NAME,
     LOCK_NAME,
+    LOG_IN_DOUBT_MARKER,
     LOG_INDEX_NAME,
     LOG_NAME,
     LOG_TRUNCATED_MARKER,
     RESERVE_NAME,
     STATE_FILE_NAMES,
+    read_file,
 )
-from kvstore.storage.sqlite.log_inspection import (
-    INDEX_HEADER,
-    count_missing_frames,
-    find_log_corruption,
-    may_hold_commits,
-)
+from kvstore.storage.sqlite.log_inspection import INDEX_HEADER, inspect_log, may_hold_commits
 from kvstore.storage.sqlite.pragmas import apply_settings, connect, read_pragma
 from kvstore.storage.sqlite.rows import decode_text
 
@@ -43,14 +40,6 @@ _PAGE_COUNT = slice(28, 32)
 def is_data_directory(directory: Path) -> bool:
     """Return True if the directory contains any file that a node creates."""
     return any((directory / name).is_file() for name in (*STATE_FILE_NAMES, LOCK_NAME, RESERVE_NAME))
-
-
-def read_file(path: Path, size: int = -1) -> bytes:
-    """Return the first `size` bytes of a file (all by default), or empty bytes if it is missing. Raises OSError."""
-    if not path.is_file():
-        return b""
-    with path.open("rb") as file:
-        return file.read(size)
 
 
 @contextmanager
@@ -70,19 +59,29 @@ def lock_against_nodes(directory: Path) -> Iterator[None]:
 
 def check_files(directory: Path) -> Iterator[CorruptionFinding]:
     """Yield the corruption that shows in the raw files, most of which SQLite would silently ignore. Raises OSError."""
-    for name, part in ((CORRUPT_MARKER, StoragePart.FILE), (LOG_TRUNCATED_MARKER, StoragePart.LOG)):
+    markers = {LOG_TRUNCATED_MARKER: StoragePart.LOG, LOG_IN_DOUBT_MARKER: StoragePart.LOG}
+    if (directory / CORRUPT_MARKER).exists() and not is_well_formed(directory):
+        markers[CORRUPT_MARKER] = StoragePart.FILE
+    for name, part in markers.items():
         if (directory / name).exists():
             text = decode_text(read_file(directory / name, 500))
             yield CorruptionFinding(part, f"the node recorded corruption in the file {name}: {text}")
     log = read_file(directory / LOG_NAME)
-    if (reason := find_log_corruption(log)) is not None:
-        yield CorruptionFinding(StoragePart.LOG, reason)
-    elif missing := count_missing_frames(log, read_file(directory / LOG_INDEX_NAME, INDEX_HEADER.size)):
-        state = "truncated" if (directory / LOG_NAME).exists() else "missing"
-        yield CorruptionFinding(
-            StoragePart.LOG, f"the write-ahead log {LOG_NAME} is {state}: {missing:,} committed pages are lost"
-        )
+    if damage := inspect_log(log, read_file(directory / LOG_INDEX_NAME, INDEX_HEADER.size)):
+        yield CorruptionFinding(StoragePart.LOG, damage.reason)
     yield from _check_database_file(directory / DATABASE_NAME, has_log=may_hold_commits(log))
+
+
+def is_well_formed(directory: Path) -> bool:
+    """Return True if the database exists and passes SQLite's integrity check. Raises OSError."""
+    if not read_file(directory / DATABASE_NAME, HEADER_BYTES).startswith(_HEADER_PREFIX):
+        return False
+    try:
+        with open_read_only(directory) as connection:
+            connection.execute("PRAGMA writable_schema = RESET")
+            return connection.execute("PRAGMA integrity_check(1)").fetchall() == [("ok",)]
+    except (sqlite3.DatabaseError, UnicodeDecodeError, MemoryError):
+        return False
 
 
 def check_reserve(directory: Path) -> Iterator[CorruptionFinding]:

@@ -9,7 +9,7 @@ import asyncio
 import errno
 import sqlite3
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -22,10 +22,17 @@ from kvstore.storage.sqlite.checking.files import (
     check_reserve,
     lock_against_nodes,
     open_read_only,
-    read_file,
 )
 from kvstore.storage.sqlite.checking.findings import CorruptionFinding, StoragePart
-from kvstore.storage.sqlite.data_directory import DATABASE_NAME, LOCK_NAME, RESERVE_NAME
+from kvstore.storage.sqlite.commit_count import CommitCount, describe_lost_commits, read_commit_count
+from kvstore.storage.sqlite.data_directory import (
+    COMMIT_COUNT_NAME,
+    DATABASE_NAME,
+    LOCK_NAME,
+    LOG_NAME,
+    RESERVE_NAME,
+    read_file,
+)
 from kvstore.storage.sqlite.integrity import (
     ChecksumMismatch,
     directory_checksum,
@@ -36,6 +43,7 @@ from kvstore.storage.sqlite.integrity import (
 from kvstore.storage.sqlite.journals.leaf_sums import LeafSums
 from kvstore.storage.sqlite.journals.replay import read_slots, replay
 from kvstore.storage.sqlite.legacy_indexes import LEGACY_INDEXES, for_legacy_indexes, has_legacy_indexes
+from kvstore.storage.sqlite.open_files import OpenFiles
 from kvstore.storage.sqlite.pragmas import read_pragma
 from kvstore.storage.sqlite.rows import SqlRow, format_key
 from kvstore.storage.sqlite.scrub import NEEDS_NEW_DATABASE, scrub_step
@@ -80,9 +88,12 @@ class Inspection:
     def run(self) -> Iterator[None]:
         """Run all checks, and keep the database open and locked for the body of the `with` statement.
 
-        Raises DataDirectoryLocked, DataDirectoryUnusable or OSError if the directory cannot be checked.
+        Raises DataDirectoryLocked, DataDirectoryUnusable, DiskReadFailed or OSError if the directory cannot be checked.
         """
         with lock_against_nodes(self._directory), ExitStack() as stack:
+            files = stack.enter_context(
+                closing(OpenFiles(self._directory / name for name in (DATABASE_NAME, LOG_NAME)))
+            )
             with self._report_unreadable(StoragePart.FILE, "a file"):
                 self.findings.extend(check_files(self._directory))
             with self._report_unreadable(StoragePart.RESERVE, RESERVE_NAME):
@@ -91,6 +102,8 @@ class Inspection:
                 if read_file(self._directory / DATABASE_NAME, 1):
                     self._connection = stack.enter_context(open_read_only(self._directory))
                     self._check_database()
+            if self.findings:
+                files.verify_readable()
             del self.findings[FINDINGS_MAX:]
             yield
 
@@ -108,6 +121,7 @@ class Inspection:
             (StoragePart.HEADER, "the list of tables", self._check_header),
             (StoragePart.METADATA, "the node's metadata", self._check_metadata),
             (StoragePart.JOURNAL, "the journal of recent writes", self._check_journal),
+            (StoragePart.LOG, COMMIT_COUNT_NAME, self._check_commit_count),
             (StoragePart.PAGES, "the hash trees", self._check_leaf_sums),
             (StoragePart.PAGES, "the rows", lambda: asyncio.run(self._check_rows())),
             (StoragePart.PAGES, "some pages", self._check_pages),
@@ -188,6 +202,14 @@ class Inspection:
         except (ChecksumMismatch, TypeError):
             self._add_mismatch(StoragePart.JOURNAL, "an entry of the journal of recent writes")
         self.rows += len(self._journalled)
+
+    def _check_commit_count(self) -> None:
+        if any(finding.part is not StoragePart.RESERVE for finding in self.findings):
+            return  # The count in the database is unknown, or its loss has been reported.
+        incarnation, commits, _ = self._connection.execute(schema.SELECT_DIRECTORY).fetchone()
+        found = CommitCount(incarnation, max([commits, *self._journalled_leaves]))
+        if reason := describe_lost_commits(read_commit_count(self._directory / COMMIT_COUNT_NAME), found):
+            self._add_finding(StoragePart.LOG, reason)
 
     def _check_leaf_sums(self) -> None:
         sums = LeafSums()

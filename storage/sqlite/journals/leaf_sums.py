@@ -37,7 +37,7 @@ _EMPTY = array("Q", bytes(_CHUNK.size))
 class LeafSums:
     """Tracks the committed checksums of the hash tree's leaves, and generates the SQL that stores them.
 
-    Only the writer thread uses this class.
+    Only the writer thread uses this class during a transaction.
     """
 
     def __init__(self) -> None:
@@ -76,14 +76,13 @@ class LeafSums:
             self._chunks.clear()
             self._changed.clear()
 
-    def current(self) -> dict[int, int]:
-        """Return the committed checksum of each non-empty hash tree leaf, by leaf number."""
-        sums = {
-            chunk * LEAVES_PER_CHUNK + offset: total
-            for chunk, totals in self._chunks.items()
-            for offset, total in enumerate(totals)
-        }
-        return {leaf: total for leaf, total in (sums | self._changed).items() if total}
+    def current(self, leaves: range = range(1 << 32)) -> dict[int, int]:
+        """Return the committed checksum of each of these hash tree leaves that is not empty, by leaf number."""
+        sums: dict[int, int] = {}
+        for chunk, totals in self._chunks.items():
+            if leaves.start - LEAVES_PER_CHUNK < (first := chunk * LEAVES_PER_CHUNK) < leaves.stop:
+                sums.update(enumerate(totals, first))
+        return {leaf: total for leaf, total in (sums | self._changed).items() if total and leaf in leaves}
 
     def statements(
         self, sequence: int, batch: StorageBatch, *, in_state_journal: bool, flush: bool

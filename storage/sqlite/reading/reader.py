@@ -120,7 +120,11 @@ class SqliteReader:
         except sqlite3.DatabaseError as error:
             if not is_corruption(error):
                 raise StorageError(f"Read failed for key {format_key(key)}: {error}.") from error
-            return CorruptState(f"the record of key {format_key(key)} is corrupt and cannot be read: {error}")
+            return CorruptState(
+                f"the record of key {format_key(key)} cannot be read, because the disk failed or the database is "
+                f"corrupt: {error}",
+                is_unreadable=True,
+            )
         if not rows:
             return _UNKNOWN_KEY
         if rows[0][0] != key:

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import os
 import sqlite3
 from contextlib import suppress
 
 from kvstore.storage.disk_faults import wait_for_disk
-from kvstore.storage.engine import RetryableWriteError
+from kvstore.storage.engine import OutOfDiskSpace, RetryableWriteError
 from kvstore.storage.sqlite import schema
 from kvstore.storage.sqlite.data_directory import DataDirectory
 from kvstore.storage.sqlite.errors import primary_code, rollback_on_error
@@ -30,6 +29,8 @@ class Checkpointer:
         self._pages_at_last_check = 0
         self._pages_when_blocked = 0
         """The log's size in pages when readers last blocked a checkpoint, or 0 if no checkpoint is blocked."""
+        self.may_have_emptied_log = True
+        """Set by every checkpoint that copies the whole log. The writer resets it after the next commit."""
 
     def refill_reserve(self) -> bool:
         """Reserve enough disk space for the next checkpoint. Return False if the disk has too little space."""
@@ -53,7 +54,6 @@ class Checkpointer:
         If a long read blocks the checkpoint, the log keeps growing. The next attempt comes when the log has grown by
         another WAL_CHECKPOINT_PAGES.
         """
-        os.stat(self._directory.log)  # This raises if the log was deleted, in which case commits are not durable.
         pages = self._directory.pages_in_log()
         if abs(pages - self._pages_at_last_check) < schema.WAL_CHECK_INTERVAL_PAGES:
             return
@@ -67,6 +67,21 @@ class Checkpointer:
         may_retry = not self._pages_when_blocked or pages >= self._pages_when_blocked + schema.WAL_CHECKPOINT_PAGES
         if is_due and may_retry:
             self._pages_when_blocked = 0 if self.checkpoint(connection) else pages
+        elif pages >= schema.WAL_CHECKPOINT_PAGES:
+            with suppress(OutOfDiskSpace):
+                self._run(connection, "PASSIVE")
+
+    def _run(self, connection: sqlite3.Connection, mode: str) -> bool:
+        """Run one checkpoint, and return False if it was blocked. Raises OutOfDiskSpace or sqlite3.Error."""
+        try:
+            is_blocked, pages, copied = connection.execute(f"PRAGMA wal_checkpoint({mode})").fetchone()
+        except sqlite3.Error as error:
+            if primary_code(error) == sqlite3.SQLITE_FULL:
+                raise OutOfDiskSpace from error
+            self._directory.forget_copied_pages()
+            raise
+        self.may_have_emptied_log |= copied == pages
+        return not is_blocked
 
     def checkpoint(self, connection: sqlite3.Connection) -> bool:
         """Copy the write-ahead log into the database and empty it. Return False if readers or a full disk prevent that.
@@ -86,14 +101,10 @@ class Checkpointer:
         try:
             while True:
                 try:
-                    is_blocked = connection.execute(f"PRAGMA wal_checkpoint({mode})").fetchone()[0]
-                except sqlite3.OperationalError as error:
-                    if primary_code(error) != sqlite3.SQLITE_FULL:
-                        raise
+                    return self._run(connection, mode)
+                except OutOfDiskSpace:
                     if not self._reserve.release():  # The log stays as it is until disk space is available.
                         return False
-                else:
-                    return not is_blocked
         finally:
             self.refill_reserve()
             connection.execute(f"PRAGMA busy_timeout = {schema.BUSY_TIMEOUT_MS}").fetchall()

@@ -17,7 +17,6 @@ from msgspec.structs import replace
 
 from kvstore.storage.disk_faults import wait_for_disk
 from kvstore.storage.engine import (
-    LOG_TRUNCATED_METADATA,
     CommitFailed,
     CommitHitCorruption,
     CorruptPages,
@@ -29,6 +28,7 @@ from kvstore.storage.engine import (
     StorageBatch,
 )
 from kvstore.storage.sqlite import schema
+from kvstore.storage.sqlite.commit_count import COUNT_FILE_METADATA, CommitCount, CommitCountFile
 from kvstore.storage.sqlite.data_directory import RESERVE_NAME, DataDirectory
 from kvstore.storage.sqlite.errors import is_malformed, roll_back, rollback_on_error
 from kvstore.storage.sqlite.indexes import ROWS_PER_SHARD, SHARDS, has_column
@@ -43,15 +43,10 @@ from kvstore.storage.sqlite.schema import Statement
 from kvstore.storage.sqlite.scrub import repair_rows
 from kvstore.storage.sqlite.writing.checkpoints import Checkpointer
 from kvstore.storage.sqlite.writing.in_place_promises import in_place_promise_statements
+from kvstore.storage.sqlite.writing.lost_commits import LostCommitCheck
 from kvstore.storage.sqlite.writing.reserve import DiskReserve
 from kvstore.storage.sqlite.writing.startup import checksum_error, prepare_database, verify_after_log_truncation
 from kvstore.storage.sqlite.writing.statements import batch_statements, metadata_statement
-
-LOG_CHECK_INTERVAL_COMMITS = 16
-"""Commits that write only a journal entry check the size of the write-ahead log once in this many commits.
-
-The check makes a system call, which releases the GIL, and each such commit adds at most about a megabyte to the log.
-"""
 
 
 class SqliteWriter:
@@ -72,6 +67,7 @@ class SqliteWriter:
         self._failure: BaseException | None = None
         self._reserve = DiskReserve(directory.path / RESERVE_NAME)
         self._checkpointer = Checkpointer(directory, self._reserve)
+        self._count_file = CommitCountFile(directory.commit_count)
 
     @property
     def shard(self) -> int | None:
@@ -88,17 +84,20 @@ class SqliteWriter:
         """
         try:
             self._prepare_directory()
-            truncation_reason = self._directory.detect_log_truncation()
+            lost_commits = LostCommitCheck(self._directory)
+            self._directory.ensure_database_file()
             connection = self._connection = connect(self._directory.database)
             prepare_database(connection, self._directory.database, self._cache_bytes)
-            if truncation_reason is not None:
-                verify_after_log_truncation(connection, truncation_reason)
+            self._directory.watch_files()
             self._directory.reserve_log_index(schema.LOG_INDEX_BYTES)
+            journal = self._load_state(connection)
+            count = lost_commits.compare_count(CommitCount(self.incarnation, self.commit_sequence), self.metadata)
+            if lost_commits.reason is not None:
+                verify_after_log_truncation(connection, lost_commits.reason)
             if not self._checkpointer.checkpoint(connection):
                 self._checkpointer.trim_log_file(connection)
-            journal = self._load_state(connection)
-            if truncation_reason is not None:
-                self._store_truncation_reason(connection, truncation_reason)
+            lost_commits.store(connection, self.metadata)
+            self._open_count_file(connection, count)
             if not has_column(connection, schema.EXTRA_FIELDS):
                 self._run_transaction(connection, partial(connection.execute, schema.ADD_EXTRA_FIELDS_COLUMN))
                 self._checkpointer.checkpoint(connection)
@@ -151,9 +150,8 @@ class SqliteWriter:
                 self._run_transaction(connection, execute)
             self._shard_position += len(plan.flushed) + len(plan.direct)
             self.leaf_sums.on_committed(batch, **leaf_options)
-            self.commit_sequence = sequence
-            if not plan.is_entry_only or sequence % LOG_CHECK_INTERVAL_COMMITS == 0:
-                self._checkpointer.checkpoint_if_due(connection)
+            self._note_commit()
+            self._checkpointer.checkpoint_if_due(connection)
             return sequence
 
     def fetch(self, sql: str, parameters: Sequence[object]) -> list[SqlRow]:
@@ -207,9 +205,15 @@ class SqliteWriter:
             with rollback_on_error(connection):
                 was_repaired = repair_rows(connection, rows, self._count_commit(self.commit_sequence + 1))
             if was_repaired:
-                self.commit_sequence += 1
+                self._note_commit()
                 self._checkpointer.checkpoint(connection)
             return self.commit_sequence
+
+    def finish(self) -> None:
+        """Copy the log into the database. `close` does that too, but ignores errors. Raises CommitFailed."""
+        with self._fail_on_error() as connection:
+            self._checkpointer.checkpoint(connection)
+            self._count_file.sync()
 
     def close(self) -> None:
         """Close the database and unlock the data directory. Safe to call twice, or after a failed commit."""
@@ -217,22 +221,22 @@ class SqliteWriter:
             if self._connection is not None:
                 wait_for_disk()
                 self._connection.close()  # SQLite runs a checkpoint when the last connection closes.
-                self._directory.release_log_index()
+                self._directory.close_files()
                 self._reserve.refill()  # Take the space of the log and its index before another program does.
         finally:
             self._connection = None
+            self._count_file.close()
             self._reserve.close()
             self._directory.release()
 
     def _prepare_directory(self) -> None:
-        """Lock the data directory, and make sure that SQLite will find a database file and enough disk space."""
+        """Lock the data directory, and make sure that SQLite will find enough disk space."""
         self._directory.acquire()
         self._reserve.open()
         if (reason := self._directory.corruption_reason) is not None:
             raise DataDirectoryCorrupt(
                 f"Corrupt database: {self._directory.database} was marked as corrupt when it was last used: {reason}"
             )
-        self._directory.ensure_database_file()
         free, _ = self._directory.free_bytes()
         if free < schema.LOG_INDEX_BYTES:  # SQLite rebuilds the log's index when it opens the database.
             self._reserve.release(schema.LOG_INDEX_BYTES - free)
@@ -258,16 +262,20 @@ class SqliteWriter:
         self.leaf_sums.read(connection, leaves)
         return StateJournal(states, last_entry, slots, jitter_of(self.incarnation))
 
-    def _store_truncation_reason(self, connection: sqlite3.Connection, truncation_reason: str) -> None:
-        """Record in the node's metadata why the write-ahead log lost commits.
+    def _open_count_file(self, connection: sqlite3.Connection, count: CommitCount) -> None:
+        """Start counting commits, and record that in the database file itself, where it outlasts a lost log."""
+        is_recorded = self.metadata.pop(COUNT_FILE_METADATA, None) is not None
+        if self._count_file.open(count) and not is_recorded:
+            with suppress(RetryableWriteError), rollback_on_error(connection):
+                connection.execute(*metadata_statement(COUNT_FILE_METADATA, b""))
+                self._checkpointer.checkpoint(connection)
 
-        This write does not increment the commit count. The count must stay below the value that the peers remember, so
-        that the loss is detected.
-        """
-        reason = self.metadata[LOG_TRUNCATED_METADATA] = truncation_reason.encode()
-        with suppress(RetryableWriteError), rollback_on_error(connection):
-            connection.execute(*metadata_statement(LOG_TRUNCATED_METADATA, reason))
-            self._directory.clear_log_truncation_marker()
+    def _note_commit(self) -> None:
+        self.commit_sequence += 1
+        self._count_file.note(self.commit_sequence)
+        if self._checkpointer.may_have_emptied_log:
+            self._checkpointer.may_have_emptied_log = False
+            self._count_file.sync()
 
     def _count_commit(self, sequence: int) -> Statement:
         return schema.COUNT_COMMIT, (sequence, directory_checksum(self.incarnation, sequence))
@@ -305,7 +313,7 @@ class SqliteWriter:
             error_type = CommitHitCorruption if is_malformed(failure) else CommitFailed
             raise error_type(
                 f"Commit failed in {self._directory.database}: {failure}. The write may or may not be on disk, and it "
-                "was not acknowledged. The node must restart and reload its state from disk."
+                "was not acknowledged. Check the disk. The node must restart and reload its state from disk."
             ) from failure
 
     def _usable_connection(self) -> sqlite3.Connection:

@@ -8,6 +8,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from kvstore.cluster.replica.hash_trees import HashTrees
 from kvstore.storage.ballot import EPOCH_MS, NONE
 from kvstore.storage.engine import RowPage, RowSummary, StorageBatch, StorageEngine, StorageError
 from kvstore.storage.fences import fences_digest
@@ -343,3 +344,31 @@ async def test_background_scans_finish_while_ranges_are_read_without_a_pause(eng
         assert await asyncio.gather(engine.keys(b"", 2), engine.large_keys(0, 2, 1)) == [[b"a"], ([b"a"], None)]
         for reader in readers:
             reader.cancel()
+
+
+@pytest.mark.parametrize("keys_per_commit", [1, 20], ids=["table", "journal"])
+async def test_leaf_comparison_finds_only_the_stale_row_beside_constant_writes(
+    directories: EngineDirectories, keys_per_commit: int
+) -> None:
+    engine = await directories.open_engine()
+    trees = HashTrees(1, {})
+    ballots = {b"stale": 2}
+    await engine.write(StorageBatch({b"stale": accepted(1)}, leaves=trees.sums_of([(b"stale", 2, 0)])))
+
+    async def write() -> None:
+        for ballot in range(3, 60):
+            changed = {b"%d" % ((ballot + number) % 30): ballot for number in range(keys_per_commit)}
+            ballots.update(changed)
+            leaves = trees.sums_of((key, ballot, 0) for key, ballot in ballots.items())
+            await engine.write(StorageBatch(dict.fromkeys(changed, accepted(ballot)), leaves=leaves))
+
+    writing = asyncio.create_task(write())
+    while not writing.done():
+        found, start = [], 0
+        while start < trees.leaf_count:
+            step = await engine.compare_leaves(range(start, trees.leaf_count), trees.leaf_count, 10, trees.sums_of)
+            found += step.differences
+            start = step.end
+            await asyncio.sleep(0)
+        assert found == [trees.leaf_of(b"stale")]
+    await writing

@@ -1,6 +1,6 @@
 """Detection of corruption in the write-ahead log, after which SQLite silently discards all later commits.
 
-Most tests check one rule: `find_log_corruption` returns a reason if and only if SQLite has lost a commit.
+Most tests check one rule: `inspect_log` returns a reason if and only if SQLite has lost a commit.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from hypothesis import strategies as st
 from kvstore.storage.engine import LOG_TRUNCATED_METADATA, DataDirectoryUnusable, StorageBatch
 from kvstore.storage.sqlite.data_directory import LOG_TRUNCATED_MARKER
 from kvstore.storage.sqlite.engine import SqliteEngine
-from kvstore.storage.sqlite.log_inspection import find_log_corruption
+from kvstore.storage.sqlite.log_inspection import inspect_log
 from tests.integration.storage.child_processes import numbered_batch
 from tests.integration.storage.database_files import INDEX_LEAF, PAGE_BYTES, integrity_check
 from tests.support.repository import ROOT
@@ -89,7 +89,7 @@ class WriteAheadLog:
     def check(self, log: bytes, expected_commits: int = BATCHES) -> str | None:
         """Assert that corruption is reported if and only if commits are lost, and return the reported reason."""
         visible = self.visible_commits(log)
-        reason = find_log_corruption(log)
+        reason = damage.reason if (damage := inspect_log(log)) else None
         assert (visible < expected_commits) == (reason is not None), (visible, reason)
         return reason
 
@@ -134,7 +134,7 @@ def log(killed_directory: Path, tmp_path_factory: pytest.TempPathFactory) -> Wri
 def test_intact_empty_and_header_only_logs_are_not_corrupt(log: WriteAheadLog) -> None:
     assert log.check(log.content) is None
     for size in (0, 1, HEADER_BYTES - 1, HEADER_BYTES, HEADER_BYTES + 1, HEADER_BYTES + FRAME_BYTES - 1):
-        assert find_log_corruption(log.content[:size]) is None
+        assert inspect_log(log.content[:size]) is None
 
 
 @settings(max_examples=50)
@@ -528,7 +528,7 @@ async def test_intact_log_is_applied_and_emptied_at_startup(
         assert engine.commit_sequence == expected
         assert (directory / LOG).stat().st_size == 0
         await engine.write(StorageBatch(metadata={"short": b"transaction"}))
-        assert find_log_corruption((directory / LOG).read_bytes()) is None
+        assert inspect_log((directory / LOG).read_bytes()) is None
         saved = {name: (directory / name).read_bytes() for name in (DATABASE, LOG)}
         await engine.close()
         for name, content in saved.items():  # Restore the files as a killed process would have left them.

@@ -168,8 +168,14 @@ async def test_corrupt_displaced_write_raises_an_error(tmp_path: Path) -> None:
         ("UPDATE folder SET commit_sequence = 1000", "commit count does not match its checksum"),
         ("UPDATE folder SET incarnation = 'other'", "data directory's id .* does not match its checksum"),
         ("DELETE FROM folder", "does not match its checksum"),
-        ("UPDATE facts SET value = x'00'", "the metadata entry 'cluster' does not match its checksum"),
-        ("UPDATE facts SET checksum = 'text'", "the metadata entry 'cluster' does not match its checksum"),
+        (
+            "UPDATE facts SET value = x'00' WHERE name = 'cluster'",
+            "the metadata entry 'cluster' does not match its checksum",
+        ),
+        (
+            "UPDATE facts SET checksum = 'text' WHERE name = 'cluster'",
+            "the metadata entry 'cluster' does not match its checksum",
+        ),
         ("DROP TABLE facts", "Cannot use"),
     ],
 )
@@ -271,7 +277,7 @@ async def test_only_the_owner_can_read_the_data_directory_and_its_files(tmp_path
         await engine.write(StorageBatch({b"k": text_state(5, b"v")}))
         assert mode(directory) == 0o700
         assert {path.name: mode(path) for path in directory.iterdir()} == dict.fromkeys(
-            ("kvstore.db", "kvstore.db-wal", "kvstore.db-shm", "lock", "reserve"), 0o600
+            ("kvstore.db", "kvstore.db-wal", "kvstore.db-shm", "kvstore.db-commits", "lock", "reserve"), 0o600
         )
         await engine.close()
     finally:
@@ -301,7 +307,7 @@ async def test_directory_name_may_contain_special_uri_characters(tmp_path: Path)
 
 async def test_close_removes_the_log_and_releases_the_lock(tmp_path: Path) -> None:
     await write_database(tmp_path, StorageBatch({b"k": text_state(5, b"v")}))
-    assert set(os.listdir(tmp_path)) == {"kvstore.db", "lock", "reserve"}
+    assert set(os.listdir(tmp_path)) == {"kvstore.db", "kvstore.db-commits", "lock", "reserve"}
     await (await open_engine(tmp_path)).close()
 
 

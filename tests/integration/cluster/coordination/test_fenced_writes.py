@@ -404,7 +404,7 @@ async def test_rebuilt_leaf_sum_includes_the_fences() -> None:
     node = cluster.nodes[0]
     leaf = node.trees.leaf_of(KEY)
     node.trees.set_sum(leaf, 4711)
-    await node.replica.restorer.rebuild_leaf(leaf)
+    await node.replica.restorer.leaves.correct(range(leaf, leaf + 1))
     assert_hash_trees_match_rows(*cluster.nodes)
     sums = {leaf: total for leaf, total in node.engine.directory.leaves.items() if total}
     assert await node.trees.rebuild(node.engine) == sums

@@ -27,6 +27,7 @@ from kvstore.cluster.recovery.partition_recovery import PartitionRecovery
 from kvstore.cluster.recovery.startup_check import RECOVERY
 from kvstore.cluster.recovery.state_loss import PERSIST_CHECK_S
 from kvstore.storage.ballot import NONE, ballot_of, unix_ms_of
+from kvstore.storage.engine import LOG_IN_DOUBT_METADATA
 from kvstore.storage.record import Record
 from tests.integration.cluster.recovery.recovery_helpers import (
     KEYS,
@@ -120,6 +121,36 @@ async def test_truncated_log_triggers_recovery_even_if_no_peer_notices_a_loss() 
     await wait_until_recovered(node)
     assert all(records(node)[key] == records(cluster.nodes[0])[key] for key in lost)
     assert directory.log_truncation_reason is None
+
+
+@pytest.mark.parametrize("in_doubt", [1, 2, 3])
+async def test_nodes_in_doubt_about_their_logs_wait_for_all_members_and_need_no_operator(in_doubt: int) -> None:
+    cluster = await filled_cluster()
+    directories = [await cluster.kill(node_id) for node_id in range(3)]
+    for directory in directories[:in_doubt]:
+        directory.metadata[LOG_IN_DOUBT_METADATA] = b"its last transaction is torn"
+    nodes = [await cluster.start_node(node_id, directories[node_id]) for node_id in (0, 1)]
+    await asyncio.sleep(WAIT_S)
+    assert nodes[0].health.flags == HealthFlag.UNVERIFIED
+    assert "its last transaction is torn" in nodes[0].health.reasons[0]
+    nodes.append(await cluster.start_node(2, directories[2]))
+    await until(lambda: not any(node.health.flags for node in nodes), 20)
+    assert_replicas_equal(cluster)
+    assert not any(LOG_IN_DOUBT_METADATA in directory.metadata for directory in directories)
+
+
+async def test_scrub_recovers_a_row_that_went_back_while_the_node_was_running() -> None:
+    cluster = await filled_cluster()
+    node = cluster.nodes[2]
+    stale = node.engine.directory.states[KEYS[1]]
+    await cluster.put(0, KEYS[1], b"second", needed=3)
+    node.engine.directory.states[KEYS[1]] = stale
+    await node.state_loss.scrubber.sweep()
+    assert "do not match the stored hash trees" in node.health.reasons[0]
+    await wait_until_recovered(node)
+    assert_replicas_equal(cluster)
+    await node.state_loss.scrubber.sweep()
+    assert not node.health.flags
 
 
 async def test_interrupted_recovery_restarts_with_the_node() -> None:

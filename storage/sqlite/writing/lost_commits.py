@@ -1,0 +1,101 @@
+"""Finds out at startup whether the database has lost commits, or may have.
+
+Opening the database destroys most of the evidence. A finding is therefore saved in a marker file at once, and moves to
+the node's metadata when the database is open. It stays there until the cluster has dealt with it.
+"""
+
+from __future__ import annotations
+
+import sqlite3
+from contextlib import suppress
+
+from kvstore.storage.engine import (
+    LOG_IN_DOUBT_METADATA,
+    LOG_TRUNCATED_METADATA,
+    DataDirectoryCorrupt,
+    RetryableWriteError,
+)
+from kvstore.storage.sqlite.commit_count import (
+    COUNT_FILE_METADATA,
+    CommitCount,
+    describe_lost_commits,
+    read_commit_count,
+)
+from kvstore.storage.sqlite.data_directory import (
+    COMMIT_COUNT_NAME,
+    LOG_IN_DOUBT_MARKER,
+    LOG_INDEX_NAME,
+    LOG_TRUNCATED_MARKER,
+    DataDirectory,
+    read_file,
+)
+from kvstore.storage.sqlite.errors import rollback_on_error
+from kvstore.storage.sqlite.log_inspection import INDEX_HEADER, inspect_log, may_hold_commits
+from kvstore.storage.sqlite.schema import PAGE_BYTES
+from kvstore.storage.sqlite.writing.statements import metadata_statement
+
+_MARKERS = {LOG_TRUNCATED_METADATA: LOG_TRUNCATED_MARKER, LOG_IN_DOUBT_METADATA: LOG_IN_DOUBT_MARKER}
+
+
+class LostCommitCheck:
+    """Collects the evidence of one start. Its methods raise OSError."""
+
+    def __init__(self, directory: DataDirectory) -> None:
+        """Inspect the files, which SQLite must not have opened yet. Raises DataDirectoryCorrupt."""
+        self._directory = directory
+        self._counted = read_commit_count(directory.commit_count)
+        self._findings = {
+            name: recorded or "the write-ahead log is corrupt"
+            for name, marker in _MARKERS.items()
+            if (recorded := directory.read_marker(marker)) is not None
+        }
+        log = read_file(directory.log)
+        self._has_log = may_hold_commits(log)
+        self._require_database()
+        if damage := inspect_log(log, read_file(directory.path / LOG_INDEX_NAME, INDEX_HEADER.size)):
+            self._record(LOG_TRUNCATED_METADATA if damage.is_proof else LOG_IN_DOUBT_METADATA, damage.reason)
+
+    def _require_database(self) -> None:
+        """Reject a missing database that has held data. SQLite would create an empty one, and delete the log."""
+        database = self._directory.database
+        has_held_data = self._has_log or (self._counted is not None and self._counted.commits > 0)
+        if has_held_data and (not database.exists() or database.stat().st_size < PAGE_BYTES):
+            raise DataDirectoryCorrupt(
+                f"Missing database: {database} is missing or empty, although the node has stored data in it. Nothing "
+                "was changed. Put the file back, or start with an empty data directory and restore a backup."
+            )
+
+    @property
+    def reason(self) -> str | None:
+        return next(iter(self._findings.values()), None)
+
+    def compare_count(self, found: CommitCount, metadata: dict[str, bytes]) -> CommitCount:
+        """Compare the opened database with the commit count file, and return the count with which the file continues.
+
+        That may be less than `found`, because a killed process can leave a commit that was never synced.
+        """
+        counted = self._counted
+        if reason := describe_lost_commits(counted, found):
+            self._record(LOG_TRUNCATED_METADATA, reason)
+        if counted is not None and counted.incarnation == found.incarnation:
+            return min(counted, found)
+        if COUNT_FILE_METADATA in metadata and not self._has_log:
+            reason = f"{COMMIT_COUNT_NAME} is missing or invalid, so the write-ahead log may have been lost too"
+            self._record(LOG_IN_DOUBT_METADATA, reason)
+        return found._replace(commits=0)
+
+    def _record(self, name: str, reason: str) -> None:
+        if name not in self._findings:
+            self._findings[name] = reason
+            self._directory.write_marker(_MARKERS[name], reason)
+
+    def store(self, connection: sqlite3.Connection, metadata: dict[str, bytes]) -> None:
+        """Move the findings to the node's metadata, in memory and, unless the database is full or locked, on disk.
+
+        These writes do not increment the commit count, which must stay below the value that the peers remember.
+        """
+        for name, reason in self._findings.items():
+            metadata[name] = reason.encode()
+            with suppress(RetryableWriteError), rollback_on_error(connection):
+                connection.execute(*metadata_statement(name, metadata[name]))
+                self._directory.clear_marker(_MARKERS[name])
