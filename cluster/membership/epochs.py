@@ -140,7 +140,12 @@ def surviving_replicas(topology: Topology, intact: Collection[int]) -> dict[int,
 
 
 def force_change(
-    topology: Topology, survivors: Collection[int], intact: Collection[int], voters: Sequence[int], by_node_id: int
+    topology: Topology,
+    survivors: Collection[int],
+    intact: Collection[int],
+    voters: Sequence[int],
+    by_node_id: int,
+    fallbacks: Mapping[int, int],
 ) -> Topology:
     """Return the first topology of a forced recovery, which removes a lost majority of nodes without their agreement.
 
@@ -152,9 +157,12 @@ def force_change(
         intact: The ids of the survivors that have not lost their state.
         voters: The ids of the members that vote on the following epochs.
         by_node_id: The id of the node that forces the change.
+        fallbacks: For partitions without an intact replica, the recovering replica whose remaining data is kept.
     """
     members = tuple(member for member in topology.members if member.node_id in survivors)
-    surviving = surviving_replicas(topology, intact)
+    surviving = surviving_replicas(topology, intact) | {
+        partition: (node_id,) for partition, node_id in fallbacks.items()
+    }
     owners = [surviving.get(partition, node_ids) for partition, node_ids in enumerate(topology.owners)]
     sets = [list(map(topology.name_of, node_ids)) for node_ids in owners]
     placement = _compute_placement(sets, members, topology.replicas, ())
@@ -170,7 +178,10 @@ def force_change(
         given_up=dead,
         is_forced=True,
     )
-    current_placement = tuple(old or new for old, new in zip(owners, placement, strict=True))
+    # Recovering replicas of one partition would wait for each other forever, but a single replica waits for nobody.
+    current_placement = tuple(
+        old or (new if set(new) <= set(intact) else new[:1]) for old, new in zip(owners, placement, strict=True)
+    )
     return replace(topology, epoch=change.number, placement=current_placement, last_change=change)
 
 

@@ -6,7 +6,8 @@ Any member can run these commands. Their results and errors are defined in outco
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable, Sequence
+from collections import Counter
+from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import suppress
 
 from msgspec.structs import replace
@@ -44,7 +45,7 @@ DOWN_GRACE_S = 1.5
 The other nodes need up to a second to connect to a member that has just started.
 """
 MEASURE_TIMEOUT_S = 3.0
-"""The maximum time spent on measuring partition sizes when the plan of a membership change is computed."""
+"""The maximum time spent on measuring partition sizes for the plan of a membership change or a forced recovery."""
 NEW_CLUSTER_KEYS_MAX = 1_000
 SAMPLE_KEYS = 10_000
 """Partition sizes are sampled until over this many keys were counted in at least SAMPLE_PARTITIONS_MIN partitions."""
@@ -320,7 +321,10 @@ class MembershipAdmin:
                 "To remove a dead member, use `kvstore cluster replace` or `kvstore cluster leave`. "
                 "To cancel a stuck membership change, use `kvstore cluster abort`"
             )
-        forced = epochs.force_change(topology, reports, intact, voting or intact[:1] or [own], own)
+        fallbacks = await self._fullest_replicas(topology, reports, intact)
+        if self._services.topology() is not topology:
+            return await self.recover(accept, loss_id)
+        forced = epochs.force_change(topology, reports, intact, voting or intact[:1] or [own], own, fallbacks)
         loss = assess_data_loss(topology, forced, intact)
         if not accept:
             return loss
@@ -332,3 +336,31 @@ class MembershipAdmin:
         self._register.adopt_topology(forced)
         await self._services.commits.wait(self._services.commits.ticket)
         return replace(loss, is_done=True)
+
+    async def _fullest_replicas(
+        self, topology: Topology, survivors: Collection[int], intact: Collection[int]
+    ) -> dict[int, int]:
+        """Return the surviving replica with the most keys for each partition that has only recovering ones.
+
+        A recovering node may have lost everything, or only the end of its log. If there is no time to measure a
+        partition, the node with the most keys in the measured ones is chosen.
+        """
+        candidates = {
+            partition: node_ids
+            for partition, left in epochs.surviving_replicas(topology, intact).items()
+            if not left and (node_ids := [node_id for node_id in topology.owners[partition] if node_id in survivors])
+        }
+        keys: Counter[tuple[int, int]] = Counter()
+        totals: Counter[int] = Counter()
+        with suppress(TimeoutError):
+            async with asyncio.timeout(MEASURE_TIMEOUT_S):
+                for partition, node_ids in candidates.items():
+                    replies = await self._services.broadcast(node_ids, MeasurePartition(partition), MEASURE_TIMEOUT_S)
+                    for node_id, reply in replies.items():
+                        if isinstance(reply, MeasurePartitionReply):
+                            keys[partition, node_id] = reply.keys
+                            totals[node_id] += reply.keys
+        return {
+            partition: max(node_ids, key=lambda node_id: (keys[partition, node_id], totals[node_id]))
+            for partition, node_ids in candidates.items()
+        }

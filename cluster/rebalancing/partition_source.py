@@ -62,7 +62,7 @@ class PartitionSource:
     async def handle(self, request: StreamRequest, respond: Respond, token: int) -> None:
         """Serve a partition transfer request, but only if the partition is intact both before and after the read."""
         restorer = self._services.replica.restorer
-        reason = self._rejection_reason(request.partition)
+        reason = self._rejection_reason(request)
         repaired_before = restorer.repaired_count
         try:
             reply = await self._reply(request) if reason is None else Unhealthy(reason)
@@ -70,12 +70,15 @@ class PartitionSource:
             reply = Unhealthy(str(error))
         if restorer.repaired_count != repaired_before:
             reply = Unhealthy("a corrupt record was restored during the read")
-        elif (reason := self._rejection_reason(request.partition)) is not None:
+        elif (reason := self._rejection_reason(request)) is not None:
             reply = Unhealthy(reason)
         respond(token, reply)
 
-    def _rejection_reason(self, partition: int) -> str | None:
+    def _rejection_reason(self, request: StreamRequest) -> str | None:
         services = self._services
+        partition = request.partition
+        if isinstance(request, MeasurePartition) and partition in services.health.recovering:
+            return None  # A forced recovery asks how much is left.
         if any(services.trees.partition_of(key) == partition for key in services.replica.states.corrupt):
             return "a record in the partition is corrupt"
         return services.no_replica_reason(partition) or services.health.partition_rejection(partition, is_read=True)

@@ -15,6 +15,7 @@ from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.coordination.weak_writing.displaced_writes import DisplacedWrites
 from kvstore.cluster.coordination.weak_writing.hints import HintedHandoff
 from kvstore.cluster.membership.epochs import advance_change
+from kvstore.cluster.membership.health import HealthFlag
 from kvstore.cluster.membership.topology import ChangePhase, Topology
 from kvstore.cluster.protocol.messages.rebalancing import ProgressReply, ProgressRequest
 from kvstore.cluster.protocol.messages.replication import Respond, Unhealthy
@@ -154,8 +155,14 @@ class Rebalancer:
             progress=stream.fractions_done if stream else {},
             keys=stream.checkpoint.keys if stream else 0,
             bytes=stream.checkpoint.bytes if stream else 0,
-            wait_reason=stream.wait_reason if stream else "",
+            wait_reason=stream.wait_reason if stream else self._describe_recovery(topology),
         )
+
+    def _describe_recovery(self, topology: Topology) -> str:
+        """Return how far this node has recovered its lost state, if a forced recovery is waiting for that."""
+        state = self._services.health.reason_for(HealthFlag.RECOVERING)
+        is_forced = topology.change is not None and topology.change.is_forced
+        return f"{topology.name_of(self._services.node_id)}: {state}" if state and is_forced else ""
 
     def _count_pending_writes(self, topology: Topology, request: ProgressRequest) -> int:
         """Return the number of writes that this node must deliver to other nodes before it can leave the cluster.

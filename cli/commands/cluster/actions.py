@@ -115,7 +115,7 @@ class ClusterActions:
             )
         recovery = self._client.post(RECOVER, DataLoss, accept_data_loss=True, loss_id=loss_id or loss.id)
         show_loss(await signals.track_change("the recovery", recovery), self._output)
-        await wait_for_change(self._client, (await self._fetch_progress()).change)
+        await wait_for_change(self._client, (await self._fetch_progress()).change, is_forced=True)
 
     async def _fetch_progress(self) -> ChangeProgress:
         return await self._client.get(PROGRESS, ChangeProgress)

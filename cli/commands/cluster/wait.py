@@ -27,6 +27,11 @@ NO_PROGRESS_TIMEOUT_S = 120.0
 
 That is enough time to restart all nodes.
 """
+STALL_TIMEOUT_S = 30.0
+"""The command stops waiting for a forced recovery that does not advance for this long.
+
+By then, the nodes have retried their requests and named any member that is down.
+"""
 PROPAGATION_TIMEOUT_S = 3.0
 """How long to wait for all reachable members to learn that a membership change has ended.
 
@@ -38,17 +43,15 @@ RESUME_ADVICE = "run `kvstore cluster progress` to follow it"
 _COUNT = re.compile(r" [0-9]+(?= )")
 
 
-async def wait_for_change(client: MembershipClient, change_number: int) -> ChangeProgress:
+async def wait_for_change(client: MembershipClient, change_number: int, *, is_forced: bool = False) -> ChangeProgress:
     """Wait until a membership change ends, and return its final state.
 
-    Raises CommandFailed if no node reports how the change ended.
+    Raises CommandFailed if no node reports how the change ended, or if a forced recovery stalls.
     """
-    signals.state.change_status = (
-        f"the membership change continues in the background; {RESUME_ADVICE}, or `kvstore cluster abort` to roll it "
-        "back while that is still possible"
-    )
+    abort = "" if is_forced else ", or `kvstore cluster abort` to roll it back while that is still possible"
+    signals.state.change_status = f"the membership change continues in the background; {RESUME_ADVICE}{abort}"
     with ProgressDisplay() as display:
-        result = await _poll_until_ended(client, change_number, display)
+        result = await _poll_until_ended(client, change_number, display, is_forced)
     signals.state.change_status = f"the membership change is {result.state}"
     with suppress(TimeoutError):
         async with asyncio.timeout(PROPAGATION_TIMEOUT_S):
@@ -57,11 +60,14 @@ async def wait_for_change(client: MembershipClient, change_number: int) -> Chang
     return result
 
 
-async def _poll_until_ended(client: MembershipClient, change_number: int, display: ProgressDisplay) -> ChangeProgress:
+async def _poll_until_ended(
+    client: MembershipClient, change_number: int, display: ProgressDisplay, is_forced: bool
+) -> ChangeProgress:
     epoch = change_number
     last_report_s = time.monotonic()
     blockers = _BlockerPrinter(display)
     shown = ChangeProgress("none", 0)
+    stall = _StallDetector()
     while True:
         progress = await _fetch_progress(client, epoch)
         if progress is None:
@@ -93,6 +99,8 @@ async def _poll_until_ended(client: MembershipClient, change_number: int, displa
             if not is_in_progress(progress):
                 return progress
             blockers.update(progress.waits_for)
+        if is_forced:
+            stall.check(progress)
         await asyncio.sleep(POLL_INTERVAL_S)
 
 
@@ -112,6 +120,31 @@ async def _fetch_progress(client: MembershipClient, min_epoch: int) -> ChangePro
     except (KvstoreError, CommandFailed) as error:
         return None if is_rate_limited(error) else str(error)
     return progress if progress.epoch >= min_epoch else "the reachable nodes are at an older epoch"
+
+
+class _StallDetector:
+    """Ends the wait for a forced recovery whose reports only repeat earlier ones."""
+
+    def __init__(self) -> None:
+        self._seen: set[tuple[object, ...]] = set()
+        self._advanced_s = time.monotonic()
+
+    def check(self, progress: ChangeProgress | str | None) -> None:
+        """Take a result of `_fetch_progress()`, and raise CommandFailed if the recovery has stalled."""
+        if isinstance(progress, ChangeProgress):
+            counts = _COUNT.findall(" ".join(progress.waits_for))  # such as the keys that a member has recovered
+            position = (progress.epoch, progress.share_done, progress.keys_copied, *counts)
+            if position not in self._seen:
+                self._seen.add(position)
+                self._advanced_s = time.monotonic()
+        if progress is not None and time.monotonic() - self._advanced_s > STALL_TIMEOUT_S:
+            cause = progress if isinstance(progress, str) else "; ".join(progress.waits_for) or describe_phase(progress)
+            raise CommandFailed(
+                f"Timeout: the recovery has not advanced for {STALL_TIMEOUT_S:g} s ({cause}). It continues in the "
+                f"background when it can; {RESUME_ADVICE}. Start any member that is down, or run "
+                "`kvstore cluster recover` again to continue without it.",
+                ExitCode.UNKNOWN,
+            )
 
 
 class _BlockerPrinter:
