@@ -13,7 +13,6 @@ with signals.handling_signals():  # The user may press Ctrl-C during these impor
     import inspect
     import keyword
     import os
-    import sys
     import traceback
 
     import click
@@ -24,8 +23,9 @@ with signals.handling_signals():  # The user may press Ctrl-C during these impor
     from kvstore.cli.common.errors import CommandFailed, ExitCode, advice_for, exit_code_of, not_on_windows
     from kvstore.cli.common.global_options import CliOptions
     from kvstore.cli.common.options import ENDPOINTS_HELP, OUTPUT, OUTPUT_HELP, credentials_options, file_flag, option
-    from kvstore.cli.common.terminal.output import OutputFailed, note, prepare_streams
+    from kvstore.cli.common.terminal.output import OutputFailed, note, prepare_streams, sync_stdout
     from kvstore.errors import KvstoreError
+    from kvstore.storage.output_files import NotSynced
     from kvstore.tools.errors import ToolFailed, describe_error
 
 ATOMIC_COMMANDS = ("incr", "append", "touch", "getset")
@@ -206,14 +206,14 @@ def run() -> int:
     try:
         # On Windows, click would otherwise expand *, ~ and %NAME% in keys and values.
         result = kvstore.main(prog_name="kvstore", standalone_mode=False, windows_expand_args=False)
-        sys.stdout.flush()
+        sync_stdout()
         signals.require_complete_output()
     except (KeyboardInterrupt, click.Abort):
         return signals.report_interruption()
     except click.ClickException as error:
         error.show()
         return error.exit_code
-    except ToolFailed as error:
+    except (ToolFailed, NotSynced) as error:
         _print_error(str(error))
         return error.code if isinstance(error, CommandFailed) else ExitCode.UNEXPECTED
     except KvstoreError as error:

@@ -31,6 +31,7 @@ from kvstore.cli.common.signals import install_signal_handlers, run
 from kvstore.cli.common.terminal.output import note
 from kvstore.cluster.runtime.workers import for_each_concurrently
 from kvstore.server.config.settings import SETTINGS
+from kvstore.storage.output_files import replacing
 from kvstore.tools.local.cluster import (
     HOST,
     READY_WITHIN_S,
@@ -96,9 +97,8 @@ def saved_form(layout: Layout) -> dict[str, Any]:
 
 def write_json(path: Path, content: Mapping[str, Any]) -> None:
     """Replace a JSON file atomically, so that a reader sees either the old or the new content."""
-    temporary = path.with_name(f".{path.name}.{os.getpid()}")
-    temporary.write_text(json.dumps(content, indent=2) + "\n")
-    temporary.replace(path)
+    with replacing(path) as file:
+        file.write(json.dumps(content, indent=2).encode() + b"\n")
 
 
 def _parse_root_token_file(text: str) -> Any:

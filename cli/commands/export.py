@@ -5,7 +5,7 @@ from __future__ import annotations
 import io
 import os
 import sys
-from contextlib import AbstractContextManager, nullcontext, suppress
+from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from pathlib import Path
 from typing import IO, TYPE_CHECKING
@@ -23,8 +23,7 @@ from kvstore.cli.common.terminal.interruptible_output import InterruptibleOutput
 from kvstore.cli.common.terminal.output import note, show_fields
 from kvstore.cli.common.terminal.progress import ProgressDisplay
 from kvstore.cli.common.transfer import run_transfer, show_transfer_report, transfer_options
-from kvstore.storage.fsync import sync_directory
-from kvstore.tools.files import replacing
+from kvstore.storage.output_files import NotSynced, replacing, sync_content
 from kvstore.tools.transfer.json_lines import write_json_lines
 
 if TYPE_CHECKING:
@@ -105,15 +104,18 @@ def _export_file(target: str, options: CliOptions, prefix: str, snapshot: bool) 
     async def export(client: AsyncClient, progress: ProgressDisplay) -> int:
         try:  # The temporary file is created in the coroutine, so that Ctrl-C removes it.
             with destination as file:
-                return await write_json_lines(file, client, progress, prefix, snapshot, target.lower().endswith(".gz"))
+                count = await write_json_lines(file, client, progress, prefix, snapshot, target.lower().endswith(".gz"))
+                if is_stream and target != "-":  # It may be a block device.
+                    sync_content(file)
+                return count
+        except NotSynced:
+            raise
         except OSError as error:
             raise cannot_write(error) from error
 
     with without_creating_file(options) as source:
         count = run_transfer("export", source, export, lambda: state)
     if not is_stream:
-        with suppress(OSError):  # The file is already replaced, and some file systems cannot sync a directory.
-            sync_directory(Path(target).resolve().parent)
         show_fields({"written": count}, options.output)
     return ExitCode.DONE
 

@@ -43,7 +43,7 @@ def get_command(
     The value goes to stdout byte for byte, with no newline added. Use -o json to see its version and content type too.
     Exits with code 3 if the key does not exist.
     """
-    path = None if file in {None, "-", "/dev/stdout"} else Path(str(file))
+    path = None if file in {None, "-", "/dev/stdout", "/dev/fd/1"} else Path(str(file))
     ignore_file_variable(options)
     if path is not None:
         refuse_to_overwrite_store(path)

@@ -6,14 +6,12 @@ A secret is shown only once, when its token is created or rotated. The cluster s
 from __future__ import annotations
 
 import json
-import os
-import sys
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from http import HTTPStatus
 from math import inf
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TextIO
+from typing import IO, TYPE_CHECKING, Any
 from urllib.parse import quote
 
 import click
@@ -35,10 +33,11 @@ from kvstore.cli.common.options import (
     output_option,
 )
 from kvstore.cli.common.signals import track_change
-from kvstore.cli.common.terminal.output import escape_unprintable, note, show_fields, show_rows, wants_json
+from kvstore.cli.common.terminal.output import escape_unprintable, note, show_fields, show_rows, sync_stdout, wants_json
 from kvstore.errors import KvstoreError, NotApplied, OutcomeUnknown, Unsupported
 from kvstore.server.auth.permissions import PermissionGrant
 from kvstore.server.auth.rates import parse_rate, rate_text
+from kvstore.storage.output_files import NotSynced, create_private, sync_content, sync_file
 from kvstore.tools.errors import describe_error
 
 if TYPE_CHECKING:
@@ -225,12 +224,12 @@ def _issue_secret(
     else:
         with _new_file(out, if_lost) as file:
             token = send()
-            print(token.pop("token"), file=file)
+            file.write(f"{token.pop('token')}\n".encode())
     if options.output == "json":
         show_fields(token, options.output)
     elif out is None:
         print(token["token"])
-    sys.stdout.flush()
+    sync_stdout()
     validity = f"until {token['expires_at']}" if token["expires_at"] else "until it is revoked"
     location = "Save it now, because it is not shown again" if out is None else f"Its only copy is in {out}"
     if token.get("offline"):
@@ -246,24 +245,37 @@ def _issue_secret(
 
 
 @contextmanager
-def _new_file(path: Path, if_lost: str) -> Iterator[TextIO]:
-    """Create a private file for a new secret, and remove the file again if the `with` block fails.
+def _new_file(path: Path, if_lost: str) -> Iterator[IO[bytes]]:
+    """Create a private file for a new secret, and sync it after the `with` block. Remove it unless it got the secret.
 
-    The file is created before the secret, because the secret would be lost if creating the file failed afterwards.
+    The file is first created and synced while it is empty, so that a bad path or disk is found before a secret exists.
     """
+    file = None
+    is_usable = has_secret = False
     try:
-        descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
+        file = create_private(path)
+        sync_content(file)
+        is_usable = True
+        yield file
+        file.flush()
+        has_secret = True
+        sync_file(file, path)
+    except NotSynced as error:
+        raise CommandFailed(
+            f"Cannot sync {path} to disk ({error.strerror}). The new secret is valid, and its only copy is in that "
+            "file, so copy it to another disk now. If the file is unreadable, rotate the token."
+        ) from None
     except OSError as error:
+        if is_usable:
+            raise CommandFailed(f"Cannot write {path} ({error.strerror}). {if_lost}") from None
         message = f"Cannot create {path} ({error.strerror}). No token was created or changed. Pass a new file to --out."
         raise CommandFailed(message, ExitCode.USAGE) from None
-    try:
-        with open(descriptor, "w") as file:
-            yield file
-    except BaseException as error:
-        path.unlink(missing_ok=True)
-        if isinstance(error, OSError):
-            raise CommandFailed(f"Cannot write {path} ({error.strerror}). {if_lost}") from None
-        raise
+    finally:
+        if file is not None:
+            with suppress(OSError):  # Closing repeats a failed write.
+                file.close()
+            if not has_secret:
+                path.unlink(missing_ok=True)
 
 
 @token_command.command("list")

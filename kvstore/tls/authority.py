@@ -8,9 +8,7 @@ authentication. Nodes use this difference to tell other nodes from clients.
 from __future__ import annotations
 
 import ipaddress
-import os
 import secrets
-import tempfile
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -21,6 +19,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
 
+from kvstore.storage.output_files import replace_together
 from kvstore.tls import pem
 
 DAYS = 730
@@ -162,11 +161,7 @@ class Authority:
     def _save(self, name: str, certificate: x509.Certificate, key: ec.EllipticCurvePrivateKey) -> None:
         """Write a certificate and its key. Each file is replaced atomically, because running nodes reload the files."""
         cert_file, key_file = self._files(name)
-        with tempfile.TemporaryDirectory(prefix=".new-", dir=self.folder) as staging:
-            _write(Path(staging, "key"), pem.key_pem(key), 0o600)
-            _write(Path(staging, "cert"), pem.certificates_pem(certificate), 0o644)
-            Path(staging, "key").replace(key_file)
-            Path(staging, "cert").replace(cert_file)
+        replace_together((key_file, pem.key_pem(key), 0o600), (cert_file, pem.certificates_pem(certificate), 0o644))
 
 
 def _certificate_builder(
@@ -205,11 +200,3 @@ def _alternative_name(host: str) -> x509.GeneralName:
         return x509.IPAddress(ipaddress.ip_address(host))
     except ValueError:
         return x509.DNSName(host)
-
-
-def _write(path: Path, content: bytes, mode: int) -> None:
-    with path.open("wb") as file:
-        path.chmod(mode)
-        file.write(content)
-        file.flush()
-        os.fsync(file.fileno())

@@ -1,12 +1,7 @@
-"""Reads a value from a file within the size limit, and replaces a file atomically."""
+"""Reads a value from a file within the size limit."""
 
 from __future__ import annotations
 
-import os
-import stat
-from collections.abc import Iterator
-from contextlib import contextmanager
-from pathlib import Path
 from typing import IO
 
 from kvstore.api.limits import VALUE_BYTES_CEILING
@@ -22,20 +17,3 @@ def read_limited(source: IO[bytes]) -> bytes:
             "(a node's limit is set by --value-bytes-max and is 1 MiB by default)"
         )
     return value
-
-
-@contextmanager
-def replacing(path: Path) -> Iterator[IO[bytes]]:
-    """Yield a temporary file that replaces `path`, with the same permissions, once it is complete and on disk."""
-    path = path.resolve()  # This preserves a symbolic link.
-    temporary = path.with_name(f".kvstore-partial-{os.urandom(8).hex()}")
-    try:
-        with temporary.open("xb") as file:
-            if path.exists():
-                temporary.chmod(stat.S_IMODE(path.stat().st_mode))
-            yield file
-            file.flush()
-            os.fsync(file.fileno())
-        temporary.replace(path)
-    finally:
-        temporary.unlink(missing_ok=True)

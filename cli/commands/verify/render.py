@@ -17,6 +17,7 @@ from typing import Any
 from kvstore.cli.common.errors import ExitCode
 from kvstore.cli.common.terminal.output import escape_unprintable, note
 from kvstore.cli.common.terminal.progress import ProgressDisplay
+from kvstore.storage.output_files import write_in_place
 from kvstore.tools.verify.checkers.registers import SearchBudget
 from kvstore.tools.verify.describe import COLUMNS, table_rows
 from kvstore.tools.verify.explain.timeline import render_timeline as page_of
@@ -156,7 +157,7 @@ def _write_timeline(result: CheckResult, history: History, timeline: Path | None
     try:
         name = f"{Path(history.source).name or 'history'}.html"
         path = timeline or Path(tempfile.mkdtemp(prefix="kvstore-timeline-"), name)  # Nothing goes next to the history.
-        path.write_text(page_of(history, result, history.source), "utf-8")
+        write_in_place(path, page_of(history, result, history.source).encode())
     except OSError as error:
         note(f"kvstore: Cannot write the timeline: {error}. With --history, --timeline FILE selects another path.")
         return None

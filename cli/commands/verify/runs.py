@@ -29,6 +29,7 @@ from kvstore.cli.common.terminal.progress import ProgressDisplay
 from kvstore.client.stores import store_for_address
 from kvstore.errors import BadRequest, KvstoreError, NoNodeReachable, NotAllowed
 from kvstore.server.auth.permissions import Permission, PermissionGrant, PermissionSet
+from kvstore.storage.output_files import sync_tree
 from kvstore.tools.local.cluster import ClusterFailed
 from kvstore.tools.verify.faults.fault import Fault
 from kvstore.tools.verify.faults.schedule import parse_fault_kinds
@@ -97,6 +98,7 @@ def run_and_check(
             f" To check it, run `kvstore verify --history {plan.history_path}`." if plan.history_path.exists() else ""
         )
         raise CommandFailed(f"Interrupted. The history was not checked.{hint}", ExitCode.INTERRUPTED) from None
+    sync_tree(plan.directory)
     return _check_and_report(plan, result, output)
 
 

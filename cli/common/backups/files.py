@@ -11,6 +11,7 @@ from kvstore.cli.common.errors import CommandFailed, ExitCode
 from kvstore.cli.common.terminal.output import note
 from kvstore.cli.common.terminal.progress import ProgressDisplay
 from kvstore.errors import KvstoreError
+from kvstore.storage.output_files import NotSynced
 from kvstore.tools.backup.file import Backup, BackupError, CorruptBackup, OnProgress
 
 
@@ -27,6 +28,8 @@ def backup_errors_as_failures() -> Iterator[None]:
     except BackupError as error:
         code = ExitCode.VIOLATION if isinstance(error, CorruptBackup) else ExitCode.USAGE
         raise CommandFailed(str(error), code) from None
+    except NotSynced:
+        raise
     except OSError as error:
         message = f"Cannot read or write {error.filename or 'the backup'}: {error.strerror}; no file was replaced"
         raise CommandFailed(message) from None

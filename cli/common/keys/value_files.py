@@ -15,7 +15,8 @@ from kvstore.cli.common.errors import CommandFailed
 from kvstore.cli.common.signals import run
 from kvstore.cli.common.terminal.output import note
 from kvstore.errors import TooLarge
-from kvstore.tools.files import read_limited, replacing
+from kvstore.storage.output_files import NotSynced, replacing, write_in_place
+from kvstore.tools.files import read_limited
 
 TERMINAL_INPUT_NOTICE = "kvstore: reading from the terminal; to finish, press Ctrl-D at the start of a line"
 _EMBEDDED_STORE_ADVICE = "To use the file as an embedded store, put --file before the command: kvstore --file PATH ..."
@@ -94,9 +95,11 @@ def write_file(path: Path, value: bytes) -> None:
     """
     try:
         if path.exists() and not path.is_file():
-            path.write_bytes(value)
+            write_in_place(path, value)
         else:
             run(_replace_atomically(path, value))
+    except NotSynced:
+        raise
     except OSError as error:
         raise CommandFailed(f"Cannot write {str(path)!r}: {error.strerror}. The file was not changed.") from error
 

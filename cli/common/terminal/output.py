@@ -14,9 +14,11 @@ import re
 import sys
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from pathlib import Path
 from typing import Any, TextIO
 
 from kvstore.cli.common.terminal.interruptible_output import InterruptibleOutput
+from kvstore.storage.output_files import sync_file
 
 _BOLD = "\x1b[1m"
 _PLAIN = "\x1b[0m"
@@ -162,8 +164,11 @@ class _Stdout(InterruptibleOutput):
     Without the discarding, Python would fail again when it flushes stdout at exit.
     """
 
+    needs_sync = False
+
     def write(self, data: bytes) -> int | None:  # type: ignore[override]
         """Write to stdout. Raises OutputFailed if the write fails."""
+        self.needs_sync = True
         try:
             return super().write(data)
         except OSError as error:
@@ -186,6 +191,18 @@ class _Stderr(InterruptibleOutput):
     def abandon(self) -> None:
         """Give up on the reader. Lost messages do not change the command's exit code."""
         self.discard_output()
+
+
+def sync_stdout() -> None:
+    """Flush stdout, and sync it if it is a file to which the command has written. Raises OutputFailed."""
+    sys.stdout.flush()
+    raw = getattr(getattr(sys.stdout, "buffer", None), "raw", None)
+    if isinstance(raw, _Stdout) and raw.needs_sync:
+        raw.needs_sync = False
+        try:
+            sync_file(raw, Path("/proc/self/fd/1"))  # Only Linux has this link to the file's name.
+        except OSError as error:
+            raise OutputFailed(error) from error
 
 
 def prepare_streams() -> None:

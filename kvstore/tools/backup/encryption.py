@@ -8,7 +8,6 @@ frame can be decrypted only at its original position in its original file.
 from __future__ import annotations
 
 import base64
-import os
 import re
 import secrets
 from dataclasses import dataclass, field
@@ -22,7 +21,7 @@ from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
 from kvstore.api.settings.text_files import read_text
 from kvstore.api.settings.text_values import strip_quotes
-from kvstore.storage.fsync import sync_parent_directories
+from kvstore.storage.output_files import create_private, sync_file
 
 KEY_BYTES = 32
 SALT_BYTES = 32
@@ -41,16 +40,14 @@ class EncryptionKey:
 
 def create_key_file(path: Path) -> None:
     """Write a random key to a new file that only its owner can read. Raise OSError, such as FileExistsError."""
-    descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
+    file = create_private(path)
     try:
-        with os.fdopen(descriptor, "w") as file:
-            file.write(f"{secrets.token_hex(KEY_BYTES)}\n")
-            file.flush()
-            os.fsync(descriptor)
+        with file:
+            file.write(f"{secrets.token_hex(KEY_BYTES)}\n".encode())
+            sync_file(file, path)
     except OSError:
         path.unlink()
         raise
-    sync_parent_directories(path)
 
 
 def read_key_file(path: Path) -> EncryptionKey:

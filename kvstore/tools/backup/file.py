@@ -31,7 +31,7 @@ from kvstore.api.settings.platforms import IS_POSIX
 from kvstore.cluster.model.keys import AFTER_INTERNAL_KEYS
 from kvstore.cluster.model.locks import state
 from kvstore.cluster.model.snapshot_entries import RESTORE_KEY, RestoreMarker, SnapshotEntry
-from kvstore.storage.fsync import sync_parent_directories
+from kvstore.storage.output_files import sync_content, sync_name
 from kvstore.tools.backup import file_locks
 from kvstore.tools.backup.encryption import KEY_CHECK_BYTES, SALT_BYTES, EncryptionKey, FrameCipher
 from kvstore.tools.backup.prefix_filter import PrefixFilter
@@ -242,14 +242,13 @@ class BackupWriter:
         self._write(self._entries)
         self.trailer.omitted += self._filter.omitted
         self._write(self.trailer)
-        self._file.flush()
-        os.fsync(self._file.fileno())
+        sync_content(self._file)
         if not IS_POSIX:  # Windows cannot rename an open file. Elsewhere the file stays open to keep its lock.
             self._file.close()
         backup = Backup(self._partial, self._key)
         backup.check(on_checked)
         backup.path = self._partial.replace(self._path)
-        sync_parent_directories(self._path)
+        sync_name(self._path)
         return backup
 
     def _write(self, frame: Frame) -> None:

@@ -14,11 +14,13 @@ from __future__ import annotations
 import os
 from collections import defaultdict
 from collections.abc import Iterable
+from contextlib import suppress
 from hashlib import sha256
 from pathlib import Path
 from tempfile import TemporaryFile
 from typing import IO
 
+from kvstore.storage.output_files import sync_file, sync_name
 from kvstore.tools.copy.pairs import KeyState
 from kvstore.tools.errors import ToolFailed
 
@@ -113,11 +115,16 @@ class CopyCheckpoint:
         target.
         """
         if self._path:
-            self._path.unlink(missing_ok=True)
+            with suppress(FileNotFoundError):
+                self._path.unlink()
+                sync_name(self._path)
+            self._path = None
 
     def close(self) -> None:
-        """Close the checkpoint file without deleting it."""
-        self._file.close()
+        """Close the checkpoint file, and sync it unless it was deleted."""
+        with self._file:
+            if self._path:
+                sync_file(self._file, self._path)
 
 
 def state_file(kind: str, names: tuple[str, ...]) -> Path:

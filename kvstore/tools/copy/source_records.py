@@ -17,10 +17,10 @@ from msgspec.structs import replace
 
 from kvstore.api.bodies.copy_state import decode_records, with_record
 from kvstore.errors import DiskFull
+from kvstore.storage.output_files import replacing
 from kvstore.tools.copy.checkpoint import UnknownCheckpointVersion, state_file
 from kvstore.tools.copy.endpoint import PROBE_REJECTIONS, REJECTIONS, StoreEndpoint
 from kvstore.tools.copy.position import Position
-from kvstore.tools.files import replacing
 
 VERSION = 1
 T = TypeVar("T")

@@ -12,6 +12,7 @@ from kvstore.api.paths import TOKENS, WHOAMI
 from kvstore.backends.cluster.nodes import Nodes, Request
 from kvstore.backends.credentials import Credentials
 from kvstore.errors import KvstoreError
+from kvstore.storage.output_files import replacing
 from kvstore.tools.local.cluster import ClusterFailed
 
 OFFLINE = "24h"
@@ -23,8 +24,8 @@ TIMEOUT_S = 20.0
 def write_root_token(directory: Path) -> Credentials:
     """Write a random root token to a file that only this user can read, and return credentials that name the file."""
     path = directory.absolute() / "root.token"
-    path.touch(0o600)
-    path.write_text(secrets.token_hex(32))
+    with replacing(path, 0o600) as file:
+        file.write(secrets.token_hex(32).encode())
     return Credentials(token_file=str(path))
 
 

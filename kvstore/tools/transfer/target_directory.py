@@ -25,6 +25,7 @@ from functools import cached_property
 from pathlib import Path
 from threading import RLock
 
+from kvstore.storage.output_files import sync_content, sync_tree
 from kvstore.tools.errors import ToolFailed
 from kvstore.tools.transfer.export_format import (
     MANIFEST_NAME,
@@ -116,6 +117,13 @@ class TargetDirectory:
                 self._compact_manifest()
         with suppress(OSError):  # The metadata directory is not empty, or was never created.
             (self.path / METADATA_DIRECTORY).rmdir()
+        try:
+            if error_type is None:  # This includes unchanged files, which an interrupted export may have left unsynced.
+                sync_tree(self.path, self._root_fd)
+        finally:
+            self._close()
+
+    def _close(self) -> None:
         # After a second Ctrl-C, worker threads may still run. They must not use a descriptor number that was reused.
         with self._lock:
             if self._manifest_fd >= 0:
@@ -232,8 +240,7 @@ class TargetDirectory:
                 with open(os.open(name, _CREATE_FLAGS, 0o666, dir_fd=metadata_fd), "wb") as file:
                     file.write(value)
                     if path == MANIFEST_PATH:  # If a power failure emptied the manifest, key names would be lost.
-                        file.flush()
-                        os.fsync(file.fileno())
+                        sync_content(file)
                 yield metadata_fd, name
             except BaseException:
                 with suppress(FileNotFoundError):
