@@ -59,6 +59,10 @@ class NodeServices:
         """Return the node ids of the partition's replicas, without this node."""
         return tuple(node_id for node_id in self.topology().replica_ids[partition] if node_id != self.node_id)
 
+    def is_merging(self, partition: int) -> bool:
+        """Return True if a forced recovery lets peers copy this partition, although this node has not recovered it."""
+        return self.topology().is_merging and partition in self.health.recovering
+
     def down_members(self, topology: Topology) -> list[int]:
         return [node_id for node_id in topology.by_node_id if not self.context.transport.is_alive(node_id)]
 

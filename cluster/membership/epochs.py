@@ -145,7 +145,7 @@ def force_change(
     intact: Collection[int],
     voters: Sequence[int],
     by_node_id: int,
-    fallbacks: Mapping[int, int],
+    merging: Collection[int],
 ) -> Topology:
     """Return the first topology of a forced recovery, which removes a lost majority of nodes without their agreement.
 
@@ -157,11 +157,12 @@ def force_change(
         intact: The ids of the survivors that have not lost their state.
         voters: The ids of the members that vote on the following epochs.
         by_node_id: The id of the node that forces the change.
-        fallbacks: For partitions without an intact replica, the recovering replica whose remaining data is kept.
+        merging: The ids of the other survivors that keep their partitions, and merge what is left of them.
     """
     members = tuple(member for member in topology.members if member.node_id in survivors)
-    surviving = surviving_replicas(topology, intact) | {
-        partition: (node_id,) for partition, node_id in fallbacks.items()
+    surviving = {
+        partition: (*left, *(node_id for node_id in topology.owners[partition] if node_id in merging))
+        for partition, left in surviving_replicas(topology, intact).items()
     }
     owners = [surviving.get(partition, node_ids) for partition, node_ids in enumerate(topology.owners)]
     sets = [list(map(topology.name_of, node_ids)) for node_ids in owners]
@@ -178,7 +179,7 @@ def force_change(
         given_up=dead,
         is_forced=True,
     )
-    # Recovering replicas of one partition would wait for each other forever, but a single replica waits for nobody.
+    # Recovering replicas of an older release would wait for each other, but a single replica waits for nobody.
     current_placement = tuple(
         old or (new if set(new) <= set(intact) else new[:1]) for old, new in zip(owners, placement, strict=True)
     )

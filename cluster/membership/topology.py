@@ -287,6 +287,11 @@ class Topology(msgspec.Struct, frozen=True, dict=True, omit_defaults=True):
         return {partition for partition in range(self.partitions) if self.holds_partition(node_id, partition)}
 
     @property
+    def is_merging(self) -> bool:
+        """Return True in the first phase of a forced recovery, in which recovering replicas copy from each other."""
+        return self.change is not None and self.change.is_forced and self.change.phase is ChangePhase.ADMITTING
+
+    @property
     def is_ending(self) -> bool:
         """Return True if a membership change is in its last phase, in which it only waits for older requests to finish.
 

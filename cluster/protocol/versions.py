@@ -54,4 +54,6 @@ WATCH_PROGRESS_PROTOCOL = 19
 """The protocol version that adds progress requests for watches."""
 OBSERVER_PROTOCOL = 19
 """The protocol version from which nodes report new leaders to the nodes that have observers of an election."""
-LATEST_PROTOCOL = WATCH_PROGRESS_PROTOCOL
+MERGING_PROTOCOL = 20
+"""The protocol version from which recovering replicas serve each other in a forced recovery. It adds no message."""
+LATEST_PROTOCOL = MERGING_PROTOCOL

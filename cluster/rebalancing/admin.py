@@ -6,8 +6,7 @@ Any member can run these commands. Their results and errors are defined in outco
 from __future__ import annotations
 
 import asyncio
-from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 
 from msgspec.structs import replace
@@ -19,6 +18,7 @@ from kvstore.cluster.membership.steps import Balance, Join, MembershipStep, Repl
 from kvstore.cluster.membership.topology import ChangePhase, Member, Topology
 from kvstore.cluster.model.consistency import majority
 from kvstore.cluster.protocol.messages.rebalancing import MeasurePartition, MeasurePartitionReply
+from kvstore.cluster.protocol.versions import MERGING_PROTOCOL
 from kvstore.cluster.rebalancing import readiness
 from kvstore.cluster.rebalancing.outcomes import (
     ChangePlan,
@@ -45,7 +45,7 @@ DOWN_GRACE_S = 1.5
 The other nodes need up to a second to connect to a member that has just started.
 """
 MEASURE_TIMEOUT_S = 3.0
-"""The maximum time spent on measuring partition sizes for the plan of a membership change or a forced recovery."""
+"""The maximum time spent on measuring partition sizes when the plan of a membership change is computed."""
 NEW_CLUSTER_KEYS_MAX = 1_000
 SAMPLE_KEYS = 10_000
 """Partition sizes are sampled until over this many keys were counted in at least SAMPLE_PARTITIONS_MIN partitions."""
@@ -321,10 +321,9 @@ class MembershipAdmin:
                 "To remove a dead member, use `kvstore cluster replace` or `kvstore cluster leave`. "
                 "To cancel a stuck membership change, use `kvstore cluster abort`"
             )
-        fallbacks = await self._fullest_replicas(topology, reports, intact)
-        if self._services.topology() is not topology:
-            return await self.recover(accept, loss_id)
-        forced = epochs.force_change(topology, reports, intact, voting or intact[:1] or [own], own, fallbacks)
+        supports = self._services.context.peer_health.supports_protocol
+        merging = [node_id for node_id in reports if node_id not in intact and supports(node_id, MERGING_PROTOCOL)]
+        forced = epochs.force_change(topology, reports, intact, voting or intact[:1] or [own], own, merging)
         loss = assess_data_loss(topology, forced, intact)
         if not accept:
             return loss
@@ -336,31 +335,3 @@ class MembershipAdmin:
         self._register.adopt_topology(forced)
         await self._services.commits.wait(self._services.commits.ticket)
         return replace(loss, is_done=True)
-
-    async def _fullest_replicas(
-        self, topology: Topology, survivors: Collection[int], intact: Collection[int]
-    ) -> dict[int, int]:
-        """Return the surviving replica with the most keys for each partition that has only recovering ones.
-
-        A recovering node may have lost everything, or only the end of its log. If there is no time to measure a
-        partition, the node with the most keys in the measured ones is chosen.
-        """
-        candidates = {
-            partition: node_ids
-            for partition, left in epochs.surviving_replicas(topology, intact).items()
-            if not left and (node_ids := [node_id for node_id in topology.owners[partition] if node_id in survivors])
-        }
-        keys: Counter[tuple[int, int]] = Counter()
-        totals: Counter[int] = Counter()
-        with suppress(TimeoutError):
-            async with asyncio.timeout(MEASURE_TIMEOUT_S):
-                for partition, node_ids in candidates.items():
-                    replies = await self._services.broadcast(node_ids, MeasurePartition(partition), MEASURE_TIMEOUT_S)
-                    for node_id, reply in replies.items():
-                        if isinstance(reply, MeasurePartitionReply):
-                            keys[partition, node_id] = reply.keys
-                            totals[node_id] += reply.keys
-        return {
-            partition: max(node_ids, key=lambda node_id: (keys[partition, node_id], totals[node_id]))
-            for partition, node_ids in candidates.items()
-        }

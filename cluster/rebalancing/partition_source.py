@@ -77,8 +77,8 @@ class PartitionSource:
     def _rejection_reason(self, request: StreamRequest) -> str | None:
         services = self._services
         partition = request.partition
-        if isinstance(request, MeasurePartition) and partition in services.health.recovering:
-            return None  # A forced recovery asks how much is left.
+        if isinstance(request, FetchStates) and services.is_merging(partition):
+            return None
         if any(services.trees.partition_of(key) == partition for key in services.replica.states.corrupt):
             return "a record in the partition is corrupt"
         return services.no_replica_reason(partition) or services.health.partition_rejection(partition, is_read=True)

@@ -53,7 +53,7 @@ def blockers(topology: Topology, reports: Reports, down: Collection[int] = ()) -
         )
     if topology.is_ending:
         return
-    if change.is_forced and change.phase is ChangePhase.ADMITTING:
+    if topology.is_merging:
         # In later phases, these members would need each other's votes to recover their own.
         for name in topology.names(
             node_id for node_id in reports.keys() & change.member_ids if not reports[node_id].is_voting

@@ -11,6 +11,9 @@ consensus round among them.
 
 This replica serves no requests for a partition until that partition is recovered, and the node proposes nothing until
 all are. A restart begins an unfinished recovery from the start, but most records are then already present.
+
+If too many replicas have lost state, an operator must force the recovery. No consensus round is possible then, so each
+replica takes the newest record of each key that any of the others still has.
 """
 
 from __future__ import annotations
@@ -200,10 +203,12 @@ class PartitionRecovery:
             return
         if others := services.other_replicas(partition):
             ballot = await self._choose_ballot(partition, others)
-            sources, watermark = await self._raise_promises(partition, ballot, others)
-            after = await self._recover_page(partition, sources, watermark, ballot, None)
-            while after is not None:
-                after = await self._recover_page(partition, sources, watermark, ballot, after)
+            watermarks = await self._raise_promises(partition, ballot, others)
+            watermark = max([services.watermarks.gc_watermarks.get(partition, NONE), *watermarks.values()])
+            if services.topology().is_merging and any(map(self._is_recovering, watermarks)):
+                await self._merge(partition, watermarks, ballot)
+            else:
+                await self._recover_from(partition, list(watermarks), watermark, ballot)
             if watermark != NONE:
                 self._commits.set_metadata(*services.watermarks.raise_watermark(partition, watermark))
         else:
@@ -211,6 +216,23 @@ class PartitionRecovery:
             ballot = self._rounds.ballot_upper_bound()
         await self._restorer.leaves.correct(services.trees.leaves_of(partition))
         await self._commits.wait(services.replica.partitions.raise_promise(partition, ballot))
+
+    def _is_recovering(self, node_id: int) -> bool:
+        return bool(self._services.context.peer_health.flags.get(node_id, 0) & HealthFlag.RECOVERING)
+
+    async def _merge(self, partition: int, watermarks: Mapping[int, int], ballot: int) -> None:
+        """Copy the newer records of one replica after the other.
+
+        A key that a recovering replica lacks may have been lost, so only an intact one shows that a key was purged.
+        """
+        for node_id in sorted(watermarks, key=self._is_recovering, reverse=True):
+            watermark = NONE if self._is_recovering(node_id) else watermarks[node_id]
+            await self._recover_from(partition, [node_id], watermark, ballot)
+
+    async def _recover_from(self, partition: int, sources: list[int], watermark: int, ballot: int) -> None:
+        after = await self._recover_page(partition, sources, watermark, ballot, None)
+        while after is not None:
+            after = await self._recover_page(partition, sources, watermark, ballot, after)
 
     async def _choose_ballot(self, partition: int, others: tuple[int, ...]) -> int:
         """Return a ballot for the recovery that is higher than any this replica can have promised or accepted before.
@@ -226,11 +248,10 @@ class PartitionRecovery:
         await self._services.ballots_durable()
         return ballot
 
-    async def _raise_promises(self, partition: int, ballot: int, others: tuple[int, ...]) -> tuple[list[int], int]:
+    async def _raise_promises(self, partition: int, ballot: int, others: tuple[int, ...]) -> dict[int, int]:
         """Ask the other replicas to promise `ballot` for a whole partition.
 
-        Return the replicas that promised, and the highest GC watermark among them and this node. Raises
-        _RecoveryBlocked if too few promised.
+        Return the GC watermark of each replica that promised. Raises _RecoveryBlocked if too few did.
         """
         responded = [node_id for node_id in others if self._peer_ballots.get(node_id, ballot) < ballot]
         request = RaisePromise(partition, ballot)
@@ -238,8 +259,7 @@ class PartitionRecovery:
         by_node = zip(responded, replies, strict=True)
         watermarks = {node_id: reply.watermark for node_id, reply in by_node if isinstance(reply, PromiseRaised)}
         self._require_quorum(partition, others, watermarks, "a promise")
-        own_watermark = self._services.watermarks.gc_watermarks.get(partition, NONE)
-        return list(watermarks), max([own_watermark, *watermarks.values()])
+        return watermarks
 
     async def _recover_page(
         self, partition: int, sources: list[int], watermark: int, ballot: int, after: RowPosition | None
@@ -280,7 +300,8 @@ class PartitionRecovery:
         """Copy records from one of the replicas in `sources`, with many keys in each request.
 
         `to_fetch` gives the ballot that each key's record must have. Return the keys that were not copied, because
-        their records have changed or because the replica cannot send blocks.
+        their records have changed or because the replica cannot send blocks. A merge skips the changed records
+        of a recovering replica, which are corrupt or have just come from another replica.
         """
         source = sources[partition % len(sources)]
         remaining = list(to_fetch)
@@ -294,7 +315,8 @@ class PartitionRecovery:
                 for key, state in zip(remaining, states, strict=False)
                 if state is not None and state.ballot == to_fetch[key]
             }
-            changed += [key for key in remaining[: len(states)] if key not in records]
+            if not (self._services.topology().is_merging and sources == [source] and self._is_recovering(source)):
+                changed += [key for key in remaining[: len(states)] if key not in records]
             remaining = remaining[len(states) :]
             await self._commits.wait(await self._restorer.restore(records, ballot))
             self.progress.keys_fetched += len(records)
@@ -331,7 +353,7 @@ class PartitionRecovery:
 
     def _require_quorum(self, partition: int, others: tuple[int, ...], replied: Collection[int], what: str) -> None:
         """Raise _RecoveryBlocked unless enough of the other replicas have sent `what`."""
-        if not self._rounds.quorum_check(partition)(replied):
+        if not replied or not self._rounds.quorum_check(partition)(replied):
             missing = set(others).difference(replied)
             names = ", ".join(self._services.topology().names(missing))
             causes = self._services.describe_unhealthy(missing)

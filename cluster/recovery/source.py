@@ -25,7 +25,7 @@ def serve_recovery(services: NodeServices, request: RaisePromise | Inventory, re
     """
     partition = request.partition
     reason = services.no_replica_reason(partition) or services.health.partition_rejection(partition, is_read=False)
-    if reason is not None:
+    if reason is not None and not services.is_merging(partition):
         respond(token, Unhealthy(reason))
     elif isinstance(request, Inventory):
         services.tasks.spawn(_list_rows(services, request, respond, token), "list rows for a recovering replica")

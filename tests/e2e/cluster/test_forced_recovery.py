@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
+import os
+import re
+import subprocess
+import sys
 from contextlib import closing
 from pathlib import Path
 
 import pytest
 
 import kvstore
-from kvstore.storage.sqlite.data_directory import LOG_TRUNCATED_MARKER
+from kvstore.storage.sqlite.data_directory import LOG_TRUNCATED_MARKER, DataDirectory
 from tests.e2e.cluster.node_status import is_up
 from tests.support.cli_runner import Cli, run_cluster_commands
-from tests.support.cluster_harness import ClusterHarness, wait_until
+from tests.support.cluster_harness import ClusterHarness, clean_environment, wait_until
 from tests.support.http_client import Client
 from tests.support.tiers import extended
 
@@ -54,7 +58,7 @@ def is_listening(cluster: ClusterHarness, name: str) -> bool:
 @pytest.mark.parametrize(
     ("nodes", "corrupt", "truncated", "dead", "kept"),
     [
-        (3, "n1 n3", "n2", "", len(KEYS)),
+        extended(3, "n1 n3", "n2", "", len(KEYS)),
         extended(3, "n1 n2 n3", "", "", 0),
         extended(3, "n1 n2", "", "", len(KEYS)),
         extended(3, "n1 n2", "", "n3", 0),
@@ -76,6 +80,27 @@ def test_every_member_accepts_writes_after_a_forced_recovery(tmp_path, nodes, co
         cluster.wait_ready(*cluster.others(dead))
 
 
+def test_databases_that_are_put_back_lose_no_write_that_the_intact_member_has_missed(tmp_path: Path) -> None:
+    guide = (Path(__file__).parents[3] / "docs/guides/troubleshooting.md").read_text()
+    commands = guide.split("### Put a database back")[1].split("```")[1].removeprefix("sh")
+    newer = {f"key/{number}": "newer" for number in range(100, 300)}
+    with ClusterHarness(tmp_path, 3) as cluster, kvstore.connect(cluster.endpoints, timeout=30) as db:
+        db.put_many(KEYS)
+        cluster.terminate("n1")
+        db.put_many(newer)
+        cluster.kill("n2", "n3")
+        for name in ("n2", "n3"):
+            DataDirectory(cluster.data(name)).set_aside()
+            environment = clean_environment() | {"PATH": f"{Path(sys.executable).parent}:{os.defpath}"}
+            subprocess.run(["sh", "-c", commands], cwd=cluster.data(name), env=environment, check=True)
+            (cluster.data(name) / LOG_TRUNCATED_MARKER).write_text("the node had begun a recovery")
+        for name in cluster.names:
+            cluster.spawn(name)
+        wait_until(lambda: all(is_listening(cluster, name) for name in cluster.names), "the nodes to respond")
+        run_cluster_commands(Cli([cluster.url("n1")]), RECOVER)
+        assert {key: db.get(key).text for key in KEYS | newer} == KEYS | newer
+
+
 @pytest.mark.extended
 @pytest.mark.timeout(180)
 def test_forced_recovery_fails_if_a_member_dies_and_can_be_run_again(tmp_path: Path) -> None:
@@ -86,7 +111,7 @@ def test_forced_recovery_fails_if_a_member_dies_and_can_be_run_again(tmp_path: P
             cluster.kill("n3")
             _, errors = command.communicate()
         assert command.returncode == 6
-        assert b"n3: it does not reply" in errors.splitlines()[-1]
+        assert re.search(rb"Waiting for .*n3", errors.splitlines()[-1])
         assert run_cluster_commands(cli, RECOVER)["forgotten"] == ["n3"]
         assert cli("put", "key", "value").code == 0
         assert int(cli("count", "key/").out) == len(KEYS)
