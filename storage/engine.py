@@ -201,6 +201,7 @@ class StorageError(Exception):
     │   ├── OutOfDiskSpace        the disk is full
     │   └── WriteLocked           another program holds the database's write lock
     ├── RepairFailed              corrupt rows could not be removed; nothing was changed
+    │   └── RepairHitCorruption   the repair met malformed pages
     ├── DiskReadFailed            the disk failed a read; the stored data may be intact
     ├── CorruptPages              the requested data is on malformed pages; other reads may succeed
     └── CommitFailed              the write may or may not be on disk; the process must restart
@@ -234,6 +235,10 @@ class WriteLocked(RetryableWriteError):
 
 class RepairFailed(StorageError):
     """Corrupt rows could not be removed from the database. Nothing was changed."""
+
+
+class RepairHitCorruption(RepairFailed):
+    """A repair met malformed pages, so only a new database gets rid of the corrupt rows."""
 
 
 class CommitFailed(StorageError):

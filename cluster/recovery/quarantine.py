@@ -22,7 +22,7 @@ from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.membership.health import HealthFlag
 from kvstore.cluster.recovery.partition_recovery import PartitionRecovery
 from kvstore.cluster.recovery.rounds import RecoveryRounds
-from kvstore.storage.engine import CorruptRow, RepairFailed, StorageEngine
+from kvstore.storage.engine import CorruptRow, RepairFailed, RepairHitCorruption, StorageEngine
 
 QUARANTINE = "quarantine"
 """The node metadata key that lists the keys whose corrupt rows were removed and that have not been restored yet."""
@@ -59,6 +59,7 @@ class Quarantine:
         self._stored_keys = msgspec.msgpack.decode(stored, type=dict[bytes, str]) if stored else {}
         self._in_progress: set[bytes] = set()
         self._ignored_rows: set[int] = {0}
+        self._is_beyond_repair = False
         for key, reason in self._stored_keys.items():
             self._states.mark_corrupt(key, reason)
 
@@ -83,6 +84,8 @@ class Quarantine:
                 await self._quarantine(keys)
             finally:
                 self._in_progress -= keys.keys()
+        if self._is_beyond_repair and _UNREADABLE not in self._ignored_rows and self._services.topology().n > 1:
+            await self._block_permanently("corrupt rows cannot be removed, because database pages are malformed")
 
     async def _quarantine(self, keys: Mapping[bytes, CorruptRow]) -> None:
         for key, found in keys.items():
@@ -103,6 +106,7 @@ class Quarantine:
             # The corrupt rows stay, and the restored records go into new rows. Only a new data directory gets rid of
             # them.
             self._ignored_rows.update(rows)
+            self._is_beyond_repair |= isinstance(error, RepairHitCorruption)
             log.error(
                 "Corrupt rows cannot be removed. Restart this node with an empty data directory soon", error=str(error)
             )

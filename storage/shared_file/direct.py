@@ -31,10 +31,12 @@ from typing import NamedTuple
 
 from kvstore.storage.engine import StorageError
 from kvstore.storage.interruptions import raise_if_interruption
+from kvstore.storage.io_errors import log_failed_read
 from kvstore.storage.record import Record
 from kvstore.storage.shared_file import forks, schema
 from kvstore.storage.shared_file.filesystem_check import has_reliable_ctime
 from kvstore.storage.shared_file.rows import decode_entry_row
+from kvstore.storage.sqlite.errors import is_corruption
 from kvstore.storage.sqlite.pragmas import connect
 from kvstore.storage.sqlite.rows import SqlRow
 from kvstore.storage.unpatched import NativeRLock
@@ -113,6 +115,8 @@ class DirectReader:
             raise_if_interruption(error)
             if getattr(error, "sqlite_errorcode", None) != sqlite3.SQLITE_BUSY:
                 self._disconnect()
+            if is_corruption(error):
+                log_failed_read(self._path, error)
             raise DirectReadDeclined from error
         finally:
             try:  # noqa: SIM105 - a signal handler could run inside suppress(), before the release
@@ -141,7 +145,9 @@ class DirectReader:
         connection, stamp, clock_offset_min_ns = self._snapshot
         try:
             rows = connection.execute(schema.SELECT_ENTRY, (key,)).fetchall()
-        except (sqlite3.Error, MemoryError):  # a concurrent write can make the pages look like anything
+        except (sqlite3.Error, MemoryError) as error:  # a concurrent write can make the pages look like anything
+            if is_corruption(error) and _stamp_of(self._path) == stamp:
+                log_failed_read(self._path, error)
             rows = None
         if rows is None or _stamp_of(self._path) != stamp or time.time_ns() - time.monotonic_ns() < clock_offset_min_ns:
             self._drop_snapshot()

@@ -21,6 +21,7 @@ from typing import TypeVar
 from kvstore.storage.engine import CommitFailed, DataDirectoryUnusable, OutOfDiskSpace, StorageError
 from kvstore.storage.fsync import sync_parent_directories
 from kvstore.storage.interruptions import raise_if_interruption
+from kvstore.storage.io_errors import log_failed_read
 from kvstore.storage.record import Record
 from kvstore.storage.shared_file import errors, forks, schema
 from kvstore.storage.shared_file.direct import DirectReadDeclined, DirectReader
@@ -40,6 +41,9 @@ IDENTIFY_ATTEMPTS_MAX = 40
 """How many times to re-read the header of an unrecognised file that another process may still be creating."""
 IDENTIFY_RETRY_S = 0.05
 """The pause between two attempts to recognise a file. Creating the file takes only a few milliseconds."""
+_JOURNAL_MAGIC = bytes.fromhex("d9d505f920a163d7")
+_JOURNAL_PAGE_COUNT = slice(16, 20)
+"""See https://sqlite.org/fileformat2.html#the_rollback_journal"""
 _UNUSABLE = (sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_CANTOPEN, sqlite3.SQLITE_PERM, sqlite3.SQLITE_READONLY)
 
 
@@ -218,15 +222,23 @@ class SharedFile:
         """
         if _is_missing_or_empty(self.path):
             return
+        failure: BaseException | None = None
+        failed_at = None
         for attempt in range(1, IDENTIFY_ATTEMPTS_MAX + 1):
+            modification = _last_modification(self.path)
             try:
                 self._identify_without_lock()
+                if failure is not None and failed_at == _last_modification(self.path):  # No writer explains it.
+                    log_failed_read(self.path, failure)
                 return
-            except FileUnusable:
+            except FileUnusable as error:
+                failure, failed_at = error.__cause__, modification
                 if _is_missing_or_empty(self.path):  # Another process has rolled back an interrupted creation.
                     return
                 # A file that another process is still creating can look invalid, but it then has a journal file.
                 if attempt == IDENTIFY_ATTEMPTS_MAX or not os.path.exists(f"{self.path}-journal"):
+                    if _has_interrupted_creation(self.path):  # The connection that takes locks rolls it back.
+                        return
                     raise
                 unpatched("time", "sleep")(IDENTIFY_RETRY_S)
 
@@ -288,10 +300,15 @@ class SharedFile:
             connection.execute(schema.INSERT_FILE, (0, file_checksum(0)))
             connection.execute(f"PRAGMA application_id = {schema.APPLICATION_ID}")
             connection.execute(f"PRAGMA user_version = {schema.SCHEMA_VERSION}")
+            sync_parent_directories(Path(self.path))  # After the commit, nothing would repeat a failed sync.
             connection.execute("COMMIT")
+        except OSError as error:
+            raise_if_interruption(error)
+            raise FileFailed(
+                f"I/O error: cannot sync the directory of {self.path}: {error}. Nothing was written. Check the disk."
+            ) from error
         finally:
             _roll_back(connection)
-        sync_parent_directories(Path(self.path))
 
     def _check_journal_mode(self, connection: sqlite3.Connection) -> None:
         """Raise FileUnusable if another program has switched the file to WAL mode, which persists in the file."""
@@ -364,6 +381,26 @@ class SharedFile:
 
 def _is_missing_or_empty(path: str) -> bool:
     return not os.path.exists(path) or os.path.getsize(path) == 0
+
+
+def _last_modification(path: str) -> tuple[int, int] | None:
+    try:
+        status = os.stat(path)
+    except OSError as error:
+        raise_if_interruption(error)
+        return None
+    return status.st_mtime_ns, status.st_size
+
+
+def _has_interrupted_creation(path: str) -> bool:
+    """Return True if the file has a hot journal that says that it had no pages before the transaction."""
+    try:
+        with open(f"{path}-journal", "rb") as journal:
+            header = journal.read(_JOURNAL_PAGE_COUNT.stop)
+    except OSError as error:
+        raise_if_interruption(error)
+        return False
+    return header.startswith(_JOURNAL_MAGIC) and header[_JOURNAL_PAGE_COUNT] == bytes(4)
 
 
 def _identity_of(path: str) -> tuple[int, int] | None:

@@ -17,7 +17,8 @@ from functools import partial
 from typing import Any, Generic, TypeVar, cast
 
 from kvstore.storage.engine import CommitFailed, StorageError
-from kvstore.storage.shared_file.errors import FileBusy, busy_in_this_process
+from kvstore.storage.io_errors import log
+from kvstore.storage.shared_file.errors import EntryCorrupt, FileBusy, FileFailed, busy_in_this_process
 from kvstore.storage.shared_file.file import SharedFile
 from kvstore.storage.shared_file.transaction import CommitState, WriteTransaction
 from kvstore.storage.unpatched import NativeRLock, monotonic, native_lock
@@ -129,6 +130,8 @@ class WriteQueue:
         except self._write_errors as error:
             if len(group) == 1:
                 first.fail(error)
+            elif isinstance(error, FileFailed | EntryCorrupt):
+                log.warning("%s Each write of the transaction is retried alone.", error)
             for write in group:
                 is_unknown = isinstance(error, CommitFailed) and write.has_changes
                 if not write.is_done and (is_unknown or isinstance(error, FileBusy)):

@@ -12,6 +12,7 @@ import errno
 import mmap
 import os
 import re
+import shutil
 import stat
 from itertools import count
 from pathlib import Path
@@ -21,6 +22,7 @@ from kvstore.storage.disk_faults import wait_for_disk
 from kvstore.storage.disk_usage import DiskUsage
 from kvstore.storage.engine import DataDirectoryLocked
 from kvstore.storage.fsync import sync_directory, sync_parent_directories
+from kvstore.storage.io_errors import optional_write
 from kvstore.storage.sqlite.log_inspection import log_bytes
 from kvstore.storage.sqlite.open_files import OpenFiles
 
@@ -97,7 +99,7 @@ class DataDirectory:
                 f"Data directory locked: process {holder or '(unknown)'} is using {self.path}. Nothing was changed. "
                 "Stop that process, or give this node another data directory."
             ) from None
-        with contextlib.suppress(OSError):  # On a full disk the process id is not written, but the lock still holds.
+        with optional_write(self.path / LOCK_NAME):  # The lock also holds without the process id.
             os.pwrite(lock, str(os.getpid()).ljust(20).encode(), 0)
         self._lock = lock
 
@@ -152,7 +154,7 @@ class DataDirectory:
             if self.corruption_reason is None:
                 with contextlib.suppress(OSError):  # The disk may be full.
                     self.mark_corrupt("an attempt to rename and replace the database was interrupted")
-            number = next(n for n in count(1) if not any(self.path.glob(f"*.damaged-{n}")))
+            number = self._next_set_aside_number()
             for name in STATE_FILE_NAMES:
                 if (self.path / name).exists():
                     (self.path / name).rename(self.path / f"{name}.damaged-{number}")
@@ -160,6 +162,24 @@ class DataDirectory:
         finally:
             self.release()
         return self.path / f"{DATABASE_NAME}.damaged-{number}"
+
+    def set_log_copy_aside(self) -> Path:
+        """Copy the write-ahead log to the name that `set_aside` would give it, and return that. Raises OSError."""
+        path = self.path / f"{LOG_NAME}.damaged-{self._next_set_aside_number()}"
+        try:
+            path.touch(_PRIVATE_FILE)
+            with self.log.open("rb") as log, path.open("wb") as copy:
+                shutil.copyfileobj(log, copy)
+                copy.flush()
+                os.fsync(copy.fileno())
+        except OSError:
+            path.unlink(missing_ok=True)
+            raise
+        sync_directory(self.path)
+        return path
+
+    def _next_set_aside_number(self) -> int:
+        return next(number for number in count(1) if not any(self.path.glob(f"*.damaged-{number}")))
 
     def reserve_log_index(self, size: int) -> None:
         """Extend the write-ahead log's index file to `size` bytes in advance. Call this after SQLite has created it.
@@ -170,7 +190,7 @@ class DataDirectory:
         """
         self._log_index = os.open(self.path / LOG_INDEX_NAME, os.O_RDWR | os.O_CLOEXEC)
         current_size = os.fstat(self._log_index).st_size
-        with contextlib.suppress(OSError):  # If the disk is already full, reads still work and writes may too.
+        with optional_write(self.path / LOG_INDEX_NAME):  # On a full disk, reads still work and writes may too.
             os.pwrite(self._log_index, bytes(max(0, size - current_size)), current_size)
         if self._index_header is None:
             self._index_header = mmap.mmap(self._log_index, mmap.PAGESIZE, prot=mmap.PROT_READ)

@@ -85,16 +85,17 @@ class SqliteEngine:
         *,
         page_cache_bytes_max: int = PAGE_CACHE_BYTES_MAX,
         on_failure: Callable[[BaseException], None] = lambda failure: None,
+        is_only_copy: bool = False,
     ) -> None:
         """Create the engine without touching the disk.
 
         The engine also starts commits of its own, to copy journalled writes to their table rows. `on_failure` is called
         if such a commit fails. A failure of `write` is raised to its caller instead. After either failure, nothing more
-        is written.
+        is written. With `is_only_copy`, a write-ahead log that has lost commits is copied before it is emptied.
         """
         self._on_failure = on_failure
         self._directory = DataDirectory(directory)
-        self._writer = SqliteWriter(self._directory, page_cache_bytes_max // 2)
+        self._writer = SqliteWriter(self._directory, page_cache_bytes_max // 2, is_only_copy=is_only_copy)
         self._reader_cache_bytes = page_cache_bytes_max // 2
         # Each transaction is a single call in this thread, so statements of different tasks never interleave.
         self._thread: WorkerThread | None = None

@@ -23,7 +23,7 @@ def is_malformed(error: BaseException) -> bool:
     return primary_code(error) in _MALFORMED_CODES
 
 
-def is_corruption(error: sqlite3.DatabaseError) -> bool:
+def is_corruption(error: BaseException) -> bool:
     """Return True if SQLite reported a malformed or unreadable page. A busy database or a full disk does not count."""
     return primary_code(error) in _CORRUPTION_CODES
 

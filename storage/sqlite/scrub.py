@@ -16,10 +16,19 @@ from itertools import pairwise
 from operator import attrgetter
 from typing import Any, NamedTuple
 
-from kvstore.storage.engine import CorruptRow, CorruptState, Pause, RepairFailed, ScrubPage, StorageError, no_pause
+from kvstore.storage.engine import (
+    CorruptRow,
+    CorruptState,
+    Pause,
+    RepairFailed,
+    RepairHitCorruption,
+    ScrubPage,
+    StorageError,
+    no_pause,
+)
 from kvstore.storage.keyspace import hash_of
 from kvstore.storage.sqlite import schema
-from kvstore.storage.sqlite.errors import is_corruption
+from kvstore.storage.sqlite.errors import is_corruption, is_malformed
 from kvstore.storage.sqlite.indexes import RESET_INVALID_SHARD, has_column
 from kvstore.storage.sqlite.legacy_indexes import for_legacy_indexes, has_legacy_indexes
 from kvstore.storage.sqlite.rows import SIZE, SqlRow, find_row_corruption, format_key, hint_of, state_of
@@ -258,7 +267,8 @@ def repair_rows(connection: sqlite3.Connection, rowids: Sequence[int], count_com
         if getattr(error, "sqlite_errorcode", None) == sqlite3.SQLITE_FULL:
             raise
         connection.rollback()
-        raise RepairFailed(
+        error_type = RepairHitCorruption if is_malformed(error) else RepairFailed
+        raise error_type(
             f"Repair failed: corrupt records cannot be removed ({error}). Nothing was changed. Other corrupt rows may "
             "be blocking the repair. If the next scrub finds none, move this data directory to another disk and start "
             "with an empty one."

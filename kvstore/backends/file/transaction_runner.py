@@ -12,7 +12,6 @@ import asyncio
 import os
 import random
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
 from functools import partial
 from typing import TypeVar
 
@@ -20,6 +19,7 @@ from kvstore.backends.scheduling import timers, waits
 from kvstore.backends.scheduling.threads import WorkerThread
 from kvstore.errors import KvstoreError
 from kvstore.storage.engine import OutOfDiskSpace
+from kvstore.storage.io_errors import log_failed_read
 from kvstore.storage.shared_file.errors import EntryCorrupt, FileBusy, busy_in_this_process
 from kvstore.storage.shared_file.file import SharedFile
 from kvstore.storage.shared_file.group_commit import QueuedWrite, WriteQueue
@@ -65,10 +65,13 @@ class TransactionRunner:
         Concurrent writes share one commit. Cancelling the call does not stop or undo a transaction that has started.
         """
         try:
-            with suppress(EntryCorrupt):  # The write must not fail because of a page that only the sweep reads.
+            try:
                 attempt = partial(self._write_once, partial(self._work_and_sweep, work))
                 return await self._run_with_retries(attempt, timeout_s)
-            return await self._run_with_retries(partial(self._write_once, work), timeout_s)
+            except EntryCorrupt as error:  # The write must not fail because of a page that only the sweep reads.
+                result = await self._run_with_retries(partial(self._write_once, work), timeout_s)
+                log_failed_read(self._file.path, error.__cause__ or error)
+                return result
         except OutOfDiskSpace:  # Deleting is the way out of a full disk, so it must need as little space as possible.
             attempt = partial(self._write_once, lambda file: file.without_secure_delete(work))
             return await self._run_with_retries(attempt, timeout_s)

@@ -48,7 +48,9 @@ class NodeDatabase:
 
     def _create_engine(self) -> None:
         # Some writes bypass the group commit, so the engine must be able to end the process too.
-        self.engine = TimedEngine(self._config.data, self._recorder, on_failure=self._exit_after_failed_commit)
+        self.engine = TimedEngine(
+            self._config.data, self._recorder, self._exit_after_failed_commit, is_only_copy=not self._has_other_replicas
+        )
         self.commits = GroupCommit(self.engine, self._exit_after_failed_commit, self._commit_timer)
 
     async def open(self) -> None:

@@ -45,8 +45,15 @@ class CommitTimer:
 class TimedEngine(SqliteEngine):
     """A SqliteEngine that reports the duration of each write, load and scan to a WaitRecorder."""
 
-    def __init__(self, directory: Path, recorder: WaitRecorder, on_failure: Callable[[BaseException], None]) -> None:
-        super().__init__(directory, on_failure=on_failure)
+    def __init__(
+        self,
+        directory: Path,
+        recorder: WaitRecorder,
+        on_failure: Callable[[BaseException], None],
+        *,
+        is_only_copy: bool = False,
+    ) -> None:
+        super().__init__(directory, on_failure=on_failure, is_only_copy=is_only_copy)
         self._recorder = recorder
         self._commit_wait: RecordedWait | None = None
         self._free_space = FileProbe(super().free_bytes, "measure the free disk space")

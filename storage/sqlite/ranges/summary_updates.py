@@ -19,9 +19,11 @@ from typing import Any
 import msgspec
 
 from kvstore.storage.ballot import BALLOT_MAX, NONE
+from kvstore.storage.io_errors import log_failed_read
 from kvstore.storage.keyspace import HASH_BITS, hashes_of
 from kvstore.storage.ranges import DIGEST_PRIMES, EMPTY_SUMMARY, UNLIMITED, RangeBlock
 from kvstore.storage.record import INTENT_TYPE, ReplicaState
+from kvstore.storage.sqlite.errors import is_corruption
 from kvstore.storage.sqlite.journals.state_journal import CommitPlan
 from kvstore.storage.sqlite.ranges.pieces import HAS_VALUE, IS_TOMBSTONE, Piece
 from kvstore.storage.sqlite.ranges.summary_cache import Interval, SummaryCache
@@ -72,7 +74,9 @@ def read_old_rows(changes: list[SummaryChange], fetch: Callable[[str, Sequence[A
             ((joined,),) = fetch(_old_rows_sql(size), [*chunk, *[None] * (size - len(chunk))])
             for position, key_hash, ballot, expiry_ms in _decode_old_rows(f"[{joined or ''}]"):
                 change_of_key[start + position].old_rows.append((key_hash, ballot, expiry_ms))
-    except sqlite3.Error:
+    except sqlite3.Error as error:
+        if is_corruption(error):
+            log_failed_read("the database", error)
         changes.clear()  # The summaries are removed instead. The transaction reports its own errors.
 
 

@@ -15,8 +15,10 @@ from pathlib import Path
 from time import monotonic
 
 from kvstore.storage.engine import INLINE_KEYS_MAX
+from kvstore.storage.io_errors import log_failed_read
 from kvstore.storage.record import ReplicaState
 from kvstore.storage.sqlite import schema
+from kvstore.storage.sqlite.errors import is_corruption
 from kvstore.storage.sqlite.pragmas import connect
 from kvstore.storage.sqlite.reading.read_connection import read_only_uri
 from kvstore.storage.sqlite.rows import state_of
@@ -41,6 +43,7 @@ class InlineReader:
 
     def __init__(self, database: Path, now_s: Callable[[], float] = monotonic) -> None:
         """Connect and apply the read settings. Raises DataDirectoryUnusable or sqlite3.Error."""
+        self._database = database
         self._now_s = now_s
         self._paused_until_s = float("-inf")
         settings = (*schema.READER_SETTINGS, schema.cache_setting(CACHE_BYTES), schema.NO_BUSY_WAIT)
@@ -57,7 +60,9 @@ class InlineReader:
             return None
         try:
             rows = self._connection.execute(_SELECTS[len(keys)], keys).fetchall()
-        except sqlite3.Error:
+        except sqlite3.Error as error:
+            if is_corruption(error):
+                log_failed_read(self._database, error)
             return None
         finally:
             self._note_duration(started_s, len(keys))

@@ -25,6 +25,7 @@ from kvstore.storage.engine import (
     ScanPage,
     StorageError,
 )
+from kvstore.storage.io_errors import log_failed_read
 from kvstore.storage.keyspace import end_of_prefix, hash_of
 from kvstore.storage.record import Hint, Record, ReplicaState
 from kvstore.storage.sqlite import schema
@@ -67,6 +68,7 @@ class SqliteReader:
     """Reads committed rows from a node's database. Create it with `SqliteReader.open`."""
 
     def __init__(self, database: Path, cache_bytes: int) -> None:
+        self._database = database
         self._connections = [ReadConnection(database, int(cache_bytes * share)) for share in CACHE_SHARES]
         self._loads, self._scans, self._scrubs = self._connections
         self.inline: InlineReader | None = None
@@ -104,6 +106,7 @@ class SqliteReader:
         except sqlite3.DatabaseError as error:
             if not is_corruption(error):
                 raise StorageError(f"Read failed for {len(keys)} keys: {error}.") from error
+            log_failed_read(self._database, error)
             return None
         states = {row[0]: state_of(row) for row in rows}
         if len(states) < len(rows) or not states.keys() <= set(keys):
@@ -183,6 +186,8 @@ class SqliteReader:
         try:
             return await self._scans.fetch(self._for_indexes(sql), parameters)
         except sqlite3.Error as error:
+            if is_corruption(error):  # Several background tasks just try again later.
+                log_failed_read(self._database, error)
             start = format_key(parameters[0]) if parameters else "the first row"
             error_type = CorruptPages if is_malformed(error) else StorageError
             raise error_type(f"Listing failed for the records starting at {start}: {error}.") from error

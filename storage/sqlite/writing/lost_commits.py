@@ -40,7 +40,7 @@ _MARKERS = {LOG_TRUNCATED_METADATA: LOG_TRUNCATED_MARKER, LOG_IN_DOUBT_METADATA:
 class LostCommitCheck:
     """Collects the evidence of one start. Its methods raise OSError."""
 
-    def __init__(self, directory: DataDirectory) -> None:
+    def __init__(self, directory: DataDirectory, *, is_only_copy: bool) -> None:
         """Inspect the files, which SQLite must not have opened yet. Raises DataDirectoryCorrupt."""
         self._directory = directory
         self._counted = read_commit_count(directory.commit_count)
@@ -51,6 +51,7 @@ class LostCommitCheck:
         }
         log = read_file(directory.log)
         self._has_log = may_hold_commits(log)
+        self._must_keep_log = is_only_copy and len(log) > PAGE_BYTES
         self._require_database()
         if damage := inspect_log(log, read_file(directory.path / LOG_INDEX_NAME, INDEX_HEADER.size)):
             self._record(LOG_TRUNCATED_METADATA if damage.is_proof else LOG_IN_DOUBT_METADATA, damage.reason)
@@ -86,6 +87,10 @@ class LostCommitCheck:
 
     def _record(self, name: str, reason: str) -> None:
         if name not in self._findings:
+            if (
+                name == LOG_TRUNCATED_METADATA and self._must_keep_log
+            ):  # SQLite drops the intact frames after a bad one.
+                reason += f". A copy of the log is in {self._directory.set_log_copy_aside().name}"
             self._findings[name] = reason
             self._directory.write_marker(_MARKERS[name], reason)
 

@@ -7,9 +7,10 @@ the log file after each checkpoint, so one or two pieces are usually enough.
 
 from __future__ import annotations
 
-import contextlib
 import os
 from pathlib import Path
+
+from kvstore.storage.io_errors import optional_write
 
 PIECE_BYTES = 256 * 1024
 """How much of the reserved disk space is released at a time when the disk is full."""
@@ -46,7 +47,7 @@ class DiskReserve:
         if self._size > wanted:
             os.ftruncate(self._file, wanted)
             self._size = wanted
-        with contextlib.suppress(OSError):
+        with optional_write(self._path):
             while self._size < wanted:
                 zeros = bytes(min(PIECE_BYTES, wanted - self._size))
                 self._size += os.pwrite(self._file, zeros, self._size)

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import secrets
 import sqlite3
+from contextlib import closing
+from functools import cache
 from pathlib import Path
 
 from kvstore.storage.engine import DataDirectoryCorrupt, DataDirectoryUnusable
@@ -30,6 +32,28 @@ def prepare_database(connection: sqlite3.Connection, database: Path, cache_bytes
         _create_tables(connection)
     elif version < schema.SCHEMA_VERSION:
         _upgrade_schema(connection, version)
+    _verify_columns(connection, database)
+
+
+def _verify_columns(connection: sqlite3.Connection, database: Path) -> None:
+    """Detect damage to the stored table definitions, which have no checksum. A later release may add columns."""
+    if missing := _required_columns() - _columns_of(connection):
+        raise DataDirectoryCorrupt(
+            f"Corrupt database: the schema of {database} lacks the column {min(missing)}. Start with an empty data "
+            "directory, and restore a backup if no other node has the data."
+        )
+
+
+@cache
+def _required_columns() -> set[str]:
+    with closing(sqlite3.connect(":memory:")) as connection:
+        connection.executescript(";".join(schema.TABLES))
+        return _columns_of(connection)
+
+
+def _columns_of(connection: sqlite3.Connection) -> set[str]:
+    tables = [statement.split()[2] for statement in schema.TABLES]
+    return {f"{table}.{column[1]}" for table in tables for column in connection.execute(f"PRAGMA table_info({table})")}
 
 
 def verify_after_log_truncation(connection: sqlite3.Connection, truncation_reason: str) -> None:

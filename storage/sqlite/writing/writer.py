@@ -52,7 +52,7 @@ from kvstore.storage.sqlite.writing.statements import batch_statements, metadata
 class SqliteWriter:
     """Owns the write connection and the lock on the data directory. All methods must be called from one thread."""
 
-    def __init__(self, directory: DataDirectory, cache_bytes: int) -> None:
+    def __init__(self, directory: DataDirectory, cache_bytes: int, *, is_only_copy: bool = False) -> None:
         self.incarnation = ""
         self.commit_sequence = 0
         self.metadata: dict[str, bytes] = {}
@@ -63,6 +63,7 @@ class SqliteWriter:
         """A counter of written rows, which selects the shard."""
         self._directory = directory
         self._cache_bytes = cache_bytes
+        self._is_only_copy = is_only_copy
         self._connection: sqlite3.Connection | None = None
         self._failure: BaseException | None = None
         self._reserve = DiskReserve(directory.path / RESERVE_NAME)
@@ -84,7 +85,7 @@ class SqliteWriter:
         """
         try:
             self._prepare_directory()
-            lost_commits = LostCommitCheck(self._directory)
+            lost_commits = LostCommitCheck(self._directory, is_only_copy=self._is_only_copy)
             self._directory.ensure_database_file()
             connection = self._connection = connect(self._directory.database)
             prepare_database(connection, self._directory.database, self._cache_bytes)

@@ -176,7 +176,7 @@ async def test_corrupt_displaced_write_raises_an_error(tmp_path: Path) -> None:
             "UPDATE facts SET checksum = 'text' WHERE name = 'cluster'",
             "the metadata entry 'cluster' does not match its checksum",
         ),
-        ("DROP TABLE facts", "Cannot use"),
+        ("DROP TABLE facts", "lacks the column facts"),
     ],
 )
 async def test_unsupported_or_corrupt_database_is_rejected_unchanged(
