@@ -145,7 +145,6 @@ def force_change(
     intact: Collection[int],
     voters: Sequence[int],
     by_node_id: int,
-    merging: Collection[int],
 ) -> Topology:
     """Return the first topology of a forced recovery, which removes a lost majority of nodes without their agreement.
 
@@ -154,14 +153,14 @@ def force_change(
     Args:
         topology: The current topology.
         survivors: The ids of the members that remain in the cluster.
-        intact: The ids of the survivors that have not lost their state.
+        intact: The ids of the survivors that have not lost their state. The others merge what they have left.
         voters: The ids of the members that vote on the following epochs.
         by_node_id: The id of the node that forces the change.
-        merging: The ids of the other survivors that keep their partitions, and merge what is left of them.
     """
     members = tuple(member for member in topology.members if member.node_id in survivors)
+    recovering = set(survivors).difference(intact)
     surviving = {
-        partition: (*left, *(node_id for node_id in topology.owners[partition] if node_id in merging))
+        partition: (*left, *(node_id for node_id in topology.owners[partition] if node_id in recovering))
         for partition, left in surviving_replicas(topology, intact).items()
     }
     owners = [surviving.get(partition, node_ids) for partition, node_ids in enumerate(topology.owners)]
@@ -179,10 +178,7 @@ def force_change(
         given_up=dead,
         is_forced=True,
     )
-    # Recovering replicas of an older release would wait for each other, but a single replica waits for nobody.
-    current_placement = tuple(
-        old or (new if set(new) <= set(intact) else new[:1]) for old, new in zip(owners, placement, strict=True)
-    )
+    current_placement = tuple(old or new for old, new in zip(owners, placement, strict=True))
     return replace(topology, epoch=change.number, placement=current_placement, last_change=change)
 
 

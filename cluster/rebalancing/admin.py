@@ -322,8 +322,12 @@ class MembershipAdmin:
                 "To cancel a stuck membership change, use `kvstore cluster abort`"
             )
         supports = self._services.context.peer_health.supports_protocol
-        merging = [node_id for node_id in reports if node_id not in intact and supports(node_id, MERGING_PROTOCOL)]
-        forced = epochs.force_change(topology, reports, intact, voting or intact[:1] or [own], own, merging)
+        if older := [node_id for node_id in reports.keys() - set(intact) if not supports(node_id, MERGING_PROTOCOL)]:
+            raise ChangeRefused(
+                f"Upgrade needed: these recovering members run a release that would discard the data that they still "
+                f"have: {', '.join(topology.names(older))}. Nothing was changed. Upgrade them, and try again"
+            )
+        forced = epochs.force_change(topology, reports, intact, voting or intact[:1] or [own], own)
         loss = assess_data_loss(topology, forced, intact)
         if not accept:
             return loss

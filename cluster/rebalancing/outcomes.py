@@ -117,7 +117,7 @@ class DataLoss(msgspec.Struct, frozen=True):
     partitions: int
     """The total number of partitions in the cluster."""
     partitions_lost: tuple[int, ...]
-    """The partitions with no surviving replica. All of their keys, locks and votes are lost."""
+    """The partitions with no intact replica. They keep only what their recovering replicas still have."""
     partitions_behind: tuple[int, ...]
     """The partitions with only a minority of their replicas left.
 

@@ -169,9 +169,16 @@ def assess_data_loss(before: Topology, forced: Topology, intact: Collection[int]
     behind = tuple(partition for partition in survivors if partition not in lost)
     forgotten = before.names(change.given_up)
     warnings = []
-    if lost:
+    recovering = set(change.member_ids).difference(intact)
+    merged = {partition for partition in survivors if not recovering.isdisjoint(before.owners[partition])}
+    if merged:
         warnings.append(
-            f"{len(lost)} of {before.partitions} partitions have no intact replica left. "
+            f"{len(merged)} of {before.partitions} partitions have replicas that are recovering. Their keys keep the "
+            "newest value that any surviving replica still has. All other writes, locks and votes are lost"
+        )
+    if emptied := set(lost) - merged:
+        warnings.append(
+            f"{len(emptied)} of {before.partitions} partitions have no intact replica left. "
             "All of their keys, locks and votes are lost"
         )
     if behind:

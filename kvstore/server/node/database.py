@@ -119,7 +119,7 @@ class NodeDatabase:
         """Move the corrupt database aside, and create an empty one that must be recovered before the node serves."""
         await self.engine.close()
         moved_to = SqliteEngine.set_aside(self._config.data)
-        reason = f"its database was corrupt and has been moved to {moved_to.name}: {corruption}"
+        reason = f"its database was corrupt and has been moved to {moved_to.name}: {corruption}".removesuffix(".")
         log.error("corrupt database moved aside; this node will recover its data from other replicas", reason=reason)
         self._create_engine()
         await self.engine.open()

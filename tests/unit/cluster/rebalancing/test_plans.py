@@ -80,7 +80,7 @@ def test_plan_refuses_a_leave_that_would_leave_no_live_majority() -> None:
 def test_forced_change_lists_lost_and_stale_partitions_and_rebalances_the_survivors() -> None:
     topology = cluster(5)
     survivors = {3, 4}
-    forced = epochs.force_change(topology, survivors, survivors, sorted(survivors), by_node_id=3, merging=())
+    forced = epochs.force_change(topology, survivors, survivors, sorted(survivors), by_node_id=3)
     loss = assess_data_loss(topology, forced, survivors)
     copies = [len(survivors.intersection(node_ids)) for node_ids in topology.owners]
     assert loss.forgotten == ("n0", "n1", "n2")
@@ -89,10 +89,13 @@ def test_forced_change_lists_lost_and_stale_partitions_and_rebalances_the_surviv
     assert all(set(node_ids) == survivors for node_ids in finish_change(forced).owners)
 
 
-def test_forced_change_starts_a_lost_partition_with_one_replica_if_the_survivors_cannot_merge() -> None:
-    forced = epochs.force_change(cluster(5), {3, 4}, (), [3], by_node_id=3, merging=())
-    assert set(forced.owners) == {(3,), (4,)}
-    assert all(set(node_ids) == {3, 4} for node_ids in finish_change(forced).owners)
+def test_forced_change_keeps_recovering_replicas_and_does_not_call_their_keys_lost() -> None:
+    topology = cluster(3)
+    forced = epochs.force_change(topology, {0, 1, 2}, (), [0], by_node_id=0)
+    assert forced.owners == topology.owners
+    warnings = " ".join(assess_data_loss(topology, forced, ()).warnings)
+    assert "keep the newest value" in warnings
+    assert "All of their keys" not in warnings
 
 
 def test_copies_of_a_rebalanced_cluster_keep_their_placement() -> None:
