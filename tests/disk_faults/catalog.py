@@ -24,7 +24,7 @@ from tests.disk_faults.world import Snapshot, Violation, World
 
 NODE_STORES = {"cluster": (3, False), "lagging": (3, True), "node": (1, False)}
 """The number of nodes, and whether the only peer that is up after the fault has missed the latest writes."""
-ENDINGS = ("stopped", "crashed", "checkpointed")
+ENDINGS = ("stopped", "crashed", "checkpointed", "updated")
 
 
 class Case(NamedTuple):
@@ -87,6 +87,8 @@ def _running_nodes(store: str, scenario: str) -> Iterator[Case]:
 def _stopped_nodes(store: str, ending: str) -> Iterator[Case]:
     size, lags = NODE_STORES[store]
     for damage in damage_to(snapshot := _written(store, ending)):
+        if ending == "updated" and damage.kind != "stale":
+            continue
         if size == 1:
             yield Case(str(damage), snapshot, node_cases.start_single_node_with_damage, (damage,))
             continue

@@ -13,7 +13,7 @@ from tests.disk_faults.damage import Damage
 from tests.disk_faults.disk import Call, Image
 from tests.disk_faults.faults import ERRORS, NO_FAULT, SWAPS, Fault, Injector
 from tests.disk_faults.model import KEYS
-from tests.disk_faults.node_workloads import all_but, recover
+from tests.disk_faults.node_workloads import all_but, recover, restart
 from tests.disk_faults.nodes import LAGGARD, VICTIM, WITNESS, Nodes
 from tests.disk_faults.outcomes import Outcome
 from tests.disk_faults.world import Violation, World
@@ -43,6 +43,8 @@ async def run_with_fault(world: World, workload: Callable, lags: bool, fault: Fa
     await workload(nodes, injector := Injector(world, fault, partial(_kill, nodes)), lags)
     assert injector.has_struck, "The workload did not reach the fault."
     rules.no_wrong_result(nodes.wrong_results)
+    if workload is restart:
+        rules.no_recovery_has_started(nodes)
     has_lost_file = fault.swapped_file in (DATABASE_NAME, LOG_NAME)
     if is_single and (injector.has_given_error or has_lost_file):
         rules.fault_is_reported(world)

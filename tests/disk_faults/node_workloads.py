@@ -32,20 +32,26 @@ async def found_cluster(world: World) -> Snapshot:
 
 
 async def write_latest(world: World, ending: str, lags: bool) -> Snapshot:
-    """Update, create and delete keys. The victim is then "stopped", "crashed", or crashed when just "checkpointed"."""
+    """Update, create and delete keys. The victim is then "stopped", "crashed", or crashed when just "checkpointed".
+
+    With "updated", it stops after updates alone. They change no index, so only the hash trees reveal a stale page.
+    """
     if ending == "checkpointed":
         world.checkpoint_often()
     nodes = Nodes(world)
     await nodes.start(*all_but(nodes, LAGGARD, lags))
-    assert await nodes.put(KEYS[1:])
-    assert await nodes.write(KEYS[0], None)
+    if ending == "updated":
+        assert await nodes.put(KEYS[2:-2])
+    else:
+        assert await nodes.put(KEYS[1:])
+        assert await nodes.write(KEYS[0], None)
     if ending == "checkpointed":
         syncs = len(versions := world.disks[VICTIM].versions[DATABASE_NAME])
         assert await nodes.read_all()
         while len(versions) == syncs:
             assert await nodes.put(KEYS[2:3])
     assert await nodes.put(KEYS[3:4])
-    await (nodes.stop if ending == "stopped" else nodes.kill)(VICTIM)
+    await (nodes.stop if ending in ("stopped", "updated") else nodes.kill)(VICTIM)
     await nodes.stop(*nodes.running)
     return world.snapshot()
 

@@ -32,6 +32,11 @@ def nothing_is_set_aside(world: World) -> None:
             raise Violation("Condemned: an intact database was treated as corrupt.")
 
 
+def no_recovery_has_started(nodes: Nodes) -> None:
+    if (node := nodes.victim.node) is not None and node._cluster.health.recovering:
+        raise Violation("Condemned: a node with intact data takes its state for lost.")
+
+
 def no_value_is_discarded(world: World, damaged: Image) -> None:
     """Require that each current value that the damage has spared is still in some file."""
     before = spared_data(world.start, damaged)

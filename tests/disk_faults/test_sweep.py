@@ -1,0 +1,34 @@
+"""Runs a sample of the disk fault sweep."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+
+import pytest
+
+from tests.disk_faults.mutants import MUTANTS
+from tests.support.repository import ROOT
+from tests.support.requirements import cannot_run, require_program
+
+
+def run_module(*arguments):
+    if sys.platform != "linux":
+        cannot_run("the sweep needs Linux")
+    require_program("cc")
+    result = subprocess.run([sys.executable, "-m", *arguments], cwd=ROOT, capture_output=True, text=True, check=False)
+    assert result.returncode == 0, result.stdout + result.stderr
+
+
+def test_each_store_survives_each_kind_of_disk_fault():
+    run_module("tests.disk_faults", "--sample=60")
+
+
+def test_every_mutant_applies():
+    for mutant in MUTANTS:
+        compile(mutant.mutated_source(), mutant.file, "exec")
+
+
+@pytest.mark.extended
+def test_sweep_catches_every_mutant():
+    run_module("tests.disk_faults.mutants")
