@@ -235,6 +235,8 @@ campaign: $(VENV)/.develops
 	  $(BIN)/python -m tests.specification namespaced-$$store --seeds 2 --no-shrink || exit; done
 	@$(BIN)/python -m tests.specification.mutants --jobs $(JOBS)
 	@$(BIN)/python -m tests.soak.virtual
+	@$(BIN)/python -m tests.disk_faults --jobs $(JOBS)
+	@$(BIN)/python -m tests.disk_faults.mutants --jobs $(JOBS)
 	@$(BIN)/python -m tests.simulation.protocol.campaign $$(( $(SEEDS) / 20 ))
 	@$(BIN)/python -m tests.simulation.crashes --jobs $(JOBS)
 	@$(BIN)/python -m tests.simulation.campaign --liveness --seeds $$(( $(SEEDS) / 5 )) --jobs $(JOBS)
