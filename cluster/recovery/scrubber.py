@@ -31,7 +31,7 @@ A pass over a million rows then takes about 40 minutes.
 COMPARISON_COST = 0.4
 """The cost of comparing a row with the hash trees, relative to that of checking it."""
 STARTUP_SWEEP_BYTES_MAX = 8 << 20
-"""A database up to this size is checked at full speed before the node votes, which takes less than a second."""
+"""A database up to this size is checked at full speed before the node votes, which takes up to two seconds."""
 BLOCKED_POLL_S = 0.05
 log = structlog.get_logger()
 

@@ -40,7 +40,9 @@ class Model:
             self.acknowledge(key, value)
             return None
         found, expected = (each and each[:TAG_BYTES] for each in (value, self.values.get(key)))
-        return WrongResult(f"{key[:5]} is {found} instead of {expected}", value in self.earlier[key])
+        return WrongResult(
+            f"{key[:5]} is {found} instead of {expected}", value in self.earlier[key], is_absent=value is None
+        )
 
 
 @dataclass
@@ -48,3 +50,4 @@ class WrongResult:
     description: str
     is_stale: bool
     """True if the result was right at an earlier time."""
+    is_absent: bool = False

@@ -76,6 +76,9 @@ async def start_cluster_with_damage(world: World, lags: bool, damage: Damage, sc
         if nodes.wrong_results and (damage.kind, damage.file) == ("stale", DATABASE_NAME):
             outcome = Outcome.STALE_VOTE
             nodes.wrong_results = [wrong for wrong in nodes.wrong_results if not wrong.is_stale]
+        elif nodes.wrong_results and damage.kind in ("changed", "misplaced") and damage.file == DATABASE_NAME:
+            outcome = Outcome.HIDDEN_KEY
+            nodes.wrong_results = [wrong for wrong in nodes.wrong_results if not wrong.is_absent]
     await nodes.scrub()
     if lags:
         await nodes.create(KEYS[-1])

@@ -87,9 +87,8 @@ class LostCommitCheck:
 
     def _record(self, name: str, reason: str) -> None:
         if name not in self._findings:
-            if (
-                name == LOG_TRUNCATED_METADATA and self._must_keep_log
-            ):  # SQLite drops the intact frames after a bad one.
+            # SQLite drops the intact frames after a bad one.
+            if name == LOG_TRUNCATED_METADATA and self._must_keep_log:
                 reason += f". A copy of the log is in {self._directory.set_log_copy_aside().name}"
             self._findings[name] = reason
             self._directory.write_marker(_MARKERS[name], reason)
