@@ -40,9 +40,7 @@ class Model:
             self.acknowledge(key, value)
             return None
         found, expected = (each and each[:TAG_BYTES] for each in (value, self.values.get(key)))
-        return WrongResult(
-            f"{key[:5]} is {found} instead of {expected}", value in self.earlier[key], is_absent=value is None
-        )
+        return WrongResult(f"{key[:5]} is {found} instead of {expected}", value in self.earlier[key])
 
 
 @dataclass
@@ -50,4 +48,3 @@ class WrongResult:
     description: str
     is_stale: bool
     """True if the result was right at an earlier time."""
-    is_absent: bool = False

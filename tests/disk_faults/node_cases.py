@@ -18,6 +18,8 @@ from tests.disk_faults.nodes import LAGGARD, VICTIM, WITNESS, Nodes
 from tests.disk_faults.outcomes import Outcome
 from tests.disk_faults.world import Violation, World
 
+_GAPS = {"stale": Outcome.STALE_VOTE, "changed": Outcome.HIDDEN_KEY, "misplaced": Outcome.HIDDEN_KEY}
+"""The kinds of damage to a large database that can let an earlier value win before the scrub."""
 _passed: set[tuple] = set()
 """Cases that need no run of their own: if a failed call is never repeated, failing for good equals failing once."""
 
@@ -73,12 +75,9 @@ async def start_cluster_with_damage(world: World, lags: bool, damage: Damage, sc
     await nodes.start(*all_but(nodes, WITNESS, lags))
     if not scrubs_first:
         await nodes.read_all()
-        if nodes.wrong_results and (damage.kind, damage.file) == ("stale", DATABASE_NAME):
-            outcome = Outcome.STALE_VOTE
+        if nodes.wrong_results and damage.file == DATABASE_NAME and damage.kind in _GAPS:
+            outcome = _GAPS[damage.kind]
             nodes.wrong_results = [wrong for wrong in nodes.wrong_results if not wrong.is_stale]
-        elif nodes.wrong_results and damage.kind in ("changed", "misplaced") and damage.file == DATABASE_NAME:
-            outcome = Outcome.HIDDEN_KEY
-            nodes.wrong_results = [wrong for wrong in nodes.wrong_results if not wrong.is_absent]
     await nodes.scrub()
     if lags:
         await nodes.create(KEYS[-1])
