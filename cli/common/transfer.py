@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
+from kvstore.api.failures.outages import OUTAGES
 from kvstore.cli.common.connect import create_client
 from kvstore.cli.common.errors import CommandFailed, ExitCode, advice_for, exit_code_of
 from kvstore.cli.common.global_options import CliOptions
@@ -25,7 +26,7 @@ from kvstore.cli.common.options import (
 from kvstore.cli.common.signals import run
 from kvstore.cli.common.terminal.output import escape_unprintable, note, show_fields, wants_json
 from kvstore.cli.common.terminal.progress import ProgressDisplay, showing_client_log
-from kvstore.errors import KvstoreError, NoNodeReachable, OutcomeUnknown, ReadFailed, Unavailable
+from kvstore.errors import KvstoreError
 from kvstore.tools.errors import describe_error, without_outcome
 from kvstore.tools.transfer.report import TransferReport
 
@@ -114,7 +115,7 @@ def run_transfer(
         if describe_state is not None:
             cause = "; ".join(filter(None, (without_outcome(describe_error(error)), advice_for(error))))
             raise CommandFailed(f"{command_name} failed: {cause}. {describe_state()}", exit_code_of(error)) from error
-        if not isinstance(error, NoNodeReachable | Unavailable | OutcomeUnknown | ReadFailed):
+        if not isinstance(error, OUTAGES):
             raise
         # Some errors are not retried, and then the message must not mention the retry time.
         after = f" after {options.timeout:g} s" if time.monotonic() - started_s > options.timeout / 4 else ""

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 
-from kvstore.backends.store import TEMPORARY_ERRORS
+from kvstore.api.failures.outages import WRITE_OUTAGES
 from kvstore.errors import KvstoreError, OutcomeUnknown
 
 _KEEPS_TRYING = "The client keeps trying to release it. If the client is closed first, wait for the lease to expire."
@@ -33,5 +33,5 @@ async def try_release(release: Callable[[], Awaitable[None]]) -> bool:
     try:
         await release()
     except KvstoreError as error:
-        return not isinstance(error, TEMPORARY_ERRORS)
+        return not isinstance(error, WRITE_OUTAGES)
     return True

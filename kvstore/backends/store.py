@@ -19,7 +19,7 @@ from kvstore import values
 from kvstore.api.headers.sessions import SessionVersions
 from kvstore.backends.events import EventBatch, Freshness
 from kvstore.cluster.model.locks.outcomes import BreakResult
-from kvstore.errors import KvstoreError, NoNodeReachable, OutcomeUnknown, Unavailable
+from kvstore.errors import KvstoreError
 
 if TYPE_CHECKING:
     from kvstore.backends.copy_state import CopyState
@@ -36,8 +36,6 @@ TIMEOUT_S = 5.0
 """The default timeout of one call."""
 WAIT_S_MAX = 600.0
 """The longest wait that a node accepts in one request, and the default wait of a lock."""
-TEMPORARY_ERRORS = (Unavailable, NoNodeReachable, OutcomeUnknown)
-"""The errors that indicate an outage. A lock operation that failed with one of them may succeed later."""
 
 
 class Snapshot(Struct):

@@ -11,6 +11,7 @@ import os
 from functools import partial
 from typing import Self
 
+from kvstore.api.failures.outages import OUTAGES
 from kvstore.backends.scheduling import timers
 from kvstore.backends.scheduling.cleanups import Attempt
 from kvstore.backends.scheduling.tasks import (
@@ -19,7 +20,7 @@ from kvstore.backends.scheduling.tasks import (
     start_background_task,
     wait_until_ended,
 )
-from kvstore.backends.store import TEMPORARY_ERRORS, CallOptions, Store, StoreOpener
+from kvstore.backends.store import CallOptions, Store, StoreOpener
 from kvstore.client.client_loop import ClientLoop, RunOnLoop
 from kvstore.client.locks.lease_renewer import RENEW_AFTER, RETRY_AFTER
 from kvstore.client.registered_key import RegisteredKey
@@ -152,7 +153,7 @@ class AsyncRegistration:
             except KvstoreError as error:
                 log.log(level, "the registered key %r could not be deleted, and will expire: %s", self.key, error)
                 level = logging.INFO
-                return not isinstance(error, TEMPORARY_ERRORS)
+                return not isinstance(error, OUTAGES)
             except TimeoutError:
                 if first_write is not None:
                     cancel_from_anywhere(first_write)

@@ -14,13 +14,14 @@ from typing import TypeVar
 
 import msgspec
 
+from kvstore.api.failures.outages import READ_OUTAGES
 from kvstore.backends.cluster.encoding.responses import decode_response
 from kvstore.backends.cluster.nodes import Nodes, Request
 from kvstore.cli.common.admin.client import AdminClient, NodeFailure, all_failed_error
 from kvstore.cli.common.admin.overview import ClusterOverview
 from kvstore.cli.common.errors import CommandFailed, ExitCode
 from kvstore.cluster.runtime.workers import for_each_concurrently
-from kvstore.errors import KvstoreError, NoNodeReachable, ReadFailed, Unavailable
+from kvstore.errors import KvstoreError
 
 CHANGE_TIMEOUT_S = 20.0
 """The timeout of a membership request.
@@ -83,7 +84,7 @@ class MembershipClient:
                     lambda response: msgspec.json.decode(response.body, type=response_type),
                     is_read=request.is_read,
                 )
-            except (Unavailable, NoNodeReachable, ReadFailed) as error:
+            except READ_OUTAGES as error:
                 errors.append(error)
         raise next((error for error in errors if error.status is not None), errors[0])
 

@@ -6,11 +6,12 @@ from collections import Counter
 from collections.abc import Iterable
 from functools import partial
 
+from kvstore.api.failures.outages import WRITE_OUTAGES
 from kvstore.cli.commands.rollback.plan import Plan, PlannedWrite
 from kvstore.cli.common.terminal.progress import ProgressDisplay
 from kvstore.client.async_client import AsyncClient
 from kvstore.cluster.runtime.workers import in_batches
-from kvstore.errors import KvstoreError, NotAllowed, OutcomeUnknown, QuotaExceeded, Unavailable, VersionMismatch
+from kvstore.errors import KvstoreError, NotAllowed, QuotaExceeded, VersionMismatch
 from kvstore.tools.bulk_writer import BATCH_BYTES, BulkWriter, Outcome, RetryPolicy
 from kvstore.values import Delete, Put
 
@@ -45,7 +46,7 @@ class Writer:
             )
 
     async def _write(self, client: AsyncClient, writes: Iterable[PlannedWrite], progress: ProgressDisplay) -> None:
-        retries = RetryPolicy((Unavailable, OutcomeUnknown), self._give_up_after_s, RETRY_S)
+        retries = RetryPolicy(WRITE_OUTAGES, self._give_up_after_s, RETRY_S)
         settle = partial(self._settle, client)
         writer = BulkWriter[PlannedWrite, Put | Delete](PlannedWrite.operation, client.batch, settle, retries, RETRY_S)
         total = self._plan.write_count

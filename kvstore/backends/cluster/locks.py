@@ -22,6 +22,7 @@ import orjson
 from msgspec import convert
 from msgspec.structs import replace
 
+from kvstore.api.failures.outages import WRITE_OUTAGES
 from kvstore.api.headers.rate_limits import is_rate_limited
 from kvstore.api.settings.durations import duration_text
 from kvstore.backends.cluster.encoding import responses
@@ -31,7 +32,7 @@ from kvstore.backends.cluster.transport.messages import NodeResponse
 from kvstore.backends.orphaned_locks import ACQUIRE_UNKNOWN, RELEASE_UNKNOWN, advising
 from kvstore.backends.scheduling import timers
 from kvstore.backends.scheduling.cleanups import IN_FLIGHT_S, Cleanups
-from kvstore.backends.store import TEMPORARY_ERRORS, WAIT_S_MAX
+from kvstore.backends.store import WAIT_S_MAX
 from kvstore.errors import KvstoreError, LockHeld, LockLost
 from kvstore.values import LockLease
 
@@ -82,7 +83,7 @@ class HttpLocks:
                 if left_s <= WAIT_S_MAX:
                     raise
                 has_warned = False
-            except TEMPORARY_ERRORS as error:
+            except WRITE_OUTAGES as error:
                 if deadline_s - now_s() <= RETRY_S or not self._nodes.was_reached:
                     raise
                 level = logging.INFO if has_warned else logging.WARNING
@@ -97,7 +98,7 @@ class HttpLocks:
         try:
             with advising(RELEASE_UNKNOWN):
                 await self._send_release(name, token, timeout_s)
-        except TEMPORARY_ERRORS:
+        except WRITE_OUTAGES:
             self._cleanups.retry(partial(self._try_release, name, token, RELEASE_TIMEOUT_S))
             raise
 
@@ -145,7 +146,7 @@ class HttpLocks:
         try:
             await self._send_release(name, token, timeout_s)
         except KvstoreError as error:
-            return isinstance(error, LockLost) or (error.status is not None and not isinstance(error, TEMPORARY_ERRORS))
+            return isinstance(error, LockLost) or (error.status is not None and not isinstance(error, WRITE_OUTAGES))
         return True
 
 

@@ -12,6 +12,7 @@ from urllib.parse import quote
 import aiohttp
 
 from kvstore.api.failures.connection_problems import combined_problem_fields
+from kvstore.api.failures.outages import READ_OUTAGES
 from kvstore.api.headers.rate_limits import is_rate_limited, retry_after_s
 from kvstore.api.paths import EVENT_STREAM
 from kvstore.backends.cluster.encoding.responses import error_of_fields, problem_fields_of
@@ -21,7 +22,7 @@ from kvstore.backends.cluster.transport.messages import NodeResponse
 from kvstore.backends.cluster.transport.node_endpoints import reasons_by_url, url_of
 from kvstore.backends.scheduling import timers
 from kvstore.backends.scheduling.race import Race
-from kvstore.errors import KvstoreError, NoNodeReachable, NotAllowed, ReadFailed, Unavailable, Unsupported
+from kvstore.errors import KvstoreError, NoNodeReachable, NotAllowed, ReadFailed, Unsupported
 
 SILENCE_S = 4.0
 """A stream that is silent for this long is considered broken. A node sends a heartbeat every two seconds."""
@@ -95,9 +96,8 @@ class StreamOpener:
         """Wait until some node may be tried again. Raise the error that ends a watch which has not begun."""
         errors = self._errors
         pause_s = min(self._delays_s().values())
-        temporary = (Unavailable, NoNodeReachable, ReadFailed)
         is_permanent = not any(
-            isinstance(error, temporary) and "is_lasting" not in error.fields for error in errors.values()
+            isinstance(error, READ_OUTAGES) and "is_lasting" not in error.fields for error in errors.values()
         )
         if not self._has_begun and (is_permanent or self._now_s() + max(pause_s, 0) > self._deadline_s):
             tried = "; ".join(f"{url}: {reason}" for url, reason in reasons_by_url(errors).items())

@@ -10,13 +10,13 @@ from dataclasses import dataclass
 from typing import Any, TypeVar
 
 from kvstore import errors
+from kvstore.api.failures.outages import WRITE_OUTAGES
 from kvstore.backends.engines.engine import Cell, Compacted, Engine, Write
 from kvstore.backends.engines.layout import DELETED, PROMOTION
 from kvstore.backends.engines.layout_version import LayoutVersion
 from kvstore.backends.engines.promotion import PromotionCondition
 from kvstore.backends.engines.server_clock import wall_ms
 from kvstore.backends.scheduling import timers
-from kvstore.backends.store import TEMPORARY_ERRORS
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.runtime.backoff import BackoffSchedule
 from kvstore.storage.unpatched import monotonic
@@ -96,7 +96,7 @@ class EngineCall:
             try:
                 await self._ensure_ready()
                 return await self._attempt(self._attempt_timeout_s, work(*arguments, **keywords))
-            except TEMPORARY_ERRORS as error:
+            except WRITE_OUTAGES as error:
                 await self._back_off(error)
 
     async def retry_at_revision(self, read: Callable[..., Awaitable[T]], *arguments: Any, **keywords: Any) -> T:
@@ -136,7 +136,7 @@ class EngineCall:
         attempt_timeout_s = self._attempt_timeout_s + sending_s if is_retry_safe else self.remaining_s
         try:
             revision = await self._attempt(attempt_timeout_s, self.engine.commit(expected, writes))
-        except TEMPORARY_ERRORS as error:
+        except WRITE_OUTAGES as error:
             self.is_outcome_unknown |= isinstance(error, errors.OutcomeUnknown)
             if self.is_outcome_unknown and not is_retry_safe:
                 raise

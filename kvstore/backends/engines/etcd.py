@@ -328,7 +328,7 @@ class Etcd:
             # The request was sent between two logins, or before authentication was enabled in etcd.
             self._token = self._token or None
             raise LoginEnded(denied.detail) from None
-        except (errors.Unavailable, errors.OutcomeUnknown):
+        except (errors.Unavailable, errors.OutcomeUnknown):  # The next clause handles the remaining outage.
             self._fail_over_from(member)
             raise
         except errors.NoNodeReachable as fault:

@@ -17,6 +17,7 @@ from itertools import groupby, takewhile
 import msgspec
 
 from kvstore.api.failures.error_mapping import lock_held_error
+from kvstore.api.failures.outages import WRITE_OUTAGES
 from kvstore.backends.engines import layout
 from kvstore.backends.engines.calls import BACKOFF, EngineCall, map_concurrently
 from kvstore.backends.engines.engine import Cell, Write
@@ -26,7 +27,6 @@ from kvstore.backends.engines.server_clock import wall_ms
 from kvstore.backends.forgetting import state_to_store
 from kvstore.backends.local_ops import describe_lock
 from kvstore.backends.scheduling import timers
-from kvstore.backends.store import TEMPORARY_ERRORS
 from kvstore.cluster.model.locks.outcomes import BreakResult
 from kvstore.cluster.model.locks.state import LockGrant, LockRequest, LockState, after_acquire, after_break
 from kvstore.errors import KvstoreError, LockHeld, NoNodeReachable
@@ -177,7 +177,7 @@ class EngineLockWaiter:
                     try:
                         if (outcome := await self._step()) is not None:
                             break
-                    except TEMPORARY_ERRORS as error:
+                    except WRITE_OUTAGES as error:
                         self.was_reached |= not isinstance(error, NoNodeReachable)
                         if not self.was_reached or self._remaining_s <= 0:
                             raise

@@ -6,14 +6,14 @@ from collections.abc import AsyncGenerator, Iterable
 from contextlib import aclosing
 from itertools import groupby
 
+from kvstore.api.failures.outages import OUTAGES
 from kvstore.backends.engines import layout
 from kvstore.backends.engines.calls import BACKOFF, EngineCall
 from kvstore.backends.engines.engine import Cell, Compacted
 from kvstore.backends.engines.locks import WAITS, LockSnapshot
 from kvstore.backends.engines.reads import scan_all
 from kvstore.backends.scheduling import timers
-from kvstore.backends.store import TEMPORARY_ERRORS, LeaderReport
-from kvstore.errors import ReadFailed
+from kvstore.backends.store import LeaderReport
 from kvstore.values import Leader
 
 
@@ -39,7 +39,7 @@ async def leaders(call: EngineCall, name: str) -> AsyncGenerator[LeaderReport]:
                         yield _leader(name, cells.values())
         except Compacted:
             continue
-        except (*TEMPORARY_ERRORS, ReadFailed) as error:
+        except OUTAGES as error:
             if not has_begun:
                 raise
             yield error

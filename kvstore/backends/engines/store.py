@@ -16,6 +16,7 @@ import msgspec
 
 from kvstore import errors, values
 from kvstore.api.failures.error_mapping import lock_lost_error
+from kvstore.api.failures.outages import WRITE_OUTAGES
 from kvstore.api.idempotency import fingerprints, legacy
 from kvstore.api.idempotency.fingerprints import Fingerprints
 from kvstore.api.limits import LIST_LIMIT_MAX
@@ -46,7 +47,7 @@ from kvstore.backends.local_store import LocalStore
 from kvstore.backends.orphaned_locks import ACQUIRE_UNKNOWN, RELEASE_UNKNOWN, advising, try_release
 from kvstore.backends.scheduling import timers
 from kvstore.backends.scheduling.tasks import wait_until_ended
-from kvstore.backends.store import TEMPORARY_ERRORS, BatchResults, CallOptions, LeaderReport, PageCount
+from kvstore.backends.store import BatchResults, CallOptions, LeaderReport, PageCount
 from kvstore.backends.version_filter import VersionFilter
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.locks.outcomes import BreakResult
@@ -229,6 +230,7 @@ class EngineStore(LocalStore):
                 raise
             return replayed_results(record, found)
         except (errors.Unavailable, errors.NoNodeReachable, errors.NotAllowed) as error:
+            # Unlike the other outages, these errors claim that nothing was written.
             if is_generated_key(options.idempotency_key):  # The first call may have been applied.
                 raise call.unknown_outcome_error(options.idempotency_key) from error
             raise
@@ -313,7 +315,7 @@ class EngineStore(LocalStore):
         try:
             with advising(RELEASE_UNKNOWN):
                 await self._release(name, token, timeout_s)
-        except TEMPORARY_ERRORS:
+        except WRITE_OUTAGES:
             self.cleanups.retry(partial(try_release, partial(self._release, name, token, None)))
             raise
 

@@ -13,6 +13,7 @@ from contextlib import aclosing, suppress
 from dataclasses import replace
 from itertools import groupby
 
+from kvstore.api.failures.outages import OUTAGES
 from kvstore.backends.engines import layout
 from kvstore.backends.engines.calls import BACKOFF, EngineCall, map_concurrently
 from kvstore.backends.engines.engine import Change, Compacted
@@ -21,8 +22,6 @@ from kvstore.backends.engines.restore_detection import PrefixFingerprint, read_f
 from kvstore.backends.engines.watch_progress import CheckedChanges
 from kvstore.backends.events import Event, EventBatch, Freshness
 from kvstore.backends.scheduling import timers
-from kvstore.backends.store import TEMPORARY_ERRORS
-from kvstore.errors import ReadFailed
 from kvstore.storage.ballot import version_text
 
 _EVENT_ID = re.compile(
@@ -69,7 +68,7 @@ async def changes(
             reset = reset or EventBatch((), is_reset=True)
         except _HistoryLost:
             reset = EventBatch((), is_reset=True, reuses_versions=True)
-        except (*TEMPORARY_ERRORS, ReadFailed) as error:
+        except OUTAGES as error:
             has_failed = True
             yield EventBatch((), error=error)
             await timers.sleep(BACKOFF.max_s)

@@ -22,9 +22,10 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Self, TypeVar
 
+from kvstore.api.failures.outages import WRITE_OUTAGES
 from kvstore.backends.scheduling import timers
 from kvstore.backends.scheduling.tasks import wait_until_ended
-from kvstore.backends.store import TEMPORARY_ERRORS, WAIT_S_MAX, Store, StoreOpener
+from kvstore.backends.store import WAIT_S_MAX, Store, StoreOpener
 from kvstore.client.client_loop import ClientLoop, Work
 from kvstore.client.locks.lease_renewer import Clock, LeaseRenewer
 from kvstore.errors import KvstoreError, LockLost
@@ -299,7 +300,7 @@ class AsyncLeaseHolder:
             renewer = LeaseRenewer(store, lease, self._clock(), self._cancel_body, self._clock)
             try:
                 await store.renew(self.name, lease.token, timeout_s=min(lease.ttl, store.timeout_s))
-            except TEMPORARY_ERRORS:
+            except WRITE_OUTAGES:
                 if self._clock() + RETRY_S >= end_s:
                     raise
                 await timers.sleep(RETRY_S)
@@ -467,7 +468,7 @@ class AsyncLeaseHolder:
             return
         try:
             await self.give_back()
-        except TEMPORARY_ERRORS as error:
+        except WRITE_OUTAGES as error:
             self._warn_unreleased(error)
 
     async def _exit_block(self, block: Acquisition | None) -> None:

@@ -18,6 +18,7 @@ from dataclasses import dataclass
 from functools import partial
 from math import inf
 
+from kvstore.api.failures.outages import OUTAGES
 from kvstore.backends.events import Confirm
 from kvstore.backends.scheduling import timers
 from kvstore.backends.scheduling.tasks import (
@@ -26,7 +27,7 @@ from kvstore.backends.scheduling.tasks import (
     start_background_task,
     wait_until_ended,
 )
-from kvstore.backends.store import TEMPORARY_ERRORS, StoreOpener
+from kvstore.backends.store import StoreOpener
 from kvstore.client.client_loop import ClientLoop
 from kvstore.client.mirrors.callbacks import ChangeQueue, OnChange
 from kvstore.client.mirrors.contents import Change, Contents, MirroredValue
@@ -257,7 +258,7 @@ class Follower:
     def _may_retry_start(self, error: Exception) -> bool:
         """Return True if the first watch had begun. Until then, the backend does the retrying."""
         has_time = self.now_s() < self.started_s + self.settings.timeout_s
-        return has_time and self._freshness is not None and isinstance(error, (*TEMPORARY_ERRORS, ReadFailed))
+        return has_time and self._freshness is not None and isinstance(error, OUTAGES)
 
     def _next_pause_s(self, backoff: BackoffSchedule) -> float:
         pause_s = min(max(self._pause_s, backoff.first_s), backoff.max_s)

@@ -20,13 +20,13 @@ from typing import TypeVar
 
 from msgspec.structs import replace
 
+from kvstore.api.failures.outages import READ_OUTAGES
 from kvstore.api.limits import LIST_LIMIT_MAX
 from kvstore.backends import snapshots
 from kvstore.backends.events import Event, EventBatch, Freshness
 from kvstore.backends.scheduling import timers
 from kvstore.backends.store import CallOptions, Store, StoreOpener
 from kvstore.client.watches.outage import Outage
-from kvstore.errors import NoNodeReachable, ReadFailed, Unavailable
 from kvstore.storage.ballot import version_text
 from kvstore.values import Entry
 
@@ -232,7 +232,7 @@ class WatchedKeys:
         async def attempt() -> tuple[T] | None:
             try:
                 return (await read(),)
-            except (Unavailable, NoNodeReachable, ReadFailed) as error:
+            except READ_OUTAGES as error:
                 self.outage.failed(error)
                 await timers.sleep(RETRY_S)
                 return None

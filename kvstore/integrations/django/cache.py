@@ -16,6 +16,7 @@ from django.contrib.sessions.backends.base import UpdateError
 from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache, InvalidCacheBackendError
 
 import kvstore
+from kvstore.api.failures.outages import WRITE_OUTAGES
 from kvstore.api.headers.rate_limits import is_rate_limited
 from kvstore.api.limits import OPERATIONS_MAX, TTL_S_MAX, TTL_S_MIN
 from kvstore.cluster.model.keys import KEY_BYTES_MAX
@@ -357,7 +358,7 @@ class KvstoreCache(BaseCache):  # type: ignore[misc]
         while monotonic() >= self._no_quorum_until_s:
             try:
                 return write(wait_s)
-            except (kvstore.Unavailable, kvstore.OutcomeUnknown, kvstore.NoNodeReachable) as error:
+            except WRITE_OUTAGES as error:
                 if not is_rate_limited(error):
                     self._no_quorum_until_s = monotonic() + QUORUM_RECHECK_S
                     break

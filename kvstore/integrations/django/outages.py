@@ -17,10 +17,10 @@ from weakref import WeakKeyDictionary
 
 import kvstore
 from kvstore.api.failures.connection_problems import CERTIFICATE, connection_problem
+from kvstore.api.failures.outages import OUTAGES
 from kvstore.api.headers.rate_limits import is_rate_limited
 from kvstore.backends.scheduling import timers
 from kvstore.backends.scheduling.threads import is_uwsgi_master
-from kvstore.backends.store import TEMPORARY_ERRORS
 from kvstore.integrations.connection import Connection
 from kvstore.integrations.django.entries import DIGEST_MARK
 from kvstore.storage.unpatched import monotonic
@@ -42,7 +42,6 @@ UNPROBED_S_MAX = 5.0
 REMINDER_S = 60.0
 """The interval between the warnings about one outage."""
 
-_TEMPORARY_ERRORS = (*TEMPORARY_ERRORS, kvstore.ReadFailed)
 log = logging.getLogger(__package__)
 
 
@@ -52,7 +51,7 @@ def is_outage(error: kvstore.KvstoreError) -> bool:
         return is_outage(error.__cause__)
     if is_rate_limited(error) or connection_problem(error) == CERTIFICATE or error.code == "damaged":
         return False
-    return isinstance(error, _TEMPORARY_ERRORS) or error.code == "status-404"  # A proxy without backends may send 404.
+    return isinstance(error, OUTAGES) or error.code == "status-404"  # A proxy without backends may send 404.
 
 
 class Request(NamedTuple):

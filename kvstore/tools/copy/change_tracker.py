@@ -13,11 +13,12 @@ from contextlib import aclosing, suppress
 from math import inf
 from time import monotonic
 
+from kvstore.api.failures.outages import OUTAGES
 from kvstore.backends.events import EventBatch
 from kvstore.backends.local_store import LocalStore
 from kvstore.cluster.runtime.tasks import Tasks, poll_until
 from kvstore.errors import ReadTimedOut
-from kvstore.tools.copy.endpoint import PROBE_REJECTIONS, RETRY_PAUSE_S, TRANSIENT_ERRORS, StoreEndpoint, is_probe
+from kvstore.tools.copy.endpoint import PROBE_REJECTIONS, RETRY_PAUSE_S, StoreEndpoint, is_probe
 
 PENDING_BYTES_MAX = 128 << 20
 """The memory limit for the names of changed keys that still have to be copied, enough for about a million.
@@ -87,7 +88,7 @@ class ChangeTracker:
         await self._tasks.cancel_all()
         self._is_current = False
         while True:
-            with suppress(*TRANSIENT_ERRORS):
+            with suppress(*OUTAGES):
                 await self._watch()
                 break
             await asyncio.sleep(RETRY_PAUSE_S)

@@ -20,6 +20,7 @@ from msgspec.structs import replace
 
 from kvstore import errors, values
 from kvstore.api.bodies.copy_state import PROMOTED
+from kvstore.api.failures.outages import OUTAGES
 from kvstore.api.headers.rate_limits import is_rate_limited
 from kvstore.api.limits import LIST_LIMIT_MAX, OPERATIONS_MAX, TTL_S_MIN
 from kvstore.backends.copy_state import CopyState
@@ -36,7 +37,6 @@ from kvstore.values import Delete, Entry, Get, Put, Value
 ATTEMPT_TIMEOUT_S = 20.0
 """The maximum timeout of a single attempt."""
 RETRY_PAUSE_S = 0.2
-TRANSIENT_ERRORS = (errors.Unavailable, errors.NoNodeReachable, errors.OutcomeUnknown, errors.ReadFailed)
 REJECTIONS = (errors.BadRequest, errors.NotAllowed, errors.QuotaExceeded)
 """The errors with which a store permanently rejects a key."""
 PROBE_REJECTIONS = (*REJECTIONS, errors.DiskFull)
@@ -72,7 +72,7 @@ class StoreEndpoint:
         self.store = store
         self.prefix = prefix
         self.timeout_s = timeout_s
-        self._retries = RetryPolicy(TRANSIENT_ERRORS, timeout_s, RETRY_PAUSE_S, on_retry, lasting_code="damaged")
+        self._retries = RetryPolicy(OUTAGES, timeout_s, RETRY_PAUSE_S, on_retry, lasting_code="damaged")
         self.retry = self._retries.run
         self._options = CallOptions("strong", timeout_s=min(ATTEMPT_TIMEOUT_S, timeout_s))
         self._ttl_s_min = TTL_S_MIN

@@ -12,10 +12,11 @@ from math import inf
 from time import monotonic
 from typing import Any
 
+from kvstore.api.failures.outages import OUTAGES
 from kvstore.cluster.runtime.workers import for_each_concurrently
 from kvstore.tools.copy.change_tracker import ChangeTracker
 from kvstore.tools.copy.copier import CONCURRENT_BATCHES, Copier
-from kvstore.tools.copy.endpoint import TRANSIENT_ERRORS, StoreEndpoint
+from kvstore.tools.copy.endpoint import StoreEndpoint
 from kvstore.tools.copy.lag import ReplicationLag
 from kvstore.tools.copy.pairs import CHUNK_BYTES, KeyPair
 from kvstore.tools.copy.report import is_too_large
@@ -140,7 +141,7 @@ class Follower:
             return False
         try:
             await self._guard.confirm()
-        except TRANSIENT_ERRORS:  # An idle copy waits for a store that is down.
+        except OUTAGES:  # An idle copy waits for a store that is down.
             return False
         finally:
             self._confirmed_s = monotonic()
@@ -162,7 +163,7 @@ class Follower:
             changes = [change for change in await policies.pending() if change in changes]
         try:
             await policies.apply(changes, POLICY_TIMEOUT_S)
-        except TRANSIENT_ERRORS as error:
+        except OUTAGES as error:
             self.report.print_line(f"cannot copy the policies yet, and will retry: {error}")
             self._next_policy_check_s = monotonic() + POLICY_RETRY_S
         else:

@@ -15,11 +15,12 @@ from math import inf
 from time import monotonic
 
 from kvstore.api.bodies.copy_state import Lineage, Mark, TokenMark
+from kvstore.api.failures.outages import OUTAGES
 from kvstore.backends.file.store import FileStore
 from kvstore.backends.local_store import LocalStore
 from kvstore.backends.store import BatchResults
 from kvstore.errors import BadRequest, NotAllowed, Unavailable
-from kvstore.tools.copy.endpoint import REJECTIONS, TRANSIENT_ERRORS, StoreEndpoint
+from kvstore.tools.copy.endpoint import REJECTIONS, StoreEndpoint
 from kvstore.values import Delete, Put, Written
 
 WITNESSES = 8
@@ -135,7 +136,7 @@ class TargetGuard:
 
     async def check_promotion(self) -> None:
         """Check the target once while the copy runs. The copy's own next check reports any other change."""
-        with suppress(TargetChanged, BadRequest, *TRANSIENT_ERRORS):
+        with suppress(TargetChanged, BadRequest, *OUTAGES):
             await self._check()
 
     async def before_write(self, operations: Sequence[Put | Delete]) -> None:
@@ -175,7 +176,7 @@ class TargetGuard:
         self._in_doubt_from_s = min(self._in_doubt_from_s, monotonic() + RESPONSE_S)
         try:
             lineage = await self._target.copy_state.lineage(self._mark if adds_mark else None, self._token_mark)
-        except TRANSIENT_ERRORS:
+        except OUTAGES:
             self._in_doubt_from_s = monotonic()
             raise
         except NotAllowed as error:

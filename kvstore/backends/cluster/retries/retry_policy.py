@@ -23,6 +23,7 @@ import copy
 import math
 
 from kvstore.api.failures.connection_problems import combined_problem_fields
+from kvstore.api.failures.outages import READ_OUTAGES
 from kvstore.api.headers.rate_limits import is_rate_limited, retry_after_s
 from kvstore.api.idempotency import request_ids
 from kvstore.api.paths import GENERATED_KEY_PREFIX
@@ -44,7 +45,6 @@ from kvstore.errors import (
     QuotaExceeded,
     ReadFailed,
     ReadTimedOut,
-    Unavailable,
     VersionLost,
 )
 
@@ -167,7 +167,8 @@ class RetryPolicy:
             error = self._interpret_foreign_404(error)
         if error.status is not None:
             self._last_response = error
-        may_retry = isinstance(error, Unavailable | NoNodeReachable | ReadFailed) and not isinstance(error, VersionLost)
+        # A lost version does not come back, and an unknown outcome has its own rules below.
+        may_retry = isinstance(error, READ_OUTAGES) and not isinstance(error, VersionLost)
         if is_rate_limited(error):
             self.pool.last_rate_limit = self._now_s(), error
             may_retry = request.waits_for_rate_limit or self.may_be_applied

@@ -16,10 +16,11 @@ from weakref import WeakValueDictionary
 
 from aiohttp import web
 
+from kvstore.api.failures.outages import OUTAGES
 from kvstore.tools.consul.http import parsing, responses
 from kvstore.tools.consul.http.watches import POLL_S, Scope, Watches
 from kvstore.tools.consul.store.quorum import Quorum
-from kvstore.tools.consul.store.write_queue import OUTAGE_ERRORS, is_outage
+from kvstore.tools.consul.store.write_queue import is_outage
 from kvstore.values import Consistency
 
 T = TypeVar("T")
@@ -123,7 +124,7 @@ class Queries:
     async def _read_strong(self, query: Query) -> Result:
         try:
             result = await query.read("strong")
-        except OUTAGE_ERRORS as error:
+        except OUTAGES as error:
             if is_outage(error):
                 self._quorum.note_loss(query.scope.key)
             raise
@@ -142,7 +143,7 @@ class Queries:
                 await asyncio.wait([strong, weak], return_when=asyncio.FIRST_COMPLETED)
                 # A weak read can fail while the majority is only slow, for example if the token has no offline option.
                 if strong.done() or weak.exception() is not None:
-                    with suppress(*OUTAGE_ERRORS):
+                    with suppress(*OUTAGES):
                         return await strong
                 return await weak
 

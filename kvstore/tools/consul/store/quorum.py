@@ -5,12 +5,13 @@ from __future__ import annotations
 import asyncio
 from contextlib import suppress
 
+from kvstore.api.failures.outages import OUTAGES
 from kvstore.api.headers.rate_limits import is_rate_limited
 from kvstore.client.async_client import AsyncClient
 from kvstore.client.rate_limited import exists_without_waiting
 from kvstore.errors import KvstoreError
 from kvstore.tools.consul.store.state_keys import StateKeys
-from kvstore.tools.consul.store.write_queue import OUTAGE_ERRORS, is_outage
+from kvstore.tools.consul.store.write_queue import is_outage
 
 QUORUM_CHECK_S = 0.25
 """How long a majority has to respond. This allows a round trip between continents, and a weak read within 0.5 s."""
@@ -50,7 +51,7 @@ class Quorum:
 
     async def wait_for_loss(self, key: str) -> None:
         """Return once no majority of a key's replicas responds in time. A node needs longer to notice hung peers."""
-        with suppress(TimeoutError, *OUTAGE_ERRORS):
+        with suppress(TimeoutError, *OUTAGES):
             rejection = None
             while not self.is_lost:
                 await asyncio.sleep(RATE_LIMITED_PAUSE_S if is_rate_limited(rejection) else CHECK_AFTER_S)
@@ -63,7 +64,7 @@ class Quorum:
         while await self._lost.wait():
             try:
                 await self._check(self._failed_key)
-            except OUTAGE_ERRORS:
+            except OUTAGES:
                 await asyncio.sleep(RETRY_S)
             else:
                 self._lost.clear()

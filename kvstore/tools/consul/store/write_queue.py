@@ -11,17 +11,16 @@ from collections.abc import AsyncIterator, Collection
 from contextlib import AsyncExitStack, asynccontextmanager
 from weakref import WeakValueDictionary
 
+from kvstore.api.failures.outages import OUTAGES
 from kvstore.api.headers.rate_limits import is_rate_limited
-from kvstore.errors import NoNodeReachable, OutcomeUnknown, ReadFailed, Unavailable
 from kvstore.tools.consul.errors import GatewayError
 
-OUTAGE_ERRORS = (Unavailable, NoNodeReachable, ReadFailed, OutcomeUnknown)
 OUTAGE_QUEUE_S = 7.0
 """How long a write queues while the writes before it fail. Consul waits this long for a leader."""
 
 
 def is_outage(error: BaseException | None) -> bool:
-    return isinstance(error, OUTAGE_ERRORS) and not is_rate_limited(error)
+    return isinstance(error, OUTAGES) and not is_rate_limited(error)
 
 
 class _ReadWriteLock:
@@ -79,7 +78,7 @@ class WriteQueue:
                 raise GatewayError(500, message) from None
             try:
                 yield
-            except OUTAGE_ERRORS as error:
+            except OUTAGES as error:
                 self._is_failing = is_outage(error)
                 raise
             self._is_failing = False
