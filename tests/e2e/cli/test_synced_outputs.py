@@ -19,6 +19,8 @@ from tests.support.requirements import cannot_run, require_program
 from tests.support.tiers import extended
 
 CALLS = "/^(open|creat|mkdir|rename|link|p?write|ftruncate|sendfile|copy_file_range|fsync|fdatasync|syncfs)"
+TRACED_CALL = re.compile(r"^\d+ +(\w+)\((.*)(?:\) += | <unfinished)", re.MULTILINE)
+"""strace splits the line of a call during which another thread exits."""
 WRITES_A_FILE = re.compile(
     r"""\.write_(text|bytes)\(|open\((.*, )?(mode=)?"[wax]\+?b?"|O_CREAT|mkstemp\(|shutil\.(copy|move)|os\.fsync"""
 )
@@ -75,7 +77,7 @@ def unsynced(work: Path) -> set[Path]:
     contents: set[Path] = set()
     names: set[Path] = set()
     created: set[Path] = set()
-    for call, arguments in re.findall(r"^\d+ +(\w+)\((.*)\) += ", (work.parent / "trace").read_text(), re.MULTILINE):
+    for call, arguments in TRACED_CALL.findall((work.parent / "trace").read_text()):
         files = [Path(path) for path in re.findall(r"\d<(.*?)>", arguments)]
         paths = [Path(work, *parts).resolve() for parts in re.findall(r'(?:<([^>]*)>, )?"([^"]+)"', arguments)]
         if call == "syncfs":

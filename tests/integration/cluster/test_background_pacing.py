@@ -40,7 +40,8 @@ async def test_background_work_slows_down_with_client_traffic(
     moved_s = now_s()
     checked = node.state_loss.scrubber.rows
     await node.state_loss.scrubber.sweep()
-    pauses = node.state_loss.scrubber.rows - checked - 1
+    rows = node.state_loss.scrubber.rows - checked
+    pauses = rows - 1 + rows * scrubber.COMPARISON_COST
     reading.cancel()
     assert throttle.BUSY_STEP_ROWS <= step.rows <= throttle.STEP_ROWS
     assert step.rows / (moved_s - step.started_s) == pytest.approx(moved_per_s, rel=0.5)

@@ -403,7 +403,7 @@ async def test_rebuilt_leaf_sum_includes_the_fences() -> None:
     await store_unequal_fences(cluster)
     node = cluster.nodes[0]
     leaf = node.trees.leaf_of(KEY)
-    node.trees.set_sum(leaf, 4711)
+    node.commits.repair_leaf(*node.trees.set_sum(leaf, 4711))
     await node.replica.restorer.leaves.correct(range(leaf, leaf + 1))
     assert_hash_trees_match_rows(*cluster.nodes)
     sums = {leaf: total for leaf, total in node.engine.directory.leaves.items() if total}
