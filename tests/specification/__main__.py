@@ -16,7 +16,7 @@ from tests.specification.examples import Example, Outcome, run, shrink
 from tests.specification.full_run import full_run
 from tests.specification.machines import AREAS
 from tests.specification.minimums import shortfalls
-from tests.specification.quick_runs import ALL_EXAMPLES
+from tests.specification.quick_runs import ALL_EXAMPLES, EXAMPLES, SEED
 from tests.specification.stores.targets import TARGETS
 
 
@@ -24,19 +24,22 @@ def parse_options(arguments: list[str] | None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m tests.specification", description=__doc__)
     parser.add_argument("store", choices=TARGETS)
     parser.add_argument("--area", choices=AREAS, action="append", help="use only the rules of this area")
-    parser.add_argument("--seed", type=int, default=1, help="the first seed; `make test` uses 1")
+    parser.add_argument("--seed", type=int, default=SEED, help="the first seed; `make test` uses the default")
     parser.add_argument("--seeds", type=int, default=1, help="repeat the run with this many seeds")
     parser.add_argument("--example", type=int, help="with --area, run only the example with this number")
     parser.add_argument("--favour", action="append", default=[], metavar="RULE", help="with --example, prefer a rule")
     parser.add_argument("--no-shrink", action="store_true")
     parser.add_argument("--first", action="store_true", help="stop at the first mismatch, and do not shrink it")
     parser.add_argument("--counts", action="store_true", help="print how often each rule and result occurred")
-    return parser.parse_args(arguments)
+    parser.add_argument("--quick", action="store_true", help="in a namespace, run only the examples of `make test`")
+    options = parser.parse_args(arguments)
+    options.examples = (EXAMPLES if options.quick else ALL_EXAMPLES).get(options.store, {"everything": 1})
+    return options
 
 
 def outcomes(options: argparse.Namespace, area: str, seed: int, seen: Counter[str]) -> Iterator[Outcome]:
     if options.example is None:
-        yield from full_run(options.store, area, seed, ALL_EXAMPLES.get(options.store, {}).get(area, 1), seen)
+        yield from full_run(options.store, area, seed, options.examples.get(area, 1), seen)
     else:
         outcome = run(Example(options.store, area, options.example, tuple(options.favour)))
         seen.update(outcome.seen)
@@ -62,13 +65,17 @@ def passes(options: argparse.Namespace, area: str, seed: int) -> bool:
     return not (kinds or too_rare)
 
 
-def main(arguments: list[str] | None = None) -> int:
-    options = parse_options(arguments)
+def configure_process() -> None:
     gc.freeze()  # Otherwise the collector scans all imported modules again and again.
     gc.set_threshold(GC_ALLOCATIONS)
     structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(logging.ERROR))
     logging.getLogger("kvstore.client").addHandler(logging.NullHandler())
-    areas = options.area or ALL_EXAMPLES.get(options.store, ["everything"])
+
+
+def main(arguments: list[str] | None = None) -> int:
+    options = parse_options(arguments)
+    configure_process()
+    areas = options.area or options.examples
     seeds = range(options.seed, options.seed + options.seeds)
     results = (passes(options, area, seed) for seed in seeds for area in areas)
     return int(not all(results if options.first else list(results)))

@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from random import Random
 from typing import NamedTuple
 
+from kvstore import KvstoreError
 from tests.specification.comparison import Mismatch
 from tests.specification.machine import Machine, Step
 from tests.specification.machines import machine_class
@@ -39,6 +40,8 @@ class Outcome:
     steps: list[Step] = field(default_factory=list)
     seen: Counter[str] = field(default_factory=Counter)
     mismatch: Mismatch | None = None
+    has_crashed: bool = False
+    """True if the mismatch is an exception that is not one of the store's public errors."""
     transcript: list[str] = field(default_factory=list)
 
     def __str__(self) -> str:
@@ -66,6 +69,7 @@ def run(example: Example, steps: list[Step] | None = None) -> Outcome:
             outcome.seen["undecided examples"] += not machine.can_judge
         except Exception as error:
             outcome.mismatch = Mismatch(f"unexpected {type(error).__name__}", traceback.format_exc())
+            outcome.has_crashed = not isinstance(error, KvstoreError)
         outcome.transcript = list(machine.transcript()) if outcome.mismatch else []
     return outcome
 

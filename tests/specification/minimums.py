@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator
+from functools import cache
 from typing import NamedTuple
 
 from tests.specification.machine import Rule, rules_of
@@ -101,6 +102,7 @@ def _requirements(store: str) -> Iterator[Requirement]:
             yield Requirement(f"rule {name} asynchronously", CALLER_MIN, area, name)
 
 
+@cache
 def _rules(store: str) -> dict[str, tuple[Rule, str]]:
     """Return the rules that must occur on a store, each with the first area that has it.
 

@@ -1,5 +1,6 @@
 """The runs of `make test`, which together take less than three minutes on two cores. Mutants face the same runs."""
 
+SEED = 1
 EXAMPLES = {
     "file": {
         **{"keys": 8, "history": 8, "locks": 4, "watches": 4, "copies": 3, "backups": 2, "everything": 2},
@@ -17,6 +18,7 @@ EXAMPLES = {
     },
     "large": {"keys": 2, "everything": 1},
     "etcd": {"keys": 3, "locks": 2, "watches": 2, "copies": 1, "mirrors": 1},
+    "namespaced-file": {"keys": 1, "history": 1, "locks": 1, "watches": 1, "quotas": 1},
 }
 """The least number of examples for each store and area."""
 
@@ -25,5 +27,6 @@ WITHOUT_NAMESPACES = ("adapters", "backups", "cache-outages", "commands", "copie
 ALL_EXAMPLES = EXAMPLES | {
     f"namespaced-{store}": {area: count for area, count in areas.items() if area not in WITHOUT_NAMESPACES}
     for store, areas in EXAMPLES.items()
+    if not store.startswith("namespaced-")
 }
 """`make campaign` repeats the runs in a namespace."""

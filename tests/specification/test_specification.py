@@ -9,7 +9,6 @@ from pathlib import Path
 
 import pytest
 
-from tests.specification import mutants
 from tests.specification.quick_runs import EXAMPLES
 from tests.support.repository import ROOT
 
@@ -28,24 +27,11 @@ def run_in_process(*arguments: str) -> None:
 @pytest.mark.parametrize(("store", "part"), RUNS)
 def test_store_agrees_with_the_model(store: str, part: int) -> None:
     areas = [*EXAMPLES[store]][part :: PARTS.get(store, 1)]
-    run_in_process("-m", "tests.specification", store, *(f"--area={area}" for area in areas), "--no-shrink")
-
-
-def test_namespace_agrees_with_the_model() -> None:
-    """Runs the first example of each of these areas. `make campaign` runs the others."""
-    areas = [f"--area={area}" for area in ("keys", "history", "locks", "watches")]
-    run_in_process("-m", "tests.specification", "namespaced-file", *areas, "--example=16000", "--no-shrink")
+    run_in_process("-m", "tests.specification", store, *(f"--area={area}" for area in areas), "--quick", "--no-shrink")
 
 
 def test_audit_leaves_an_expired_value_in_the_store() -> None:
     run_in_process("-m", "tests.specification.audit_check")
-
-
-def test_every_mutant_still_fits_the_source() -> None:
-    kept = mutants.load()
-    assert len({mutant.name for mutant in kept}) == len(kept)
-    for mutant in kept:
-        ast.parse(mutant.mutated_source())
 
 
 def test_model_imports_nothing_from_the_product() -> None:

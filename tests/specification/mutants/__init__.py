@@ -5,10 +5,12 @@ A mutant replaces a piece of source code while its module is imported, so no fil
 
 from __future__ import annotations
 
+import builtins
 import tomllib
 from collections.abc import Iterable
 from importlib.machinery import SourceFileLoader
 from pathlib import Path
+from symtable import symtable
 from typing import Any, NamedTuple
 
 ROOT = Path(__file__).parents[3]
@@ -27,12 +29,16 @@ class Mutant(NamedTuple):
     """The store and the area to try first, such as "node keys"."""
 
     def mutated_source(self) -> str:
+        """Raises LookupError, SyntaxError or NameError if the mutant no longer fits its file."""
         source = (ROOT / self.file).read_text("utf-8")
         if source.count(self.old) != 1:
             raise LookupError(
                 f"The code of the mutant {self.name} occurs {source.count(self.old)} times in {self.file}."
             )
-        return source.replace(self.old, self.new)
+        source = source.replace(self.old, self.new)
+        if names := _undefined_names(source, self.file):
+            raise NameError(f"The mutant {self.name} leaves {', '.join(sorted(names))} undefined in {self.file}.")
+        return source
 
     def install(self) -> None:
         """Apply the mutant to this process, which must not have imported its module yet."""
@@ -43,6 +49,17 @@ class Mutant(NamedTuple):
             return loader.source_to_code(source, loader.path) if is_target else get_code(loader, name)
 
         SourceFileLoader.get_code = get_mutated_code
+
+
+def _undefined_names(source: str, file: str) -> set[str]:
+    module = symtable(source, file, "exec")
+    used, scopes = set(), [module]
+    while scopes:
+        scope = scopes.pop()
+        used |= {symbol.get_name() for symbol in scope.get_symbols() if symbol.is_global() and symbol.is_referenced()}
+        scopes += scope.get_children()
+    defined = {symbol.get_name() for symbol in module.get_symbols() if symbol.is_assigned() or symbol.is_imported()}
+    return {name for name in used - defined - vars(builtins).keys() if not name.startswith("__")}
 
 
 def load(files: Iterable[Path] = FILES) -> list[Mutant]:
