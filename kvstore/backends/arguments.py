@@ -26,6 +26,7 @@ from msgspec import NODEFAULT, UNSET, UnsetType
 from msgspec.structs import asdict, replace
 
 from kvstore.api.operations import ATOMIC, OPERATIONS, spec_of
+from kvstore.api.rules.validation import invalid_parameter
 from kvstore.api.settings.durations import parse_seconds
 from kvstore.backends.store import ListOptions
 from kvstore.cluster.model.keys import KEY_BYTES_MAX
@@ -161,7 +162,11 @@ def to_wait_seconds(argument: object) -> float | None:
 
 def to_limit(argument: object) -> int | None:
     """Convert the maximum number of entries of a listing to int. Infinity becomes None, which means no limit."""
-    return None if argument is None or argument == math.inf else to_int("limit", argument)
+    if argument is None or argument == math.inf:
+        return None
+    if (limit := to_int("limit", argument)) < 0:
+        raise invalid_parameter("limit", f"must not be negative, but is {limit}. Pass None to list all keys")
+    return limit
 
 
 def to_int(name: str, argument: object) -> int:

@@ -53,7 +53,7 @@ class KeyPager:
         self._options = options
         self._snapshot = snapshot
         self._page_keys = FIRST_PAGE_KEYS
-        self.is_over = limit is not None and limit <= 0
+        self.is_over = limit == 0
         """True once the last page has been read."""
 
     async def next_page(self) -> tuple[Entry, ...]:

@@ -105,6 +105,8 @@ async def test_list_returns_all_keys_in_byte_order(db: AsyncClient) -> None:
     found = [entry async for entry in db.list("k/", values=True, limit=150)]
     assert [entry.text for entry in found] == keys[:150]
     assert [entry.key async for entry in db.list("k/", after="a", limit=1)] == ["k/0000"]
+    with pytest.raises(kvstore.BadRequest, match="negative"):
+        await anext(db.list("k/", limit=-1))
     with pytest.raises(kvstore.BadRequest):
         [entry async for entry in db.list("k\0")]
 
