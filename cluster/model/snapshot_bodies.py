@@ -8,12 +8,15 @@ from __future__ import annotations
 from typing import Annotated
 
 from msgspec import Meta, Struct
+from msgspec.structs import replace
 
 from kvstore.cluster.model.snapshot_entries import SnapshotEntry
-from kvstore.storage.ballot import NONE, Ballot
+from kvstore.storage.ballot import NONE, Ballot, ballot_of, unix_ms_of
 
 ENTRIES_MAX = 1_000
 """The maximum number of backup entries in one request of a restore."""
+MARGIN_MS_MAX = 86_400_000
+"""The most by which a restore skips ahead. It covers 86 million grants of one lock after the backup."""
 
 
 class Snapshot(Struct, frozen=True):
@@ -48,3 +51,16 @@ class RestorePart(Struct, frozen=True, forbid_unknown_fields=True):
     is_last: Annotated[bool, Meta(description="True for the last part, sent after all others were acknowledged.")] = (
         False
     )
+
+    def with_margin(self, clock_ms: int) -> RestorePart:
+        """Raise `version` and `fence` above those that the old cluster issued after the backup.
+
+        Normally the time of the restore exceeds them. But after a clock has been ahead, versions and fencing tokens
+        count up from the time that it had reached, until the corrected clock catches up. If the backup is ahead of
+        `clock_ms`, the restore therefore skips as much again.
+        """
+        highest_ms = max(unix_ms_of(self.version), self.fence)
+        if highest_ms <= clock_ms:
+            return self
+        fence = highest_ms + min(highest_ms - clock_ms, MARGIN_MS_MAX)
+        return replace(self, version=ballot_of(fence, 0, 0), fence=fence)

@@ -29,17 +29,18 @@ from kvstore.cluster.model.locks import state
 from kvstore.cluster.model.locks.register import RegisterError
 from kvstore.cluster.model.locks.state import LOCK_PREFIX
 from kvstore.cluster.model.locks.vote import VOTE_PREFIX
-from kvstore.cluster.model.snapshot_bodies import ENTRIES_MAX, RestorePart
+from kvstore.cluster.model.snapshot_bodies import ENTRIES_MAX, MARGIN_MS_MAX, RestorePart
 from kvstore.cluster.model.snapshot_entries import RESTORE_KEY, RestoreMarker, SnapshotEntry
+from kvstore.cluster.protocol.messages.repair import PromiseRaised, RaisePromise
 from kvstore.cluster.protocol.messages.replication import Accept, AcceptedMany, AcceptMany, PeerResult
 from kvstore.cluster.runtime.workers import for_each_concurrently
 from kvstore.cluster.snapshots.errors import SnapshotError, TooFewReplicas
 from kvstore.cluster.snapshots.restore_status import RestoreStatus
-from kvstore.storage.ballot import NONE
+from kvstore.storage.ballot import NONE, ballot_of, unix_ms_of
 from kvstore.storage.record import Record
 
 REGISTERS_AT_ONCE = 32
-"""The number of locks and votes that are restored concurrently."""
+"""The number of locks, votes or partition promises that are restored concurrently."""
 STEP_TIMEOUT_S = 10.0
 """The timeout for each read or write that a restore makes in the cluster."""
 STRAGGLERS_S = 3.0
@@ -51,6 +52,7 @@ MARKER_POLL_S = 1.0
 EXCLUSIVE_MS = 60_000
 """For this long after a restore has begun, no other backup may be restored, even if the cluster is still empty."""
 _ALREADY_FINISHED = "Restore already finished: another command has restored all of this backup in the meantime"
+_NOT_STORED = "too few replicas stored the data; `kvstore status` shows which nodes are down or have a full disk"
 _NOT_BEGUN = (
     "Restore not in progress: this restore did not begin here, or it was ended with --accept-partial. If the cluster "
     "was emptied in the meantime, or the endpoints belong to two different clusters, run the restore again"
@@ -89,12 +91,13 @@ class BackupRestorer:
             SnapshotError: The part was rejected for another reason, and nothing was written.
         """
         clock = self._context.ballots
-        if part.version >= clock.credible_max:
+        if max(unix_ms_of(part.version), part.fence) + MARGIN_MS_MAX >= unix_ms_of(clock.credible_max):
             raise SnapshotError(
                 "Clock skew: the backup is more than a year ahead of this cluster's clocks. Correct the nodes' clocks"
             )
         if reason := self._services.health.write_rejection(needs_space=True):
             raise TooFewReplicas(reason)
+        part = part.with_margin(clock.now_ms())
         clock.absorb(part.version)
         # Reserve the ballots before reading the marker, so that a delayed part loses to writes made after the restore.
         ballots = clock.next_ballots(ENTRIES_MAX)
@@ -107,6 +110,9 @@ class BackupRestorer:
             if part.entries or part.is_last:
                 raise SnapshotError(_ALREADY_FINISHED if marker.backup == part.backup else _NOT_BEGUN)
             marker = await self._begin(part, marker)
+        clock.absorb(floor := ballot_of(marker.fence + 1, 0, 0))
+        if not part.entries:
+            await self._raise_promises(floor)
         await self._restore_locks_and_votes(part.entries, marker.fence)
         plain = [entry for entry in part.entries if entry.key[0] or entry.key.startswith(POLICY_AND_HISTORY_KEYS)]
         await self._write_entries(plain, ballots, marker.fence)
@@ -176,6 +182,26 @@ class BackupRestorer:
         began_ms = max(now_ms, self._status.began_ms + 1)
         return await self._swap_marker(before, RestoreMarker(part.backup, fence, began_ms, False))
 
+    async def _raise_promises(self, ballot: int) -> None:
+        """Have a majority of each partition promise a ballot, whatever the clocks of the members say.
+
+        A fencing token is at least the time of its ballot, so this also covers the locks that the backup lacks.
+        """
+        topology = self._services.topology()
+        transport = self._context.transport
+
+        async def promise(partition: int) -> None:
+            def is_enough(replies: dict[int, PeerResult]) -> bool:
+                promised = [node_id for node_id, reply in replies.items() if isinstance(reply, PromiseRaised)]
+                return topology.votes[partition](promised) >= topology.majority
+
+            alive = filter(transport.is_alive, topology.replica_ids[partition])
+            requests = dict.fromkeys(alive, RaisePromise(partition, ballot))
+            if not is_enough(await broadcast(transport, requests, STEP_TIMEOUT_S, is_enough=is_enough)):
+                raise TooFewReplicas(_NOT_STORED)
+
+        await for_each_concurrently(range(topology.partitions), promise, REGISTERS_AT_ONCE)
+
     async def _has_keys(self, prefix: bytes) -> bool:
         page_after = partial(self._registers.keys.page, prefix, timeout_s=STEP_TIMEOUT_S, limit=1, values=False)
         try:
@@ -204,7 +230,7 @@ class BackupRestorer:
     async def _restore_locks_and_votes(self, entries: Sequence[SnapshotEntry], fence: int) -> None:
         """Restore the votes (write-once decisions) and the locks in a batch of backup entries.
 
-        Each lock that the entries mention is restored as free, with its fencing token raised to `fence`. A lock that
+        Each lock that is not forgotten is restored as free, with its fencing token raised to `fence`. A lock that
         was granted or a vote that was decided in this cluster since the restore began is left unchanged.
         """
 
@@ -218,10 +244,11 @@ class BackupRestorer:
             function = partial(restore_vote, votes[key]) if key in votes else free_lock
             await self._registers.of(key).change(function, STEP_TIMEOUT_S)
 
-        entries = [entry for entry in entries if entry.fences or entry.key.startswith(REGISTER_PREFIX)]
+        now_ms = self._context.ballots.now_ms()
+        entries = [entry for entry in entries if entry.key.startswith(REGISTER_PREFIX)]
+        entries = [entry for entry in entries if entry.value is not None and not 0 < entry.expires_at_ms <= now_ms]
         votes = {entry.key: entry.value for entry in entries if entry.key.startswith(VOTE_PREFIX)}
         locks = {entry.key for entry in entries if entry.key.startswith(LOCK_PREFIX)}
-        locks.update(state.lock_key(name) for entry in entries for name in entry.fences or ())
         await for_each_concurrently([*votes, *sorted(locks)], change, REGISTERS_AT_ONCE)
 
     async def _write_entries(self, entries: Sequence[SnapshotEntry], ballots: range, fence: int) -> None:
@@ -262,9 +289,7 @@ class BackupRestorer:
         requests = {node: context.for_epoch(topology.epoch, AcceptMany(accepts_by_node[node])) for node in alive}
         replies = await broadcast(transport, requests, STEP_TIMEOUT_S, is_enough=is_enough, stragglers_s=STRAGGLERS_S)
         if not is_enough(replies):
-            raise TooFewReplicas(
-                "too few replicas stored the data; `kvstore status` shows which nodes are down or have a full disk"
-            )
+            raise TooFewReplicas(_NOT_STORED)
 
 
 def _restored_record(entry: SnapshotEntry, ballot: int, fence: int) -> Record:

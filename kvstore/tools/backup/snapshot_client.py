@@ -100,7 +100,7 @@ async def restore(nodes: Nodes, chain: Sequence[Backup], on_written: Callable[[S
     # The backup lacks the locks that were forgotten. Their tokens are older than this, and new ones exceed `version`.
     forgotten_ms = max(chain[-1].header.moment_ms - RETENTION_MS, EPOCH_MS) + 1
     version, fence = max(version, ballot_of(forgotten_ms, 0, 0)), max(fence, forgotten_ms)
-    part = RestorePart(chain[-1].header.name, version, fence, value_bytes)
+    part = RestorePart(chain[-1].header.name, version, fence, value_bytes).with_margin(chain[-1].header.moment_ms)
 
     async def send(entries: Sequence[SnapshotEntry], timeout_s: float = STEP_TIMEOUT_S) -> None:
         await _post(nodes, RESTORE, replace(part, entries=tuple(entries)), dict, timeout_s)

@@ -1,4 +1,4 @@
-"""Tests that a restore acknowledges a part only if a majority has stored every key in it."""
+"""Tests that a restore acknowledges a part only if a majority has stored it, and that fencing tokens rise."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from contextlib import nullcontext
 import pytest
 from msgspec.structs import replace
 
+from kvstore.cluster.model.locks import state
 from kvstore.cluster.model.snapshot_bodies import RestorePart
 from kvstore.cluster.model.snapshot_entries import SnapshotEntry
 from kvstore.cluster.protocol.messages.replication import Prepare
@@ -30,3 +31,23 @@ async def test_part_needs_a_majority_for_each_key(refusals: dict[int, bytes], is
     entries = tuple(SnapshotEntry(key, 1, b"v", "text/plain") for key in (b"a", b"b", b"c"))
     with nullcontext() if is_stored else pytest.raises(TooFewReplicas):
         await restorer.restore_part(replace(part, entries=entries))
+
+
+@pytest.mark.parametrize("lead_ms", [0, 60_000, 2 * 86_400_000])
+async def test_forgotten_lock_stays_forgotten_and_its_next_token_exceeds_those_after_the_backup(lead_ms: int) -> None:
+    cluster = await form_cluster()
+    restorer = cluster.nodes[0].restorer
+    last_fence = cluster.nodes[0].ballots.now_ms() + lead_ms
+    part = RestorePart("backup", fence=last_fence)
+    expired = SnapshotEntry(state.lock_key("expired"), 1, state.encode(state.LockState(5)), expires_at_ms=6)
+    await restorer.restore_part(part)
+    await restorer.restore_part(replace(part, entries=(expired, SnapshotEntry(b"a", 1, b"v", fences={"purged": 5}))))
+    await restorer.restore_part(replace(part, is_last=True))
+    assert not any(key.startswith(state.LOCK_PREFIX) for key in cluster.nodes[0].engine.directory.states)
+
+    def acquire(value: bytes | None, now_ms: int) -> bytes:
+        return state.encode(state.after_acquire(state.decode(value), state.LockRequest("me", b"t", 1000), (), now_ms))
+
+    granted = await cluster.nodes[1].restorer._registers.of(state.lock_key("purged")).change(acquire, 5)
+    on_key = cluster.nodes[0].engine.directory.states[b"a"].record.fences["purged"]
+    assert state.decode(granted.value).fence > on_key > last_fence + lead_ms // 4
