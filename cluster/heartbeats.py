@@ -132,19 +132,19 @@ class Heartbeats:
         remembered = state_loss.on_heartbeat(heartbeat)
         is_recorded = state_loss.is_remembered_on_disk(heartbeat.node_id)
         reply = HeartbeatReply(
-            self._clock.wall_ms(),
-            state_loss.reported_sequence,
-            self._health_flags,
-            remembered,
-            self._ballots.highest,
-            is_recorded,
-            state_loss.count_quality(heartbeat),
-            LATEST_PROTOCOL,
-            self.restore.state,
-            self._ballots.floor_ms,
-            self.minority_writes.longest_wait_ms(),
-            self.links.missing_at(self.services.node_id),
-            self.sickness_monitor.delays(),
+            wall_ms=self._clock.wall_ms(),
+            commit_sequence=state_loss.reported_sequence,
+            health_flags=self._health_flags,
+            remembered=remembered,
+            ballot=self._ballots.highest,
+            is_remembered_on_disk=is_recorded,
+            count_quality=state_loss.count_quality(heartbeat),
+            protocol=LATEST_PROTOCOL,
+            restore_state=self.restore.state,
+            expired_until_ms=self._ballots.floor_ms,
+            minority_wait_ms=self.minority_writes.longest_wait_ms(),
+            missing_links=self.links.missing_at(self.services.node_id),
+            delays=self.sickness_monitor.delays(),
         )
         respond(token, reply)
 
@@ -174,16 +174,16 @@ class Heartbeats:
     def _new_heartbeat(self) -> Heartbeat:
         boot, sequence = self.state_loss.commit_position()
         return Heartbeat(
-            self._clock.wall_ms(),
-            sequence,
-            self._health_flags,
-            self.services.node_id,
-            self.services.engine.incarnation,
-            boot,
-            LATEST_PROTOCOL,
-            self.restore.state,
-            self._ballots.floor_ms,
-            self.sickness_monitor.delays(),
+            wall_ms=self._clock.wall_ms(),
+            commit_sequence=sequence,
+            health_flags=self._health_flags,
+            node_id=self.services.node_id,
+            incarnation=self.services.engine.incarnation,
+            boot_id=boot,
+            protocol=LATEST_PROTOCOL,
+            restore_state=self.restore.state,
+            expired_until_ms=self._ballots.floor_ms,
+            delays=self.sickness_monitor.delays(),
         )
 
     @property

@@ -157,10 +157,19 @@ class Outbox:
             or not self.store.add_to_last(outbox, action.by, expiry, request.above)
         ):
             self._ballots.check_durable()  # The bound of the ballots then reaches the disk no later than the change.
-            number = self.store.last_number + 1
+            expires_at_ms, ends_with_key = expiry
             stored = self._store(
                 WaitingChange(
-                    number, self._run_id, key, action, now_ms, *expiry, 1, request.ttl_ms, version, result.size
+                    number=self.store.last_number + 1,
+                    run=self._run_id,
+                    key=key,
+                    action=action,
+                    created_ms=now_ms,
+                    expires_at_ms=expires_at_ms,
+                    ends_with_key=ends_with_key,
+                    ttl_ms=request.ttl_ms,
+                    version=version,
+                    value_bytes=result.size,
                 )
             )
             if stored is None:

@@ -186,19 +186,18 @@ def _write(context: RequestContext, write_headers: _WriteHeaders, value: bytes |
         remembered_ticket = context.client.queue_tickets.pop(context.name, 0)
         queue_ticket = remembered_ticket if queue_ticket is None else queue_ticket
     write = WriteRequest(
-        context.name,
-        value,
-        content_type,
-        params.level,
-        params.writes_needed,
-        params.timeout_s,
-        condition,
-        params.ttl_ms,
-        fence,
-        queue_ticket or 0,
-        request_id,
-        False,
-        above,
+        key=context.name,
+        value=value,
+        content_type=content_type,
+        level=params.level,
+        needed=params.writes_needed,
+        timeout_s=params.timeout_s,
+        condition=condition,
+        ttl_ms=params.ttl_ms,
+        fence=fence,
+        queue_ticket=queue_ticket or 0,
+        request_id=request_id,
+        above=above,
     )
     stored, sent = context.service.cluster.sizes.size_bound(write.key), len(value or b"")
     is_small = stored is not None and stored + sent <= SMALL_BYTES
