@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
-from typing import Any
+from typing import Any, TypeVar
 
 from msgspec.structs import replace
 
@@ -26,12 +26,15 @@ from kvstore.cluster.transactions.service import TransactionService
 from kvstore.cluster.write_path.batch import OnOutcomes, RunningWrites, report_single
 from kvstore.storage.ballot import unix_ms_of
 
+Outcome = TypeVar("Outcome")
+
 
 class RequestRouter:
     """The entry point for the reads, writes and transactions of clients.
 
-    `author` identifies the caller in the history of the keys that it changes. The methods that take a callback are
-    cheaper than their asynchronous forms, because an ordinary request then needs no task.
+    `author` identifies the caller in the history of the keys that it changes. Reads and writes take a callback, so that
+    an ordinary request needs no task. read() and write() must only wrap those forms: the simulator calls them, and has
+    to take the same path as the HTTP handlers.
     """
 
     def __init__(
@@ -56,21 +59,20 @@ class RequestRouter:
         )
         self._outbox_keys = self.outbox.store.by_key
 
+    # Callers first test whether there are any prefixes, which saves these calls in a cluster without policies.
+
+    def _has_quota(self, key: bytes) -> bool:
+        return key.startswith(self._quotas.prefixes)
+
+    def _has_policy(self, key: bytes) -> bool:
+        return key.startswith(self._policies.prefixes)
+
+    def _needs_enforcing(self, request: WriteRequest) -> bool:
+        return self._has_policy(request.key) and self.enforcer.needs_enforcing(request)
+
     async def read(self, request: ReadRequest) -> FencedReadOutcome:
         """Read a key, honouring the request's consistency level, fencing token and minimum version."""
-        if request.key not in self._outbox_keys:
-            return await self._read_replicas(request)
-        found: FencedReadOutcome | Exception = await await_callback(partial(self.begin_read, request))
-        if isinstance(found, Exception):
-            raise found
-        return found
-
-    async def _read_replicas(self, request: ReadRequest) -> FencedReadOutcome:
-        if request.fence is not None:
-            return await self._coordinator.read_fenced(request, request.fence)
-        if request.at_least:
-            return await read_at_least(self._services, self._coordinator.reader, request)
-        return await self._coordinator.read(request)
+        return await _await_outcome(partial(self.begin_read, request))
 
     def begin_read(self, request: ReadRequest, on_outcome: Callable[[Any], None]) -> None:
         """Start a read. `on_outcome` gets the outcome or an exception once, possibly before this method returns."""
@@ -80,14 +82,33 @@ class RequestRouter:
             self._begin_replica_read(request, on_outcome)
 
     def _begin_replica_read(self, request: ReadRequest, on_outcome: Callable[[Any], None]) -> None:
-        if request.fence is None and not request.at_least:
-            self._coordinator.reader.begin_read(request, on_outcome)
+        if request.fence is not None:
+            self._spawn(partial(self._coordinator.read_fenced, request, request.fence), on_outcome, "fenced read")
+        elif request.at_least:
+            read = partial(read_at_least, self._services, self._coordinator.reader, request)
+            self._spawn(read, on_outcome, "read a minimum version")
         else:
-            self._services.tasks.spawn(_deliver(self._read_replicas(request), on_outcome), "read in several steps")
+            self._coordinator.reader.begin_read(request, on_outcome)
 
     async def write(self, request: WriteRequest, author: Author | None = None) -> WriteOutcome:
         """Write or delete a key, honouring its policy and the request's consistency level and fencing token."""
-        if not request.key.startswith(self._quotas.prefixes):
+        return await _await_outcome(partial(self.begin_write, request, author=author))
+
+    def begin_write(
+        self, request: WriteRequest, on_outcome: Callable[[Any], None], author: Author | None = None
+    ) -> None:
+        """Start a write. `on_outcome` gets the outcome or an exception once, possibly before this method returns."""
+        if (
+            request.fence is not None
+            or (self._quotas.prefixes and self._has_quota(request.key))
+            or (self._policies.prefixes and self._needs_enforcing(request))
+        ):
+            self._spawn(partial(self._write_in_steps, request, author), on_outcome, "write in several steps")
+        else:
+            self._coordinator.begin_writes((request,), request.timeout_s, partial(report_single, on_outcome))
+
+    async def _write_in_steps(self, request: WriteRequest, author: Author | None) -> WriteOutcome:
+        if not self._has_quota(request.key):
             return await self._write_admitted(request, author)
         deadline_s = self._now_s() + request.timeout_s
         as_transaction = TransactionRequest([(request.key, operation_of(request))], request.needed, request.timeout_s)
@@ -104,23 +125,10 @@ class RequestRouter:
         return outcome
 
     async def _write_admitted(self, request: WriteRequest, author: Author | None) -> WriteOutcome:
-        if request.key.startswith(self._policies.prefixes) and self.enforcer.needs_enforcing(request):
+        if self._needs_enforcing(request):
             (outcome,) = await self.enforcer.write([request], request.timeout_s, author)
             return outcome
         return await self._coordinator.write(request)
-
-    def begin_write(
-        self, request: WriteRequest, on_outcome: Callable[[Any], None], author: Author | None = None
-    ) -> None:
-        """Start a write. `on_outcome` gets the outcome or an exception once, possibly before this method returns."""
-        if (
-            request.fence is None
-            and not request.key.startswith(self._quotas.prefixes)
-            and not (request.key.startswith(self._policies.prefixes) and self.enforcer.needs_enforcing(request))
-        ):
-            self._coordinator.begin_writes((request,), request.timeout_s, partial(report_single, on_outcome))
-        else:
-            self._services.tasks.spawn(_deliver(self.write(request, author), on_outcome), "write in several steps")
 
     def begin_writes(
         self, requests: Sequence[WriteRequest], timeout_s: float, on_outcomes: OnOutcomes, author: Author | None = None
@@ -130,8 +138,7 @@ class RequestRouter:
         The writes are independent, and have no fencing tokens. `on_outcomes` is called as they finish, and reports each
         write exactly once. All of them time out `timeout_s` from now, regardless of their own timeouts.
         """
-        prefixes = self._quotas.prefixes
-        if not (prefixes and any(request.key.startswith(prefixes) for request in requests)):
+        if not (self._quotas.prefixes and any(self._has_quota(request.key) for request in requests)):
             self._begin_admitted(requests, timeout_s, on_outcomes, author)
             return
         admitted: list[tuple[int, Charge]] = []
@@ -155,19 +162,15 @@ class RequestRouter:
     def _begin_admitted(
         self, requests: Sequence[WriteRequest], timeout_s: float, on_outcomes: OnOutcomes, author: Author | None
     ) -> None:
-        prefixes = self._policies.prefixes
-        enforced = prefixes and [
-            index
-            for index, request in enumerate(requests)
-            if request.key.startswith(prefixes) and self.enforcer.needs_enforcing(request)
+        enforced = self._policies.prefixes and [
+            index for index, request in enumerate(requests) if self._needs_enforcing(request)
         ]
         if not enforced:
             self._coordinator.begin_writes(requests, timeout_s, on_outcomes)
             return
         for group in self.enforcer.in_groups(requests, enforced):
-            writing = self.enforcer.write([requests[index] for index in group], timeout_s, author)
-            report = partial(_report_group, group, on_outcomes)
-            self._services.tasks.spawn(_deliver(writing, report), "write under a policy")
+            write = partial(self.enforcer.write, [requests[index] for index in group], timeout_s, author)
+            self._spawn(write, partial(_report_group, group, on_outcomes), "write under a policy")
         if others := sorted({*range(len(requests))}.difference(enforced)):
             self._coordinator.begin_writes(
                 [requests[index] for index in others],
@@ -181,8 +184,8 @@ class RequestRouter:
 
     async def transact(self, request: TransactionRequest, author: Author | None = None) -> TransactionOutcome:
         """Run a transaction or an atomic operation under the policies of its keys."""
-        prefixes = self._quotas.prefixes
-        if not (prefixes and any(key.startswith(prefixes) for key, _ in request.operations)) or request.rejection:
+        has_quota = self._quotas.prefixes and any(self._has_quota(key) for key, _ in request.operations)
+        if not has_quota or request.rejection:
             return await self._transact_admitted(request, author)
         deadline_s = self._now_s() + request.timeout_s
         charge = self._guard.try_admit(request.operations, author) or await self._guard.admit(
@@ -196,7 +199,7 @@ class RequestRouter:
             charge.finish()
 
     async def _transact_admitted(self, request: TransactionRequest, author: Author | None = None) -> TransactionOutcome:
-        if (prefixes := self._policies.prefixes) and any(key.startswith(prefixes) for key, _ in request.operations):
+        if self._policies.prefixes and any(self._has_policy(key) for key, _ in request.operations):
             return await self.enforcer.transact(request, author)
         return await self._execute(request)
 
@@ -219,6 +222,16 @@ class RequestRouter:
         ballots.absorb(version)
         return version
 
+    def _spawn(self, operation: Callable[[], Awaitable[Any]], on_outcome: Callable[[Any], None], name: str) -> None:
+        self._services.tasks.spawn(_deliver(operation, on_outcome), name)
+
+
+async def _await_outcome(begin: Callable[[Callable[[Outcome | Exception], None]], None]) -> Outcome:
+    outcome: Outcome | Exception = await await_callback(begin)
+    if isinstance(outcome, Exception):
+        raise outcome
+    return outcome
+
 
 def _report_one(index: int, on_outcomes: OnOutcomes, outcome: Any) -> None:
     on_outcomes([(index, outcome)])
@@ -229,10 +242,10 @@ def _report_group(indexes: Sequence[int], on_outcomes: OnOutcomes, result: Seque
     on_outcomes(list(zip(indexes, outcomes, strict=True)))
 
 
-async def _deliver(operation: Coroutine[Any, Any, Any], on_outcome: Callable[[Any], None]) -> None:
+async def _deliver(operation: Callable[[], Awaitable[Any]], on_outcome: Callable[[Any], None]) -> None:
     """Await an operation, and pass its result or its exception to `on_outcome`."""
     try:
-        outcome = await operation
+        outcome = await operation()
     except Exception as error:
         outcome = error
     on_outcome(outcome)

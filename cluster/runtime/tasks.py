@@ -72,7 +72,10 @@ class Tasks:
         self._tasks: set[asyncio.Task[Any]] = set()
 
     def spawn(self, work: Coroutine[Any, Any, Any], name: str) -> asyncio.Task[Any]:
-        """Start `work` as a background task. If the task fails, the error is logged with `name`."""
+        """Start `work` as a background task. If the task fails, the error is logged with `name`.
+
+        Pass functions to `work`, not coroutines. If the task is cancelled before it starts, nothing would await them.
+        """
         task = asyncio.get_running_loop().create_task(work, name=name)
         self._tasks.add(task)
         task.add_done_callback(self._on_done)

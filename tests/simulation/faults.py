@@ -742,6 +742,13 @@ MUTANTS = (
         HISTORY,
     ),
     Mutant(
+        "history-skipped-in-single-writes",
+        "begin_write(), which the HTTP handlers call, follows the policy of the key.",
+        "An acknowledged change has no entry.",
+        lambda: [patch.object(RequestRouter, "begin_write", mutant_patches.begin_write_without_policies)],
+        HISTORY,
+    ),
+    Mutant(
         "history-skipped-in-batches",
         "The writes of a batch follow the policies of their keys.",
         "An acknowledged change has no entry.",

@@ -314,6 +314,10 @@ def record_first_key_only(self: PolicyEnforcer, keys: Sequence[bytes], *argument
     return _recording(self, keys[:1], *arguments)
 
 
+def begin_write_without_policies(self: RequestRouter, request: Any, on_outcome: Any, author: Any = None) -> None:
+    self._coordinator.begin_writes([request], request.timeout_s, lambda outcomes: on_outcome(outcomes[0][1]))
+
+
 def write_batch_without_policies(self: RequestRouter, *arguments: Any) -> None:
     self._coordinator.begin_writes(*arguments[:3])
 
