@@ -10,7 +10,7 @@ from enum import IntEnum
 
 from kvstore import errors
 from kvstore.api.failures.connection_problems import connection_problem
-from kvstore.tools.errors import ToolFailed, is_invalid_request, is_missing_key
+from kvstore.tools.errors import ToolFailed, is_invalid_request, is_missing_key, is_token_rejected
 
 TOKEN_ADVICE = "set KVSTORE_TOKEN to a valid token, or pass a token file with --token-file or KVSTORE_TOKEN_FILE"
 """The advice that ends a message about a missing or rejected access token."""
@@ -81,8 +81,7 @@ def exit_code_of(error: errors.KvstoreError) -> ExitCode:
 
 def advice_for(error: errors.KvstoreError) -> str:
     """Return what a command-line user can do about an error, or "" if the error's own message is enough."""
-    # With 403 the token is valid but lacks a permission. An error without a status comes from an engine.
-    if isinstance(error, errors.NotAllowed) and error.status not in (403, None):
+    if is_token_rejected(error):
         return TOKEN_ADVICE
     if "is_unknown_path" in error.fields:
         return "nothing was changed, because the node runs an older version than this command; upgrade all nodes"

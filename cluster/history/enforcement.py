@@ -145,7 +145,8 @@ class PolicyEnforcer:
         operations = [(key, self.limit_growth(key, operation)) for key, operation in request.operations]
         for key, operation in operations:
             action = operation.action
-            if isinstance(action, SetAction) and policies[key].is_too_large(action.value):
+            is_too_large = isinstance(action, SetAction) and policies[key].is_too_large(action.value)
+            if is_too_large and not (author and table.is_size_limit_from(author.exempt_policies, key)):
                 return PolicyViolation(key, policies[key].value_bytes_max)
         recording = self._recording([key for key, policy in policies.items() if policy.keep_versions], author)
         limited = replace(request, operations=operations, history=recording)

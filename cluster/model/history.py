@@ -53,6 +53,8 @@ class Author(NamedTuple):
 
     token: str | None
     is_registration: bool = False
+    exempt_policies: tuple[bytes, ...] = ()
+    """The prefixes whose quota and size limit do not apply, because a copy repeats what its source has accepted."""
 
 
 class Before(IntEnum):
@@ -89,7 +91,7 @@ class Entry(Struct, frozen=True, array_like=True):
 
     @classmethod
     def of(cls, record: Record, time_ms: int, author: Author | None = None) -> Entry:
-        token, is_registration = author or Author(None)
+        token, is_registration, *_ = author or Author(None)
         if (value := record.value) is None:
             return cls(record.version, time_ms, token)
         inline = value if len(value) <= INLINE_BYTES_MAX else None

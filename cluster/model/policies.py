@@ -100,6 +100,11 @@ class PolicyTable(Struct, frozen=True):
             bytes_max = min(bytes_max, policy.bytes_max) or bytes_max or policy.bytes_max
         return Policy(history.keep_versions, history.keep_for_ms, limit.value_bytes_max, keys_max, bytes_max)
 
+    def is_size_limit_from(self, prefixes: tuple[bytes, ...], key: bytes) -> bool:
+        """Return True if the policy that sets the key's size limit has one of these prefixes."""
+        limited = (prefix for prefix, policy in self.by_prefix.items() if policy.value_bytes_max)
+        return max(filter(key.startswith, limited), default=None) in prefixes
+
     def quotas(self) -> dict[bytes, Policy]:
         return {prefix: policy for prefix, policy in self.by_prefix.items() if policy.has_quota}
 

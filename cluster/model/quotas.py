@@ -7,7 +7,7 @@ from collections.abc import Collection, Iterator, Mapping
 from msgspec import Struct
 
 from kvstore.cluster.model.coverage import FOREVER
-from kvstore.cluster.model.history import History
+from kvstore.cluster.model.history import Author, History
 from kvstore.cluster.model.policies import Policy
 from kvstore.cluster.model.requests import OverQuota
 
@@ -83,7 +83,9 @@ def change_of(history: History, before: int | None, after: int | None, policy: P
     return Usage(change.keys, min(change.size, 0)) if new.size < old.size else change
 
 
-def growth_of(changes: Collection[tuple[bytes, Usage]], quotas: Mapping[bytes, Policy]) -> Growth:
+def growth_of(
+    changes: Collection[tuple[bytes, Usage]], quotas: Mapping[bytes, Policy], author: Author | None = None
+) -> Growth:
     """Add up the changes of the keys of one atomic request, so that it may use the space that it frees."""
     totals: Growth = {}
     for key, change in changes:
@@ -92,7 +94,7 @@ def growth_of(changes: Collection[tuple[bytes, Usage]], quotas: Mapping[bytes, P
     growth = {}
     for prefix, total in totals.items():
         limited = Usage(quotas[prefix].keys_max and total.keys, quotas[prefix].bytes_max and total.size)
-        if (added := limited.at_least(NOTHING)) != NOTHING:
+        if (added := limited.at_least(NOTHING)) != NOTHING and not (author and prefix in author.exempt_policies):
             growth[prefix] = added
     return growth
 

@@ -116,7 +116,7 @@ class Forecaster:
                 changes.append(
                     (key, change_of(history, before, after, self._ledger.table.policy_of(key), self._now_ms()))
                 )
-        return growth_of(changes, self._ledger.quotas)
+        return growth_of(changes, self._ledger.quotas, author)
 
 
 def _size_after(writes: Sequence[AtomicOperation], stored: Stored | None) -> int | None:

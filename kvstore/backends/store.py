@@ -96,6 +96,8 @@ class CallOptions(Struct, frozen=True):
     listing: ListOptions = PLAIN_LISTING
     with_values: bool = False
     """True if the entries that page() returns must have their values."""
+    exempt_policies: tuple[bytes, ...] = ()
+    """The prefixes whose quota and size limit do not apply to the puts of a strong batch. Only a copy sets this."""
 
 
 class ReceivedPage(Struct, frozen=True):

@@ -13,16 +13,24 @@ from functools import partial
 from time import monotonic
 from typing import Generic, TypeVar
 
-from kvstore.errors import KvstoreError
+from kvstore.errors import KvstoreError, QuotaExceeded
 
 BATCH_BYTES = 2 << 20
 """The most bytes of values in one batch. Larger batches are no faster, and need more memory."""
+FREED_SPACE_S = 2.0
+"""The quotas of a cluster count freed space within this time."""
 
 T = TypeVar("T")
 Write = TypeVar("Write")
 Operation = TypeVar("Operation")
 Outcome = tuple[Write, Operation, object]
 """A write, the operation that was sent for it, and the operation's result or KvstoreError."""
+
+
+async def wait_for_freed_space(refusals: Iterable[KvstoreError]) -> None:
+    """Wait until the quotas behind these errors have counted all earlier deletes. A file counts them at once."""
+    if any(isinstance(error, QuotaExceeded) and error.status is not None for error in refusals):
+        await asyncio.sleep(FREED_SPACE_S)
 
 
 @dataclass(frozen=True)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 
-from kvstore.errors import BadRequest, KvstoreError
+from kvstore.errors import BadRequest, KvstoreError, NotAllowed
 
 
 class ToolFailed(Exception):
@@ -20,6 +20,11 @@ def is_invalid_request(error: BadRequest) -> bool:
 def is_missing_key(error: KvstoreError) -> bool:
     """Return whether a node responded 404 because a key is missing, and not because it does not serve the path."""
     return error.code == "not-found" and "is_unknown_path" not in error.fields
+
+
+def is_token_rejected(error: KvstoreError) -> bool:
+    # With 403 the token is valid but lacks a permission. An error without a status comes from an engine.
+    return isinstance(error, NotAllowed) and error.status not in (403, None)
 
 
 def describe_error(error: KvstoreError) -> str:

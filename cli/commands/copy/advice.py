@@ -11,6 +11,7 @@ from kvstore.api.failures.connection_problems import CERTIFICATE, connection_pro
 from kvstore.cli.common.locations import BACKUP_SUFFIXES, CopyLocation
 from kvstore.errors import KvstoreError, NotAllowed
 from kvstore.tools.copy.source_guard import SourceChanged
+from kvstore.tools.errors import is_token_rejected
 
 _CREDENTIALS = ("token_file", "ca", "cert", "key")
 _OTHER_SIDE = {"": "", "from_": "to_", "to_": "from_"}
@@ -71,11 +72,6 @@ def token_rejected(role: str) -> str:
         "TO may hold the only copy of the lost data. Create a new token in FROM, and start the copy with it: "
         "if FROM has lost data, the copy stops before it writes, and says how to copy the data back"
     )
-
-
-def is_token_rejected(error: KvstoreError) -> bool:
-    # With 403 the token is valid but lacks a permission. An error without a status comes from an engine.
-    return isinstance(error, NotAllowed) and error.status not in (403, None)
 
 
 def for_credentials(error: KvstoreError, location: CopyLocation) -> str:

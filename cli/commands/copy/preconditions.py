@@ -7,7 +7,6 @@ from contextlib import asynccontextmanager, suppress
 from functools import partial
 
 from kvstore.api.paths import WHOAMI
-from kvstore.cli.commands.copy.advice import is_token_rejected
 from kvstore.cli.common.errors import CommandFailed, ExitCode, exit_code_of
 from kvstore.cli.common.locations import CopyLocation, addresses_where
 from kvstore.client.stores import member_addresses
@@ -15,6 +14,7 @@ from kvstore.errors import KvstoreError, NotAllowed, Unsupported
 from kvstore.server.auth.permissions import NameRange, Permission, PermissionGrant, PermissionSet
 from kvstore.tools.copy.endpoint import StoreEndpoint
 from kvstore.tools.copy.source_guard import SourceGuard
+from kvstore.tools.errors import is_token_rejected
 
 
 @asynccontextmanager

@@ -37,7 +37,7 @@ from kvstore.tools.copy.report import CopyReport
 from kvstore.tools.copy.source_guard import SourceChanged, SourceGuard
 from kvstore.tools.copy.source_records import SourceRecords
 from kvstore.tools.copy.target_guard import TargetGuard
-from kvstore.tools.errors import describe_error
+from kvstore.tools.errors import describe_error, is_token_rejected
 
 COMPLETE_STATUS = "the copy is complete"
 UNFINISHED_COPY_STATUS = "the copy is not complete; run the same command again to resume"
@@ -98,7 +98,7 @@ class CopyJob:
         Raises ToolFailed, UsageError, BackupError or OSError on failure.
         """
         with ProgressDisplay() as self._progress:
-            self._report = CopyReport(self._progress.show, self._progress.print_line)
+            self._report = CopyReport(self._progress.show, self._progress.print_line, follows=self.follows)
             self._next_retry_notice_s = 0.0
             try:
                 signals.run(self._run())
@@ -140,7 +140,7 @@ class CopyJob:
                 try:
                     await self._copy_to_store(source, target)
                 except NotAllowed as error:
-                    if not advice.is_token_rejected(error):
+                    if not is_token_rejected(error):
                         raise
                     role = "FROM" if self.source.kind == "cluster" and not await rejects_token(target) else "TO"
                     raise _command_error(error, advice.token_rejected(role), f"Token rejected by {role}: ") from None
@@ -264,6 +264,8 @@ class CopyJob:
                 await guard.record_progress(is_filling=False)
                 source_records = SourceRecords(source, self.source.identifiers, report.print_line)
                 await allow_reverse_copy(source_records, records, report, may_write_source=not reads_file_once)
+            elif report.has_refusals:  # A copy back must not delete the refused keys from the source.
+                await guard.record_progress(is_filling=True)
 
         async def start_over() -> None:
             await self._start_over()

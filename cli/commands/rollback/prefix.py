@@ -122,6 +122,8 @@ def _report(plan: Plan, writer: Writer, fields: dict[str, Any], output: str | No
         if keys:
             note(f"kvstore: these keys were not rolled back, because {escape_unprintable(reason)}")
             _list_keys(name, keys, len(keys))
+    if writer.rejected:
+        note(f"kvstore: once the store accepts the rejected keys, run the command again with --to {fields['to']}")
     fields |= {"restored": writer.done["put"], "deleted": writer.done["delete"]}
     fields |= {name: keys if wants_json(output) else len(keys) for name, keys in skipped.items()}
     show_fields(fields | {"is_covered": plan.is_covered}, output)

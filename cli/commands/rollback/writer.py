@@ -7,12 +7,14 @@ from collections.abc import Iterable
 from functools import partial
 
 from kvstore.api.failures.outages import WRITE_OUTAGES
+from kvstore.api.failures.space_advice import for_rollback
 from kvstore.cli.commands.rollback.plan import Plan, PlannedWrite
 from kvstore.cli.common.terminal.progress import ProgressDisplay
 from kvstore.client.async_client import AsyncClient
 from kvstore.cluster.runtime.workers import in_batches
 from kvstore.errors import KvstoreError, NotAllowed, QuotaExceeded, VersionMismatch
-from kvstore.tools.bulk_writer import BATCH_BYTES, BulkWriter, Outcome, RetryPolicy
+from kvstore.tools.bulk_writer import BATCH_BYTES, BulkWriter, Outcome, RetryPolicy, wait_for_freed_space
+from kvstore.tools.errors import without_outcome
 from kvstore.values import Delete, Put
 
 KEYS_PER_BATCH = 100
@@ -36,11 +38,13 @@ class Writer:
         """The error message for the first rejected key."""
         self._deferred: set[str] = set()
         """The keys that a quota has refused. They get a second attempt once the other writes have freed space."""
+        self._quota_error: QuotaExceeded | None = None
 
     async def apply(self, client: AsyncClient, progress: ProgressDisplay) -> None:
         """Apply the writes. Raises KvstoreError if a permission is missing, or no write succeeds in time."""
         await self._write(client, self._plan.writes(), progress)
-        if self._deferred:
+        if self._quota_error:
+            await wait_for_freed_space([self._quota_error])
             await self._write(
                 client, (each for each in self._plan.writes() if each.step.key in self._deferred), progress
             )
@@ -51,7 +55,10 @@ class Writer:
         writer = BulkWriter[PlannedWrite, Put | Delete](PlannedWrite.operation, client.batch, settle, retries, RETRY_S)
         total = self._plan.write_count
         for batch in in_batches(writes, PlannedWrite.size, BATCH_BYTES, KEYS_PER_BATCH):
-            await writer.write(batch)
+            try:
+                await writer.write(batch)
+            except KvstoreError as error:
+                raise for_rollback(error) from error.__cause__
             count = self.done.total() + len(self.changed) + len(self.rejected)
             progress.show(f"rollback: {count:,} of {total:,} keys", count, total)
 
@@ -66,9 +73,10 @@ class Writer:
                 self.changed.append(write.step.key)
             elif isinstance(result, QuotaExceeded) and write.step.key not in self._deferred:
                 self._deferred.add(write.step.key)
+                self._quota_error = result
             elif isinstance(result, KvstoreError) and not isinstance(result, VersionMismatch):
                 self.rejected.append(write.step.key)
-                self.rejection = self.rejection or result.detail
+                self.rejection = self.rejection or without_outcome(for_rollback(result).detail)
             elif isinstance(operation, Put):
                 self.done["put"] += 1
             else:

@@ -158,9 +158,10 @@ def rfc3339(unix_ms: int) -> str:
 
 def quota_error(excess: OverQuota) -> QuotaExceeded:
     prefix = excess.prefix.decode()
-    advice = "Delete keys" if excess.unit == "keys" else "Delete keys, erase their history"
+    history = "" if excess.unit == "keys" else " A deleted value still counts while it is in the history."
     detail = (
         f"Quota exceeded: the prefix {prefix!r} uses {excess.usage:,} of {excess.limit:,} {excess.unit}, and the write "
-        f"needs {excess.growth:,} more. Nothing was written. {advice} or raise the quota with `kvstore policy update`."
+        f"needs {excess.growth:,} more. Nothing was written. Raise the quota with `kvstore policy update`, or delete "
+        f"keys that you no longer need.{history}"
     )
     return QuotaExceeded(detail, prefix=prefix, unit=excess.unit, usage=excess.usage, limit=excess.limit)

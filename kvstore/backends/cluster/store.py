@@ -8,7 +8,7 @@ from collections.abc import AsyncGenerator, Awaitable, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any
-from urllib.parse import quote
+from urllib.parse import quote, urlencode
 from weakref import WeakKeyDictionary, finalize
 
 import msgspec
@@ -19,7 +19,7 @@ from msgspec.structs import replace
 from kvstore import values
 from kvstore.api.headers.rate_limits import is_rate_limited
 from kvstore.api.limits import LIST_LIMIT_MAX
-from kvstore.api.paths import BATCH, HELD_LOCKS, LISTING, is_generated_key
+from kvstore.api.paths import BATCH, EXEMPT_POLICIES, HELD_LOCKS, LISTING, is_generated_key
 from kvstore.api.rules import validation
 from kvstore.api.settings.addresses import parse_endpoints
 from kvstore.api.settings.durations import duration_text
@@ -313,6 +313,9 @@ class HttpStore:
         has_values = any(issubclass(kind, values.Get | values.Incr | values.Append) for kind in kinds)
         first_key = operations[0].key.encode() if operations and not has_values else None
         request = Request("POST", BATCH, query_of(options), JSON, body, may_repeat=all(reads), routing_key=first_key)
+        if options.exempt_policies:
+            prefixes = urlencode({"prefix": options.exempt_policies}, doseq=True)
+            request = replace(request, headers={**JSON, EXEMPT_POLICIES: prefixes})
         if request.is_weak and any(issubclass(kind, values.Append) for kind in kinds):
             request = replace(request, has_weak_append=True)
         # A batch with reads gets no generated idempotency key, because the node would have to store the response, with

@@ -124,7 +124,7 @@ class _Writer:
         view = _view(file, version, self._now_ms, self._level)
         result, record = local_ops.evaluate_operation(key, edit, base, view, "written" if edit.writes else "read")
         if record is not None:
-            self.policies.check_size(operation, record)
+            self.policies.check_size(operation, record, self._author)
             self.check_quotas([operation], {key: record})
             self.put({key: record}, version)
         return result

@@ -45,12 +45,13 @@ class FilePolicies:
     def of(self, key: bytes) -> Policy:
         return self.table.policy_of(key) if key.startswith(self._prefixes) else NO_POLICY
 
-    def check_size(self, operation: ValidatedOp, record: Record) -> None:
+    def check_size(self, operation: ValidatedOp, record: Record, author: Author | None = None) -> None:
         """Raise TooLarge if an operation stores a new value above the key's limit. `record` is the result."""
         key, edit, location = operation
         if (limit := self.of(key).value_bytes_max) and isinstance(edit.action, SetAction | AppendAction | AddAction):
             value = edit.action.value if isinstance(edit.action, SetAction) else record.value
-            if len(value or b"") > limit:
+            exempt_policies = author.exempt_policies if author else ()
+            if len(value or b"") > limit and not self.table.is_size_limit_from(exempt_policies, key):
                 detail = f"Value too large: a policy limits {key.decode()!r:.80} to {limit:,} bytes."
                 raise TooLarge(f"{detail} Nothing was written.", limit=limit, **location)
 

@@ -25,7 +25,7 @@ def check_quotas(
             if not (before == after and author and author.is_registration):
                 history = read_history(file, key) if policy.keep_versions else History(key)
                 changes.append((key, change_of(history, before, after, policy, now_ms)))
-    if growth := growth_of(changes, policies.quotas):
+    if growth := growth_of(changes, policies.quotas, author):
         update_sums(file, policies, now_ms)
     for prefix, added in growth.items():
         quota, stored = policies.quotas[prefix], Usage(*file.quota_sums.stored(prefix))

@@ -406,4 +406,6 @@ def _vote(call: FileCall, name: str) -> Vote:
 
 
 def _author_of(options: CallOptions) -> Author | None:
+    if options.exempt_policies:
+        return Author(None, exempt_policies=options.exempt_policies)
     return Author(None, is_registration=True) if options.is_registration else None

@@ -11,6 +11,7 @@ from datetime import datetime
 
 from msgspec import UNSET, UnsetType
 
+from kvstore.api.failures.space_advice import for_rollback
 from kvstore.api.rules import validation
 from kvstore.backends.arguments import optional, to_int, to_seconds, to_text, to_unix_ms, to_version
 from kvstore.backends.history import (
@@ -152,8 +153,11 @@ class AsyncHistory(AsyncKeys):
         write: Put | Delete = Delete(key, if_match)
         if entry.value is not None:
             write = Put(key, entry.value, if_match, content_type=entry.content_type)
-        with without_idempotency_key():
-            return await self._write(write, "strong", None, None, timeout)
+        try:
+            with without_idempotency_key():
+                return await self._write(write, "strong", None, None, timeout)
+        except KvstoreError as error:
+            raise for_rollback(error) from error.__cause__
 
     async def plan_rollback(
         self, prefix: str, to: datetime, *, timeout: Duration | None = None

@@ -11,9 +11,16 @@ from kvstore.cluster.model.policies import NO_POLICY, POLICIES_KEY, Policy, Poli
 from kvstore.cluster.model.snapshot_entries import SnapshotEntry
 
 
+def own_policies(prefix: bytes, table: PolicyTable) -> dict[bytes, Policy]:
+    """Return the policies within a prefix, except the empty ones that release 0.3 leaves when it drops a quota."""
+    return {
+        other: policy for other, policy in table.by_prefix.items() if other.startswith(prefix) and policy != NO_POLICY
+    }
+
+
 def policies_under(prefix: bytes, table: PolicyTable) -> dict[bytes, Policy]:
     """Return policies that give the keys with a prefix the same settings as `table` does, and affect no other key."""
-    policies = {other: policy for other, policy in table.by_prefix.items() if other.startswith(prefix)}
+    policies = own_policies(prefix, table)
     if (inherited := table.policy_of(prefix)) != NO_POLICY:
         policies[prefix] = inherited
     return dict(sorted(policies.items()))

@@ -11,7 +11,8 @@ from contextlib import suppress
 
 from kvstore.cluster.runtime.tasks import Tasks
 from kvstore.cluster.runtime.workers import for_each_concurrently
-from kvstore.errors import KvstoreError
+from kvstore.errors import KvstoreError, QuotaExceeded
+from kvstore.tools.bulk_writer import wait_for_freed_space
 from kvstore.tools.copy.backup_source import CopySource
 from kvstore.tools.copy.checkpoint import CopyCheckpoint
 from kvstore.tools.copy.endpoint import StoreEndpoint
@@ -70,6 +71,8 @@ class Copier:
         self.policies = policies
         self._recorded_equal_keys = False
         """Whether the checkpoint file already lists the keys that were equal in source and target from the start."""
+        self._refused_versions: dict[str, str] = {}
+        """The source's version of each key in `report.refused`, so that retries do not make the checkpoint grow."""
 
     async def run(self) -> None:
         """Copy the keys that differ between source and target, and then compare all keys again.
@@ -102,6 +105,16 @@ class Copier:
         return self.report.written + self.report.deleted
 
     async def _run_pass(self, phase: str) -> int:
+        """Copy the keys that differ, and return their number. Those that meet a full quota are written last."""
+        count, full_quotas = await self._copy_differing(phase, may_defer=True)
+        if full_quotas:
+            await wait_for_freed_space(full_quotas)
+            await self._copy_differing(phase, may_defer=False)
+        return count
+
+    async def _copy_differing(self, phase: str, *, may_defer: bool) -> tuple[int, list[QuotaExceeded]]:
+        """Return the number of differences, and an error for each quota under which keys were left out."""
+        full_quotas: dict[str, QuotaExceeded] = {}
         chunks = self.differing(phase)
         chunks_lock = asyncio.Lock()
         found = Differences()
@@ -113,10 +126,13 @@ class Copier:
                 if pairs is None:
                     return
                 found.add(pairs)
-                await self.write(pairs)
+                full = tuple(full_quotas)
+                pairs = [pair for pair in pairs if not pair.key.startswith(full) or pair.frees_space]
+                deferred = await self.write(pairs, may_defer=may_defer)
+                full_quotas.update({error.prefix or "": error for error in deferred.values()})
 
         await for_each_concurrently(range(CONCURRENT_BATCHES), work, CONCURRENT_BATCHES)
-        return found.count
+        return found.count, [*full_quotas.values()]
 
     async def differing(self, phase: str) -> AsyncIterator[list[KeyPair]]:
         """Compare source and target, and yield chunks of the keys to write to or delete from the target."""
@@ -133,17 +149,57 @@ class Copier:
         report.kept = kept
         self._recorded_equal_keys = True
 
-    async def write(self, pairs: Sequence[KeyPair]) -> None:
-        """Write or delete each key so that the target matches the source, and count the results in the report."""
-        self.checkpoint.record(pair.wanted for pair in pairs if pair.wanted)
+    async def write(self, pairs: Sequence[KeyPair], *, may_defer: bool = False) -> dict[str, QuotaExceeded]:
+        """Write or delete each key so that the target matches the source, and count the results in the report.
+
+        With `may_defer`, return the keys that a quota refuses for the first time, instead of reporting them.
+        """
+        report = self.report
+        items = [pair.wanted for pair in pairs if pair.wanted]
+        self.checkpoint.record(item for item in items if self._refused_versions.get(item.key) != item.version)
         refused = await self.target.write(pairs)
-        if self.policies and any(map(is_too_large, refused.values())):
-            await self.policies.raise_limits()
-            refused = await self.target.write([pair for pair in pairs if pair.key in refused])
-        for pair in pairs:
-            if pair.key in refused:
-                self.report.record_refusal(pair.key, refused[pair.key])
-            elif pair.wanted:
-                self.report.written += 1
+        if self.policies:
+            await self._pass_copied_limits(self.policies, pairs, refused)
+        deferred = {}
+        for key, wanted, _ in pairs:
+            if (error := refused.get(key)) is None:
+                report.refused.pop(key, None)
+                report.written += wanted is not None
+                report.deleted += wanted is None
+            elif may_defer and isinstance(error, QuotaExceeded) and key not in report.refused:
+                deferred[key] = error
             else:
-                self.report.deleted += 1
+                report.record_refusal(key, error)
+        if refused:
+            versions = self._refused_versions | {item.key: item.version for item in items}
+            self._refused_versions = {key: versions[key] for key in versions.keys() & report.refused.keys()}
+        return deferred
+
+    async def _pass_copied_limits(
+        self, policies: PolicyCopier, pairs: Sequence[KeyPair], refused: dict[str, KvstoreError]
+    ) -> None:
+        """Retry the keys that a limit has refused, exempt from the policies of the source, and update `refused`.
+
+        The source has accepted these values. It may be above its own limits, and its history differs from the target's.
+        """
+
+        def over_limit() -> list[KeyPair]:
+            return [pair for pair in pairs if pair.key in refused and is_too_large(refused[pair.key])]
+
+        async def retry(group: list[KeyPair], exempt_policies: tuple[bytes, ...] = ()) -> None:
+            for pair in group:
+                del refused[pair.key]
+            refused.update(await self.target.write(group, exempt_policies))
+
+        if not over_limit():
+            return
+        prefixes = await policies.copied_prefixes()
+        groups: dict[tuple[bytes, ...], list[KeyPair]] = {}  # All prefixes together might not fit into a header.
+        for pair in over_limit():
+            if covering := tuple(filter(pair.key.encode().startswith, prefixes)):
+                groups.setdefault(covering, []).append(pair)
+        for covering, group in groups.items():
+            await retry(group, covering)
+        if remaining := over_limit():  # A node of release 0.4 or older ignores the exemption.
+            await policies.raise_limits()
+            await retry(remaining)

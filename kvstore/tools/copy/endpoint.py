@@ -32,13 +32,14 @@ from kvstore.cluster.runtime.workers import in_batches
 from kvstore.errors import KvstoreError
 from kvstore.tools.bulk_writer import BulkWriter, Outcome, RetryPolicy
 from kvstore.tools.copy.pairs import KeyPair, KeyState, Pages
+from kvstore.tools.errors import is_token_rejected
 from kvstore.values import Delete, Entry, Get, Put, Value
 
 ATTEMPT_TIMEOUT_S = 20.0
 """The maximum timeout of a single attempt."""
 RETRY_PAUSE_S = 0.2
 REJECTIONS = (errors.BadRequest, errors.NotAllowed, errors.QuotaExceeded)
-"""The errors with which a store permanently rejects a key."""
+"""The errors with which a store rejects a key until its operator changes something."""
 PROBE_REJECTIONS = (*REJECTIONS, errors.DiskFull)
 """The errors after which a copy gives up writing a temporary test key (a probe) to a store."""
 PROBE_PREFIX = ".kvstore-copy-"
@@ -69,10 +70,16 @@ class StoreEndpoint:
         Each request is retried for `timeout_s` seconds, unless it has met corrupt data. `on_retry` gets the error
         before each retry.
         """
+
+        def note_retry(error: Exception) -> None:
+            self.last_retry_s = monotonic()
+            on_retry(error)
+
+        self.last_retry_s = -inf
         self.store = store
         self.prefix = prefix
         self.timeout_s = timeout_s
-        self._retries = RetryPolicy(OUTAGES, timeout_s, RETRY_PAUSE_S, on_retry, lasting_code="damaged")
+        self._retries = RetryPolicy(OUTAGES, timeout_s, RETRY_PAUSE_S, note_retry, lasting_code="damaged")
         self.retry = self._retries.run
         self._options = CallOptions("strong", timeout_s=min(ATTEMPT_TIMEOUT_S, timeout_s))
         self._ttl_s_min = TTL_S_MIN
@@ -218,7 +225,7 @@ class StoreEndpoint:
             raise next(entry for entry in results if isinstance(entry, KvstoreError))
         return items
 
-    async def write(self, pairs: Sequence[KeyPair]) -> dict[str, KvstoreError]:
+    async def write(self, pairs: Sequence[KeyPair], exempt_policies: tuple[bytes, ...] = ()) -> dict[str, KvstoreError]:
         """Write or delete each key to match the source. Return the error for each key that the store rejects."""
         refused: dict[str, KvstoreError] = {}
 
@@ -226,7 +233,7 @@ class StoreEndpoint:
             too_short = []
             conflicts = []
             for pair, operation, result in outcomes:
-                if isinstance(result, KvstoreError) and result.code == PROMOTED:
+                if isinstance(result, KvstoreError) and (result.code == PROMOTED or is_token_rejected(result)):
                     raise result
                 if shortest_s := _required_ttl_s(operation, result):
                     self._ttl_s_min = shortest_s
@@ -237,7 +244,7 @@ class StoreEndpoint:
                     conflicts.append(pair)
             return too_short + await self._recheck(conflicts)
 
-        send = partial(send_halving_if_too_large, self._send)
+        send = partial(send_halving_if_too_large, partial(self._send, exempt_policies=exempt_policies))
         expected = (*REJECTIONS, errors.ConditionFailed)
         writer = BulkWriter(self._operation, send, settle, self._retries, expected=expected)
         for batch in in_batches(pairs, lambda pair: pair.has_ttl, EXPIRING_MAX, OPERATIONS_MAX):
@@ -263,12 +270,12 @@ class StoreEndpoint:
         ttl_s = None if wanted.expires_s == inf else max(self._ttl_s_min, round(wanted.expires_s - monotonic(), 1))
         return Put(key, wanted.value, version, ttl=ttl_s, content_type=wanted.content_type)
 
-    async def _send(self, operations: Sequence[Put | Delete]) -> BatchResults:
+    async def _send(self, operations: Sequence[Put | Delete], exempt_policies: tuple[bytes, ...] = ()) -> BatchResults:
         """Send the operations as a batch. Send a single operation as a plain write, which has no JSON overhead."""
         if self.write_guard:
             await self.write_guard.before_write(operations)
-        if len(operations) > 1:
-            results = await self.store.batch(operations, self._options)
+        if len(operations) > 1 or exempt_policies:  # Only a batch can be exempt.
+            results = await self.store.batch(operations, replace(self._options, exempt_policies=exempt_policies))
         else:
             try:
                 results = [await self.store.write(operations[0], self._options)]

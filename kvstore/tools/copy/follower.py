@@ -8,19 +8,24 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
+from itertools import islice
 from math import inf
 from time import monotonic
 from typing import Any
 
 from kvstore.api.failures.outages import OUTAGES
 from kvstore.cluster.runtime.workers import for_each_concurrently
+from kvstore.errors import KvstoreError, NotAllowed
+from kvstore.tools.bulk_writer import wait_for_freed_space
 from kvstore.tools.copy.change_tracker import ChangeTracker
 from kvstore.tools.copy.copier import CONCURRENT_BATCHES, Copier
-from kvstore.tools.copy.endpoint import StoreEndpoint
+from kvstore.tools.copy.endpoint import REJECTIONS, StoreEndpoint
 from kvstore.tools.copy.lag import ReplicationLag
 from kvstore.tools.copy.pairs import CHUNK_BYTES, KeyPair
-from kvstore.tools.copy.report import is_too_large
+from kvstore.tools.copy.policies import PolicyChange, PolicyCopier
+from kvstore.tools.copy.report import REFUSED_MAX, is_too_large
 from kvstore.tools.copy.target_guard import TargetGuard
+from kvstore.tools.errors import is_token_rejected
 
 KEYS_MIN = 2
 """The initial and minimum number of keys that are read in one batch."""
@@ -37,6 +42,9 @@ POLICY_INTERVAL_S = 0.5
 POLICY_TIMEOUT_S = 2.0
 POLICY_RETRY_S = 10.0
 """A cluster rejects policies while a member is down. Keys wait during an attempt, so attempts are short and rare."""
+REFUSED_RETRY_S = 2.0
+REFUSED_RETRY_SHARE = 0.2
+"""Retries that the target refuses again take at most about this fraction of the time, because new changes wait."""
 TARGET_INTERVAL_S = 0.5
 """How often the copy confirms that the target still has its keys. The lag falls only then."""
 IDLE_CHECK_S = 5.0
@@ -69,11 +77,15 @@ class Follower:
         """The monotonic time at which the target was last known to have the source's policies."""
         self._next_policy_check_s = -inf
         self._has_caught_up = False
+        self._has_announced_refusals = False
+        self._next_retry_s = -inf
+        self._synced_s = -inf
         self.lag = ReplicationLag(source, copier.target)
 
     @property
     def has_caught_up(self) -> bool:
-        return self._has_caught_up and not self._guard.is_in_doubt
+        is_refused = self.report.has_refusals or self._copier.target.last_retry_s > self._synced_s
+        return self._has_caught_up and not (is_refused or self._has_announced_refusals or self._guard.is_in_doubt)
 
     def finish(self) -> None:
         """Make run() return as soon as the target has every write that the source has acknowledged so far."""
@@ -104,6 +116,7 @@ class Follower:
         if changes.has_gap:
             await self._compare()
         await self._sync_keys(changes.take())
+        await self._retry_all_refused()
         if self._copier.policies:
             await self._copier.policies.copy()
 
@@ -112,25 +125,61 @@ class Follower:
         began_s = monotonic()
         reported_until_s = self._changes.reported_until_s
         await self._sync_keys(self._changes.take())
-        behind_s = monotonic() - began_s
+        self._synced_s = monotonic()
+        behind_s = self._synced_s - began_s
+        await self._retry_some_refused()
         await self._sync_policies()
         is_current = await self._confirm_target() and not self._changes.has_gap and self._policies_copied_s > -inf
-        if is_current and not report.refused:
+        if is_current and not report.has_refusals:
             self.lag.copied_until_s = min(reported_until_s, self._policies_copied_s)
-        if not self._has_caught_up and behind_s < CAUGHT_UP_S and is_current:
+        has_news = not self._has_caught_up or self._has_announced_refusals != report.has_refusals
+        if has_news and behind_s < CAUGHT_UP_S and is_current:
             await self._on_caught_up()
             self._has_caught_up = True
-            if kept := report.kept.count:  # Warn now: after the switch it is too late to copy again.
-                report.print_line(f"{kept:,} keys exist only in the target and were kept; --delete removes them")
-            if kept := len(report.kept_policies):
-                report.print_line(f"{kept:,} policies exist only in the target and were kept; --delete removes them")
-            exception = f" except for {len(report.refused):,} refused keys" if report.refused else ""
-            report.print_line(
-                f"caught up{exception}; following new changes. To switch to the target, stop the writers, "
-                "then press Ctrl-C or send SIGTERM"
-            )
+            self._announce()
         report.show(f"following: {report.written:,} written, {report.deleted:,} deleted", 0, None)
         await asyncio.sleep(POLL_INTERVAL_S)
+
+    def _announce(self) -> None:
+        report = self.report
+        self._has_announced_refusals = report.has_refusals
+        if kept := report.kept.count:  # Warn now: after the switch it is too late to copy again.
+            report.print_line(f"{kept:,} keys exist only in the target and were kept; --delete removes them")
+        if kept := len(report.kept_policies):
+            report.print_line(f"{kept:,} policies exist only in the target and were kept; --delete removes them")
+        if report.has_refusals:
+            count = f"{'more than ' if report.unlisted_refusal else ''}{len(report.refused):,}"
+            report.print_line(f"caught up except for {count} refused keys; retrying them and following new changes")
+        else:
+            report.print_line(
+                "caught up; following new changes. To switch to the target, stop the writers, "
+                "then press Ctrl-C or send SIGTERM"
+            )
+
+    async def _retry_some_refused(self) -> None:
+        """Retry the refused keys that have waited longest, and pause if the target accepts none of them."""
+        report, began_s = self.report, monotonic()
+        if (count := len(report.refused)) and began_s >= self._next_retry_s:
+            await self._sync_keys({*islice(report.refused, KEYS_MAX)})
+            if len(report.refused) >= count:
+                self._next_retry_s = began_s + max(REFUSED_RETRY_S, (monotonic() - began_s) / REFUSED_RETRY_SHARE)
+        self._changes.has_gap |= self._can_list_more_refusals()
+
+    async def _retry_all_refused(self) -> None:
+        """Make the last attempt for each refused key. Raise the target's error if too many remain to be listed."""
+        report = self.report
+        while report.has_refusals:
+            await wait_for_freed_space(report.refused.values())
+            await self._sync_keys({*report.refused})
+            if not self._can_list_more_refusals():
+                break
+            self._changes.has_gap = True
+            await self._compare()
+        if report.unlisted_refusal:
+            raise report.unlisted_refusal
+
+    def _can_list_more_refusals(self) -> bool:
+        return self.report.unlisted_refusal is not None and len(self.report.refused) < REFUSED_MAX / 2
 
     async def _confirm_target(self) -> bool:
         """Return True if a check was due, and has shown that the target still has the copied keys."""
@@ -161,9 +210,7 @@ class Follower:
             too_large = {key for key, error in self.report.refused.items() if is_too_large(error)}
             await self._sync_keys(self._changes.take() | too_large)
             changes = [change for change in await policies.pending() if change in changes]
-        try:
-            await policies.apply(changes, POLICY_TIMEOUT_S)
-        except OUTAGES as error:
+        if error := await _apply_each(policies, changes):
             self.report.print_line(f"cannot copy the policies yet, and will retry: {error}")
             self._next_policy_check_s = monotonic() + POLICY_RETRY_S
         else:
@@ -181,7 +228,7 @@ class Follower:
         if is_needed:
             self._has_caught_up = False
             self.report.print_line("some changes in the source may have been missed; comparing every key")
-            self.report.refused.clear()
+            self.report.forget_refusals()
         differing: set[str] = set()
         syncing = asyncio.ensure_future(self._sync_keys(self._changes.take()))
         next_sync_s = monotonic() + SYNC_INTERVAL_S
@@ -204,29 +251,59 @@ class Follower:
             await asyncio.gather(syncing, return_exceptions=True)
         await self._sync_keys(differing)
 
-    async def _sync_keys(self, keys: set[str]) -> None:
+    async def _sync_keys(self, keys: set[str], *, may_defer: bool = True) -> None:
+        """Copy the current state of keys. Those that meet a full quota are written last, when there may be room."""
+        deferred: set[str] = set()
+
         def parts() -> Iterator[list[str]]:
             while keys:
                 yield [keys.pop() for _ in range(min(len(keys), self._batch_size))]
 
         async def sync(batch: list[str]) -> None:
-            keys.update(set(batch) - await self._sync_batch(batch))
+            try:
+                found = await self._copier.target.read(batch)
+            except NotAllowed as error:
+                if is_token_rejected(error):
+                    raise
+                for key in batch:
+                    self.report.record_refusal(key, error)
+                return
+            pairs = [KeyPair(key, wanted, found[key]) for key, wanted in (await self._source.read([*found])).items()]
+            deferred.update(await self._sync_batch(pairs, may_defer))
+            keys.update(set(batch).difference(pair.key for pair in pairs))  # A read may return only some of its keys.
 
         while keys:
             await for_each_concurrently(parts(), sync, CONCURRENT_BATCHES)
+        if deferred:
+            await self._sync_keys(deferred, may_defer=False)
 
-    async def _sync_batch(self, keys: list[str]) -> set[str]:
-        """Copy the current state of keys to the target. Return the keys that were handled, which may be fewer."""
-        found = await self._copier.target.read(keys)
-        pairs = [KeyPair(key, wanted, found[key]) for key, wanted in (await self._source.read([*found])).items()]
+    async def _sync_batch(self, pairs: list[KeyPair], may_defer: bool) -> set[str]:
+        """Write the keys that need it, and return those that were deferred."""
         size = sum(item.size for pair in pairs for item in (pair.wanted, pair.found) if item)
         keys_that_fit = 2 * CHUNK_BYTES * len(pairs) // (size + 1)
         self._batch_size = max(KEYS_MIN, min(4 * self._batch_size, KEYS_MAX, keys_that_fit))
+        writes = []
         for pair in pairs:
-            self.report.refused.pop(pair.key, None)
-        # Keys with a TTL are always written, because a renewal may be too small to count as a difference.
-        await self._copier.write([pair for pair in pairs if pair.difference or pair.has_ttl])
-        return {pair.key for pair in pairs}
+            if pair.difference or pair.has_ttl:  # A renewal may be too small to count as a difference.
+                writes.append(pair)
+            else:
+                self.report.refused.pop(pair.key, None)
+        return {*await self._copier.write(writes, may_defer=may_defer)}
+
+
+async def _apply_each(policies: PolicyCopier, changes: list[PolicyChange]) -> KvstoreError | None:
+    """Make the changes that the target accepts now, and return its error for one of the others."""
+    refusal = None
+    for change in changes:
+        try:
+            await policies.apply([change], POLICY_TIMEOUT_S)
+        except OUTAGES as error:
+            return error
+        except REJECTIONS as error:
+            if is_token_rejected(error) or error.code == "bad-file":  # The guards handle a file that was replaced.
+                raise
+            refusal = error
+    return refusal
 
 
 async def checking_during(work: Coroutine[Any, Any, None], checks: Sequence[Callable[[], Awaitable[None]]]) -> None:

@@ -32,7 +32,7 @@ class _CopyCollector(Collector):
         )
         yield GaugeMetricFamily(
             "kvstore_copy_caught_up",
-            "1 once all keys have been copied and compared, and 0 while all keys are compared or the target is down",
+            "1 once all keys are copied, and 0 while all keys are compared, or the target is down or refuses a write",
             self._follower.has_caught_up,
         )
         yield GaugeMetricFamily("kvstore_copy_refused_keys", "Keys that the target rejects", len(self._report.refused))

@@ -67,6 +67,11 @@ class KeyPair(NamedTuple):
         return None
 
     @property
+    def frees_space(self) -> bool:
+        """Whether copying the key deletes it from the target or makes its value smaller."""
+        return self.found is not None and (self.wanted is None or self.wanted.size < self.found.size)
+
+    @property
     def has_ttl(self) -> bool:
         """Whether the key has a TTL in the source."""
         return self.wanted is not None and self.wanted.expires_s < inf

@@ -13,7 +13,7 @@ from operator import gt
 from typing import NamedTuple
 
 from kvstore.cluster.model.policies import Policy
-from kvstore.tools.backup.prefix_filter import policies_under
+from kvstore.tools.backup.prefix_filter import own_policies, policies_under
 from kvstore.tools.copy.backup_source import CopySource
 from kvstore.tools.copy.endpoint import ATTEMPT_TIMEOUT_S, StoreEndpoint
 from kvstore.tools.copy.report import CopyReport
@@ -41,7 +41,7 @@ async def compare_policies(source: CopySource, target: CopySource, report: CopyR
     prefix = source.prefix.encode()
     source_table, target_table = await source.policies(), await target.policies()
     wanted = policies_under(prefix, source_table)
-    found = {other: policy for other, policy in target_table.by_prefix.items() if other.startswith(prefix)}
+    found = own_policies(prefix, target_table)
     if target_table.policy_of(prefix) == wanted.get(prefix):  # The target may inherit it from a shorter prefix too.
         found[prefix] = wanted[prefix]
 
@@ -96,6 +96,19 @@ class PolicyCopier:
         async with self._lock:
             for change in filter(is_wanted, await self.pending()):
                 await self._target.retry(partial(self.apply, [change]))
+
+    async def copied_prefixes(self) -> list[bytes]:
+        """Return the prefixes of the target's policies that come from the source, or that the copy will remove."""
+        prefix = self._source.prefix.encode()
+        source_table, target_table = await self._source.policies(), await self._target.policies()
+        wanted = policies_under(prefix, source_table)
+        return [
+            other
+            for other, policy in target_table.by_prefix.items()
+            if other in wanted
+            or (self._deletes and other.startswith(prefix))
+            or source_table.by_prefix.get(other) == policy
+        ]
 
     async def raise_limits(self) -> None:
         """Make only the changes that let the target accept more or larger values."""

@@ -5,15 +5,16 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
+from kvstore.api.failures.space_advice import describe_quota
 from kvstore.errors import KvstoreError, QuotaExceeded, TooLarge
 from kvstore.tools.copy.pairs import KeyPair
 
 EXAMPLES_MAX = 100
 REFUSED_MAX = 10_000
-"""A copy stops when the target has rejected more keys than this, which points to a problem with the whole store."""
+"""The most refused keys that a copy remembers. More point to a problem with the whole store."""
 SIZE_LIMIT_ADVICE = (
-    "a quota or a size limit in TO rejects even the values that FROM stored before it had that limit; if the limit is "
-    "a policy's, remove the policy in TO and run the copy again, with --policies to set FROM's policies after the keys"
+    "raise the limit in TO, with `kvstore policy update` if a policy sets it; with --policies, a limit that comes from "
+    "FROM refuses nothing, unless TO runs release 0.4.0 or older or a proxy drops the header KV-Exempt-Policies"
 )
 
 
@@ -45,6 +46,7 @@ class CopyReport:
     """Updates the progress display with a message, the completed amount and the total, which may be unknown."""
     print_line: Callable[[str], None]
     """Prints a permanent line of output."""
+    follows: bool = False
     keys: int | None = None
     """The number of keys in the source at the latest count, or None before the first count."""
     written: int = 0
@@ -54,6 +56,9 @@ class CopyReport:
     kept: Differences = field(default_factory=Differences)
     """The keys that exist only in the target and were not deleted."""
     refused: dict[str, KvstoreError] = field(default_factory=dict)
+    """The keys that the target still refuses, with the most recently tried one last."""
+    unlisted_refusal: KvstoreError | None = None
+    """The error for a key that did not fit into `refused`. Only a comparison of all keys finds such keys again."""
     policies: int | None = None
     """The number of policies in the source, or None if the copy leaves them out."""
     different_policies: dict[str, str] = field(default_factory=dict)
@@ -64,12 +69,20 @@ class CopyReport:
     @property
     def is_complete(self) -> bool:
         """Whether no key or policy is known to differ, and the target has refused no key."""
-        return not (self.different.count or self.refused or self.different_policies)
+        return not (self.different.count or self.has_refusals or self.different_policies)
+
+    @property
+    def has_refusals(self) -> bool:
+        return bool(self.refused or self.unlisted_refusal)
+
+    def forget_refusals(self) -> None:
+        self.refused = {}
+        self.unlisted_refusal = None
 
     def start_over(self) -> None:
         """Forget the differences, because the target has changed since they were found."""
         self.different = Differences()
-        self.refused.clear()
+        self.forget_refusals()
 
     def advance(self, phase: str, done: int) -> None:
         """Display that `done` keys of the source have been processed in the given phase."""
@@ -79,11 +92,18 @@ class CopyReport:
         self.show(f"{phase}: {done:,}{of_total} keys{written}", done, total)
 
     def record_refusal(self, key: str, error: KvstoreError) -> None:
-        """Record that the target refused a key. Raise `error` if more than REFUSED_MAX keys have been refused."""
-        if key not in self.refused:
-            self.print_line(f"the target refuses {key!r}: {error.detail}")
+        """Record that the target refused a key.
+
+        Raise `error` above REFUSED_MAX keys, unless the copy follows its source and can wait for a limit to be raised.
+        """
+        if self.refused.pop(key, None) is None:
+            if len(self.refused) >= REFUSED_MAX:
+                if not (self.follows and is_too_large(error)):
+                    raise error
+                self.unlisted_refusal = error
+                return
+            cause = describe_quota(error) if isinstance(error, QuotaExceeded) else error.detail
+            self.print_line(f"the target refuses {key!r}: {cause}")
             if is_too_large(error) and not any(map(is_too_large, self.refused.values())):
                 self.print_line(SIZE_LIMIT_ADVICE)
         self.refused[key] = error
-        if len(self.refused) > REFUSED_MAX:
-            raise error

@@ -163,15 +163,14 @@ def test_policies_are_copied_compared_and_removed_within_the_prefix(cli: Cli, fi
     assert cli(*arguments, "--check").code == 0
 
 
-def test_size_limit_of_the_target_is_raised_or_explained(cli: Cli, files: tuple[str, str]) -> None:
+def test_size_limit_of_the_target_applies_unless_it_is_copied(cli: Cli, files: tuple[str, str]) -> None:
     old, new = files
     write(old, Put("raised", LARGE), Put("same", LARGE))
     set_policies(old, Policy("raised", value_bytes_max=5_000), Policy("same", value_bytes_max=9))
     set_policies(new, Policy("raised", value_bytes_max=9), Policy("same", value_bytes_max=9))
-    result = cli("copy", old, new, "--policies")
-    assert (result.code, result.json()["problems"].keys()) == (9, {"same"})
-    assert "remove the policy in TO" in result.err
-    remove_policy(new, "same")
+    result = cli("copy", old, new)
+    assert (result.code, result.json()["problems"].keys()) == (9, {"raised", "same"})
+    assert "raise the limit in TO" in result.err
     assert cli("copy", old, new, "--policies").code == 0
     assert (policies(new), contents(new)) == (policies(old), contents(old))
 

@@ -77,3 +77,18 @@ def test_rollback_uses_the_room_that_its_deletes_free(tmp_path: Path) -> None:
         client.put("a/2", "new")
         assert Cli([store])("rollback", "--prefix", "a/", "--to", good.isoformat(), "--yes").code == 0
         assert [entry.key for entry in client.list("a/")] == ["a/1"]
+
+
+def test_refused_rollback_gives_advice_that_keeps_the_history(tmp_path: Path) -> None:
+    store = f"file:{tmp_path}/shared.db"
+    with kvstore.connect(store) as client:
+        client.set_policy("a/", keep_versions=5, bytes_max=250)
+        version = client.put("a/1", "x" * 100).version
+        good = datetime.now(UTC) + timedelta(milliseconds=10)
+        wait_until(lambda: datetime.now(UTC) > good + timedelta(milliseconds=10), "that time has passed")
+        client.delete("a/1")
+        for arguments in (("a/1", version), ("--prefix=a/", "--to", good.isoformat(), "--yes")):
+            message = Cli([store])("rollback", *arguments).err
+            assert "Raise the quota with `kvstore policy update`. Do not erase the history" in message
+        client.update_policy("a/", bytes_max=500)
+        assert Cli([store])("rollback", "--prefix=a/", *message.split()[-2:], "--yes").json()["restored"] == 1

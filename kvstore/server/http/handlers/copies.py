@@ -7,15 +7,17 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from typing import Annotated
+from urllib.parse import parse_qs
 
 from msgspec import Meta, Struct
 
 from kvstore.api.bodies import copy_state
 from kvstore.api.bodies.copy_state import RECORD_LENGTH_MAX, CopyId, Mark, MarkTable, Promotion, TokenMark
-from kvstore.api.paths import COPY
+from kvstore.api.paths import COPY, EXEMPT_POLICIES
 from kvstore.cluster.model.keys import REGISTER_PREFIX
 from kvstore.cluster.model.locks.register import RegisterError
 from kvstore.errors import ConditionFailed
+from kvstore.server.auth.permissions import NameRange, Permission, PermissionGrant
 from kvstore.server.http.parsing.json_bodies import decode_strictly
 from kvstore.server.http.pipeline.context import RequestContext
 from kvstore.server.http.responses.failures import register_errors
@@ -100,6 +102,19 @@ async def reject_copy_if_promoted(context: RequestContext) -> None:
 
 async def require_not_promoted(context: RequestContext) -> None:
     Promotion.decode(await _read(context, copy_state.PROMOTION_KEY)).check()
+
+
+def exempt_policies(context: RequestContext) -> tuple[bytes, ...]:
+    """Return the prefixes in KV-Exempt-Policies. Raise Problem unless the caller could also remove their policies."""
+    if (header := context.request.headers.get(EXEMPT_POLICIES)) is None:
+        return ()
+    names = parse_qs(header, keep_blank_values=True).get("prefix", ())
+    prefixes = tuple(name.encode(errors="replace") for name in names)
+    if (access := context.service.access) is not None:
+        for prefix in prefixes:
+            if context.caller.permissions.permitted_ranges(Permission.ADMIN, prefix) != [NameRange(prefix)]:
+                raise access.permission_denied(context.caller, PermissionGrant(Permission.ADMIN, prefix.decode()))
+    return prefixes
 
 
 async def list_records(context: RequestContext) -> Response:

@@ -26,7 +26,7 @@ class FailingTarget(StoreEndpoint):
         super().__init__(FileStore(str(directory / "target.db")), "", 60, print)
         self._failures = failures
 
-    async def _send(self, operations: Sequence[Any]) -> list[Any]:
+    async def _send(self, operations: Sequence[Any], exempt_policies: tuple[bytes, ...] = ()) -> list[Any]:
         results: list[Any] = []
         for operation in operations:
             failures = self._failures.get(operation.key)

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from kvstore.api.limits import BATCH_BODY_BYTES_MAX
 from kvstore.cluster.model.consistency import Level
-from kvstore.server.http.handlers.copies import reject_copy_if_promoted
+from kvstore.server.http.handlers.copies import exempt_policies, reject_copy_if_promoted
 from kvstore.server.http.handlers.keys.kv import reparse_query
 from kvstore.server.http.handlers.multi_key.batch_parsing import CHANGE_NAMES, parse_batch, summarize
 from kvstore.server.http.handlers.multi_key.batch_run import prepare_run
@@ -23,6 +23,7 @@ from kvstore.server.http.responses.response import Response, json_response
 async def post_batch(context: RequestContext) -> Response:
     """Run a batch, and respond with one result for each operation, in the order of the request."""
     sessions.reject(context)
+    exempted = exempt_policies(context)
     operations = parse_batch(await context.read_body(BATCH_BODY_BYTES_MAX))
     reparse_query(context)
     is_weak_by_default = context.params.level is not Level.STRONG and "consistency=" not in context.query
@@ -36,7 +37,7 @@ async def post_batch(context: RequestContext) -> Response:
         await reject_copy_if_promoted(context)
         run = await prepare_run(context, operations)
         context.audit_entries = run.audit_entries(operations)
-        results = await run.results(operations)
+        results = await run.results(operations, exempted)
     receipt = batch_receipt(service.view, params.level)
     if params.level is not Level.STRONG and any("hinted" in result for result in results):
         receipt += HINTED  # each result says whether its own write was hinted

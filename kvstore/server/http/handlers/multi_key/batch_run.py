@@ -123,6 +123,7 @@ class BatchRun:
         self._params = params
         self._request_id = request_id
         self._caller = caller
+        self._exempt_policies: tuple[bytes, ...] = ()
         self._sizes = sizes
         self._retry_until_s = retry_until_s
         self._bytes_in_flight = 0
@@ -153,12 +154,15 @@ class BatchRun:
         """Completes when every operation has a result. It is cancelled if the task that awaits results() is cancelled.
         """
 
-    async def results(self, operations: Sequence[ReceivedOperation]) -> list[Result]:
+    async def results(
+        self, operations: Sequence[ReceivedOperation], exempt_policies: tuple[bytes, ...] = ()
+    ) -> list[Result]:
         """Run all operations, and return their results in the order of the request.
 
         If this call is cancelled, no more operations start. Those in flight continue, and their results are dropped.
         Raises TooLarge before any operation starts if the values to write are too large in total.
         """
+        self._exempt_policies = exempt_policies
         self._results = [_PENDING] * len(operations)
         self._enqueue(operations)
         await self._run()
@@ -311,7 +315,7 @@ class BatchRun:
             on_outcomes([(position, rejection) for position in range(len(group))])
             return
         try:
-            author = Author(self._caller.name)
+            author = Author(self._caller.name, exempt_policies=self._exempt_policies)
             self._cluster.begin_writes([request for _, request in group], left_s, on_outcomes, author)  # type: ignore[misc]
         except Exception as error:
             for item in group:
