@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from kvstore.api.limits import VALUE_BYTES_CEILING
 from kvstore.api.settings.durations import parse_duration, shortest_duration_text
 from kvstore.api.settings.text_values import size
 from kvstore.cli.common.connect import with_client
@@ -16,13 +15,14 @@ from kvstore.cli.common.global_options import CliOptions
 from kvstore.cli.common.options import KEY, DashArgumentCommand, ParsedType, store_options, timed_store_options
 from kvstore.cli.common.terminal.output import escape_unprintable, note, show_fields, show_rows
 from kvstore.cli.common.terminal.progress import showing_client_log
-from kvstore.cluster.model.policies import QUOTA_MAX
+from kvstore.cluster.model.policy_settings import QUOTA_SETTINGS, SETTINGS
 from kvstore.values import Policy
 
 if TYPE_CHECKING:
     from kvstore import AsyncClient
 
-_QUOTA_FIELDS = ("keys_max", "bytes_max", "keys_used", "bytes_used")
+_FLAGS = [setting.flag for setting in SETTINGS]
+_QUOTA_FIELDS = (*(setting.name for setting in QUOTA_SETTINGS), "keys_used", "bytes_used")
 """The fields that are shown only if there is a quota."""
 
 
@@ -36,26 +36,19 @@ def policy_command() -> None:
 
 
 def _setting_options(command: Callable[..., None]) -> Callable[..., None]:
-    keep_versions = click.option(
-        "--keep-versions", type=int, help="Entries to keep in each key's history, from 1 to 1000."
-    )
-    keep_for = click.option(
-        "--keep-for",
-        type=ParsedType("period", parse_duration),  # If `30` meant seconds, a forgotten unit would discard the history.
-        help="How long to keep an entry after a newer one has replaced it, such as 30d.",
-    )
-    value_bytes_max = click.option(
-        "--value-bytes-max",
-        type=ParsedType("size", size(1, VALUE_BYTES_CEILING)),
-        help="Reject larger values, such as 64KiB.",
-    )
-    keys_max = click.option("--keys-max", type=int, help="The most keys that the prefix may hold.")
-    bytes_max = click.option(
-        "--bytes-max",
-        type=ParsedType("size", size(1, QUOTA_MAX)),
-        help="The most bytes of keys, values and history that the prefix may hold, such as 2GiB.",
-    )
-    return keep_versions(keep_for(value_bytes_max(keys_max(bytes_max(command)))))
+    for setting in reversed(SETTINGS):
+        kind = {
+            "count": click.INT,
+            "bytes": ParsedType("size", size(setting.minimum, setting.maximum)),
+            "ms": ParsedType("period", parse_duration),  # If `30` meant seconds, a forgotten unit would lose history.
+        }[setting.unit]
+        example = " Give a size such as 64KiB or 2MiB." if setting.unit == "bytes" else ""
+        command = click.option(f"--{setting.flag}", type=kind, help=setting.description + example)(command)
+    return command
+
+
+def _no_setting_error(flags: list[str]) -> click.UsageError:
+    return click.UsageError(f"Give --{', --'.join(flags[:-1])} or --{flags[-1]}. Nothing was changed.")
 
 
 @policy_command.command("set", cls=DashArgumentCommand)
@@ -71,9 +64,7 @@ def set_command(options: CliOptions, /, prefix: str, **settings: Any) -> None:
     writes.
     """
     if all(value is None for value in settings.values()):
-        raise click.UsageError(
-            "Give --keep-versions, --keep-for, --value-bytes-max, --keys-max or --bytes-max. Nothing was changed."
-        )
+        raise _no_setting_error(_FLAGS)
     _change(options, lambda client: client.set_policy(prefix, **settings, timeout=options.timeout), "setting")
 
 
@@ -82,10 +73,10 @@ def set_command(options: CliOptions, /, prefix: str, **settings: Any) -> None:
 @_setting_options
 @click.option(
     "--unset",
-    type=click.Choice(["keep-versions", "keep-for", "value-bytes-max", "keys-max", "bytes-max"]),
+    type=click.Choice(_FLAGS),
     metavar="SETTING",
     multiple=True,
-    help="Remove keep-versions, keep-for, value-bytes-max, keys-max or bytes-max. May be repeated.",
+    help=f"Remove {', '.join(_FLAGS[:-1])} or {_FLAGS[-1]}. May be repeated.",
 )
 @timed_store_options
 @click.pass_obj
@@ -99,10 +90,7 @@ def update_command(options: CliOptions, /, prefix: str, unset: tuple[str, ...], 
         if changes.setdefault(setting.replace("-", "_"), None) is not None:
             raise click.UsageError(f"Give either --{setting} or --unset {setting}. Nothing was changed.")
     if not changes:
-        raise click.UsageError(
-            "Give --keep-versions, --keep-for, --value-bytes-max, --keys-max, --bytes-max or --unset. "
-            "Nothing was changed."
-        )
+        raise _no_setting_error([*_FLAGS, "unset"])
     _change(options, lambda client: client.update_policy(prefix, **changes, timeout=options.timeout), "updating")
 
 
@@ -138,10 +126,11 @@ def remove_command(options: CliOptions, prefix: str) -> None:
 
 
 def _columns(policies: list[Policy]) -> list[str]:
-    has_quota = any(policy.keys_max or policy.bytes_max for policy in policies)
+    has_quota = any(getattr(policy, setting.name) for policy in policies for setting in QUOTA_SETTINGS)
     return [name for name in Policy.__struct_fields__ if has_quota or name not in _QUOTA_FIELDS]
 
 
 def _policy_fields(policy: Policy, columns: list[str]) -> dict[str, Any]:
     fields = {name: getattr(policy, name) for name in columns}
-    return fields | {"keep_for": policy.keep_for and shortest_duration_text(policy.keep_for)}
+    durations = [setting.name for setting in SETTINGS if setting.unit == "ms" and fields.get(setting.name)]
+    return fields | {name: shortest_duration_text(fields[name]) for name in durations}

@@ -3,22 +3,23 @@
 from __future__ import annotations
 
 from functools import lru_cache
+from operator import attrgetter
 
 from msgspec import Struct, msgpack
-from msgspec.structs import replace
+from msgspec.structs import asdict, replace
 
 from kvstore.cluster.model.coverage import FOREVER, Coverage, Period
 from kvstore.cluster.model.keys import REGISTER_PREFIX
+from kvstore.cluster.model.policy_settings import KEEP_VERSIONS_MAX, QUOTA_SETTINGS, SETTINGS
 
 POLICIES_KEY = REGISTER_PREFIX + b"policies"
 """The internal key that stores the PolicyTable."""
 POLICIES_MAX = 256
-KEEP_VERSIONS_MAX = 1_000
-QUOTA_MAX = 1 << 52
-"""The highest limit on keys or bytes. Every JSON parser reads it exactly."""
 ENDED_PERIODS_MAX = 256
 """How many earlier policies the table remembers. A rollback knows less about the time of those that it forgets."""
 _coverage_of = lru_cache(1_024)(Coverage.of)
+_NO_QUOTA = {setting.field: 0 for setting in QUOTA_SETTINGS}
+_quota_limits = attrgetter(*_NO_QUOTA)
 CHANGE_RETENTION_MS = 720_000
 """How long the table remembers that a prefix's policy changed, which is longer than any write may be retried."""
 HISTORY_NEEDS_SPACE = (
@@ -29,7 +30,7 @@ HISTORY_NEEDS_SPACE = (
 
 
 class Policy(Struct, frozen=True):
-    """The settings for one prefix. A setting of 0 is not set."""
+    """The settings for one prefix, which policy_settings.py describes. A setting of 0 is not set."""
 
     keep_versions: int = 0
     """The number of history entries of a key, including the current one."""
@@ -42,10 +43,14 @@ class Policy(Struct, frozen=True):
 
     @property
     def has_quota(self) -> bool:
-        return bool(self.keys_max or self.bytes_max)
+        return any(_quota_limits(self))
 
     def without_quota(self) -> Policy:
-        return replace(self, keys_max=0, bytes_max=0)
+        return replace(self, **_NO_QUOTA)
+
+    def with_defaults(self) -> Policy:
+        """Keep the highest possible number of versions if the history has only a time limit."""
+        return replace(self, keep_versions=KEEP_VERSIONS_MAX) if self.keep_for_ms and not self.keep_versions else self
 
     def is_too_large(self, value: bytes | None) -> bool:
         return 0 < self.value_bytes_max < len(value or b"")
@@ -62,6 +67,10 @@ class PolicyUpdate(Struct, frozen=True):
     value_bytes_max: int | None = None
     keys_max: int | None = None
     bytes_max: int | None = None
+
+    def given(self) -> dict[str, int]:
+        """Return the fields that the update sets or removes."""
+        return {field: value for field, value in asdict(self).items() if value is not None}
 
 
 PolicyChange = Policy | PolicyUpdate | None
@@ -90,15 +99,7 @@ class PolicyTable(Struct, frozen=True):
         """
         if key.startswith(REGISTER_PREFIX):  # The empty prefix must not match an idempotency record.
             return NO_POLICY
-        history = limit = NO_POLICY
-        keys_max = bytes_max = 0
-        for prefix in sorted(filter(key.startswith, self.by_prefix)):
-            policy = self.by_prefix[prefix]
-            history = policy if policy.keep_versions else history
-            limit = policy if policy.value_bytes_max else limit
-            keys_max = min(keys_max, policy.keys_max) or keys_max or policy.keys_max
-            bytes_max = min(bytes_max, policy.bytes_max) or bytes_max or policy.bytes_max
-        return Policy(history.keep_versions, history.keep_for_ms, limit.value_bytes_max, keys_max, bytes_max)
+        return _combined(*map(self.by_prefix.__getitem__, sorted(filter(key.startswith, self.by_prefix))))
 
     def is_size_limit_from(self, prefixes: tuple[bytes, ...], key: bytes) -> bool:
         """Return True if the policy that sets the key's size limit has one of these prefixes."""
@@ -156,15 +157,10 @@ class PolicyTable(Struct, frozen=True):
 
         A policy with a history setting hides both history settings of shorter prefixes, so it takes over the other one.
         """
-        own = self.by_prefix.get(prefix, NO_POLICY)
-        history = self.policy_of(prefix) if update.keep_versions or update.keep_for_ms else own
-        keep_versions = history.keep_versions if update.keep_versions is None else update.keep_versions
-        keep_for_ms = history.keep_for_ms if update.keep_for_ms is None else update.keep_for_ms
-        value_bytes_max = own.value_bytes_max if update.value_bytes_max is None else update.value_bytes_max
-        keys_max = own.keys_max if update.keys_max is None else update.keys_max
-        bytes_max = own.bytes_max if update.bytes_max is None else update.bytes_max
-        keep_versions = keep_versions or (keep_for_ms and KEEP_VERSIONS_MAX)
-        policy = Policy(keep_versions, keep_for_ms, value_bytes_max, keys_max, bytes_max)
+        given, effective = update.given(), self.policy_of(prefix)
+        hidden = {each.inherited_with for each in SETTINGS if given.get(each.field) and not each.is_quota}
+        inherited = {each.field: getattr(effective, each.field) for each in SETTINGS if each.inherited_with in hidden}
+        policy = replace(self.by_prefix.get(prefix, NO_POLICY), **inherited | given).with_defaults()
         return None if policy == NO_POLICY else policy
 
     def with_policy(self, prefix: bytes, change: PolicyChange, now_ms: int) -> PolicyTable:
@@ -191,3 +187,14 @@ class PolicyTable(Struct, frozen=True):
 
     def recent_changes(self, now_ms: int) -> dict[bytes, int]:
         return {prefix: at_ms for prefix, at_ms in self.changed_ms.items() if now_ms < at_ms + CHANGE_RETENTION_MS}
+
+
+@lru_cache(1_024)
+def _combined(*nested: Policy) -> Policy:
+    """Return the settings that result from the policies of nested prefixes, given from the shortest to the longest."""
+    fields = {}
+    for setting in SETTINGS:
+        deciding = [policy for policy in nested if getattr(policy, setting.inherited_with or setting.field)]
+        if values := [getattr(policy, setting.field) for policy in deciding]:
+            fields[setting.field] = min(values) if setting.is_quota else values[-1]
+    return Policy(**fields)

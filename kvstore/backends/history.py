@@ -10,6 +10,7 @@ from kvstore import values
 from kvstore.backends.store import Store
 from kvstore.cluster.model import ownership
 from kvstore.cluster.model.policies import Policy, PolicyUpdate
+from kvstore.cluster.model.policy_settings import SETTINGS
 from kvstore.cluster.model.quotas import Usage
 from kvstore.errors import ConditionFailed, Unsupported
 
@@ -92,7 +93,14 @@ def owned_key_error(key: str) -> ConditionFailed:
 
 
 def to_public_policy(prefix: str, policy: Policy, usage: Usage | None = None) -> values.Policy:
-    keep_for = policy.keep_for_ms / 1000 or None
-    limits = policy.value_bytes_max or None, policy.keys_max or None, policy.bytes_max or None
-    used = (usage.keys, usage.size) if usage else (None, None)
-    return values.Policy(prefix, policy.keep_versions or None, keep_for, *limits, *used)
+    fields = {
+        setting.name: value / setting.scale if setting.unit == "ms" else value
+        for setting in SETTINGS
+        if (value := getattr(policy, setting.field))
+    }
+    used = {"keys_used": usage.keys, "bytes_used": usage.size} if usage else {}
+    return values.Policy(prefix, **fields, **used)
+
+
+def to_stored_policy(listed: values.Policy) -> Policy:
+    return Policy(**{each.field: round(each.scale * (getattr(listed, each.name) or 0)) for each in SETTINGS})

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from kvstore.api.settings.durations import shortest_duration_text
-from kvstore.cluster.model.policies import KEEP_VERSIONS_MAX, NO_POLICY, Policy, PolicyTable, PolicyUpdate
+from kvstore.api.bodies.policy_json import settings_json
+from kvstore.cluster.model.policies import NO_POLICY, Policy, PolicyTable, PolicyUpdate
+from kvstore.cluster.model.policy_settings import KEEP_VERSIONS_MAX, QUOTA_SETTINGS, SETTINGS
 
-_FIELDS = {"keep_versions": "keep_versions", "keep_for": "keep_for_ms", "value_bytes_max": "value_bytes_max"}
-"""The field of Policy for each public name of a setting."""
+_FIELDS = {setting.name: setting.field for setting in SETTINGS if not setting.is_quota}
+_INHERITED_WITH = {setting.name: setting.inherited_with for setting in SETTINGS if setting.inherited_with}
 _ADVICE = "To change some settings and keep the others, use `kvstore policy update`."
 
 
@@ -22,9 +23,10 @@ def policy_warnings(before: PolicyTable, after: PolicyTable, prefix: bytes, chan
 
 
 def _removed_quotas(before: PolicyTable, prefix: bytes, change: Policy | PolicyUpdate) -> Iterator[str]:
-    for name in ("keys_max", "bytes_max") if isinstance(change, Policy) else ():
-        if (limit := getattr(before.by_prefix.get(prefix, NO_POLICY), name)) and not getattr(change, name):
-            yield f"The setting {name} is now off for {prefix.decode()!r}. It was {limit:,}. {_ADVICE}"
+    old = before.by_prefix.get(prefix, NO_POLICY)
+    for setting in QUOTA_SETTINGS if isinstance(change, Policy) else ():
+        if (limit := getattr(old, setting.field)) and not getattr(change, setting.field):
+            yield f"The setting {setting.name} is now off for {prefix.decode()!r}. It was {limit:,}. {_ADVICE}"
 
 
 def _given_settings(change: Policy | PolicyUpdate) -> set[str]:
@@ -65,12 +67,11 @@ def _hidden_by_longer_prefixes(table: PolicyTable, prefix: bytes, given: set[str
 
 def _source(table: PolicyTable, key: bytes, name: str) -> bytes:
     """Return the prefix whose policy decides a setting for a key. Both history settings come from one policy."""
-    field = name if name == "value_bytes_max" else "keep_versions"
+    field = _INHERITED_WITH[name]
     deciding = (other for other, policy in table.by_prefix.items() if key.startswith(other) and getattr(policy, field))
     return max(deciding, default=b"")
 
 
 def _text(policy: Policy, name: str) -> str:
-    if not (value := getattr(policy, _FIELDS[name])):
-        return "off"
-    return shortest_duration_text(value / 1000) if name == "keep_for" else f"{value:,}"
+    value = settings_json(policy)[name] or "off"
+    return value if isinstance(value, str) else f"{value:,}"

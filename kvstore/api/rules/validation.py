@@ -9,10 +9,8 @@ part of a stored hash by which retries are recognised (see idempotency/legacy_me
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any, get_args
-
-from msgspec import UNSET, UnsetType
 
 from kvstore.api import limits
 from kvstore.api.idempotency import legacy_messages
@@ -23,7 +21,8 @@ from kvstore.cluster.model.keys import KEY_BYTES_MAX
 from kvstore.cluster.model.locks import state
 from kvstore.cluster.model.locks.vote import VALUE_BYTES_MAX, Proposal
 from kvstore.cluster.model.operations import DIGITS_MAX, Action, AtomicOperation
-from kvstore.cluster.model.policies import KEEP_VERSIONS_MAX, QUOTA_MAX, Policy, PolicyUpdate
+from kvstore.cluster.model.policies import Policy, PolicyUpdate
+from kvstore.cluster.model.policy_settings import SETTINGS, PolicySetting
 from kvstore.cluster.model.requests import ALWAYS, Condition, FencingToken
 from kvstore.errors import BadFence, BadRequest, NeedsStrong, TooLarge
 from kvstore.values import Count
@@ -167,53 +166,25 @@ def value_size(size: int, bytes_max: int) -> None:
         raise legacy_messages.attach(error, legacy_messages.VALUE_TOO_LARGE)
 
 
-def policy(
-    keep_versions: float | None,
-    keep_for_ms: float | None,
-    value_bytes_max: float | None,
-    keys_max: float | None,
-    bytes_max: float | None,
-) -> Policy:
-    """Validate the settings of a policy. A time limit alone keeps the highest possible number of versions."""
-    if all(value is None for value in (keep_versions, keep_for_ms, value_bytes_max, keys_max, bytes_max)):
-        raise invalid_parameter("policy", "it must set keep_versions, keep_for, value_bytes_max, keys_max or bytes_max")
-    if keep_versions is None and keep_for_ms is not None:
-        keep_versions = KEEP_VERSIONS_MAX
-    return Policy(*_policy_settings(keep_versions, keep_for_ms, value_bytes_max, keys_max, bytes_max))
+def policy(given: Mapping[PolicySetting, float | None], parameter: str = "policy") -> Policy:
+    """Validate the settings of a policy, which are in their stored units."""
+    update = policy_update({setting: value for setting, value in given.items() if value is not None}, parameter)
+    return Policy(**update.given()).with_defaults()
 
 
-def policy_update(
-    keep_versions: float | UnsetType | None,
-    keep_for_ms: float | UnsetType | None,
-    value_bytes_max: float | UnsetType | None,
-    keys_max: float | UnsetType | None,
-    bytes_max: float | UnsetType | None,
-) -> PolicyUpdate:
-    """Validate a change of some settings of a policy. UNSET keeps a setting, and None removes it."""
-    given = keep_versions, keep_for_ms, value_bytes_max, keys_max, bytes_max
-    if all(value is UNSET for value in given):
-        raise invalid_parameter(
-            "policy", "the update must name keep_versions, keep_for, value_bytes_max, keys_max or bytes_max"
-        )
-    valid = _policy_settings(*(None if value is UNSET else value for value in given))
-    return PolicyUpdate(*(None if value is UNSET else number for value, number in zip(given, valid, strict=True)))
+def policy_update(given: Mapping[PolicySetting, float | None], parameter: str = "policy") -> PolicyUpdate:
+    """Validate a change of some settings of a policy. None removes a setting."""
+    if not given:
+        raise invalid_parameter(parameter, f"set at least one of {', '.join(setting.name for setting in SETTINGS)}")
+    return PolicyUpdate(**{setting.field: _policy_setting(setting, value) for setting, value in given.items()})
 
 
-def _policy_settings(
-    keep_versions: float | None,
-    keep_for_ms: float | None,
-    value_bytes_max: float | None,
-    keys_max: float | None,
-    bytes_max: float | None,
-) -> tuple[int, ...]:
-    size_max = limits.VALUE_BYTES_CEILING
-    return (
-        0 if keep_versions is None else whole_number("keep_versions", keep_versions, 1, KEEP_VERSIONS_MAX),
-        0 if keep_for_ms is None else time_ms("keep_for", keep_for_ms, limits.TTL_S_MIN, limits.TTL_S_MAX),
-        0 if value_bytes_max is None else whole_number("value_bytes_max", value_bytes_max, 1, size_max),
-        0 if keys_max is None else whole_number("keys_max", keys_max, 1, QUOTA_MAX),
-        0 if bytes_max is None else whole_number("bytes_max", bytes_max, 1, QUOTA_MAX),
-    )
+def _policy_setting(setting: PolicySetting, value: float | None) -> int:
+    if value is None:
+        return 0
+    if setting.unit == "ms":
+        return time_ms(setting.name, value, setting.minimum / 1000, setting.maximum / 1000)
+    return whole_number(setting.name, value, setting.minimum, setting.maximum)
 
 
 def proposal(candidate: str, value: bytes) -> Proposal:

@@ -10,6 +10,7 @@ import orjson
 from msgspec import convert
 
 from kvstore import values
+from kvstore.api.bodies.policy_json import settings_json
 from kvstore.api.failures.error_mapping import rfc3339
 from kvstore.api.paths import CHANGES, HISTORY, POLICIES
 from kvstore.api.settings.durations import duration_text, parse_duration
@@ -19,6 +20,7 @@ from kvstore.backends.cluster.nodes import Nodes, Request
 from kvstore.backends.cluster.older_nodes import OLDER_MEMBER, send_skipping_older_nodes
 from kvstore.backends.history import ChangesPage, HistoryPage, PlanPage, PolicyResult, owned_key_error, to_write_back
 from kvstore.cluster.model.policies import Policy, PolicyUpdate
+from kvstore.cluster.model.policy_settings import SETTINGS
 from kvstore.errors import KvstoreError, NotApplied, NotFound, Unsupported
 
 _LAST_KEY = "\U0010ffff" * 8
@@ -73,11 +75,11 @@ class HttpHistory:
         return await self._send("GET", POLICIES, {}, lambda body: [*map(_policy_of, body["policies"])])
 
     async def set_policy(self, prefix: str, policy: Policy) -> PolicyResult:
-        body = orjson.dumps({name: value for name, value in _settings_of(policy).items() if value})
+        body = orjson.dumps({name: value for name, value in settings_json(policy, duration_text).items() if value})
         return await self._send("PUT", POLICIES, {"prefix": prefix}, _policy_result_of, body)
 
     async def update_policy(self, prefix: str, update: PolicyUpdate) -> PolicyResult:
-        body = orjson.dumps({name: value or None for name, value in _settings_of(update).items() if value is not None})
+        body = orjson.dumps(settings_json(update, duration_text))
         return await self._send("PATCH", POLICIES, {"prefix": prefix}, _policy_result_of, body)
 
     async def remove_policy(self, prefix: str) -> bool:
@@ -137,18 +139,9 @@ def _step_of(item: Mapping[str, Any]) -> values.RollbackStep:
 
 
 def _policy_of(item: Mapping[str, Any]) -> values.Policy:
-    return convert({**item, "keep_for": item["keep_for"] and parse_duration(item["keep_for"])}, values.Policy)
+    durations = [setting.name for setting in SETTINGS if setting.unit == "ms" and item.get(setting.name)]
+    return convert({**item, **{name: parse_duration(item[name]) for name in durations}}, values.Policy)
 
 
 def _policy_result_of(body: Mapping[str, Any]) -> PolicyResult:
     return _policy_of(body), convert(body.get("warnings", []), list[str])
-
-
-def _settings_of(change: Policy | PolicyUpdate) -> dict[str, int | str | None]:
-    return {
-        "keep_versions": change.keep_versions,
-        "keep_for": change.keep_for_ms and duration_text(change.keep_for_ms / 1000),
-        "value_bytes_max": change.value_bytes_max,
-        "keys_max": change.keys_max,
-        "bytes_max": change.bytes_max,
-    }

@@ -26,6 +26,7 @@ from kvstore.client.methods.history_gaps import GapHandler, GapReporter
 from kvstore.client.methods.keys import AsyncKeys
 from kvstore.client.methods.update import without_idempotency_key
 from kvstore.cluster.model.keys import KEY_BYTES_MAX
+from kvstore.cluster.model.policy_settings import SETTINGS, PolicySetting
 from kvstore.errors import KvstoreError, NotFound, OutcomeUnknown
 from kvstore.storage.ballot import parse_version
 from kvstore.values import (
@@ -282,13 +283,14 @@ class AsyncHistory(AsyncKeys):
             OutcomeUnknown: The policy may apply to only some writes. Repeat the call.
         """
         prefix = _to_prefix(prefix)
-        policy = validation.policy(
-            optional(to_int, "keep_versions", keep_versions),
-            optional(_to_ms, "keep_for", keep_for),
-            optional(to_int, "value_bytes_max", value_bytes_max),
-            optional(to_int, "keys_max", keys_max),
-            optional(to_int, "bytes_max", bytes_max),
+        given = _to_settings(
+            keep_versions=keep_versions,
+            keep_for=keep_for,
+            value_bytes_max=value_bytes_max,
+            keys_max=keys_max,
+            bytes_max=bytes_max,
         )
+        policy = validation.policy(given)
         return _log_warnings(await (await self._history_store(timeout)).set_policy(prefix, policy))
 
     async def update_policy(
@@ -324,13 +326,14 @@ class AsyncHistory(AsyncKeys):
             KvstoreError: The change failed, as for `set_policy()`.
         """
         prefix = _to_prefix(prefix)
-        update = validation.policy_update(
-            UNSET if keep_versions is UNSET else optional(to_int, "keep_versions", keep_versions),
-            UNSET if keep_for is UNSET else optional(_to_ms, "keep_for", keep_for),
-            UNSET if value_bytes_max is UNSET else optional(to_int, "value_bytes_max", value_bytes_max),
-            UNSET if keys_max is UNSET else optional(to_int, "keys_max", keys_max),
-            UNSET if bytes_max is UNSET else optional(to_int, "bytes_max", bytes_max),
+        given = _to_settings(
+            keep_versions=keep_versions,
+            keep_for=keep_for,
+            value_bytes_max=value_bytes_max,
+            keys_max=keys_max,
+            bytes_max=bytes_max,
         )
+        update = validation.policy_update(given)
         return _log_warnings(await (await self._history_store(timeout)).update_policy(prefix, update))
 
     async def policies(self, *, timeout: Duration | None = None) -> Policies:
@@ -385,6 +388,14 @@ def _log_warnings(result: PolicyResult) -> Policy:
     for warning in warnings:
         log.warning("%s", warning)
     return policy
+
+
+def _to_settings(**arguments: object) -> dict[PolicySetting, float | None]:
+    return {
+        setting: optional(_to_ms if setting.unit == "ms" else to_int, setting.name, arguments[setting.name])
+        for setting in SETTINGS
+        if arguments[setting.name] is not UNSET
+    }
 
 
 def _to_ms(name: str, duration: object) -> float:

@@ -18,14 +18,14 @@ from typing import Protocol
 
 from msgspec.structs import replace
 
-from kvstore import errors, values
+from kvstore import errors
 from kvstore.api.bodies.copy_state import PROMOTED
 from kvstore.api.failures.outages import OUTAGES
 from kvstore.api.headers.rate_limits import is_rate_limited
 from kvstore.api.limits import LIST_LIMIT_MAX, OPERATIONS_MAX, TTL_S_MIN
 from kvstore.backends.copy_state import CopyState
 from kvstore.backends.halving import send_halving_if_too_large
-from kvstore.backends.history import history_store_of
+from kvstore.backends.history import history_store_of, to_stored_policy
 from kvstore.backends.store import BatchResults, CallOptions, Store
 from kvstore.cluster.model.policies import Policy, PolicyTable
 from kvstore.cluster.runtime.workers import in_batches
@@ -288,7 +288,7 @@ class StoreEndpoint:
     async def policies(self) -> PolicyTable:
         """Return the policies that the access token may manage. Raises Unsupported if the store cannot have any."""
         listed = await self.retry(history_store_of(self.store, self._options.timeout_s).policies)
-        return PolicyTable({item.prefix.encode(): _policy(item) for item in listed})
+        return PolicyTable({item.prefix.encode(): to_stored_policy(item) for item in listed})
 
     async def write_policy(self, prefix: str, policy: Policy | None, timeout_s: float) -> None:
         """Set the policy of a prefix, or remove it if `policy` is None, without retries."""
@@ -314,13 +314,3 @@ def _required_ttl_s(operation: Put | Delete, result: object) -> float:
 def _item(entry: Entry | Value) -> KeyState:
     expires_s = inf if entry.expires_in is None else monotonic() + entry.expires_in
     return KeyState(entry.key, entry.value or b"", entry.content_type, expires_s, entry.version)
-
-
-def _policy(listed: values.Policy) -> Policy:
-    return Policy(
-        listed.keep_versions or 0,
-        round(1000 * (listed.keep_for or 0)),
-        listed.value_bytes_max or 0,
-        listed.keys_max or 0,
-        listed.bytes_max or 0,
-    )

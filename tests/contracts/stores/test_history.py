@@ -11,7 +11,9 @@ import pytest
 
 import kvstore
 from kvstore import Append, Client, Delete, Get, Incr, Policy, Put
+from kvstore.cluster.model.policy_settings import SETTINGS
 from kvstore.tools.consul.store.state_keys import StateKeys
+from tests.support.cli_runner import Cli
 from tests.support.cluster_harness import wait_until
 
 pytestmark = pytest.mark.quick_on("file")
@@ -433,3 +435,18 @@ def test_invalid_update_changes_no_setting(db, prefix, settings):
     with pytest.raises(kvstore.BadRequest):
         db.update_policy(prefix, **settings)
     assert db.policies() == [policy]
+
+
+def test_every_policy_setting_survives_set_update_list_and_copy(db, address, prefix, tmp_path):
+    def settings_of(*policies: Policy) -> list[dict[str, float]]:
+        return [{setting.name: getattr(policy, setting.name) for setting in SETTINGS} for policy in policies]
+
+    expected = {setting.name: 100 + index for index, setting in enumerate(SETTINGS)}
+    assert settings_of(db.set_policy(prefix, **expected)) == [expected]
+    for name in [setting.name for setting in SETTINGS]:
+        expected[name] += 100
+        assert settings_of(db.update_policy(prefix, **{name: expected[name]}), *db.policies()) == [expected] * 2
+    target, cli = f"file:{tmp_path}/copy.db", Cli([], {"XDG_STATE_HOME": str(tmp_path / "state")})
+    assert cli("copy", address, target, "--prefix", prefix, "--policies").code == 0
+    with kvstore.connect(target) as copied:
+        assert settings_of(*copied.policies()) == [expected]

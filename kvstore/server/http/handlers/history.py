@@ -6,30 +6,29 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Annotated, Any
 
-from msgspec import UNSET, Meta, Struct, UnsetType, to_builtins
+from msgspec import UNSET, Meta, Struct, UnsetType, defstruct, to_builtins
 
+from kvstore.api.bodies.policy_json import settings_json
 from kvstore.api.failures.error_mapping import rfc3339
-from kvstore.api.limits import TTL_S_MAX, VALUE_BYTES_CEILING
 from kvstore.api.paths import value_fields
+from kvstore.api.rules import validation
 from kvstore.api.rules.policy_warnings import policy_warnings
 from kvstore.api.rules.validation import invalid_parameter
-from kvstore.api.settings.durations import shortest_duration_text
 from kvstore.cluster.history.policies import TooManyPolicies
 from kvstore.cluster.history.service import HistoryService
 from kvstore.cluster.model.gaps import Gap
 from kvstore.cluster.model.history import Entry
 from kvstore.cluster.model.locks.register import MayBeChanged
 from kvstore.cluster.model.policies import (
-    KEEP_VERSIONS_MAX,
     NO_POLICY,
     POLICIES_KEY,
     POLICIES_MAX,
-    QUOTA_MAX,
     Policy,
     PolicyChange,
     PolicyTable,
     PolicyUpdate,
 )
+from kvstore.cluster.model.policy_settings import QUOTA_SETTINGS, SETTINGS, PolicySetting
 from kvstore.cluster.model.timeline import RollbackStep
 from kvstore.cluster.protocol.versions import POLICY_PROTOCOL, QUOTA_PROTOCOL
 from kvstore.server.auth.permissions import NameRange, Permission
@@ -43,65 +42,27 @@ from kvstore.server.http.responses.response import Response, json_response
 from kvstore.storage.ballot import version_text
 
 BODY_BYTES_MAX = 1_024
-NO_SETTING = "set at least one of keep_versions, keep_for, value_bytes_max, keys_max and bytes_max"
 REPEAT = "It is safe to repeat the request."
 
 
-class PolicyBody(Struct, forbid_unknown_fields=True):
-    """The body of PUT /v1/policies."""
-
-    keep_versions: Annotated[
-        Annotated[int, Meta(ge=1, le=KEEP_VERSIONS_MAX)] | None,
-        documented("The number of history entries to keep for each key, including the current value."),
-    ] = None
-    keep_for: Annotated[
-        str | None,
-        documented(
-            "How long to keep an entry after a newer one has replaced it, such as `30d`, up to ten years. "
-            "Without `keep_versions`, up to 1,000 entries are kept.",
-            override={"anyOf": [{"use": "token lifetime"}, {"type": "null"}]},
-        ),
-    ] = None
-    value_bytes_max: Annotated[
-        Annotated[int, Meta(ge=1, le=VALUE_BYTES_CEILING)] | None,
-        documented("The largest value that may be written. The node's own limit applies too."),
-    ] = None
-    keys_max: Annotated[
-        Annotated[int, Meta(ge=1, le=QUOTA_MAX)] | None,
-        documented("The most keys that the prefix may hold."),
-    ] = None
-    bytes_max: Annotated[
-        Annotated[int, Meta(ge=1, le=QUOTA_MAX)] | None,
-        documented("The most bytes of keys, values and history that the prefix may hold."),
-    ] = None
+def _body_type(name: str, method: str) -> type[Struct]:
+    """Build the struct of a request body with a field for each setting."""
+    is_update = method == "PATCH"
+    fields: list[Any] = []
+    for setting in SETTINGS:
+        description = setting.description + (" Null removes the setting." if is_update else "")
+        kind: Any = Annotated[int, Meta(ge=setting.minimum, le=setting.maximum)]
+        meta = documented(description)
+        if setting.unit == "ms":
+            kind, meta = str, documented(description, override={"anyOf": [{"use": "token lifetime"}, {"type": "null"}]})
+        kind = kind | UnsetType | None if is_update else kind | None
+        fields.append((setting.name, Annotated[kind, meta], UNSET if is_update else None))
+    namespace = {"__doc__": f"The body of {method} /v1/policies."}
+    return defstruct(name, fields, module=__name__, namespace=namespace, forbid_unknown_fields=True)
 
 
-class PolicyUpdateBody(Struct, forbid_unknown_fields=True):
-    """The body of PATCH /v1/policies."""
-
-    keep_versions: Annotated[
-        Annotated[int, Meta(ge=1, le=KEEP_VERSIONS_MAX)] | UnsetType | None,
-        documented("The number of history entries to keep for each key. Null means 1,000 while `keep_for` is set."),
-    ] = UNSET
-    keep_for: Annotated[
-        str | UnsetType | None,
-        documented(
-            "How long to keep an entry after a newer one has replaced it, or null for no time limit.",
-            override={"anyOf": [{"use": "token lifetime"}, {"type": "null"}]},
-        ),
-    ] = UNSET
-    value_bytes_max: Annotated[
-        Annotated[int, Meta(ge=1, le=VALUE_BYTES_CEILING)] | UnsetType | None,
-        documented("The largest value that may be written, or null to remove the limit."),
-    ] = UNSET
-    keys_max: Annotated[
-        Annotated[int, Meta(ge=1, le=QUOTA_MAX)] | UnsetType | None,
-        documented("The most keys that the prefix may hold, or null to remove the limit."),
-    ] = UNSET
-    bytes_max: Annotated[
-        Annotated[int, Meta(ge=1, le=QUOTA_MAX)] | UnsetType | None,
-        documented("The most bytes of keys, values and history that the prefix may hold, or null to remove the limit."),
-    ] = UNSET
+PolicyBody = _body_type("PolicyBody", "PUT")
+PolicyUpdateBody = _body_type("PolicyUpdateBody", "PATCH")
 
 
 async def list_policies(context: RequestContext) -> Response:
@@ -114,40 +75,24 @@ async def list_policies(context: RequestContext) -> Response:
 
 async def set_policy(context: RequestContext) -> Response:
     body = await context.read_json(BODY_BYTES_MAX, lambda body: decode_strictly(body, PolicyBody))
-    keep_for_ms = _keep_for_ms(body.keep_for)
-    if body == PolicyBody():
-        raise invalid_parameter("body", NO_SETTING)
-    policy = Policy(
-        body.keep_versions or (keep_for_ms and KEEP_VERSIONS_MAX),
-        keep_for_ms,
-        body.value_bytes_max or 0,
-        body.keys_max or 0,
-        body.bytes_max or 0,
-    )
+    policy = validation.policy(_given_settings(body), "body")
     context.audit_entries = [_describe_policy(context.params.prefix.encode(), policy)]
     return await _store_policy(context, policy)
 
 
 async def update_policy(context: RequestContext) -> Response:
     body = await context.read_json(BODY_BYTES_MAX, lambda body: decode_strictly(body, PolicyUpdateBody))
-    if body == PolicyUpdateBody():
-        raise invalid_parameter("body", NO_SETTING)
-    update = PolicyUpdate(
-        None if body.keep_versions is UNSET else body.keep_versions or 0,
-        None if body.keep_for is UNSET else _keep_for_ms(body.keep_for),
-        None if body.value_bytes_max is UNSET else body.value_bytes_max or 0,
-        None if body.keys_max is UNSET else body.keys_max or 0,
-        None if body.bytes_max is UNSET else body.bytes_max or 0,
-    )
+    update = validation.policy_update(_given_settings(body), "body")
     context.audit_entries = [{"prefix": context.params.prefix, **to_builtins(body)}]
     return await _store_policy(context, update)
 
 
-def _keep_for_ms(text: str | None) -> int:
-    keep_for_ms = 0 if text is None else duration_ms("keep_for", text)
-    if text is not None and not 0 < keep_for_ms <= 1000 * TTL_S_MAX:
-        raise invalid_parameter("keep_for", "the time must be above 0 and at most ten years")
-    return keep_for_ms
+def _given_settings(body: Struct) -> dict[PolicySetting, int | None]:
+    return {
+        setting: duration_ms(setting.name, value) if isinstance(value, str) else value
+        for setting in SETTINGS
+        if (value := getattr(body, setting.name)) is not UNSET
+    }
 
 
 async def _store_policy(context: RequestContext, change: Policy | PolicyUpdate) -> Response:
@@ -175,7 +120,7 @@ async def _change_policy(context: RequestContext, change: PolicyChange) -> tuple
     context.exclude_from_latency()
     with _errors("changed"):
         policies = cluster.policies
-        sets_quota = change is not None and (change.keys_max or change.bytes_max)
+        sets_quota = change is not None and any(getattr(change, setting.field) for setting in QUOTA_SETTINGS)
         down, older = await cluster.members_without(QUOTA_PROTOCOL if sets_quota else POLICY_PROTOCOL)
         if older:
             detail = f"an older release is running on {', '.join(older)}. Nothing was changed. Upgrade all nodes first."
@@ -280,13 +225,9 @@ def _no_history() -> Problem:
 
 
 def _describe_policy(prefix: bytes, policy: Policy) -> dict[str, Any]:
-    return {
-        "prefix": prefix.decode(),
-        "keep_versions": policy.keep_versions or None,
-        "keep_for": shortest_duration_text(policy.keep_for_ms / 1000) if policy.keep_for_ms else None,
-        "value_bytes_max": policy.value_bytes_max or None,
-        **({"keys_max": policy.keys_max or None, "bytes_max": policy.bytes_max or None} if policy.has_quota else {}),
-    }
+    omitted = () if policy.has_quota else [setting.name for setting in QUOTA_SETTINGS]
+    settings = {name: value for name, value in settings_json(policy).items() if name not in omitted}
+    return {"prefix": prefix.decode(), **settings}
 
 
 async def _describe_with_usage(context: RequestContext, policies: dict[bytes, Policy]) -> list[dict[str, Any]]:

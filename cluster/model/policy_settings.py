@@ -1,0 +1,92 @@
+"""The table of policy settings, from which validation, inheritance, HTTP bodies, flags and conversions are derived.
+
+A new setting needs a row here, and a field in the structs and client methods that are written out.
+tests/contracts/test_policy_settings.py names any that lacks it.
+"""
+
+from __future__ import annotations
+
+from typing import Literal
+
+from msgspec import Struct
+
+KEEP_VERSIONS_MAX = 1_000
+KEEP_FOR_S_MAX = 315_360_000
+"""Ten years. A longer time is probably a mistake."""
+QUOTA_MAX = 1 << 52
+"""The highest limit on keys or bytes. Every JSON parser reads it exactly."""
+
+
+class PolicySetting(Struct, frozen=True, kw_only=True):
+    name: str
+    """The name in Python and in JSON."""
+    unit: Literal["count", "bytes", "ms"]
+    """The unit of the stored number and its range. A duration is in seconds in Python, and text like `30d` in JSON."""
+    minimum: int = 1
+    maximum: int
+    inherited_with: str | None
+    """A key gets this setting from the longest prefix that sets the named field of Policy.
+
+    None marks a quota, for which the limits of all the key's prefixes apply.
+    """
+    description: str
+
+    @property
+    def field(self) -> str:
+        """The name in the stored Policy and in PolicyUpdate."""
+        return f"{self.name}_ms" if self.unit == "ms" else self.name
+
+    @property
+    def flag(self) -> str:
+        """The name on the command line, without the leading dashes."""
+        return self.name.replace("_", "-")
+
+    @property
+    def is_quota(self) -> bool:
+        return self.inherited_with is None
+
+    @property
+    def scale(self) -> int:
+        """The number of stored units in one unit of the Python API."""
+        return 1000 if self.unit == "ms" else 1
+
+
+SETTINGS = (
+    PolicySetting(
+        name="keep_versions",
+        unit="count",
+        maximum=KEEP_VERSIONS_MAX,
+        inherited_with="keep_versions",
+        description="The number of history entries to keep for each key, including the current value. "
+        f"The maximum is {KEEP_VERSIONS_MAX:,}, which also applies if the history has only a time limit.",
+    ),
+    PolicySetting(
+        name="keep_for",
+        unit="ms",
+        maximum=1000 * KEEP_FOR_S_MAX,
+        inherited_with="keep_versions",
+        description="How long to keep an entry after a newer one has replaced it, such as 30d, up to ten years.",
+    ),
+    PolicySetting(
+        name="value_bytes_max",
+        unit="bytes",
+        maximum=16 << 20,  # No node accepts a larger value.
+        inherited_with="value_bytes_max",
+        description="The largest value that may be written. The node's own limit applies too.",
+    ),
+    PolicySetting(
+        name="keys_max",
+        unit="count",
+        maximum=QUOTA_MAX,
+        inherited_with=None,
+        description="The most keys that the prefix may hold.",
+    ),
+    PolicySetting(
+        name="bytes_max",
+        unit="bytes",
+        maximum=QUOTA_MAX,
+        inherited_with=None,
+        description="The most bytes of keys, values and history that the prefix may hold.",
+    ),
+)
+QUOTA_SETTINGS = tuple(setting for setting in SETTINGS if setting.is_quota)
