@@ -173,7 +173,7 @@ def test_follower_outlasts_a_refused_policy(cli: Cli, main: Source, target: Sour
 def test_target_without_exemptions_gets_what_fits(cli: Cli, main: Source, tmp_path: Path) -> None:
     fill(main.writable, "jobs/open/", 20)
     limit(main.writable, keys_max=20)
-    with MixedCluster(tmp_path / "older", unpack_release("d637f23", tmp_path), "kvstore") as older:
+    with MixedCluster(tmp_path, unpack_release("d637f23", tmp_path), "kvstore") as older:
         arguments = (main.address, address := ",".join(older.endpoints), *STANDBY)
         assert cli("copy", *arguments).code == 0
         move_jobs(main.writable, 20)
