@@ -20,12 +20,12 @@ was released through another node that was acting as the manager.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Coroutine
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
 from heapq import heappop, heappush
 from itertools import islice
-from typing import Any, assert_never
+from typing import assert_never
 
 import structlog
 
@@ -118,9 +118,9 @@ class LockManager:
         `age_ms` is how long ago the request was sent. It is subtracted from the request's time budget.
         """
 
-        async def run_and_reply(step: Coroutine[Any, Any, LockStepOutcome]) -> None:
+        async def run_and_reply(step: Callable[[], Awaitable[LockStepOutcome]]) -> None:
             try:
-                outcome = await step
+                outcome = await step()
             except RegisterError as error:
                 outcome = change_failure_of(error)
             finally:
@@ -134,11 +134,14 @@ class LockManager:
                 lock = self._managed_lock(key)
                 via = self._replying_early(key, request, respond, token)
                 if isinstance(request, LockAcquire):
-                    lock.submit(lambda: run_and_reply(lock.acquire(request.waiting, request.waits, left_s, via)))
+                    lock.submit(
+                        partial(run_and_reply, partial(lock.acquire, request.waiting, request.waits, left_s, via))
+                    )
                 elif request.is_release:
-                    lock.submit(lambda: run_and_reply(lock.release(request.token, left_s, via=via)))
+                    lock.submit(partial(run_and_reply, partial(lock.release, request.token, left_s, via=via)))
                 else:
-                    self._services.tasks.spawn(run_and_reply(lock.renew(request.token, left_s, via)), "renew a lock")
+                    renew = partial(lock.renew, request.token, left_s, via)
+                    self._services.tasks.spawn(run_and_reply(renew), "renew a lock")
             case RegisterWaiters(waiting=announced):
                 tickets = [(entry.number, self._managed_lock(entry.key).add(entry)) for entry in announced]
                 respond(token, LockQueueReply(tickets))

@@ -55,5 +55,7 @@ def at_each_point(handler: Callable[[], object], step: int = 1) -> Iterator[Call
         for point in itertools.count(0, step):
             if not was_reached:
                 assert point > 20, "the call is too short to be the one that the test means"
+                kept.clear()
+                gc.collect()  # The interrupted coroutines must be finalized while their warning is ignored.
                 return
             yield lambda call, point=point: interrupt(point, call)

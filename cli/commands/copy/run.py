@@ -278,7 +278,7 @@ class CopyJob:
                 follower = Follower(source, copier, target_guard, on_caught_up)
                 checks = (guard.check_while_idle, target_guard.check_promotion)
                 async with self._serving_metrics(follower):
-                    await self._follow(follower, checking_during(follower.run(start_over), checks))
+                    await self._follow(follower, checking_during(lambda: follower.run(start_over), checks))
             else:
                 await target_guard.run(copier.run, start_over)
         await on_caught_up()

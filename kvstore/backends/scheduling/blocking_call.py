@@ -145,12 +145,12 @@ class BlockingCall:
             self._step(main, False)
             while not main.is_done:
                 self._wait_and_step()
+            if len(self._tasks) > 1:
+                self._end_other_tasks()
         except BaseException:
             for task in self._tasks:  # A task that outlives the call may have been interrupted too.
                 task.cancel()
             raise
-        if len(self._tasks) > 1:
-            self._end_other_tasks()
         return main.result()
 
     def _wait_and_step(self) -> None:
@@ -194,6 +194,8 @@ class BlockingCall:
         for task in self._tasks:
             if not task.outlives_call:
                 task.cancel()
+            elif task.condition is _AT_ONCE and not task.is_done:
+                self._step(task, False)  # No later call may come, and Python warns about a coroutine that never began.
         if unfinished := [task for task in self._tasks if not task.is_done]:
             self._runner.paused_tasks.append(unfinished)
 

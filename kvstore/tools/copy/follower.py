@@ -7,11 +7,10 @@ once. So events may be late or duplicated, and an older value never replaces a n
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from itertools import islice
 from math import inf
 from time import monotonic
-from typing import Any
 
 from kvstore.api.failures.outages import OUTAGES
 from kvstore.cluster.runtime.workers import for_each_concurrently
@@ -306,7 +305,7 @@ async def _apply_each(policies: PolicyCopier, changes: list[PolicyChange]) -> Kv
     return refusal
 
 
-async def checking_during(work: Coroutine[Any, Any, None], checks: Sequence[Callable[[], Awaitable[None]]]) -> None:
+async def checking_during(work: Callable[[], Awaitable[None]], checks: Sequence[Callable[[], Awaitable[None]]]) -> None:
     """Run `work`, and repeat each check until it ends. The error of a check cancels the work."""
 
     async def repeat(check: Callable[[], Awaitable[None]]) -> None:
@@ -314,7 +313,7 @@ async def checking_during(work: Coroutine[Any, Any, None], checks: Sequence[Call
             await asyncio.sleep(IDLE_CHECK_S)
             await check()
 
-    tasks = [asyncio.ensure_future(coroutine) for coroutine in (work, *map(repeat, checks))]
+    tasks = [asyncio.ensure_future(coroutine) for coroutine in (work(), *map(repeat, checks))]
     try:
         done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
         done.pop().result()

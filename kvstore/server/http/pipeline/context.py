@@ -6,6 +6,7 @@ import asyncio
 import re
 from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass, field
+from functools import partial
 from http import HTTPStatus
 from typing import Any, Protocol, TypeVar, cast
 
@@ -278,21 +279,21 @@ class RequestContext:
         else:
             self.send(response)
 
-    def run_in_task(self, work: Awaitable[Response | None]) -> None:
-        """Await `work` in a new task, and send its response or error. Synchronous handlers use this method to wait.
+    def run_in_task(self, work: Callable[[], Awaitable[Response | None]]) -> None:
+        """Run `work` in a new task, and send its response or error. Synchronous handlers use this method to wait.
 
         If `work` returns None, it must arrange to send the response itself.
         """
 
         async def run() -> None:
             try:
-                if (response := await work) is not None:
+                if (response := await work()) is not None:
                     self.send(response)
             except Exception as error:
                 transport = self.client.transport
                 if isinstance(error, ConnectionError) and (transport is None or transport.is_closing()):
                     self._abandon()
-                elif (replay := self.begin_replay(error)) is not None:
+                elif (replay := self.replay_for(error)) is not None:
                     self.run_in_task(replay)
                 else:
                     self._dispatcher.reject(self, error)
@@ -345,14 +346,14 @@ class RequestContext:
             self.level = self.route.query_parser.requested_level(self.query)
         return render_problem(problem, view, request.method, request.raw_path, self.request_id, self.level)
 
-    def begin_replay(self, error: Exception) -> Awaitable[Response] | None:
-        """Start to look for the stored response of a request that failed with `error`, or return None if it has none.
+    def replay_for(self, error: Exception) -> Callable[[], Awaitable[Response]] | None:
+        """Return a lookup of the stored response of a request that failed with `error`, or None if it has none.
 
-        The result raises the error if the lookup finds no response.
+        The lookup raises the error if it finds no response.
         """
         if self.route is None or self.route.replay is None or not self.idempotency.may_look_up:
             return None
         if not isinstance(error, KvstoreError) or isinstance(error, InvalidToken) or self.is_offline:
             return None
         self.idempotency.may_look_up = False
-        return self.route.replay(self, error)
+        return partial(self.route.replay, self, error)

@@ -182,13 +182,13 @@ class Dispatcher:
             context.mark_received()
             if route.serve_fast is None:
                 context.body = body
-                context.run_in_task(route.serve(context))
+                context.run_in_task(partial(route.serve, context))
             else:
                 route.serve_fast(context, body)
         except TokenRefreshNeeded as needed:
             needed.refresh.add_done_callback(partial(self.start, context, body))
         except Exception as error:
-            if (replay := context.begin_replay(error)) is not None:
+            if (replay := context.replay_for(error)) is not None:
                 context.body = body
                 context.run_in_task(replay)
             else:
@@ -227,8 +227,8 @@ class Dispatcher:
         except Exception as error:
             if isinstance(error, ConnectionError) and context.aiohttp_request.transport is None:
                 raise  # The client has disconnected. An error on any other connection is an internal error.
-            if (replay := context.begin_replay(error)) is not None:
-                await self._serve(context, replay)
+            if (replay := context.replay_for(error)) is not None:
+                await self._serve(context, replay())
             else:
                 self.reject(context, error)
 

@@ -124,7 +124,7 @@ def begin_get(context: RequestContext, body: bytes) -> None:
     if context.service.budget.try_reserve(context, context.name):
         context.service.cluster.begin_read(read, respond)
     else:
-        context.run_in_task(_read_after_waiting(context, read, respond))
+        context.run_in_task(partial(_read_after_waiting, context, read, respond))
 
 
 async def _read_after_waiting(context: RequestContext, read: ReadRequest, respond: OnOutcome) -> None:
@@ -170,7 +170,7 @@ def _write(context: RequestContext, write_headers: _WriteHeaders, value: bytes |
     params = context.params
     condition, preconditions, fence, content_type, queue_ticket, _, is_copy = write_headers
     if is_copy:
-        context.run_in_task(_write_unless_promoted(context, write_headers, value))
+        context.run_in_task(partial(_write_unless_promoted, context, write_headers, value))
         return
     above = context.service.cluster.write_above(params.at_least) if params.at_least else 0
     has_key = bool(params.idempotency) or IDEMPOTENCY_KEY in context.request.headers
@@ -180,7 +180,7 @@ def _write(context: RequestContext, write_headers: _WriteHeaders, value: bytes |
         params = context.params
     if params.keep_ttl or (has_key and request_id is None):
         context.body = value or b""
-        context.run_in_task(atomic_operations.write(context, SetAction(value, content_type, params.keep_ttl)))
+        context.run_in_task(partial(atomic_operations.write, context, SetAction(value, content_type, params.keep_ttl)))
         return
     if condition.kind:
         remembered_ticket = context.client.queue_tickets.pop(context.name, 0)
@@ -204,7 +204,7 @@ def _write(context: RequestContext, write_headers: _WriteHeaders, value: bytes |
     if is_small or context.service.budget.try_reserve_sizes(context, stored, sent):
         _begin_write(context, write, write_headers)
     else:
-        context.run_in_task(_write_after_waiting(context, write, write_headers))
+        context.run_in_task(partial(_write_after_waiting, context, write, write_headers))
 
 
 async def _write_unless_promoted(context: RequestContext, write_headers: _WriteHeaders, value: bytes | None) -> None:

@@ -1,0 +1,26 @@
+"""Tests the requests for which the router starts a task."""
+
+from __future__ import annotations
+
+import gc
+
+from kvstore.cluster.model.consistency import Level
+from kvstore.cluster.model.policies import Policy
+from kvstore.cluster.model.requests import ReadRequest, WriteRequest
+from tests.support.in_process_cluster import form_cluster
+
+
+async def test_shutdown_before_a_request_starts_leaves_no_coroutine_unawaited(recwarn):
+    node = (await form_cluster()).nodes[0]
+    await node.policies.change(b"config/", Policy(keep_versions=5), 5.0)
+    write = WriteRequest(b"config/key", b"value", "", Level.STRONG, 2, 5.0)
+    outcomes = []
+
+    node.router.begin_write(write, outcomes.append)
+    node.router.begin_writes([write], 5.0, outcomes.append)
+    node.router.begin_read(ReadRequest(write.key, Level.WEAK, 1, 5.0, at_least=1), outcomes.append)
+    await node.tasks.cancel_all()
+    gc.collect()
+
+    assert outcomes == []
+    assert [str(warning.message) for warning in recwarn if warning.category is RuntimeWarning] == []
