@@ -1,20 +1,18 @@
-"""Helpers for TLS tests: certificates for a cluster, raw HTTP over a socket, and a relay that records peer traffic."""
+"""Helpers for TLS tests: certificates, raw HTTP over a socket, and a cluster that records its peer traffic."""
 
 from __future__ import annotations
 
-import asyncio
 import http.client
 import socket
 import ssl
-from contextlib import closing, suppress
-from functools import partial
+from contextlib import ExitStack
 from pathlib import Path
-from typing import Any
 
 from kvstore.api.settings.addresses import parse_address
 from kvstore.tls.authority import Authority, Issued
 from tests.support.cluster_harness import ClusterHarness, wait_until
 from tests.support.faulty_links import ProxiedCluster
+from tests.support.relay import Relay
 
 
 def client_context(ca: Path, certificate: Issued | None = None) -> ssl.SSLContext:
@@ -56,45 +54,28 @@ def wait_for_log(cluster: ClusterHarness, name: str, words: str, times: int = 1)
     wait_until(lambda: cluster.log(name).count(words) >= times, f"{name} to log {words!r}", 30)
 
 
-class RecordingRelay:
-    """A TCP relay that forwards each front address to a back address, and records all bytes in `seen`."""
-
-    def __init__(self, routes: dict[str, str]) -> None:
-        self._routes = routes
-        self._servers = []
-        self._tasks = []
-        self.seen = bytearray()
-
-    async def start(self) -> None:
-        for front, back in self._routes.items():
-            self._servers.append(await asyncio.start_server(partial(self._serve, back), *front.split(":")))
-
-    async def close(self) -> None:
-        for server in self._servers:
-            server.close()
-        await asyncio.gather(*self._tasks)
-
-    async def _serve(self, back: str, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        self._tasks.append(asyncio.current_task())
-        with closing(writer), suppress(OSError):
-            from_node, to_node = await asyncio.open_connection(*back.split(":"))
-            await asyncio.gather(self._copy(reader, to_node), self._copy(from_node, writer))
-
-    async def _copy(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        with closing(writer), suppress(OSError):
-            while data := await reader.read(1 << 16):
-                self.seen += data
-                writer.write(data)
-
-
 class RecordedCluster(ProxiedCluster):
-    """A cluster whose peer traffic goes through a RecordingRelay."""
+    """A cluster that has recording relays in place of its proxies, so its links cannot be changed."""
 
-    def __init__(self, directory: Path, **options: Any) -> None:
-        super().__init__(directory, **options)
-        self.proxies = self.relay = RecordingRelay(
-            {self.peer_address(name): self.listen_address(name) for name in self.names}
-        )
+    def start(self) -> None:
+        self._relays = ExitStack()
+        self._recordings: list[bytearray] = []
+        for name in self.names:
+            host, port = self.peer_address(name).split(":")
+            relay = self._relays.enter_context(Relay(self.listen_address(name), at=(host, int(port))))
+            self._recordings += [relay.from_clients, relay.from_server]
+        ClusterHarness.start(self)
+
+    def close(self) -> None:
+        self._relays.close()
+        super().close()
+
+    def take_traffic(self) -> bytes:
+        """Return what the nodes have sent to each other since the last call."""
+        traffic = b"".join(map(bytes, self._recordings))
+        for recording in self._recordings:
+            recording.clear()
+        return traffic
 
 
 def enable_tls(cluster: ClusterHarness, ca: Authority, *names: str) -> ClusterHarness:

@@ -14,17 +14,17 @@ from kvstore import Compare, Delete, Get, Incr, Put
 from kvstore.cli.common.errors import ExitCode
 from tests.support.cli_runner import Cli
 from tests.support.cluster_harness import wait_until
-from tests.support.lossy_relay import CUT, LossyRelay, http_error, lossy_relay
+from tests.support.relay import CUT, Relay, http_error
 
 DENIED = http_error(403, '{"message": "etcdserver: permission denied"}')
 """A response that ends the retries of a call at once, so that no test waits for a timeout."""
 
 
 @pytest.fixture
-def relay(address: str) -> Iterator[LossyRelay]:
+def relay(address: str) -> Iterator[Relay]:
     if not address.startswith(("http://", "etcd://")):
         pytest.skip("the relay needs a store that is reached over plain HTTP")
-    with lossy_relay(address) as relay:
+    with Relay(address) as relay:
         yield relay
 
 

@@ -2,19 +2,15 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
 import re
 from base64 import b64decode
-from collections.abc import AsyncIterator, Iterator
-from math import inf
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 from unittest.mock import ANY
 
 import pytest
-from aiohttp import ClientSession, web
-from aiohttp.test_utils import RawTestServer
 
 import kvstore
 from kvstore import Client, Incr, Put
@@ -27,6 +23,7 @@ from tests.support.client_helpers import get_existing, next_changes, next_events
 from tests.support.cluster_harness import wait_until
 from tests.support.etcd import EtcdCluster, to_base64
 from tests.support.ports import PortBlock
+from tests.support.relay import CUT, Relay
 
 
 @pytest.fixture(scope="module")
@@ -216,89 +213,58 @@ def test_weak_reads_succeed_and_writes_are_rejected_without_quorum(etcd: EtcdClu
         etcd.start(1, 2)
 
 
-class LossyProxy:
-    """A proxy in front of etcd that closes the connection instead of responding.
-
-    With `drops_next_commit`, the proxy drops the response to the next commit. With `withholds_commit` as well, it does
-    not forward that commit either. It also drops every response that is larger than `response_bytes_max`.
-    """
-
-    def __init__(self, target: str) -> None:
-        self.address = ""
-        self._target = target
-        self.drops_next_commit = self.withholds_commit = self.stays_down = False
-        self.dropped_commit = b""
-        self.before_disconnect: Any = lambda: None
-        self.response_bytes_max = inf
-
-    async def send(self, body: bytes, method: str = "POST", path: str = "/v3/kv/txn") -> web.Response:
-        async with ClientSession() as http, http.request(method, self._target + path, data=body) as response:
-            return web.Response(status=response.status, body=await response.read())
-
-    async def handle(self, request: web.BaseRequest) -> web.Response:
-        body = await request.read()
-        if self.drops_next_commit and b"request_put" in body:
-            self.drops_next_commit = False
-            self.dropped_commit = body
-            if not self.withholds_commit:
-                await self.send(body)
-            await asyncio.to_thread(self.before_disconnect)
-        elif not (self.dropped_commit and self.stays_down):
-            response = await self.send(body, request.method, request.path)
-            if (response.content_length or 0) <= self.response_bytes_max:
-                return response
-        request.protocol.force_close()
-        return web.Response()
-
-
 @pytest.fixture
-async def proxy(etcd: EtcdCluster, db: Client) -> AsyncIterator[LossyProxy]:
-    started = LossyProxy(f"http://{etcd.hosts[0]}")
-    async with RawTestServer(started.handle) as server:
-        started.address = f"etcd://127.0.0.1:{server.port}"
-        yield started
+def relay(etcd: EtcdCluster, db: Client) -> Iterator[Relay]:
+    with Relay(etcd.address) as relay:
+        yield relay
 
 
-async def test_outcome_of_a_write_is_recovered_after_a_lost_response(proxy: LossyProxy) -> None:
-    async with kvstore.connect(proxy.address, timeout=30) as client:
-        proxy.drops_next_commit = True
+async def test_outcome_of_a_write_is_recovered_after_a_lost_response(relay: Relay) -> None:
+    async with kvstore.connect(relay.address, timeout=30) as client:
+        relay.fail_after_write()
         assert await client.txn([kvstore.Get("n"), Incr("n")]) == [None, 1]
-        proxy.drops_next_commit = True
+        relay.fail_after_write()
         assert [*map(type, await client.batch([Put("k", "", create=True)]))] == [kvstore.Written]
-        proxy.drops_next_commit = True
+        relay.fail_after_write()
         assert (await client.vote("v", "me")).is_new
-        proxy.drops_next_commit = True
+        relay.fail_after_write()
         async with client.lock("l", wait=0):
             assert await client.incr("n") == 2
 
 
-async def test_listing_requests_smaller_pages_when_a_large_response_is_dropped(proxy: LossyProxy) -> None:
+async def test_listing_requests_smaller_pages_when_a_large_response_is_dropped(relay: Relay) -> None:
     sizes = [1] * 20 + [1000] * 60
-    proxy.response_bytes_max = 30_000
-    async with kvstore.connect(proxy.address, timeout=30) as client:
+    relay.response_bytes_max = 30_000
+    async with kvstore.connect(relay.address, timeout=30) as client:
         await client.batch([Put(f"{number:02}", bytes(size)) for number, size in enumerate(sizes)])
         assert [entry.size async for entry in client.list()] == sizes
 
 
-async def test_write_reported_as_not_applied_is_not_applied_when_it_arrives_late(proxy: LossyProxy, db: Client) -> None:
-    proxy.drops_next_commit = True
-    proxy.withholds_commit = True
-    proxy.before_disconnect = lambda: db.put("k", "from another client")
-    async with kvstore.connect(proxy.address, timeout=30) as client:
+async def test_write_reported_as_not_applied_is_not_applied_when_it_arrives_late(
+    relay: Relay, etcd: EtcdCluster, db: Client
+) -> None:
+    commit = {}
+
+    def overtake(request: bytes) -> None:
+        commit.update(json.loads(request.partition(b"\r\n\r\n")[2]))
+        db.put("k", "from another client")
+
+    relay.drops_next_write = True
+    relay.on_drop = overtake
+    async with kvstore.connect(relay.address, timeout=30) as client:
         with pytest.raises(kvstore.Exists):
             await client.put("k", "late", create=True)
         await client.delete("k")
-        await proxy.send(proxy.dropped_commit)
+        etcd.call("kv/txn", **commit)
         assert await client.get("k") is None
 
 
 @pytest.mark.parametrize("idempotent", [True, False])
 async def test_outcome_is_unknown_when_it_cannot_be_recovered(
-    proxy: LossyProxy, etcd: EtcdCluster, idempotent: bool
+    relay: Relay, etcd: EtcdCluster, idempotent: bool
 ) -> None:
-    proxy.drops_next_commit = True
-    proxy.stays_down = idempotent
-    without_retries = store_for_address(proxy.address, timeout_s=30, idempotent=idempotent, retry=False)
+    relay.fail_after_write(then=CUT if idempotent else None)
+    without_retries = store_for_address(relay.address, timeout_s=30, idempotent=idempotent, retry=False)
     async with kvstore.AsyncClient(without_retries) as client, kvstore.connect(etcd.address, timeout=30) as other:
         with pytest.raises(kvstore.OutcomeUnknown) as unknown:
             await client.incr("n")

@@ -17,7 +17,7 @@ from tests.e2e.cluster.mixed_cluster import MixedCluster, unpack_release
 from tests.support.cli_runner import COMMAND_TIMEOUT_S, Cli, CommandResult, wait_for_stderr
 from tests.support.cluster_harness import ClusterHarness, wait_until
 from tests.support.forked import ForkedProcess
-from tests.support.lossy_relay import CUT, http_error, lossy_relay
+from tests.support.relay import CUT, Relay, http_error
 from tests.support.tokens import ROOT_TOKEN
 
 
@@ -316,7 +316,7 @@ def test_prefix_rollback_reports_the_keys_that_it_cannot_restore(local: Cli, cli
 def test_prefix_rollback_retries_a_batch_without_writing_twice(cluster3: ClusterHarness, response: bytes) -> None:
     prefix = f"retry{len(response)}/"
     old = {f"{prefix}{number}": bytes([number]) * (1 << 20) for number in range(5)}
-    with kvstore.connect(cluster3.endpoints, timeout=60) as client, lossy_relay(cluster3.endpoints[0]) as relay:
+    with kvstore.connect(cluster3.endpoints, timeout=60) as client, Relay(cluster3.endpoints[0]) as relay:
         client.set_policy(prefix, keep_versions=5)
         client.put_many(old)
         time = checkpoint()

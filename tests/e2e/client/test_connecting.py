@@ -20,8 +20,8 @@ import kvstore
 from kvstore.tls.authority import Authority
 from tests.support.cli_runner import Cli
 from tests.support.cluster_harness import ClusterHarness, wait_until
-from tests.support.delaying_relay import delaying_relay
 from tests.support.etcd import EtcdCluster
+from tests.support.relay import Relay
 from tests.support.scripted_node import reserve_unreachable_url
 
 TOKEN = "the-root-token-of-these-tests"
@@ -144,7 +144,7 @@ async def each_call_on_a_new_client(connect, endpoints, **options):
 def behind_one_name(address, ports):
     """Yield relays to a HOST:PORT, one at each address of store.test."""
     with ExitStack() as stack:
-        yield [stack.enter_context(delaying_relay(address, 0, (host, ports.base))) for host in HOSTS]
+        yield [stack.enter_context(Relay(address, at=(host, ports.base))) for host in HOSTS]
 
 
 @contextmanager
@@ -254,13 +254,13 @@ async def test_calls_leave_an_address_that_hangs_after_it_has_worked(connect, no
 
 
 async def test_calls_pass_over_an_address_that_drops_packets(connect, node, names, ports):
-    with dropping_packets(HOSTS[0], ports.base), delaying_relay(node.address, 0, (HOSTS[2], ports.base)):
+    with dropping_packets(HOSTS[0], ports.base), Relay(node.address, at=(HOSTS[2], ports.base)):
         await each_call_on_a_new_client(connect, f"https://store.test:{ports.base}")
 
 
 async def test_call_follows_a_name_whose_old_address_drops_packets(connect, node, names, ports):
     names.addresses["store.test"] = HOSTS[:1]
-    with dropping_packets(HOSTS[0], ports.base), delaying_relay(node.address, 0, (HOSTS[1], ports.base)):
+    with dropping_packets(HOSTS[0], ports.base), Relay(node.address, at=(HOSTS[1], ports.base)):
         async with connect(f"http://store.test:{ports.base}") as client:
             reading = asyncio.create_task(read(client))
             await asyncio.to_thread(wait_until, lambda: HOSTS[0] in names.asked, "the first lookup")
@@ -306,14 +306,14 @@ async def test_etcd_client_passes_over_a_slow_name_and_an_address_that_hangs(tmp
 @pytest.mark.parametrize("scheme", SCHEMES)
 @pytest.mark.extended
 async def test_calls_reach_distant_nodes(connect, node, scheme, addresses):
-    with delaying_relay(node.address, FAR_S) as first, delaying_relay(node.address, FAR_S) as second:
-        urls = [relay.url.replace("http", scheme) for relay in (first, second)[:addresses]]
+    with Relay(node.address, FAR_S) as first, Relay(node.address, FAR_S) as second:
+        urls = [relay.address.replace("http", scheme) for relay in (first, second)[:addresses]]
         await each_call_on_a_new_client(connect, urls)
 
 
 def test_command_reaches_distant_nodes(node):
-    with delaying_relay(node.address, FAR_S) as first, delaying_relay(node.address, FAR_S) as second:
-        urls = [relay.url.replace("http", "https") for relay in (first, second)]
+    with Relay(node.address, FAR_S) as first, Relay(node.address, FAR_S) as second:
+        urls = [relay.address.replace("http", "https") for relay in (first, second)]
         assert run_command(node, urls, "incr", "from-afar", "--timeout=1m").strip() == b"1"
 
 
@@ -324,7 +324,7 @@ async def test_node_that_drops_packets_does_not_hold_up_the_retries_at_another(c
             calling = asyncio.create_task(call(client))
             (await asyncio.to_thread(restarting.accept))[0].close()
             restarting.close()
-            with delaying_relay(node.address, 0, ("127.0.0.1", ports.base + 1)):
+            with Relay(node.address, at=("127.0.0.1", ports.base + 1)):
                 await calling
 
 

@@ -13,9 +13,9 @@ import kvstore
 from kvstore.backends.cluster.routing.router import Router
 from tests.support.background_loop import background_loop
 from tests.support.cluster_harness import wait_until
-from tests.support.delaying_relay import DelayingRelay, delaying_relay
 from tests.support.faulty_links import ProxiedCluster
 from tests.support.http_client import clients_for, wait_all_alive
+from tests.support.relay import Relay
 
 DELAY_S = 0.12
 NUMBERS = count()
@@ -61,9 +61,9 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ProxiedCluster
 
 
 @pytest.fixture
-def relays(cluster: ProxiedCluster) -> Iterator[list[DelayingRelay]]:
+def relays(cluster: ProxiedCluster) -> Iterator[list[Relay]]:
     with ExitStack() as stack:
-        yield [stack.enter_context(delaying_relay(cluster.http_address(name), DELAY_S)) for name in ("n2", "n3")]
+        yield [stack.enter_context(Relay(cluster.http_address(name), DELAY_S)) for name in ("n2", "n3")]
 
 
 @pytest.fixture(params=["async", "sync"])
@@ -97,7 +97,7 @@ def cut_off(cluster: ProxiedCluster) -> Iterator[None]:
 
 
 def test_all_requests_go_to_the_nearest_node_although_it_is_listed_last(cluster, relays, connect) -> None:
-    caller = connect(relays[0].url, relays[1].url, cluster.url("n1"))
+    caller = connect(relays[0].address, relays[1].address, cluster.url("n1"))
     caller.wait_for_nearest()
 
     assert {caller.put(level) for level in ("strong", "weak", "eventual") for _ in range(12)} == {"n1"}
@@ -108,14 +108,14 @@ def test_all_requests_go_to_the_nearest_node_although_it_is_listed_last(cluster,
 def test_synchronous_client_does_not_count_the_time_between_its_calls(cluster, relays) -> None:
     """n2 is near, but responds only after a call to n1 has ended. The application then pauses before its next call."""
     with (
-        delaying_relay(cluster.http_address("n2"), 0.004) as near,
-        kvstore.connect([cluster.url("n1"), near.url, relays[1].url]) as client,
+        Relay(cluster.http_address("n2"), 0.004) as near,
+        kvstore.connect([cluster.url("n1"), near.address, relays[1].address]) as client,
     ):
         caller = Caller(client, lambda result: result)
 
         def is_only_n3_far() -> bool:
             caller.get("weak")
-            return caller.router.nearest is not None and caller.router.round_trips.far() == {relays[1].url}
+            return caller.router.nearest is not None and caller.router.round_trips.far() == {relays[1].address}
 
         wait_until(is_only_n3_far, "n2 to count as near", interval_s=2 * DELAY_S)
         assert "n3" not in {caller.put() for _ in range(12)}
@@ -123,7 +123,7 @@ def test_synchronous_client_does_not_count_the_time_between_its_calls(cluster, r
 
 @pytest.mark.extended
 def test_client_returns_to_the_nearest_node_after_its_restart(cluster, relays, connect) -> None:
-    caller = connect(relays[0].url, cluster.url("n1"), relays[1].url, timeout=30)
+    caller = connect(relays[0].address, cluster.url("n1"), relays[1].address, timeout=30)
     caller.wait_for_nearest()
     cluster.kill("n1")
     try:
@@ -137,7 +137,7 @@ def test_client_returns_to_the_nearest_node_after_its_restart(cluster, relays, c
 
 @pytest.mark.extended
 def test_only_strong_requests_leave_a_node_without_a_quorum(cluster, relays, connect) -> None:
-    caller = connect(cluster.url("n1"), relays[0].url, relays[1].url, timeout=30)
+    caller = connect(cluster.url("n1"), relays[0].address, relays[1].address, timeout=30)
     caller.wait_for_nearest()
     with cut_off(cluster):
         for _ in range(5):
@@ -149,7 +149,7 @@ def test_only_strong_requests_leave_a_node_without_a_quorum(cluster, relays, con
 @pytest.mark.parametrize("is_measured", [True, False])
 def test_weak_requests_stay_at_a_cut_off_site(cluster, relays, connect, is_measured: bool) -> None:
     """The far endpoints hang, so a write would end at n1 in any case. The test therefore checks the first choice."""
-    caller = connect(cluster.url("n1"), relays[0].url, relays[1].url)
+    caller = connect(cluster.url("n1"), relays[0].address, relays[1].address)
     if is_measured:
         caller.wait_for_nearest()
     for relay in relays:
@@ -170,9 +170,9 @@ def test_weak_requests_stay_at_a_cut_off_site(cluster, relays, connect, is_measu
 
 @pytest.mark.extended
 def test_appends_move_to_the_nearest_node_in_order(
-    cluster: ProxiedCluster, relays: list[DelayingRelay], connect: Callable[..., Caller]
+    cluster: ProxiedCluster, relays: list[Relay], connect: Callable[..., Caller]
 ) -> None:
-    caller, key = connect(*(relay.url for relay in relays), cluster.url("n1"), timeout=30), f"log/{next(NUMBERS)}"
+    caller, key = connect(*(relay.address for relay in relays), cluster.url("n1"), timeout=30), f"log/{next(NUMBERS)}"
     coordinators = []
 
     def append() -> bool:

@@ -13,7 +13,7 @@ from kvstore.api.limits import LIST_LIMIT_MAX
 from kvstore.cli.common.errors import ExitCode
 from tests.support.cli_runner import Cli
 from tests.support.cluster_harness import ClusterHarness
-from tests.support.lossy_relay import LossyRelay, http_error, lossy_relay
+from tests.support.relay import Relay, http_error
 from tests.support.scripted_node import Respond, ScriptedNode, serve_nodes
 
 AFTER_FORWARDING = {
@@ -25,13 +25,13 @@ AFTER_FORWARDING = {
 
 
 @pytest.fixture
-def relay(cluster3: ClusterHarness) -> Iterator[LossyRelay]:
-    with lossy_relay(cluster3.url("n1")) as relay:
+def relay(cluster3: ClusterHarness) -> Iterator[Relay]:
+    with Relay(cluster3.url("n1")) as relay:
         yield relay
 
 
 @pytest.mark.parametrize("response", AFTER_FORWARDING)
-def test_write_is_unknown_without_an_idempotency_key_and_is_retried_with_one(relay: LossyRelay, response: str) -> None:
+def test_write_is_unknown_without_an_idempotency_key_and_is_retried_with_one(relay: Relay, response: str) -> None:
     key = secrets.token_hex()
     with kvstore.connect(relay.address, timeout=30, idempotent=False) as client:
         client.put(key, "0")
@@ -43,13 +43,13 @@ def test_write_is_unknown_without_an_idempotency_key_and_is_retried_with_one(rel
         assert client.incr(key) == 2
 
 
-def test_write_fails_over_from_a_proxy_that_has_lost_its_node(relay: LossyRelay, cluster3: ClusterHarness) -> None:
+def test_write_fails_over_from_a_proxy_that_has_lost_its_node(relay: Relay, cluster3: ClusterHarness) -> None:
     with kvstore.connect([relay.address, cluster3.url("n2")], timeout=30, routing=False) as client:
         relay.fail_after_write(http_error(503), then=http_error(503))
         assert client.incr(secrets.token_hex()) == 1
 
 
-def test_command_exits_with_the_code_for_an_unknown_outcome(relay: LossyRelay) -> None:
+def test_command_exits_with_the_code_for_an_unknown_outcome(relay: Relay) -> None:
     relay.fail_after_write(http_error(503))
     assert Cli([relay.address])("put", secrets.token_hex(), "v", "--consistency", "weak").code == ExitCode.UNKNOWN
 
@@ -66,7 +66,7 @@ async def test_rejection_by_a_proxy_or_at_a_wrong_address_keeps_its_error(status
                 await call()
 
 
-def test_prefix_delete_that_fails_on_a_later_page_offers_no_idempotency_key(relay: LossyRelay) -> None:
+def test_prefix_delete_that_fails_on_a_later_page_offers_no_idempotency_key(relay: Relay) -> None:
     with kvstore.connect(relay.address, timeout=30) as client:
         client.put_many({f"pages/{number}": "" for number in range(LIST_LIMIT_MAX + 1)})
         relay.fail_after_write(http_error(503), then=http_error(403), skip=1)

@@ -2,21 +2,18 @@
 
 from __future__ import annotations
 
-import math
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import asynccontextmanager
+from math import inf
 
 import aiohttp
 import pytest
-from aiohttp import web
-from aiohttp.test_utils import RawTestServer
-from yarl import URL
 
 import kvstore
 from kvstore.api.headers.sessions import KEYS_MAX
 from tests.support.cluster_harness import ClusterHarness, wait_until
 from tests.support.faulty_links import ProxiedCluster
+from tests.support.relay import Relay
 
 
 @pytest.fixture(scope="module")
@@ -38,26 +35,17 @@ def test_each_increment_is_applied_once_while_a_node_is_paused(cluster: ProxiedC
         assert client.incr("hits") == 61
 
 
-@asynccontextmanager
-async def dropping_proxy(cluster: ProxiedCluster, count: float) -> AsyncIterator[str]:
-    """Run a proxy in front of n1 that drops the connection instead of its first `count` responses. Yield its URL."""
-
-    async def forward(request: web.Request) -> web.Response:
-        nonlocal count
-        url = URL(cluster.url("n1") + request.raw_path, encoded=True)
-        body = await request.read()
-        async with aiohttp.request(request.method, url, headers=request.headers, data=body) as response:
-            body = await response.read()
-        if (count := count - 1) >= 0:
-            request.transport.abort()
-        return web.Response(status=response.status, headers=response.headers, body=body)
-
-    async with RawTestServer(forward) as proxy:
-        yield str(proxy.make_url("")).rstrip("/")
+@pytest.fixture
+def relay(cluster: ProxiedCluster) -> Iterator[Relay]:
+    with Relay(cluster.url("n1")) as relay:
+        yield relay
 
 
-async def test_retry_with_the_idempotency_key_resolves_an_unknown_outcome(cluster: ProxiedCluster) -> None:
-    async with dropping_proxy(cluster, math.inf) as url, kvstore.connect(url, timeout=2) as client:
+async def test_retry_with_the_idempotency_key_resolves_an_unknown_outcome(
+    cluster: ProxiedCluster, relay: Relay
+) -> None:
+    relay.fail_after(lambda _: True, times=inf)
+    async with kvstore.connect(relay.address, timeout=2) as client:
         with pytest.raises(kvstore.OutcomeUnknown) as unknown:
             await client.incr("paid")
     key = unknown.value.idempotency_key
@@ -70,21 +58,23 @@ async def test_retry_with_the_idempotency_key_resolves_an_unknown_outcome(cluste
 
 
 @pytest.mark.parametrize("key", [None, "mine"])
-async def test_batch_whose_response_is_lost_is_applied_once(cluster: ProxiedCluster, key: str | None) -> None:
-    async with dropping_proxy(cluster, 1) as url, kvstore.connect(url, timeout=30) as client:
+async def test_batch_whose_response_is_lost_is_applied_once(relay: Relay, key: str | None) -> None:
+    relay.fail_after_write()
+    async with kvstore.connect(relay.address, timeout=30) as client:
         (written,) = await client.batch([kvstore.Put(f"batch/{key}", "", if_match=None)], idempotency_key=key)
         assert written.version == (await client.get(f"batch/{key}")).version
-    async with dropping_proxy(cluster, 1) as url, kvstore.connect(url, timeout=30) as client:
+    relay.fail_after_write()
+    async with kvstore.connect(relay.address, timeout=30) as client:
         assert await client.delete_prefix(f"batch/{key}", idempotency_key=key and "my other") == 1
 
 
 @pytest.mark.parametrize("wait", [0, 30])
 async def test_lock_whose_grant_response_is_lost_is_acquired_without_waiting_for_its_lease(
-    cluster: ProxiedCluster, wait: float
+    relay: Relay, wait: float
 ) -> None:
+    relay.fail_after_write()
     async with (
-        dropping_proxy(cluster, 1) as url,
-        kvstore.connect(url, timeout=30) as client,
+        kvstore.connect(relay.address, timeout=30) as client,
         client.lock("lost", ttl=3600, wait=wait) as lock,
     ):
         assert (await client.lock_info("lost")).fence == lock.fence

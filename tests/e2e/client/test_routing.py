@@ -8,7 +8,7 @@ import re
 import subprocess
 from collections import Counter
 from collections.abc import AsyncIterator, Iterator
-from contextlib import asynccontextmanager, suppress
+from contextlib import ExitStack, asynccontextmanager, suppress
 from pathlib import Path
 
 import pytest
@@ -23,6 +23,7 @@ from kvstore.client.async_client import AsyncClient
 from tests.support.client_helpers import wait_for_routing_table
 from tests.support.cluster_harness import ClusterHarness, clean_environment, kvstore_command, wait_until
 from tests.support.http_client import FAILOVER_TIMEOUT_S, Client, wait_all_alive
+from tests.support.relay import Relay
 from tests.support.tiers import extended
 
 ZONES = ["a", "a", "b", "b", "c"]
@@ -250,55 +251,26 @@ async def test_misrouted_request_is_forwarded_and_succeeds(
 
 
 @pytest.mark.alone
-async def test_routing_works_through_addresses_that_the_nodes_do_not_advertise(cluster3: ClusterHarness) -> None:
+async def test_routing_works_through_addresses_that_the_nodes_do_not_advertise(
+    cluster3: ClusterHarness, relays: list[Relay]
+) -> None:
     """This is the situation with the published ports of containers."""
-    async with _tcp_proxies(cluster3.endpoints) as urls, routed_client(urls) as client:
+    async with routed_client([relay.address for relay in relays]) as client:
         before = forwarded_writes(cluster3)
         for number in range(WRITES):
             await client.put(f"forwarded/{number}", "v")
         assert forwarded_writes(cluster3) == before
 
 
-@asynccontextmanager
-async def _tcp_proxies(urls: list[str], traffic: bytearray | None = None) -> AsyncIterator[list[str]]:
-    """Run a TCP proxy in front of each node, and yield the URLs of the proxies. They append all bytes to `traffic`."""
-    servers: list[asyncio.Server] = []
-    pumping: set[asyncio.Task[None]] = set()
-
-    async def pump(source: asyncio.StreamReader, target: asyncio.StreamWriter) -> None:
-        try:
-            while data := await source.read(1 << 16):
-                target.write(data)
-                if traffic is not None:
-                    traffic.extend(data)
-        except ConnectionError:
-            pass
-        finally:
-            target.close()
-
-    for url in urls:
-
-        async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, url: str = url) -> None:
-            host, _, port = url.removeprefix("http://").partition(":")
-            node_reader, node_writer = await asyncio.open_connection(host, int(port))
-            for work in (pump(reader, node_writer), pump(node_reader, writer)):
-                task = asyncio.ensure_future(work)
-                pumping.add(task)
-                task.add_done_callback(pumping.discard)
-
-        servers.append(await asyncio.start_server(serve, "127.0.0.1", 0))
-    try:
-        yield [f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}" for server in servers]
-    finally:
-        for server in servers:
-            server.close()
-        for task in list(pumping):
-            task.cancel()
+@pytest.fixture
+def relays(cluster3: ClusterHarness) -> Iterator[list[Relay]]:
+    with ExitStack() as stack:
+        yield [stack.enter_context(Relay(url)) for url in cluster3.endpoints]
 
 
 @pytest.mark.parametrize(("flags", "is_routed"), [([], True), (["--no-routing"], False)])
-async def test_transfer_requests_the_routing_table_unless_routing_is_disabled(
-    cluster3: ClusterHarness, tmp_path: Path, flags: list[str], is_routed: bool
+def test_transfer_requests_the_routing_table_unless_routing_is_disabled(
+    relays: list[Relay], tmp_path: Path, flags: list[str], is_routed: bool
 ) -> None:
     """Forwarded writes are not counted, because their number depends on how soon the routing table arrives."""
     files = 5 * WRITES
@@ -308,15 +280,9 @@ async def test_transfer_requests_the_routing_table_unless_routing_is_disabled(
     for number in range(files):
         (source / f"{number}").write_text(f"{number}")
     prefix = f"import{len(flags)}/"
-    traffic = bytearray()
-    async with _tcp_proxies(cluster3.endpoints, traffic) as urls:
-        for command in (["import", str(source)], ["export", str(target)]):
-            await asyncio.to_thread(
-                subprocess.run,
-                kvstore_command(*command, "--prefix", prefix, "--endpoints", ",".join(urls), *flags),
-                env=clean_environment(),
-                check=True,
-                capture_output=True,
-            )
+    endpoints = ",".join(relay.address for relay in relays)
+    for command in (["import", str(source)], ["export", str(target)]):
+        arguments = kvstore_command(*command, "--prefix", prefix, "--endpoints", endpoints, *flags)
+        subprocess.run(arguments, env=clean_environment(), check=True, capture_output=True)
     assert {path.name: path.read_text() for path in target.iterdir()} == {f"{n}": f"{n}" for n in range(files)}
-    assert (b"GET /v1/cluster " in traffic) == is_routed
+    assert any(b"GET /v1/cluster " in relay.from_clients for relay in relays) == is_routed

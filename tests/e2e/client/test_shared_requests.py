@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 from base64 import b64decode, b64encode
-from collections.abc import AsyncIterator
+from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
 
@@ -14,62 +14,22 @@ import pytest
 import kvstore
 from tests.support.cluster_harness import ClusterHarness
 from tests.support.http_client import Client
+from tests.support.relay import Relay, http_error
 
 
-class Relay:
-    """A TCP relay in front of a node, which records the requests and can lose the response to a shared one."""
-
-    def __init__(self, address: str) -> None:
-        self._host, _, self._port = address.rpartition(":")
-        self.sent = b""
-        self.loses_shared_response = False
-        self.error_instead = b""
-        """What the client gets in place of a lost response, as from a proxy."""
-        self.delay_s = 0.0
-        self.url = ""
-
-    async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        node_reader, node_writer = await asyncio.open_connection(self._host, int(self._port))
-        drops_response = False
-
-        async def upstream() -> None:
-            nonlocal drops_response
-            while data := await reader.read(1 << 16):
-                self.sent += data
-                if self.loses_shared_response and data.startswith(b"POST /v1/calls"):
-                    self.loses_shared_response = False
-                    drops_response = True
-                node_writer.write(data)
-            node_writer.close()
-
-        forwarding = asyncio.create_task(upstream())
-        try:
-            while (data := await node_reader.read(1 << 16)) and not drops_response:
-                await asyncio.sleep(self.delay_s)
-                writer.write(data)
-            writer.write(self.error_instead if drops_response else b"")
-        finally:
-            forwarding.cancel()
-            writer.close()
-            node_writer.close()
-
-    @property
-    def requests(self) -> int:
-        return self.sent.count(b" HTTP/1.1\r\n")
+def is_shared(request: bytes) -> bool:
+    return request.startswith(b"POST /v1/calls")
 
 
 @pytest.fixture
-async def relay(cluster3: ClusterHarness) -> AsyncIterator[Relay]:
-    started = Relay(cluster3.http_address("n1"))
-    server = await asyncio.start_server(started.serve, "127.0.0.1", 0)
-    started.url = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"
-    yield started
-    server.close()
+def relay(cluster3: ClusterHarness) -> Iterator[Relay]:
+    with Relay(cluster3.url("n1")) as relay:
+        yield relay
 
 
 async def test_concurrent_calls_share_requests_and_keep_their_results(relay: Relay) -> None:
     large = bytes(range(256)) * 1_000
-    async with kvstore.connect(relay.url, timeout=30) as client:
+    async with kvstore.connect(relay.address, timeout=30) as client:
         await client.put("large", large)
         await asyncio.gather(*(client.put(f"own/{number}", str(number)) for number in range(60)))
         *found, absent, big, rejected = await asyncio.gather(
@@ -81,32 +41,31 @@ async def test_concurrent_calls_share_requests_and_keep_their_results(relay: Rel
         )
     assert [(value.text, value.receipt.level) for value in found] == [(str(number), "strong") for number in range(60)]
     assert (absent, big.value, type(rejected)) == (None, large, kvstore.Exists)
-    assert relay.requests < 20
+    assert relay.request_count < 20
 
 
 @pytest.mark.parametrize("status", [404, 408, 429])
 async def test_writes_are_not_sent_again_after_a_proxy_fails_their_shared_request(relay: Relay, status: int) -> None:
     key = f"proxy/{status}"
-    async with kvstore.connect(relay.url, timeout=30, idempotent=False) as client:
+    async with kvstore.connect(relay.address, timeout=30, idempotent=False) as client:
         for _ in range(3):
             await asyncio.gather(*(client.get(key) for _ in range(10)))
-        relay.loses_shared_response = True
-        relay.error_instead = b"HTTP/1.1 %d -\r\nContent-Length: 0\r\n\r\n" % status
+        relay.fail_after(is_shared, http_error(status))
         results = await asyncio.gather(*(client.incr(key) for _ in range(10)), return_exceptions=True)
         assert {type(result) for result in results} - {int} == {kvstore.OutcomeUnknown}
         assert int((await client.get(key)).text) <= 10
 
 
 async def test_writes_whose_shared_response_is_lost_are_applied_once(relay: Relay) -> None:
-    async with kvstore.connect(relay.url, timeout=30) as client:
+    async with kvstore.connect(relay.address, timeout=30) as client:
         await client.get("lost")
-        relay.loses_shared_response = True
+        relay.fail_after(is_shared)
         assert sorted(await asyncio.gather(*(client.incr("lost") for _ in range(20)))) == list(range(1, 21))
-    assert not relay.loses_shared_response
+    assert not relay.failures_left
 
 
 async def test_cancelled_call_is_not_sent_and_does_not_affect_the_others(relay: Relay) -> None:
-    async with kvstore.connect(relay.url, timeout=30) as client:
+    async with kvstore.connect(relay.address, timeout=30) as client:
         await client.get("cancel/")
         calls = [asyncio.create_task(client.put(f"cancel/{number}", "x")) for number in range(5)]
         await asyncio.sleep(0)
@@ -116,14 +75,14 @@ async def test_cancelled_call_is_not_sent_and_does_not_affect_the_others(relay: 
 
 
 async def test_free_locks_are_acquired_in_shared_requests_and_a_held_one_is_waited_for(relay: Relay) -> None:
-    async with kvstore.connect(relay.url, timeout=30) as client:
+    async with kvstore.connect(relay.address, timeout=30) as client:
         held = client.lock("shared/0")
         await held.acquire()
         waiter, *free = [client.lock(f"shared/{number}", wait=60) for number in range(40)]
-        before = relay.requests
+        before = relay.request_count
         waiting = asyncio.create_task(waiter.acquire())
         await asyncio.gather(*(lock.acquire() for lock in free))
-        assert relay.requests - before < 10
+        assert relay.request_count - before < 10
         assert not waiting.done()
         await held.release()
         await waiting
@@ -131,11 +90,11 @@ async def test_free_locks_are_acquired_in_shared_requests_and_a_held_one_is_wait
 
 
 async def test_cancelled_call_of_a_shared_request_does_not_leave_its_lock_held(relay: Relay) -> None:
-    async with kvstore.connect(relay.url, timeout=30) as client:
+    async with kvstore.connect(relay.address, timeout=30) as client:
         await client.get("cancelled")
         names = [f"cancelled/{number}" for number in range(5)]
         calls = [asyncio.create_task(client.lock(name, ttl=600, wait=60).acquire()) for name in names]
-        while b"POST /v1/calls" not in relay.sent:  # noqa: ASYNC110
+        while b"POST /v1/calls" not in relay.from_clients:  # noqa: ASYNC110
             await asyncio.sleep(0)
         assert all(call.cancel() for call in calls[1:])
         await asyncio.wait(calls)
@@ -147,15 +106,15 @@ async def test_cancelled_call_of_a_shared_request_does_not_leave_its_lock_held(r
 async def test_lock_wait_continues_after_a_first_attempt_that_exceeded_the_timeout(
     cluster3: ClusterHarness, relay: Relay
 ) -> None:
-    async with kvstore.connect(cluster3.endpoints) as other, kvstore.connect(relay.url, timeout=1) as client:
+    async with kvstore.connect(cluster3.endpoints) as other, kvstore.connect(relay.address, timeout=1) as client:
         held = other.lock("outlasted", ttl=60)
         await held.acquire()
         await client.get("outlasted")
-        relay.delay_s = 1.2
+        relay.response_delay_s = 1.2
         waiting = asyncio.create_task(client.lock("outlasted", wait=60).acquire())
-        while b"KV-Waited" not in relay.sent and not waiting.done():  # noqa: ASYNC110
+        while b"KV-Waited" not in relay.from_clients and not waiting.done():  # noqa: ASYNC110
             await asyncio.sleep(0.01)
-        relay.delay_s = 0
+        relay.response_delay_s = 0
         await held.release()
         await waiting
 
@@ -169,7 +128,7 @@ def test_call_in_a_shared_request_cannot_wait_for_a_lock(clients: dict[str, Clie
 
 
 async def test_slow_call_does_not_delay_the_others(relay: Relay) -> None:
-    async with kvstore.connect(relay.url, timeout=60) as client:
+    async with kvstore.connect(relay.address, timeout=60) as client:
         version = int((await client.put("slow", "old")).version, 16)
         future_version = f"{version + (1 << 22):016x}"  # The read waits until the key has a newer version.
         calls = [client.get("first"), client.get("slow", at_least=future_version), client.put("quick", "x")]
@@ -179,7 +138,7 @@ async def test_slow_call_does_not_delay_the_others(relay: Relay) -> None:
         for _ in range(2):  # The first write may use a ballot that was prepared with the old value.
             await client.put("slow", "new")
         assert (await slow).text == "new"
-    assert b"POST /v1/calls" in relay.sent
+    assert b"POST /v1/calls" in relay.from_clients
 
 
 async def test_each_call_has_its_own_access_check(tmp_path: Path) -> None:
@@ -213,10 +172,10 @@ def test_no_call_runs_if_one_is_malformed(clients: dict[str, Client], bad: list[
 
 
 async def test_weak_increments_share_requests_and_count_once_after_a_lost_response(relay: Relay) -> None:
-    async with kvstore.connect(relay.url, timeout=30) as client:
+    async with kvstore.connect(relay.address, timeout=30) as client:
         await client.get("weak")
         await asyncio.gather(*(client.incr("weak", consistency="weak") for _ in range(64)))
-        assert relay.requests < 16
-        relay.loses_shared_response = True
+        assert relay.request_count < 16
+        relay.fail_after(is_shared)
         totals = await asyncio.gather(*(client.incr("weak", consistency="weak") for _ in range(64)))
-        assert (sorted(totals), relay.loses_shared_response) == ([*range(65, 129)], False)
+        assert (sorted(totals), relay.failures_left) == ([*range(65, 129)], 0)

@@ -18,21 +18,21 @@ from tests.e2e.cluster.mixed_cluster import MixedCluster, unpack_release
 from tests.support.client_helpers import get_existing
 from tests.support.cluster_harness import ClusterHarness, wait_until
 from tests.support.cut_off_site import cut_off_n1, sites_with_offline_token
-from tests.support.lossy_relay import CUT, http_error, lossy_relay
 from tests.support.ports import PortBlock
+from tests.support.relay import CUT, Relay, http_error
 
 
 @pytest.mark.parametrize("response", [CUT, http_error(502)], ids=["cut", "502"])
 def test_retry_after_a_lost_response_counts_once(cluster3: ClusterHarness, response: bytes) -> None:
     key = f"lost/{len(response)}"
-    with lossy_relay(cluster3.url("n1")) as relay, kvstore.connect(relay.address, timeout=30) as db:
+    with Relay(cluster3.url("n1")) as relay, kvstore.connect(relay.address, timeout=30) as db:
         relay.fail_after_write(response)
         assert [db.incr(key, consistency="weak") for _ in range(2)] == [1, 2]
 
 
 @pytest.mark.extended
 def test_lost_request_is_repeated_at_the_address_that_the_node_advertises(cluster3: ClusterHarness) -> None:
-    with lossy_relay(cluster3.url("n3")) as relay, kvstore.connect(relay.address, timeout=30) as db:
+    with Relay(cluster3.url("n3")) as relay, kvstore.connect(relay.address, timeout=30) as db:
         cluster3.node_flags["n3"] = ["--http-advertise", relay.address.removeprefix("http://")]
         cluster3.terminate("n3")
         cluster3.restart("n3")
@@ -43,7 +43,7 @@ def test_lost_request_is_repeated_at_the_address_that_the_node_advertises(cluste
 
 
 def test_change_that_may_have_arrived_goes_to_no_other_endpoint(cluster3: ClusterHarness) -> None:
-    with lossy_relay(cluster3.url("n1")) as relay, kvstore.connect([relay.address, cluster3.url("n2")]) as db:
+    with Relay(cluster3.url("n1")) as relay, kvstore.connect([relay.address, cluster3.url("n2")]) as db:
         relay.fail_after_write(then=http_error(503))
         with pytest.raises(kvstore.OutcomeUnknown, match="could apply it twice") as raised:
             db.incr("pinned", consistency="weak", timeout=2)
@@ -51,7 +51,7 @@ def test_change_that_may_have_arrived_goes_to_no_other_endpoint(cluster3: Cluste
 
 
 def test_retry_that_a_proxy_sends_to_another_node_is_not_applied(cluster3: ClusterHarness) -> None:
-    with lossy_relay(cluster3.url("n1")) as relay, kvstore.connect(relay.address, timeout=30) as db:
+    with Relay(cluster3.url("n1")) as relay, kvstore.connect(relay.address, timeout=30) as db:
         db.get("spread")
         relay.send_new_connections_to(cluster3.url("n2"))
         relay.fail_after_write()

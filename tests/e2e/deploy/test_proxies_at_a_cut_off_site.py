@@ -14,9 +14,9 @@ from kvstore.tls.authority import Authority
 from tests.e2e.deploy.production_guide import ADDRESSES
 from tests.e2e.deploy.proxies import running_proxy
 from tests.support.cluster_harness import wait_until
-from tests.support.delaying_relay import DelayingRelay, delaying_relay
 from tests.support.faulty_links import ProxiedCluster
 from tests.support.http_client import Client, HttpResponse, until_ok
+from tests.support.relay import Relay
 from tests.support.tls_cluster import client_context
 
 pytestmark = pytest.mark.cluster
@@ -31,14 +31,14 @@ class Site:
 
     cluster: ProxiedCluster
     authority: Authority
-    relays: list[DelayingRelay]
+    relays: list[Relay]
     directory: Path
     token: str = ROOT_TOKEN
 
     @contextmanager
     def proxy(self, name: str, changes: Mapping[str, str] = {}) -> Iterator[str]:
         """Run a proxy, and yield its address."""
-        nodes = [self.cluster.http_address("n1"), *(relay.url.removeprefix("http://") for relay in self.relays)]
+        nodes = [self.cluster.http_address("n1"), *(relay.address.removeprefix("http://") for relay in self.relays)]
         addresses = {f"{example}:7001": node for example, node in zip(ADDRESSES, nodes, strict=True)}
         with running_proxy(name, {**addresses, **changes}, self.authority, self.directory) as port:
             yield f"127.0.0.1:{port}"
@@ -78,7 +78,7 @@ def site(tmp_path: Path) -> Iterator[Site]:
     )
     cluster.tls = client_context(authority.cert)
     with cluster, ExitStack() as stack:
-        relays = [stack.enter_context(delaying_relay(cluster.http_address(name), 0)) for name in ("n2", "n3")]
+        relays = [stack.enter_context(Relay(cluster.http_address(name))) for name in ("n2", "n3")]
         site = Site(cluster, authority, relays, tmp_path)
         wanted = json.dumps({"name": "app", "allow": ["read", "write"], "offline": "24h"}).encode()
         site.token = site.call(cluster.http_address("n1"), "POST", "/v1/tokens", wanted).json()["token"]

@@ -13,10 +13,10 @@ from kvstore.tls.authority import Authority
 from tests.e2e.deploy.production_guide import ADDRESSES
 from tests.e2e.deploy.proxies import running_proxy
 from tests.support.cluster_harness import wait_until
-from tests.support.delaying_relay import delaying_relay
 from tests.support.deployment_files import DEPLOY
 from tests.support.faulty_links import ProxiedCluster
 from tests.support.http_client import Client, HttpResponse, NoResponse
+from tests.support.relay import Relay
 from tests.support.tls_cluster import client_context
 
 pytestmark = [pytest.mark.cluster, pytest.mark.extended]
@@ -64,8 +64,8 @@ def test_clients_with_offline_tokens_see_their_weak_writes_also_after_restarts(t
         wanted = b'{"name": "app", "allow": ["read", "write"], "offline": "24h"}'
         token = call("n1", "POST", "/v1/tokens", ROOT_TOKEN, wanted).json()["token"]
         wait_until(lambda: all(map(serves, HERE)), "the nodes to know the token")
-        relays = [stack.enter_context(delaying_relay(cluster.http_address(name), 0.05)) for name in THERE]
-        far = [relay.url.removeprefix("http://") for relay in relays]
+        relays = [stack.enter_context(Relay(cluster.http_address(name), 0.05)) for name in THERE]
+        far = [relay.address.removeprefix("http://") for relay in relays]
         near = list(map(cluster.http_address, HERE))
         changes = {f"{example}:7001": node for example, node in zip(ADDRESSES, [near[0], *far], strict=True)}
         lines = re.findall(r"^ +[^# ].*n1.*$", (DEPLOY / "proxies/haproxy.cfg").read_text(), re.MULTILINE)

@@ -72,13 +72,14 @@ def test_rolling_switch_to_tls_and_tokens_causes_no_client_errors(tmp_path: Path
     root.write_text("the-root-token-of-this-test")
     with RecordedCluster(tmp_path) as cluster:
         created = Cli(cluster.endpoints)("token", "create", "app", "--allow", "read:app/", "--allow", "write:app/")
-        seen = cluster.relay.seen
         with under_load(cluster):
+            seen = cluster.take_traffic()
             assert (KEY.encode() in seen, VALUE in seen) == (True, True)
             rolling_restart(enable_tls(cluster, ca), "--allow-plaintext")
-        seen.clear()
+        cluster.take_traffic()
         with under_load(cluster, ca=ca.cert, token=created.out.decode().strip()):
             rolling_restart(cluster, "--root-token-file", str(root))
+        seen = cluster.take_traffic()
         assert seen
         assert (KEY.encode() in seen, VALUE in seen) == (False, False)
         with dial(cluster.http_address("n1"), cluster.tls) as connection:

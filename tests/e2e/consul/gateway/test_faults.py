@@ -5,15 +5,16 @@ from __future__ import annotations
 import http.client
 import threading
 from contextlib import suppress
+from math import inf
 
 import pytest
 
 import kvstore
-from tests.e2e.consul.gateway.relay import relay_that_loses_responses
 from tests.support.cli_runner import Cli
 from tests.support.cluster_harness import ClusterHarness, wait_until
 from tests.support.consul_gateway import GatewayProcess
 from tests.support.cut_off_site import FAULTS, cut_off_n1, sites_with_offline_token
+from tests.support.relay import Relay
 from tests.support.tokens import ROOT_TOKEN
 
 DEFAULT_TIMEOUT = ("--timeout", "5s")
@@ -139,10 +140,11 @@ def test_a_write_whose_response_is_lost_is_never_reported_as_false(tmp_path):
 
     with (
         ClusterHarness(tmp_path, 1, replicas=1) as cluster,
-        relay_that_loses_responses(cluster.http_address("n1"), should_lose) as relay,
-        GatewayProcess([relay], *DEFAULT_TIMEOUT) as gateway,
+        Relay(cluster.url("n1")) as relay,
+        GatewayProcess([relay.address], *DEFAULT_TIMEOUT) as gateway,
         kvstore.connect(cluster.endpoints, timeout=60) as client,
     ):
+        relay.fail_after(should_lose, times=inf)
         assert gateway.put("kv/a?cas=0", b"lose-once") is True
         assert len(lost) == 1
         unknown = gateway.send("PUT", "kv/b?cas=0", b"lose-always")

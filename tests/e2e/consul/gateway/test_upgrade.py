@@ -5,15 +5,16 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
+from math import inf
 
 import pytest
 
 import kvstore
 from kvstore.tools.local.node_process import die_with_parent_hook
 from tests.e2e.cluster.mixed_cluster import MixedCluster, unpack_release
-from tests.e2e.consul.gateway.relay import relay_that_loses_responses
 from tests.support.cluster_harness import ClusterHarness
 from tests.support.consul_gateway import GatewayProcess
+from tests.support.relay import Relay
 
 pytestmark = pytest.mark.extended
 BEFORE_SNAPSHOTS = "c600f83"
@@ -44,11 +45,12 @@ def test_an_old_gateway_notices_transactions_that_hide_a_key_from_both_of_its_li
 
     with (
         ClusterHarness(tmp_path / "cluster", 1, replicas=1) as cluster,
-        relay_that_loses_responses(cluster.http_address("n1"), move_to_the_other_page) as relay,
+        Relay(cluster.url("n1")) as relay,
         GatewayProcess(cluster.endpoints) as new,
-        OldGateway([relay], PYTHONPATH=source) as old,
+        OldGateway([relay.address], PYTHONPATH=source) as old,
         kvstore.connect(cluster.endpoints, timeout=60) as client,
     ):
+        relay.fail_after(move_to_the_other_page, times=inf)
         keys = ["app/a", *(f"app/m{number:03}" for number in range(120))]
         client.put_many(dict.fromkeys(keys, ""))
         assert old.get("kv/app/?keys").json() == keys
