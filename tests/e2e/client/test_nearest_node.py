@@ -101,7 +101,7 @@ def test_all_requests_go_to_the_nearest_node_although_it_is_listed_last(cluster,
     caller.wait_for_nearest()
 
     assert {caller.put(level) for level in ("strong", "weak", "eventual") for _ in range(12)} == {"n1"}
-    assert caller.router.first_endpoint(None) == cluster.url("n1")
+    assert caller.router.nearest.endpoint_for(None, is_weak=False) == cluster.url("n1")
 
 
 @pytest.mark.extended
