@@ -214,8 +214,10 @@ class NodeComponents(ABC):
         self.locks = ClusterLocks(self.services, self.primary, internal_keys)
 
     def _build_routing(self) -> None:
-        self.policies = Policies(self.services, self.locks.registers, on_change=self._on_policies_changed)
-        self.quotas = QuotaLedger(self.services, self.policies.table)
+        self.policies = Policies(
+            self.services, self.locks.registers, self.coordinator, on_change=self._on_policies_changed
+        )
+        self.quotas = QuotaLedger(self.services, self.policies)
         guard = QuotaGuard(self.services, self.coordinator, self.sizes, self.quotas)
         self.history = HistoryService(self.services, self.policies, self.locks.registers.keys)
         self.router = RequestRouter(

@@ -121,7 +121,7 @@ class RequestRouter:
         try:
             outcome = await self._write_admitted(replace(request, timeout_s=deadline_s - self._now_s()), author)
         finally:
-            self._guard.finish_write(charge, request.key, outcome)
+            self._guard.finish_write(charge, request, outcome)
         return outcome
 
     async def _write_admitted(self, request: WriteRequest, author: Author | None) -> WriteOutcome:
@@ -153,7 +153,7 @@ class RequestRouter:
         def report(outcomes: Sequence[tuple[int, Any]]) -> None:
             for position, outcome in outcomes:
                 index, charge = admitted[position]
-                self._guard.finish_write(charge, requests[index].key, outcome)
+                self._guard.finish_write(charge, requests[index], outcome)
             on_outcomes([(admitted[position][0], outcome) for position, outcome in outcomes])
 
         if admitted:
@@ -205,9 +205,14 @@ class RequestRouter:
 
     async def _execute(self, request: TransactionRequest) -> TransactionOutcome:
         """Run a transaction, once no snapshot listing holds any of its keys."""
+        if (wait := self._services.hooks.wait) is None:
+            return await self._execute_now(request)
+        with self._coordinator.tracking_delayed(request.operations):
+            timeout_s = await wait([key for key, _ in request.operations], request.timeout_s)
+            return await self._execute_now(replace(request, timeout_s=timeout_s))
+
+    async def _execute_now(self, request: TransactionRequest) -> TransactionOutcome:
         coordinator = self._coordinator
-        if (wait := self._services.hooks.wait) is not None:
-            request = replace(request, timeout_s=await wait([key for key, _ in request.operations], request.timeout_s))
         coordinator.running.add(running := RunningWrites(request.operations, 1))
         try:
             return await self._transactions.execute(request)

@@ -31,7 +31,8 @@ _QUOTA_FIELDS = (*(setting.name for setting in QUOTA_SETTINGS), "keys_used", "by
 def policy_command() -> None:
     """Set the history, value size limit and quota of a prefix.
 
-    Managing a policy requires the admin permission for its prefix. To change one, all members must be up.
+    Managing a policy requires the admin permission for its prefix. A majority can raise or remove a quota. For any
+    other change, all members must be up.
     """
 
 

@@ -14,7 +14,8 @@ that awaits the result, so cancelling that task does not cancel anything that wa
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from functools import partial
 from typing import Any, assert_never
 
@@ -72,6 +73,8 @@ class Coordinator:
         self.deferred = self._displaced.deferred
         self._hooks = services.hooks
         self.running: set[RunningWrites] = set()
+        self.delayed: set[RunningWrites] = set()
+        """The unfinished writes that have a wait between the check of their policies and their entry in `running`."""
         self.reader = KeyReader(services, self.deferred)
         self.read = self.reader.read
         self.granted_fences = GrantedFences(services, self.read)
@@ -82,6 +85,10 @@ class Coordinator:
 
     async def write(self, request: WriteRequest) -> WriteOutcome:
         """Write or delete a key at the request's consistency level."""
+        with self.tracking_delayed([(request.key, request)]):
+            return await self._check_fence_and_write(request)
+
+    async def _check_fence_and_write(self, request: WriteRequest) -> WriteOutcome:
         began_s = self._context.clock.monotonic_s()
         remaining_s = request.timeout_s
         if request.fence is not None:
@@ -110,9 +117,13 @@ class Coordinator:
             return
         now_s = self._context.clock.monotonic_s
         deadline_s = now_s() + timeout_s
+        self.delayed.add(delayed := RunningWrites([(request.key, request) for request in requests], len(requests)))
 
         def begin(indexes: Sequence[int]) -> None:
             def report(outcomes: WriteOutcomes) -> None:
+                delayed.unfinished -= len(outcomes)
+                if not delayed.unfinished:
+                    self.delayed.discard(delayed)
                 on_outcomes([(indexes[index], outcome) for index, outcome in outcomes])
 
             self._begin_admitted([requests[index] for index in indexes], deadline_s - now_s(), report)
@@ -142,6 +153,14 @@ class Coordinator:
             self._primary.submit(batch, indexes)
         else:
             self.submit(batch, indexes)
+
+    @contextmanager
+    def tracking_delayed(self, items: Sequence[tuple[bytes, Any]]) -> Iterator[None]:
+        self.delayed.add(delayed := RunningWrites(items, 1))
+        try:
+            yield
+        finally:
+            self.delayed.discard(delayed)
 
     def track(self, batch: ChangeBatch) -> ChangeBatch:
         """List the batch as running until all its writes have their outcomes, and return it."""

@@ -152,7 +152,8 @@ class PolicyEnforcer:
         limited = replace(request, operations=operations, history=recording)
         key, operation = operations[0]
         if operation.request_id is not None and (recording or self._is_in_transition(key, operation.request_id)):
-            outcome = await self._transact_once(limited, operation.request_id)
+            with self._coordinator.tracking_delayed(operations):
+                outcome = await self._transact_once(limited, operation.request_id)
         else:
             outcome = await self._transact(limited)
         if recording is not None and recording.keys_with_leftovers:

@@ -4,6 +4,8 @@ A write only consults the copy, so a node without a majority still serves weak w
 reported as done only after every member has the new table on its disk. A node with a new data directory reads the table
 before its first write. After any other start, strong writes try to read it first, because the node may have missed a
 change while it was not a member. Reads, erasures and sweeps of history fail unless they can read it.
+
+Raising or removing a quota needs only a majority, because a member that misses the change admits no forbidden write.
 """
 
 from __future__ import annotations
@@ -11,12 +13,16 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterable
 
+from kvstore.cluster.coordination.coordinator import Coordinator
 from kvstore.cluster.coordination.services import NodeServices
+from kvstore.cluster.link.transport import broadcast
 from kvstore.cluster.locks.replicated_register import ReplicatedRegisters
 from kvstore.cluster.model.locks.register import NotChanged
 from kvstore.cluster.model.policies import NO_POLICY, POLICIES_KEY, POLICIES_MAX, PolicyChange, PolicyTable
 from kvstore.cluster.protocol.messages.policies import AdoptPolicies, PoliciesAdopted
 from kvstore.cluster.protocol.messages.replication import Respond, Unhealthy
+from kvstore.cluster.runtime.tasks import poll_until
+from kvstore.cluster.write_path.batch import RunningWrites
 
 SAVED_POLICIES = "policies"
 """The node metadata key that stores the node's copy of the PolicyTable."""
@@ -25,12 +31,18 @@ REFRESH_INTERVAL_S = 10.0
 RETRY_S = 0.25
 FIRST_RETRY_S = 0.02
 READ_TIMEOUT_S = 2.0
+STRAGGLERS_S = 1.0
+"""How long a change that a majority has confirmed waits for the other members, if it does not need them."""
 CLEANUP_KEYS_MAX = 10_000
 """The limit only bounds memory use."""
 
 
 class TooManyPolicies(Exception):
     """The policy was not stored, because the table already has POLICIES_MAX prefixes."""
+
+
+class NeedsAllMembers(Exception):
+    """The change was not stored, because it does more than raise or remove a quota."""
 
 
 class CleanupRequests:
@@ -56,11 +68,20 @@ class CleanupRequests:
 
 
 class Policies:
-    def __init__(self, services: NodeServices, registers: ReplicatedRegisters, on_change: Callable[[], None]) -> None:
+    def __init__(
+        self,
+        services: NodeServices,
+        registers: ReplicatedRegisters,
+        coordinator: Coordinator,
+        on_change: Callable[[], None],
+    ) -> None:
         self._on_change = on_change
         self._services = services
         self._registers = registers
-        self._version = 0
+        self._coordinator = coordinator
+        self._outdated_writes: set[RunningWrites] = set()
+        """The writes that follow an earlier policy of their keys. Each read of the table drops the finished ones."""
+        self.version = 0
         self.is_current = False
         """True once the table has been read since the node started."""
         self.cleanup = CleanupRequests()
@@ -95,16 +116,30 @@ class Policies:
     async def _read(self, timeout_s: float) -> None:
         record = await self._registers.keys.read(POLICIES_KEY, timeout_s)
         version, value = (record.version, record.value or b"") if record else (0, b"")
-        if version >= self._version:
-            self._version = version
+        if version >= self.version:
+            self.version = version
             if value != self._saved:
                 self._saved = value
-                self.table = PolicyTable.decode(value)
+                earlier, self.table = self.table, PolicyTable.decode(value)
+                self._note_outdated_writes(earlier)
                 self._services.commits.set_metadata(SAVED_POLICIES, value)
                 if value:
                     self._on_change()
         self.is_current = True
         self._update_prefixes()
+        self._drop_finished_writes()
+
+    def _note_outdated_writes(self, earlier: PolicyTable) -> None:
+        def has_changed(key: bytes) -> bool:
+            return earlier.policy_of(key).without_quota() != self.table.policy_of(key).without_quota()
+
+        unfinished = self._coordinator.running | self._coordinator.delayed
+        self._outdated_writes |= {writes for writes in unfinished if any(has_changed(key) for key, _ in writes.items)}
+
+    def _drop_finished_writes(self) -> bool:
+        """Return True if no outdated write is left."""
+        self._outdated_writes &= self._coordinator.running | self._coordinator.delayed
+        return not self._outdated_writes
 
     async def run(self) -> None:
         while True:
@@ -112,16 +147,22 @@ class Policies:
             await asyncio.sleep(REFRESH_INTERVAL_S if is_read else RETRY_S if self.is_loaded else FIRST_RETRY_S)
 
     async def handle(self, request: AdoptPolicies, respond: Respond, token: int) -> None:
-        if await self.refresh(REFRESH_INTERVAL_S):  # On a slow network, several short reads would all time out.
-            await self._services.commits.wait(self._services.commits.ticket)
-            respond(token, PoliciesAdopted(self._services.topology().epoch))
-        else:
+        if not await self.refresh(REFRESH_INTERVAL_S):  # On a slow network, several short reads would all time out.
             respond(token, Unhealthy("this node cannot read the policies"))
+            return
+        await self._services.commits.wait(self._services.commits.ticket)
+        await poll_until(self._drop_finished_writes, REFRESH_INTERVAL_S)
+        if self._outdated_writes:
+            respond(token, Unhealthy("this node is still running writes under the earlier policies"))
+        else:
+            respond(token, PoliciesAdopted(self._services.topology().epoch))
 
-    async def change(self, prefix: bytes, change: PolicyChange, timeout_s: float) -> tuple[PolicyTable, PolicyTable]:
-        """Change a prefix's policy atomically, and return the tables before and after. Call announce() afterwards.
+    async def change(
+        self, prefix: bytes, change: PolicyChange, timeout_s: float, *, is_member_down: bool = False
+    ) -> tuple[PolicyTable, PolicyTable]:
+        """Change a prefix's policy atomically, and return the tables before and after. Announce the change afterwards.
 
-        Raises RegisterError or TooManyPolicies.
+        Raises RegisterError, TooManyPolicies or NeedsAllMembers.
         """
         now_ms = self._services.context.ballots.now_ms()
         before: PolicyTable | None = None
@@ -129,6 +170,8 @@ class Policies:
         def apply(value: bytes | None, _: int) -> bytes | None:
             nonlocal before
             table = PolicyTable.decode(value)
+            if is_member_down and not table.only_relaxes_quota(prefix, change, now_ms):
+                return None
             changed = table.with_policy(prefix, change, now_ms)
             is_needed = changed.by_prefix != table.by_prefix and len(changed.by_prefix) <= POLICIES_MAX
             if is_needed:  # Otherwise this call may be looking at the result of its own earlier attempt.
@@ -136,7 +179,10 @@ class Policies:
             return changed.encode() if is_needed else None
 
         stored = PolicyTable.decode((await self._registers.of(POLICIES_KEY).change(apply, timeout_s)).value)
-        if stored.with_policy(prefix, change, now_ms).by_prefix != stored.by_prefix:
+        is_stored = stored.with_policy(prefix, change, now_ms).by_prefix == stored.by_prefix
+        if is_member_down and not (is_stored and (before or stored).only_relaxes_quota(prefix, change, now_ms)):
+            raise NeedsAllMembers
+        if not is_stored:
             raise TooManyPolicies
         self.cleanup.add(prefixes=[prefix])
         return before or stored, stored
@@ -156,3 +202,17 @@ class Policies:
             if not missing or now_s() + 2 * RETRY_S > deadline_s:
                 return missing
             await asyncio.sleep(RETRY_S)
+
+    async def announce_to_reachable(self, timeout_s: float) -> tuple[str, ...]:
+        """Make the reachable members adopt the stored table, and return the names of the others."""
+        services = self._services
+        topology, transport = services.topology(), services.context.transport
+        replies = await broadcast(
+            transport,
+            dict.fromkeys(filter(transport.is_alive, topology.by_node_id), AdoptPolicies()),
+            timeout_s,
+            is_enough=lambda replies: services.node_id in replies and 2 * len(replies) > len(topology.by_node_id),
+            stragglers_s=STRAGGLERS_S,
+        )
+        confirmed = {node_id for node_id, reply in replies.items() if isinstance(reply, PoliciesAdopted)}
+        return topology.names(topology.by_node_id.keys() - confirmed)

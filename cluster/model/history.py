@@ -88,6 +88,8 @@ class Entry(Struct, frozen=True, array_like=True):
     tombstone_ms: int = 0
     """The time of the tombstone that the change replaced, if there was one."""
     is_registration: bool = False
+    is_renewed: bool = False
+    """True if the next entry is a touch or a registration's renewal of this value. Releases before 0.5 drop this."""
 
     @classmethod
     def of(cls, record: Record, time_ms: int, author: Author | None = None) -> Entry:
@@ -222,7 +224,7 @@ class History(Struct, frozen=True, array_like=True):
         return {self.value_key(entry): record.value} if entry.has_value_key else {}
 
     def prepare_change(
-        self, before: Record | None, after: Record, author: Author | None
+        self, before: Record | None, after: Record, author: Author | None, *, is_touch: bool = False
     ) -> tuple[PreparedChange | None, Writes]:
         """Return a change without its time, and the writes of its large values. A delete of an absent key is none."""
         if after.value is None and (before is None or before.value is None):
@@ -231,6 +233,9 @@ class History(Struct, frozen=True, array_like=True):
         relation, tombstone_ms = history.before(before)
         entry = replace(Entry.of(after, 0, author), before=relation, tombstone_ms=tombstone_ms)
         writes |= self.value_writes(entry, after)
+        was_live = before is not None and before.value is not None and relation in (Before.PREVIOUS, Before.SAME_VALUE)
+        if was_live and (is_touch or entry.is_registration) and entry.digest == history.entries[0].digest:
+            history = replace(history, entries=(replace(history.entries[0], is_renewed=True), *history.entries[1:]))
         return PreparedChange(history, entry, frozenset(writes)), writes
 
     def _with_newest(self, entry: Entry) -> History:
@@ -246,8 +251,8 @@ class History(Struct, frozen=True, array_like=True):
         return len(self.entries) + sum(page.length for page in self.pages)
 
     def size_of(self, entries: Sequence[Entry]) -> int:
-        """Return the bytes that entries count toward a quota: the key and the value of each that is no deletion."""
-        return sum(len(self.key) + entry.size for entry in entries if entry.size is not None)
+        """Return the bytes that entries count toward a quota. A value counts once, however often it was renewed."""
+        return sum(len(self.key) + entry.size for entry in entries if entry.size is not None and not entry.is_renewed)
 
     def trimmed(self, coverage: Coverage, now_ms: int) -> History:
         """Return the head without the entries and the whole pages that have exceeded a limit, or itself if none has."""

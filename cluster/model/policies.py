@@ -185,6 +185,18 @@ class PolicyTable(Struct, frozen=True):
             changed_ms[prefix] = now_ms
         return PolicyTable(dict(sorted(by_prefix.items())), changed_ms, since_ms, ended)
 
+    def only_relaxes_quota(self, prefix: bytes, change: PolicyChange, now_ms: int) -> bool:
+        """Return True if a change does no more than raise or remove limits of a quota, or repeats such a change."""
+        old = self.by_prefix.get(prefix, NO_POLICY)
+        new = self.with_policy(prefix, change, now_ms).by_prefix.get(prefix, NO_POLICY)
+        if old == new:  # The repetition of another change must still reach all members.
+            if isinstance(change, PolicyUpdate):
+                return change.given().keys() <= _NO_QUOTA.keys()
+            return new.without_quota() == NO_POLICY and prefix not in self.recent_changes(now_ms)
+        limits = zip(_quota_limits(old), _quota_limits(new), strict=True)
+        is_relaxed = all(not after or 0 < before <= after for before, after in limits)
+        return is_relaxed and old.without_quota() == new.without_quota()
+
     def recent_changes(self, now_ms: int) -> dict[bytes, int]:
         return {prefix: at_ms for prefix, at_ms in self.changed_ms.items() if now_ms < at_ms + CHANGE_RETENTION_MS}
 

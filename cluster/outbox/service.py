@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial
-from operator import contains
 from typing import Any
 
 from msgspec.structs import replace
@@ -21,7 +20,7 @@ from kvstore.cluster.model.outbox import ChangeRequest, OutboxFull, WaitingChang
 from kvstore.cluster.model.quotas import Growth, growth_of, usage_of
 from kvstore.cluster.model.requests import PolicyViolation, ReadOk, ReadRequest, ReplicasUnavailable, TimedOut, Unknown
 from kvstore.cluster.outbox.delivery import Delivery
-from kvstore.cluster.outbox.progress import POLL_S, DeliveryProgress
+from kvstore.cluster.outbox.progress import POLL_S, DeliveryProgress, has_majority
 from kvstore.cluster.outbox.store import KeyOutbox, OutboxStore
 from kvstore.cluster.protocol.messages.outbox import InspectOutbox, OutboxSummary
 from kvstore.cluster.protocol.messages.replication import Respond
@@ -177,7 +176,8 @@ class Outbox:
                 return
             outbox = stored
         if charge is not None:
-            charge.finish(partial(contains, outbox.changes, next(reversed(outbox.changes))))
+            number = outbox.note_lifetime(before, evaluated.record)
+            charge.finish(partial(outbox.takes_space, number, self._ballots.now_ms), partial(self._lacks_majority, key))
         self.store.cache(key, outbox, (outbox.start_from(current), evaluated.record))
         result = replace(result, version=outbox.version, replicas=(topology.name_of(node_id),))
         response = _Response(self._services, deadline_s, on_outcome, result, _UNKNOWN)
@@ -185,6 +185,9 @@ class Outbox:
             self.store.on_removed[self.store.last_number] = response.send
         else:
             self._services.commits.on_durable(outbox.ticket, response.send)
+
+    def _lacks_majority(self, key: bytes) -> bool:
+        return not has_majority(self._services, self._services.trees.partition_of(key))
 
     async def _wait_for_quota(
         self, request: ChangeRequest, growth: Growth, deadline_s: float, on_outcome: OnOutcome

@@ -11,6 +11,7 @@ from msgspec import msgpack
 from msgspec.structs import replace
 
 from kvstore.cluster.coordination.services import NodeServices
+from kvstore.cluster.model.coverage import FOREVER
 from kvstore.cluster.model.operations import AddAction, AppendAction
 from kvstore.cluster.model.outbox import Base, WaitingChange, with_changes
 from kvstore.storage.ballot import NONE
@@ -40,6 +41,24 @@ class KeyOutbox:
     """The provisional version of the latest change, even if it has been delivered."""
     cached: tuple[Record | None, Record | None] | None = None
     """A starting record, and the result of adding the changes to it. It saves repeating a long series of appends."""
+    first_live_number: int = 0
+    """The changes with lower numbers belong to a value that has expired."""
+    live_until_ms: int = 0
+    """The time by which the key's value and the TTLs of all its changes have expired."""
+
+    def note_lifetime(self, before: Record | None, after: Record) -> int:
+        """Note how long the last change takes space, given the key's estimates around it. Return its number."""
+        change = self.last
+        assert change is not None
+        if before is None or before.value is None:
+            self.first_live_number, self.live_until_ms = change.number, 0
+        self.live_until_ms = max(self.live_until_ms, change.expires_at_ms or FOREVER, after.expires_at_ms or FOREVER)
+        return change.number
+
+    def takes_space(self, number: int, now_ms: Callable[[], int]) -> bool:
+        """Return True if a change is still waiting, and has not expired with its key."""
+        is_live = self.live_until_ms == FOREVER or now_ms() < self.live_until_ms
+        return is_live and number >= self.first_live_number and number in self.changes
 
     @property
     def last(self) -> WaitingChange | None:

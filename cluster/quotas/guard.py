@@ -7,6 +7,8 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from functools import partial
+from math import inf
+from weakref import WeakValueDictionary
 
 from kvstore.cluster.coordination.coordinator import Coordinator
 from kvstore.cluster.coordination.reading.sizes import ValueSizes
@@ -15,7 +17,15 @@ from kvstore.cluster.history.enforcement import idempotency_key_of
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.history import Author
 from kvstore.cluster.model.intents import txn_record_of
-from kvstore.cluster.model.requests import OverQuota, ReadOk, ReadRequest, ReplicasUnavailable, Unknown, WriteOk
+from kvstore.cluster.model.requests import (
+    OverQuota,
+    ReadOk,
+    ReadRequest,
+    ReplicasUnavailable,
+    Unknown,
+    WriteOk,
+    WriteRequest,
+)
 from kvstore.cluster.protocol.writes import retries
 from kvstore.cluster.quotas.forecast import Forecaster, Operations, Stored
 from kvstore.cluster.quotas.ledger import WAIT_SHARE, Charge, QuotaLedger
@@ -37,6 +47,8 @@ class QuotaGuard:
         self._forecaster = Forecaster(services, coordinator, sizes, ledger)
         self._now_s = services.context.clock.monotonic_s
         self.ledger = ledger
+        self._hinted: WeakValueDictionary[bytes, Charge] = WeakValueDictionary()
+        """The charge of each key's last stranded put, for as long as the ledger holds it."""
 
     def try_admit(self, operations: Operations, author: Author | None) -> Charge | None:
         """Admit a request if what this node has in memory shows that it fits."""
@@ -84,13 +96,23 @@ class QuotaGuard:
             return ReplicasUnavailable(request.needed, 0, ())
         return None if txn_record_of(found.record).outcome is None else Charge()
 
-    def finish_write(self, charge: Charge, key: bytes, outcome: object) -> None:
-        """Finish the charge of a put. If this node has its only copy as a hint, no tally counts it yet."""
-        if type(outcome) is WriteOk and outcome.hinted:
-            is_alive = self._services.context.transport.is_alive
-            charge.finish(lambda: not any(map(is_alive, self._services.topology().replicas_of(key))))
-        else:
+    def finish_write(self, charge: Charge, request: WriteRequest, outcome: object) -> None:
+        """Finish the charge of a put or a delete.
+
+        If this node has its only copy as a hint, the charge lasts until the value is delivered, expires or is replaced.
+        """
+        key = request.key
+        if not (type(outcome) is WriteOk and outcome.hinted and self._is_unreachable(key)):
             charge.finish()
+            return
+        if (replaced := self._hinted.get(key)) is not None:
+            replaced.finish()
+        self._hinted[key] = charge
+        expires_s = self._now_s() + request.ttl_ms / 1000 if request.ttl_ms else inf
+        charge.finish(lambda: self._now_s() < expires_s and self._is_unreachable(key), is_stranded=lambda: True)
+
+    def _is_unreachable(self, key: bytes) -> bool:
+        return not any(map(self._services.context.transport.is_alive, self._services.topology().replicas_of(key)))
 
 
 def _fails_anyway(operations: Operations, found: Mapping[bytes, Stored | None]) -> bool:

@@ -4,6 +4,9 @@ The view is the result of the last *exchange*, in which the node asks all member
 each write that it has admitted and that the exchange may have missed. A write that fits a cautious estimate is admitted
 at once. Any other waits for another exchange, so an estimate never causes a refusal. Such an early exchange covers
 only the quotas that need it.
+
+A weak write that cannot be delivered is *stranded*. No tally can include it, so its charge is exact, and no exchange
+waits for it.
 """
 
 from __future__ import annotations
@@ -15,7 +18,10 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from statistics import median_high
 
+from msgspec.structs import replace
+
 from kvstore.cluster.coordination.services import NodeServices
+from kvstore.cluster.history.policies import Policies
 from kvstore.cluster.link.transport import broadcast
 from kvstore.cluster.model.policies import Policy, PolicyTable
 from kvstore.cluster.model.quotas import NOTHING, Growth, Usage, excess_of
@@ -45,16 +51,20 @@ FIRST_COUNT_WAIT_S = 5.0
 """How long after a start or a new quota writes wait for the first count. After that, what has been counted decides."""
 
 
-@dataclass(eq=False, slots=True)
+@dataclass(eq=False, slots=True, weakref_slot=True)
 class Charge:
     """The room that an admitted write takes until the tallies include it."""
 
     began_s: float = 0.0
     is_uncounted: Callable[[], bool] = lambda: True
+    is_stranded: Callable[[], bool] = lambda: False
 
-    def finish(self, is_undelivered: Callable[[], bool] = lambda: False) -> None:
+    def finish(
+        self, is_undelivered: Callable[[], bool] = lambda: False, is_stranded: Callable[[], bool] = lambda: False
+    ) -> None:
         """Note that the write has its outcome. A weak write may still be waiting at this node."""
         self.is_uncounted = is_undelivered
+        self.is_stranded = is_stranded
 
 
 @dataclass(eq=False)
@@ -65,12 +75,32 @@ class _Account:
     counted: Usage = NOTHING
     charges: dict[Charge, Usage] = field(default_factory=dict)
     charged: Usage = NOTHING
+    stranded_charges: dict[Charge, Usage] = field(default_factory=dict)
+    stranded: Usage = NOTHING
     written: Usage = NOTHING
     """Tallies.written() at the start of the last exchange."""
     waiters: int = 0
     refusals: int = 0
     """The number of refusals since the last regular exchange."""
     wants_exchange: bool = False
+
+    @property
+    def known(self) -> Usage:
+        """The usage at the last exchange, including the writes that were stranded then."""
+        return self.counted + self.stranded
+
+    def ended_charges(self) -> list[Charge]:
+        return [charge for charge in (*self.charges, *self.stranded_charges) if not charge.is_uncounted()]
+
+    def settle(self, ended: Iterable[Charge]) -> None:
+        """Drop the charges that had ended before an exchange, and set the stranded ones aside."""
+        for charge in ended:
+            self.charged -= self.charges.pop(charge, NOTHING)
+            self.stranded -= self.stranded_charges.pop(charge, NOTHING)
+        for charge in [charge for charge in self.charges if charge.is_stranded()]:
+            usage = self.stranded_charges[charge] = self.charges.pop(charge)
+            self.charged -= usage
+            self.stranded += usage
 
     def merge(self, prefix: bytes, reports: Iterable[QuotaUsage], partitions: int) -> None:
         """Take the median of each partition's replicas, which ignores one that lags. Without any, keep the figure."""
@@ -92,14 +122,15 @@ class _Account:
 
 
 class QuotaLedger:
-    def __init__(self, services: NodeServices, table: PolicyTable) -> None:
+    def __init__(self, services: NodeServices, policies: Policies) -> None:
+        self._policies = policies
         self._services = services
         self._now_s = services.context.clock.monotonic_s
         self._tallies = Tallies(services)
         self._accounts: dict[bytes, _Account] = {}
         self._waiting: dict[asyncio.Future[Charge | OverQuota], Growth] = {}
         self._wants_exchange = asyncio.Event()
-        self.adopt(table)
+        self.adopt(policies.table)
 
     def adopt(self, table: PolicyTable) -> None:
         self.table = table
@@ -121,7 +152,7 @@ class QuotaLedger:
         return self.usage()
 
     def handle(self, request: ReadQuotaUsage, respond: Respond, token: int) -> None:
-        respond(token, self._tallies.report(request.prefixes))
+        respond(token, replace(self._tallies.report(request.prefixes), policies_version=self._policies.version))
 
     # -- admission ---------------------------------------------------------------------------------------------------
 
@@ -136,11 +167,11 @@ class QuotaLedger:
         found = []
         for prefix, account in self._accounts_of(growth).items():
             quota, recent = self.quotas[prefix], self._recent_growth(prefix, account)
-            if excess_of(prefix, quota, account.counted + recent * 2, growth[prefix]):
+            if excess_of(prefix, quota, account.known + recent * 2, growth[prefix]):
                 account.wants_exchange = True  # An early exchange usually ends before a write has to wait for it.
                 self._wants_exchange.set()
             is_waiting = account.waiters or self._now_s() < account.wait_until_s
-            if is_waiting or excess_of(prefix, quota, account.counted + recent, growth[prefix]):
+            if is_waiting or excess_of(prefix, quota, account.known + recent, growth[prefix]):
                 found.append(account)
         return found
 
@@ -148,7 +179,7 @@ class QuotaLedger:
         """Refuse a write if its quota has just refused many, and this node's replica has seen no change since."""
         for prefix, account in self._accounts_of(growth).items():
             is_known = account.refusals >= REFUSALS_MAX and account.written == self._tallies.written(prefix)
-            if is_known and (excess := excess_of(prefix, self.quotas[prefix], account.counted, growth[prefix])):
+            if is_known and (excess := excess_of(prefix, self.quotas[prefix], account.known, growth[prefix])):
                 return excess
         return None
 
@@ -191,7 +222,7 @@ class QuotaLedger:
 
     def decide(self, growth: Growth) -> Charge | OverQuota:
         for prefix, account in self._accounts_of(growth).items():
-            if excess := excess_of(prefix, self.quotas[prefix], account.counted + account.charged, growth[prefix]):
+            if excess := excess_of(prefix, self.quotas[prefix], account.known + account.charged, growth[prefix]):
                 return excess
         return self._charge(growth)
 
@@ -232,7 +263,9 @@ class QuotaLedger:
     def _are_writes_finished(self) -> bool:
         since_s = self._now_s() - RUNNING_WAIT_S
         charges = (charge for account in self._accounts.values() if account.waiters for charge in account.charges)
-        return not any(charge.began_s > since_s and charge.is_uncounted() for charge in charges)
+        return not any(
+            charge.began_s > since_s and charge.is_uncounted() and not charge.is_stranded() for charge in charges
+        )
 
     def _take_due_accounts(self) -> dict[bytes, _Account]:
         """Return the accounts that the next exchange covers."""
@@ -273,21 +306,18 @@ class QuotaLedger:
             is_enough=is_majority,
             stragglers_s=STRAGGLERS_S + peer_health.distances.longest_s(peers),
         )
-        return [self._tallies.report(prefixes), *(reply for reply in replies.values() if isinstance(reply, QuotaUsage))]
+        reports = {node_id: reply for node_id, reply in replies.items() if isinstance(reply, QuotaUsage)}
+        if any(each.policies_version > self._policies.version for each in reports.values()) and is_majority(reports):
+            await self._policies.refresh(EXCHANGE_TIMEOUT_S)  # A quota may have been raised without this node.
+        return [self._tallies.report(prefixes), *reports.values()]
 
     async def _exchange(self, accounts: dict[bytes, _Account]) -> None:
         before = [
-            (
-                prefix,
-                account,
-                self._tallies.written(prefix),
-                [each for each in account.charges if not each.is_uncounted()],
-            )
+            (prefix, account, self._tallies.written(prefix), account.ended_charges())
             for prefix, account in accounts.items()
         ]
         reports = await self._collect_reports([*accounts])
-        for prefix, account, written, counted in before:
+        for prefix, account, written, ended in before:
             account.merge(prefix, reports, self._services.trees.partitions)
             account.written = written
-            for charge in counted:
-                account.charged -= account.charges.pop(charge)
+            account.settle(ended)

@@ -28,6 +28,7 @@ from kvstore.cluster.model.operations import (
     OperationResult,
     SetAction,
     evaluate,
+    is_touch_only,
     with_lineage,
 )
 from kvstore.cluster.model.requests import Condition, ConditionKind, Conflict
@@ -126,7 +127,8 @@ class BatchTransaction(HistoryTransaction):
                 break
             for key in recorded:
                 assert history is not None
-                self._changes.setdefault(key, []).append(KeyChange(records[key], written[key], history))
+                is_touch = is_touch_only(operation for other, operation in operations if other == key)
+                self._changes.setdefault(key, []).append(KeyChange(records[key], written[key], history, is_touch))
             batch.results[position] = result
             records |= written
             writers |= dict.fromkeys(written, position)

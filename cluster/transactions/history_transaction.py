@@ -17,7 +17,14 @@ from msgspec.structs import replace
 
 from kvstore.cluster.model.history import History, PreparedChange, Writes, history_key
 from kvstore.cluster.model.intents import BUSY, TxnAttempt, WriteIntent
-from kvstore.cluster.model.operations import AtomicOperation, Evaluated, OperationFailed, SetAction, evaluate
+from kvstore.cluster.model.operations import (
+    AtomicOperation,
+    Evaluated,
+    OperationFailed,
+    SetAction,
+    evaluate,
+    is_touch_only,
+)
 from kvstore.cluster.model.requests import ALWAYS, Condition, ConditionKind
 from kvstore.cluster.protocol.messages.replication import ReadBackResult
 from kvstore.cluster.transactions.outcomes import Recording, TransactionRequest
@@ -29,6 +36,7 @@ class KeyChange(NamedTuple):
     before: Record | None
     after: Record
     recording: Recording
+    is_touch: bool
 
 
 class HistoryTransaction(Transaction):
@@ -47,7 +55,9 @@ class HistoryTransaction(Transaction):
         if version and (recording := self._request.history) and key in recording.coverage:
             evaluated = evaluate(self._operations_on(key), record, version)
             assert isinstance(evaluated, Evaluated), "a key is locked only if all its operations succeed"
-            self._changes[key] = [KeyChange(record, evaluated.record, recording)]
+            self._changes[key] = [
+                KeyChange(record, evaluated.record, recording, is_touch_only(self._operations_on(key)))
+            ]
         return super()._evaluate(key, record, version)
 
     async def _after_round(self, *, is_last: bool) -> Obstacle | None:
@@ -114,6 +124,8 @@ class HistoryTransaction(Transaction):
 
 def _prepare(key: bytes, change: KeyChange, head: bytes | None, writes: Writes) -> PreparedChange | None:
     """Return a change without its time, or None if it needs no entry. Add its large values to `writes`."""
-    prepared, values = History.decode(key, head).prepare_change(change.before, change.after, change.recording.author)
+    prepared, values = History.decode(key, head).prepare_change(
+        change.before, change.after, change.recording.author, is_touch=change.is_touch
+    )
     writes |= values
     return prepared

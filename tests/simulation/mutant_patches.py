@@ -322,8 +322,8 @@ def write_batch_without_policies(self: RequestRouter, *arguments: Any) -> None:
     self._coordinator.begin_writes(*arguments[:3])
 
 
-def prepare_every_delete(self: History, before: Record | None, after: Record, author: Any) -> Any:
-    change, writes = _prepare_change(self, before, after, author)
+def prepare_every_delete(self: History, before: Record | None, after: Record, author: Any, **options: Any) -> Any:
+    change, writes = _prepare_change(self, before, after, author, **options)
     return change or PreparedChange(self, Entry.of(after, 0, author), frozenset()), writes
 
 
@@ -332,8 +332,8 @@ def trim_and_stay_complete(self: History, *arguments: Any) -> History:
     return self if trimmed is self else structs.replace(trimmed, is_complete=True)
 
 
-def keep_ballots_across_policies(self, services, registers, on_change, original=Policies.__init__) -> None:
-    original(self, services, registers, lambda: None)
+def keep_ballots_across_policies(self, services, registers, coordinator, on_change, original=Policies.__init__) -> None:
+    original(self, services, registers, coordinator, lambda: None)
 
 
 async def update_from_own_copy(self, prefix, change, timeout_s, original=Policies.change):

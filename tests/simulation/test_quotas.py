@@ -12,7 +12,7 @@ import pytest
 from kvstore.cluster.membership.steps import Replace
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.operations import AppendAction, OperationResult
-from kvstore.cluster.model.policies import Policy
+from kvstore.cluster.model.policies import Policy, PolicyUpdate
 from kvstore.cluster.model.quotas import Usage
 from kvstore.cluster.model.requests import OverQuota, WriteOk
 from kvstore.cluster.quotas import tally
@@ -230,3 +230,64 @@ def test_application_that_keeps_hitting_its_quota_delays_nobody() -> None:
         assert len(await fill(site, [HERE])) == 1
 
     run(script)
+
+
+async def cut_off_with_quota(site: Site, **settings: int) -> None:
+    await set_policy(site, **settings)
+    await usage(site)
+    site.world.network.isolate(HERE)
+    await asyncio.sleep(5)
+
+
+@pytest.mark.parametrize("action", [None, AppendAction(b"line", "", 100)], ids=["increment", "append"])
+def test_expired_changes_free_their_space_at_a_cut_off_site(action: AppendAction | None) -> None:
+    async def script(site: Site) -> None:
+        await cut_off_with_quota(site, keys_max=2)
+        await change(site, "site/lasting", action, ttl_ms=1_000)
+        await change(site, "site/lasting", action)  # Without a TTL, this change outlives the first value.
+        for key in ("site/a", "site/a", "site/b", "site/a"):
+            assert isinstance(await change(site, key, action, ttl_ms=1_000), OperationResult)
+            assert isinstance(await change(site, "site/more", action), OverQuota)
+            await asyncio.sleep(1.1)
+
+    run(script)
+
+
+def test_expired_and_replaced_hints_free_their_space() -> None:
+    async def script(site: Site) -> None:
+        await cut_off_with_quota(site, keys_max=2)
+        names = (f"site/{number}" for number in range(100))
+        keys = [name for name in names if HERE not in site.world.topology.replicas_of(name.encode())]
+        for value in (b"1", b"2", b"3", None):
+            assert isinstance(await site.put(keys[0], value, Level.EVENTUAL), WriteOk)
+        for window in (keys[1:4], keys[4:7]):
+            outcomes = [type(await site.put(key, b"v", Level.EVENTUAL, ttl_ms=1_000)) for key in window]
+            assert outcomes == [WriteOk, WriteOk, OverQuota]
+            await asyncio.sleep(1.1)
+
+    run(script, nodes=5)
+
+
+def test_undelivered_changes_do_not_slow_a_cut_off_site() -> None:
+    async def script(site: Site) -> None:
+        await cut_off_with_quota(site, bytes_max=10_000)
+        steps = [(9_000, OperationResult), *[(90, OperationResult)] * 11, (90, OverQuota)]
+        for size, expected in steps:
+            assert isinstance(await change(site, "site/log", AppendAction(bytes(size), "", 20_000)), expected)
+            assert site.took_s < 0.05
+
+    run(script)
+
+
+@pytest.mark.parametrize("keys_max", [3, 0])
+def test_member_that_missed_a_relaxed_quota_reads_it_before_it_refuses_a_write(keys_max: int) -> None:
+    async def script(site: Site) -> None:
+        await set_policy(site, keys_max=1)
+        await fill(site, [2])
+        update = PolicyUpdate(keys_max=keys_max)
+        await site.send(lambda node: node.policies.change(PREFIX, update, 4.0, is_member_down=True))
+        for host in (0, 1):
+            await site.send(lambda node: node.policies.refresh(), host)
+        assert isinstance(await site.put("site/more", b"v", host=2), WriteOk)
+
+    run(script, delay_s=0.001)

@@ -15,7 +15,10 @@ class PoliciesAdopted(msgspec.Struct, frozen=True, array_like=True, gc=False, ta
 
 
 class AdoptPolicies(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=121):
-    """Asks a member to read the policies, and to reply once it enforces them and has them on its disk."""
+    """Asks a member to read the policies, and to reply once it enforces them and has them on its disk.
+
+    From peer protocol 20 on, the member also waits for its writes that follow the earlier policies.
+    """
 
 
 class ReadQuotaUsage(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=90):
@@ -34,3 +37,5 @@ class QuotaUsage(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=90)
     """The usage in each partition that has some."""
     counting: list[bytes]
     """The prefixes whose usage is too low, because the member is still counting their keys."""
+    policies_version: int = 0
+    """The version of the member's policy table. Peer protocol 20 adds this field."""

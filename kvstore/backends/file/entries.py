@@ -126,7 +126,7 @@ class _Writer:
         if record is not None:
             self.policies.check_size(operation, record, self._author)
             self.check_quotas([operation], {key: record})
-            self.put({key: record}, version)
+            self.put([operation], {key: record}, version)
         return result
 
     def check_quotas(self, operations: Sequence[ValidatedOp], records: Mapping[bytes, Record]) -> None:
@@ -134,7 +134,7 @@ class _Writer:
             resized = {key: records[key] for key, edit, _ in operations if key in records and not is_touch_only([edit])}
             check_quotas(self._file, self.policies, resized, self._now_ms, self._author)
 
-    def put(self, records: Mapping[bytes, Record], version: int) -> None:
+    def put(self, operations: Sequence[ValidatedOp], records: Mapping[bytes, Record], version: int) -> None:
         """Store changed records, and add those that have the new `version` to the histories of their keys."""
         written = {}
         for key, record in records.items():
@@ -142,7 +142,7 @@ class _Writer:
                 written[key] = record
             else:  # A read has stored its fencing token, which is not a change for the history.
                 self._file.put(key, record)
-        self.policies.put(self._file, written, self._now_ms, self._author)
+        self.policies.put(self._file, written, self._now_ms, self._author, operations)
 
     def _overwrite(
         self, key: bytes, action: SetAction, ttl_ms: int, base: Record | None, version: int
@@ -176,7 +176,7 @@ def run_transaction(
     writer = _Writer(file, Level.STRONG, now_ms, author)
     results, changed = local_ops.evaluate(operations, view, writer.policies.check_size)
     writer.check_quotas(operations, changed)
-    writer.put(changed, view.version)
+    writer.put(operations, changed, view.version)
     return results
 
 

@@ -15,7 +15,7 @@ from kvstore.backends.list_cursor import end_of_subtree
 from kvstore.backends.local_ops import ValidatedOp
 from kvstore.cluster.model.history import HISTORY_PREFIX, Author, History, Writes, history_key
 from kvstore.cluster.model.keys import REGISTER_PREFIX
-from kvstore.cluster.model.operations import AddAction, AppendAction, SetAction
+from kvstore.cluster.model.operations import AddAction, AppendAction, SetAction, is_touch_only
 from kvstore.cluster.model.policies import HISTORY_NEEDS_SPACE, NO_POLICY, POLICIES_KEY, Policy, PolicyTable
 from kvstore.errors import BadRequest, DiskFull, TooLarge
 from kvstore.storage.ballot import NONE
@@ -56,7 +56,12 @@ class FilePolicies:
                 raise TooLarge(f"{detail} Nothing was written.", limit=limit, **location)
 
     def put(
-        self, file: WriteTransaction, records: Mapping[bytes, Record], now_ms: int, author: Author | None = None
+        self,
+        file: WriteTransaction,
+        records: Mapping[bytes, Record],
+        now_ms: int,
+        author: Author | None = None,
+        operations: Sequence[ValidatedOp] = (),
     ) -> None:
         """Store the results of one transaction, and add them with one time to the histories of their keys."""
         changes = []
@@ -67,7 +72,9 @@ class FilePolicies:
                     before = file.entry(key)
                 except EntryCorrupt:  # A write may replace a corrupt value, of which nothing is known.
                     before = Record(NONE, NONE, False, b"")
-                change, writes = history.prepare_change(before, record, author)
+                edits = [edit for other, edit, _ in operations if other == key]
+                is_touch = bool(edits) and is_touch_only(edits)
+                change, writes = history.prepare_change(before, record, author, is_touch=is_touch)
                 write_history(file, writes)
                 changes += [change] if change else []
             file.put(key, record)

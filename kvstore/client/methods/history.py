@@ -258,7 +258,7 @@ class AsyncHistory(AsyncKeys):
         The policy is stored with the data, and applies to every client's writes that start after the call returns. A
         key with history accepts only strong writes. If prefixes are nested, history and the size limit each come from
         the longest prefix that sets them, and all quotas apply. In a cluster, the call needs the admin permission for
-        the prefix, and all members must be up.
+        the prefix, and all members must be up unless the call only raises or removes a quota.
 
         The logger `kvstore.client` gets a warning if the call turns off a setting, or if nested policies hide each
         other's settings. To change some settings and keep the others, use `update_policy()`.

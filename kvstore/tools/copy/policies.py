@@ -13,6 +13,7 @@ from operator import gt
 from typing import NamedTuple
 
 from kvstore.cluster.model.policies import Policy
+from kvstore.cluster.model.policy_settings import SETTINGS
 from kvstore.tools.backup.prefix_filter import own_policies, policies_under
 from kvstore.tools.copy.backup_source import CopySource
 from kvstore.tools.copy.endpoint import ATTEMPT_TIMEOUT_S, StoreEndpoint
@@ -59,7 +60,8 @@ async def compare_policies(source: CopySource, target: CopySource, report: CopyR
 
 
 def _limits(policy: Policy) -> list[float]:
-    return [limit or inf for limit in (policy.value_bytes_max, policy.keys_max, policy.bytes_max)]
+    """Return the settings that can refuse a write, which are all but those of the history."""
+    return [getattr(policy, each.field) or inf for each in SETTINGS if each.inherited_with != "keep_versions"]
 
 
 class PolicyCopier:

@@ -75,10 +75,13 @@ def test_formats_of_release_0_3_are_pinned() -> None:
     assert (History.decode(b"", PAGED_HEAD), decode_page(PAGE)) == (HEAD, (ENTRY,))
     head, table = msgpack.decode(PAGED_HEAD), msgpack.decode(POLICIES_WITH_PERIODS)
     head[4][0].append(None)  # Quotas have added fields, which that release ignores.
+    head[1][0].append(False)
     table["by_prefix"][b""] |= {"keys_max": 0, "bytes_max": 0}
     assert (HEAD.encode(), TABLE.encode()) == (msgpack.encode(head), msgpack.encode(table))
     erased = History.decode(b"", ERASED_HEAD)
-    assert (erased.entries, erased.since_ms, HEAD.erased().encode()) == ((), T_MS, ERASED_HEAD)
+    erased_head = msgpack.decode(ERASED_HEAD)
+    erased_head[1][0].append(False)
+    assert (erased.entries, erased.since_ms, HEAD.erased().encode()) == ((), T_MS, msgpack.encode(erased_head))
     assert PolicyTable.decode(POLICIES_WITH_PERIODS) == TABLE
     assert HEAD.page_key(HEAD.pages[0]) == HEAD.value_prefix + b"0000000000000006-page"
 
@@ -87,3 +90,8 @@ def test_formats_of_quotas_are_pinned() -> None:
     table = PolicyTable().with_policy(b"a/", Policy(keys_max=5, bytes_max=9), T_MS)
     assert (PolicyTable.decode(POLICIES_WITH_QUOTA), table.encode()) == (table, POLICIES_WITH_QUOTA)
     assert msgpack.encode(Page(6, 2, 4, 1, size=9)) == bytes.fromhex("950602040109")
+
+
+def test_renewed_entry_is_pinned() -> None:
+    page, pinned = (Entry(7, 1, None, 1, b"v", is_renewed=True),), bytes.fromhex("919c0701c001c40176a000c4000000c2c3")
+    assert (decode_page(pinned), msgpack.encode(page)) == (page, pinned)

@@ -1,4 +1,4 @@
-"""Pinned messages of policies in peer protocols 14 and 18. Rolling upgrades need later releases to read them."""
+"""Pinned messages of policies in peer protocols 14, 18 and 20. Rolling upgrades need later releases to read them."""
 
 from kvstore.cluster.link.frames import ReplyFrame, RequestFrame, decode_replies, decode_requests
 from kvstore.cluster.model.quotas import Usage
@@ -18,3 +18,8 @@ def test_pinned_quota_messages_are_decoded() -> None:
     assert decode_replies(bytes.fromhex("9407919200945a910381c40161810392010991c401610000")) == ReplyFrame(
         7, [(0, usage)]
     )
+
+
+def test_pinned_usage_with_the_version_of_the_policies_is_decoded() -> None:
+    usage = QuotaUsage([], {}, [], policies_version=5)
+    assert decode_replies(bytes.fromhex("9407919200955a908090050000")) == ReplyFrame(7, [(0, usage)])

@@ -450,3 +450,16 @@ def test_every_policy_setting_survives_set_update_list_and_copy(db, address, pre
     assert cli("copy", address, target, "--prefix", prefix, "--policies").code == 0
     with kvstore.connect(target) as copied:
         assert settings_of(*copied.policies()) == [expected]
+
+
+def test_renewals_do_not_use_up_a_quota(db, prefix):
+    size = len(prefix.encode()) + len(LARGE)
+    db.set_policy(prefix, keep_for="30d", bytes_max=4 * size)
+    with db.register(prefix, LARGE, ttl=6):
+        wait_until(lambda: len(texts(db, prefix)) > 1, "the registration is renewed")
+    with db.register(prefix, LARGE, ttl=600):
+        for _ in range(30):  # The older entries move to a page.
+            db.touch(prefix, ttl=600)
+        assert db.policies()[0].bytes_used == 3 * size
+        db.put(prefix, LARGE, ttl=600)
+        assert db.policies()[0].bytes_used == 4 * size

@@ -24,6 +24,8 @@ class KeyHistory:
     """True if the entry for the key's absence has exceeded `keep_for`. It is the entry for all times until a change."""
     erased: set[Commit] = field(default_factory=set)
     """The commits of the values that outlived an erasure, after which the store no longer knows their owners."""
+    renewed: set[Commit] = field(default_factory=set)
+    """The commits of the entries that a renewal has replaced, which do not count toward a quota."""
     restored: tuple[float, Change | None] | None = None
     """The time to which a rollback last returned the key, and the change that it made."""
 
@@ -60,6 +62,8 @@ class History(Keys, Policies):
             changes[key] = replace(changes[key], is_recorded=True)
             history = self.histories[key]
             history.recorded = [changes[key], *self.entries(key)]
+            if changes[key].is_renewal:
+                history.renewed.add(history.recorded[1].commit)
             if history.has_aged_out:
                 history.lost_before, history.has_aged_out = len(self.states), False
         super().commit(changes)

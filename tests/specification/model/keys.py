@@ -96,8 +96,14 @@ class Keys(Timeline):
         self.written_at |= {each.key: self.now for each in operations if each.writes and each.kind != "touch"}
         # Deleting a key that does not exist succeeds, but is no change.
         if changes := {key: new for key, new in changes.items() if new.value is not None or self.current(key)}:
-            self.commit(changes)
+            self.commit({key: replace(new, is_renewal=self._renews(new, operations)) for key, new in changes.items()})
         return results
+
+    def _renews(self, new: Change, operations: list[Operation]) -> bool:
+        key = new.version.key
+        if (old := self.current(key)) is None or (old.value, old.content_type) != (new.value, new.content_type):
+            return False
+        return all(each.kind == "touch" or each.owner for each in operations if each.writes and each.key == key)
 
     def quota_refusals(self, operations: list[Operation], changes: dict[str, Change] | None) -> list[Refused]:
         """quotas.py overrides this. `changes` is None if the request fails for another reason."""

@@ -56,4 +56,5 @@ class Quotas(History):
 
     def _bytes_of(self, *changes: Change | None) -> int:
         stored = (each for each in changes if each and each.value is not None)
-        return sum(len((self.namespace + each.version.key).encode()) + len(each.value) for each in stored)
+        counted = (each for each in stored if each.commit not in self.histories[each.version.key].renewed)
+        return sum(len((self.namespace + each.version.key).encode()) + len(each.value) for each in counted)

@@ -71,6 +71,8 @@ class Change:
     owner: Registration | None = None
     is_recorded: bool = False
     """True if the change was made under a history policy. Only then does the store know its time, token and owner."""
+    is_renewal: bool = False
+    """True for a touch, and for a write by which a registration repeats the key's value."""
 
     def is_live(self, now: float) -> bool:
         return self.value is not None and (self.expires_at is None or now < self.expires_at)

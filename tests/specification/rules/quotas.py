@@ -54,6 +54,15 @@ class QuotaRules(WriteRules):
         key = self.key()
         self.check(lambda: self.model.erase_history(key), self.client.erase_history, key)
 
+    @step(when=has_history, has_caller=False)
+    def renew_under_quota(self) -> None:
+        """A renewed value counts only once in its history."""
+        limited = tuple(prefix for prefix, _ in self.model.quotas)
+        keys = [key for key in self.model.live_keys() if key.startswith(limited)]
+        if recorded := [*filter(self.model.state.history_policy, keys)]:
+            self.run_alone(self.plain_operation("touch", key=self.dice.choice(recorded)))
+            self.run_within_step("list_quotas")
+
     @step(when=lambda self: not self.store.weak_quorum, weight=2, has_caller=False)
     def weak_write_under_quota(self) -> None:
         self.settle(quiet_s=DELIVERY_S)

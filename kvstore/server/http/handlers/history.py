@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Annotated, Any
@@ -14,7 +15,7 @@ from kvstore.api.paths import value_fields
 from kvstore.api.rules import validation
 from kvstore.api.rules.policy_warnings import policy_warnings
 from kvstore.api.rules.validation import invalid_parameter
-from kvstore.cluster.history.policies import TooManyPolicies
+from kvstore.cluster.history.policies import NeedsAllMembers, TooManyPolicies
 from kvstore.cluster.history.service import HistoryService
 from kvstore.cluster.model.gaps import Gap
 from kvstore.cluster.model.history import Entry
@@ -42,6 +43,8 @@ from kvstore.server.http.responses.response import Response, json_response
 from kvstore.storage.ballot import version_text
 
 BODY_BYTES_MAX = 1_024
+ANNOUNCE_SHARE = 0.75
+"""The fraction of its timeout by which a policy change must be confirmed. The rest is for the response's usage."""
 REPEAT = "It is safe to repeat the request."
 
 
@@ -97,23 +100,31 @@ def _given_settings(body: Struct) -> dict[PolicySetting, int | None]:
 
 async def _store_policy(context: RequestContext, change: Policy | PolicyUpdate) -> Response:
     prefix = context.params.prefix.encode()
-    before, after = await _change_policy(context, change)
+    before, after, missing = await _change_policy(context, change)
     (described,) = await _describe_with_usage(context, {prefix: after.by_prefix.get(prefix, NO_POLICY)})
     warnings = policy_warnings(before, after, prefix, change)
+    if missing:
+        warnings.append(
+            f"The earlier quota may apply on {', '.join(missing)} until a majority is reachable from there."
+        )
     return json_response(described | ({"warnings": warnings} if warnings else {}))
 
 
 async def remove_policy(context: RequestContext) -> Response:
     await context.read_body(0)
-    before, _ = await _change_policy(context, None)
+    before, *_ = await _change_policy(context, None)
     return json_response({"removed": context.params.prefix.encode() in before.by_prefix})
 
 
-async def _change_policy(context: RequestContext, change: PolicyChange) -> tuple[PolicyTable, PolicyTable]:
-    """Change the policy of the request's prefix on all members, and return the tables before and after."""
+async def _change_policy(
+    context: RequestContext, change: PolicyChange
+) -> tuple[PolicyTable, PolicyTable, tuple[str, ...]]:
+    """Change the policy of the request's prefix. Return the tables before and after, and the members that missed it."""
     prefix = context.params.prefix.encode()
     cluster = context.service.cluster
     timeout_s = context.params.timeout_s
+    now_s = asyncio.get_running_loop().time
+    deadline_s = now_s() + timeout_s * ANNOUNCE_SHARE
     if "\0" in context.params.prefix:
         raise invalid_parameter("prefix", "a key cannot contain NUL")
     await reject_copy_if_promoted(context)
@@ -125,21 +136,25 @@ async def _change_policy(context: RequestContext, change: PolicyChange) -> tuple
         if older:
             detail = f"an older release is running on {', '.join(older)}. Nothing was changed. Upgrade all nodes first."
             raise Problem("not-yet-supported", f"Not supported yet: {detail}")
-        if down:
-            detail = (
-                f"every member must confirm a policy, but {', '.join(down)} cannot be reached. Nothing was changed."
-            )
-            raise Problem("quorum-unavailable", f"Member unavailable: {detail}")
         try:
-            before, after = await policies.change(prefix, change, timeout_s / 2)
+            before, after = await policies.change(prefix, change, timeout_s / 2, is_member_down=bool(down))
+        except NeedsAllMembers:
+            detail = (
+                f"every member must confirm a policy, but {', '.join(down)} cannot be reached. Nothing was changed. "
+                "Until then, you can only raise or remove a quota."
+            )
+            raise Problem("quorum-unavailable", f"Member unavailable: {detail}") from None
         except TooManyPolicies:
             raise invalid_parameter("prefix", f"the cluster already has {POLICIES_MAX} policies; remove one") from None
-    if missing := await policies.announce(timeout_s / 2):
+    announce_s = max(deadline_s - now_s(), timeout_s / 2)
+    if before.only_relaxes_quota(prefix, change, context.service.wall_ms()):
+        return before, after, await policies.announce_to_reachable(announce_s)
+    if missing := await policies.announce(announce_s):
         detail = f"Outcome unknown: the change is stored, but may not be in force yet on {', '.join(missing)}. {REPEAT}"
         raise Problem("outcome-unknown", detail, outcome="unknown")
     if after.by_prefix.get(prefix, NO_POLICY).keep_versions:
         await cluster.history.cleaner.resume(prefix, timeout_s / 4)
-    return before, after
+    return before, after, ()
 
 
 async def list_entries(context: RequestContext) -> Response:
