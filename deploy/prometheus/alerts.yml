@@ -218,10 +218,21 @@ groups:
           description: The node stores these writes for replicas that are down, cut off or unhealthy. The writes are lost if this node's data directory is lost.
           action: Run `kvstore status` to see which replicas are missing and why. Keep this node's data directory until they are back.
 
+      # increase() misses what a node counted before its first scrape. The second part therefore reports any count,
+      # unless an earlier scrape of the same process had it too.
       - alert: KvstoreChangesDropped
         expr: >-
           increase(kvstore_dropped_changes_total[10m]) > 0
           unless increase(kvstore_dropped_changes_total[10m]) <= increase(kvstore_short_lived_changes_total[10m])
+          or (kvstore_dropped_changes_total - kvstore_short_lived_changes_total or kvstore_dropped_changes_total) > 0
+          unless (
+            (kvstore_dropped_changes_total - kvstore_short_lived_changes_total or kvstore_dropped_changes_total) == (
+              last_over_time(kvstore_dropped_changes_total[1d] offset 10m)
+              - last_over_time(kvstore_short_lived_changes_total[1d] offset 10m)
+              or last_over_time(kvstore_dropped_changes_total[1d] offset 10m)
+            )
+            unless process_start_time_seconds != last_over_time(process_start_time_seconds[1d] offset 10m)
+          )
         labels: {severity: warning}
         annotations:
           summary: "Weak changes dropped: {{ $labels.instance }} did not apply acknowledged increments or appends"
@@ -238,7 +249,13 @@ groups:
           action: Run `kvstore status`, which shows what the change is waiting for.
 
       - alert: KvstoreAuditLinesLost
-        expr: increase(kvstore_audit_lines_lost_total[10m]) > 0
+        expr: >-
+          increase(kvstore_audit_lines_lost_total[10m]) > 0
+          or kvstore_audit_lines_lost_total > 0
+          unless (
+            kvstore_audit_lines_lost_total == last_over_time(kvstore_audit_lines_lost_total[1d] offset 10m)
+            unless process_start_time_seconds != last_over_time(process_start_time_seconds[1d] offset 10m)
+          )
         labels: {severity: warning}
         annotations:
           summary: "Audit log entries lost: {{ $labels.instance }} cannot write its audit log"
@@ -270,9 +287,15 @@ groups:
           description: After the token expires, every request that uses it fails with status 401.
           action: Extend or rotate the token as described in docs/design/security.md#renew-a-token, or revoke it if it is no longer needed.
 
+      # The counter exists only during a grace period. Clients get its first hour to switch. Any later use keeps the
+      # alert firing for an hour, so that it also reports a client that calls rarely.
       - alert: KvstoreOldSecretInUse
-        expr: sum by (job, token) (increase(kvstore_token_old_secret_uses_total[15m])) > 0
-        for: 1h
+        expr: >-
+          max_over_time((
+            sum by (job, token) (increase(kvstore_token_old_secret_uses_total[10m])) > 0
+            and on (job, token) kvstore_token_old_secret_uses_total offset 70m
+          )[1h:1m])
+          and on (job, token) kvstore_token_old_secret_uses_total
         labels: {severity: warning}
         annotations:
           summary: "Old secret in use: a client still sends a replaced secret of the access token {{ $labels.token }}"

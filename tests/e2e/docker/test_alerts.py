@@ -37,6 +37,7 @@ SERIES = {
     'kvstore_peer_round_trip_seconds{peer="n2"}': ("0.002+0", "0.2+0", "LinkSlow"),
     "kvstore_stalled_seconds_total{}": ("0+1", "0+30", "ProcessStarved"),
     "kvstore_disk_full{}": ("0+0", "1+0", "DiskFills"),
+    "kvstore_disk_read_failing{}": ("0+0", "1+0", "DiskReadsFail"),
     "kvstore_disk_free_bytes{}": ("5e10-1e6", "5e10-1e8", "DiskFillsSoon DiskFillsInDays"),
     "kvstore_set_aside_bytes{}": ("1e6 1e6 0+0", "1e6+0", "CorruptFilesKept"),
     "kvstore_clock_refused{}": ("0+0", "1+0", "ClockIsOff"),
@@ -95,15 +96,52 @@ def cases() -> Iterator[dict[str, Any]]:
         yield case({"kvstore_backup_last_timestamp_seconds{}": values}, fired, "1h", "47h")
 
 
-def test_each_alert_fires_for_its_problem_and_for_nothing_else(tmp_path: Path) -> None:
+def check_rules(tmp_path: Path, interval: str, tests: list[dict[str, Any]]) -> None:
     require_program("promtool")
     file = tmp_path / "cases.yml"
     rules = str(DEPLOY / "prometheus/alerts.yml")
-    file.write_text(json.dumps({"rule_files": [rules], "evaluation_interval": "30m", "tests": list(cases())}))
+    file.write_text(json.dumps({"rule_files": [rules], "evaluation_interval": interval, "tests": tests}))
 
     result = subprocess.run(["promtool", "test", "rules", str(file)], capture_output=True, text=True, check=False)
 
     assert result.returncode == 0, result.stdout + result.stderr
+
+
+def test_each_alert_fires_for_its_problem_and_for_nothing_else(tmp_path: Path) -> None:
+    check_rules(tmp_path, "30m", list(cases()))
+
+
+def test_alerts_on_rare_events_begin_and_end_in_time(tmp_path: Path) -> None:
+    uses = 'kvstore_token_old_secret_uses_total{token="shop"}'
+    dropped, harmless = "kvstore_dropped_changes_total{}", "kvstore_short_lived_changes_total{}"
+    started = "process_start_time_seconds{}"
+    timelines = [
+        # alert, values per minute, minutes at which it fires, minutes at which it does not
+        ("OldSecretInUse", {uses: "0x29 1x29 2x29 3x29 4x29 5x99"}, range(95, 200, 5), [55, 230]),  # every half hour
+        ("OldSecretInUse", {uses: "0x179 1x20"}, [185], [175]),  # a single late use
+        ("OldSecretInUse", {uses: "0+1x55 55x99"}, [], range(0, 150, 5)),  # a rollout within the hour
+        ("OldSecretInUse", {uses: "0+1x90 stale"}, [75], [95]),  # the grace period ends
+        ("ChangesDropped", {dropped: "_x20 3x40", harmless: "_x20 0x40"}, [25], [35]),  # before the first scrape
+        ("ChangesDropped", {dropped: "_x20 3x40"}, [25], [35]),  # an older node
+        ("ChangesDropped", {dropped: "_x20 3x40", harmless: "_x20 3x40"}, [], [25]),
+        ("ChangesDropped", {dropped: "3x60", harmless: "0x60", started: "1x29 1800x30"}, [35], [25, 45]),  # a restart
+        ("ChangesDropped", {dropped: "3x19 _x30 4x20", harmless: "0x19 _x30 0x20"}, [55], [65]),  # while cut off
+        ("ChangesDropped", {dropped: "3x19 _x30 4x20", harmless: "0x19 _x30 1x20"}, [], [55]),
+        ("AuditLinesLost", {"kvstore_audit_lines_lost_total{}": "_x20 3x40"}, [25], [35]),
+    ]
+    tests = []
+    for alert, series, firing, silent in timelines:
+        count = f'count(ALERTS{{alertname="Kvstore{alert}",alertstate="firing"}}) or vector(0)'
+        queries = [
+            {
+                "expr": count,
+                "eval_time": f"{minute}m",
+                "exp_samples": [{"labels": "{}", "value": int(minute in firing)}],
+            }
+            for minute in (*firing, *silent)
+        ]
+        tests.append(case(series, "") | {"promql_expr_test": queries})
+    check_rules(tmp_path, "5m", tests)
 
 
 def test_every_alert_is_tested_and_has_a_summary_a_description_and_an_action() -> None:
