@@ -34,7 +34,8 @@ _BY_VERIFY_CODE = {
     ),
     10: EXPIRED,
     26: TlsFailure(
-        "wrong-usage", "Invalid key usage in the other side's certificate. A node needs serverAuth and clientAuth"
+        "wrong-usage",
+        "Invalid key usage in the other side's certificate or its CA. A node needs serverAuth and clientAuth",
     ),
 } | dict.fromkeys((2, 7, 18, 19, 20, 21), UNKNOWN_CA)
 """The failure for each certificate verification code (X509_V_ERR_* in openssl/x509_vfy.h)."""
@@ -50,7 +51,7 @@ _BY_ALERT = {
     "DECRYPT_ERROR": "is from an unknown CA that has the same name as a trusted one",
     "BAD_CERTIFICATE": "has the wrong name, is not yet valid, or is not trusted",
     "CERTIFICATE_UNKNOWN": "is not trusted",
-    "UNSUPPORTED_CERTIFICATE": "has the wrong key usage",
+    "UNSUPPORTED_CERTIFICATE": "or that of its CA has the wrong key usage",
 }
 
 

@@ -14,6 +14,7 @@ _SERVER_CERTIFICATE_ERRORS = {
         "the server's certificate or its CA certificate has expired; renew it (kvstore certs), or correct this "
         "machine's clock"
     ),
+    26: "the server's certificate or one of its CA certificates does not allow server authentication; reissue it",
     **dict.fromkeys(
         (62, 64),
         "the server's certificate is for another host name ({}); connect with a name that the certificate lists, or "
@@ -38,8 +39,8 @@ _CLIENT_CERTIFICATE_ERRORS = {
     ),
     **dict.fromkeys(
         ("BAD_CERTIFICATE", "UNSUPPORTED_CERTIFICATE", "CERTIFICATE_UNKNOWN", "CERTIFICATE_REVOKED"),
-        "the server rejected the client certificate, which may not be valid yet or may not allow client "
-        f"authentication; {_CLIENT_CERTIFICATE_ADVICE}",
+        "the server rejected the client certificate, because it or one of its CA certificates may not be valid yet "
+        f"or may not allow client authentication; {_CLIENT_CERTIFICATE_ADVICE}",
     ),
     "HANDSHAKE_FAILURE": (
         f"the server rejected the TLS handshake, and may require a client certificate; {_CLIENT_CERTIFICATE_ADVICE}"

@@ -14,10 +14,14 @@ from kvstore.server.tls.files import NotYetValid, TlsFiles
 from kvstore.tls import pem
 
 _NOT_YET_VALID = 9
+_WRONG_USAGE = 26
 _VERIFY_PROBLEMS = {
     _NOT_YET_VALID: "was issued by a CA that is not yet valid. Wait, or correct this machine's clock",
     10: "was issued by a CA that has expired. Renew the CA certificate in this file or in {ca}",
-    26: "has the wrong key usage. Its key usage and type must allow both server and client authentication",
+    _WRONG_USAGE: (
+        "or one of its CAs has the wrong key usage. Their key usages and types must allow both server and client "
+        "authentication"
+    ),
 }
 """The end of the error message for each OpenSSL verification code (X509_V_ERR_*) that has specific advice."""
 _UNKNOWN_CA = (
@@ -73,6 +77,8 @@ def load(files: TlsFiles) -> PortCredentials:
         if files.node:
             _test_handshake(client_context, server_context)
     except ssl.SSLCertVerificationError as error:
+        if error.verify_code == _WRONG_USAGE and (problem := _ca_usage_problem(chain, cas, files)):
+            raise ValueError(problem) from None
         problem = _VERIFY_PROBLEMS.get(error.verify_code, _UNKNOWN_CA).format(ca=files.ca, reason=error.verify_message)
         error_type = NotYetValid if error.verify_code == _NOT_YET_VALID else ValueError
         raise error_type(f"the certificate in {files.cert} {problem}") from None
@@ -102,6 +108,24 @@ def node_certificate_problem(certificate: x509.Certificate, name: str | None) ->
     if name not in (names := pem.names_of(certificate)):
         found = ", ".join(names) or "no name"
         return f"has the wrong name: it must contain the node name {name:.64}, but contains {found:.200}"
+    return None
+
+
+def _ca_usage_problem(chain: list[x509.Certificate], cas: list[x509.Certificate], files: TlsFiles) -> str | None:
+    """Name the CA above a node's certificate that lacks an extended key usage. OpenSSL's error does not name it."""
+    candidates = [*cas, *chain[1:]]
+    certificate = chain[0]
+    while issuer := next((candidate for candidate in candidates if _has_signed(candidate, certificate)), None):
+        for name, usage in (("serverAuth", pem.SERVER_AUTH), ("clientAuth", pem.CLIENT_AUTH)):
+            if not pem.allows_usage(issuer, usage):
+                kind = "root" if _has_signed(issuer, issuer) else "intermediate"
+                return (
+                    f"the {kind} CA certificate {issuer.subject.rfc4514_string():.200} in "
+                    f"{files.ca if issuer in cas else files.cert} lacks the extended key usage {name}, which restricts "
+                    "every certificate below it. Get the node's certificate from a CA that allows both server and "
+                    "client authentication"
+                )
+        candidates.remove(certificate := issuer)
     return None
 
 

@@ -95,6 +95,25 @@ def test_expiry_of_an_intermediate_ca_limits_the_node_certificate(ca: Authority)
     assert "a CA that has expired" in error
 
 
+@pytest.mark.parametrize(("allowed", "missing"), [("serverAuth", "clientAuth"), ("clientAuth", "serverAuth")])
+def test_error_names_the_intermediate_ca_that_lacks_a_usage(ca: Authority, allowed: str, missing: str) -> None:
+    require_program("openssl")
+    Path("own").mkdir()
+    Path("extensions").write_text(f"basicConstraints=critical,CA:TRUE\nextendedKeyUsage={allowed}")
+    make = "req -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes"
+    openssl(f"{make} -x509 -addext keyUsage=keyCertSign -keyout ca-key.pem -subj /CN=root -out ca.pem")
+    openssl(f"{make} -keyout own/ca-key.pem -subj /CN=between -out csr")
+    openssl(
+        "x509 -req -in csr -CA ca.pem -CAkey ca-key.pem -CAcreateserial -extfile extensions -days 400 -out own/ca.pem"
+    )
+    node = Authority(Path("own")).node("n1")
+    Path("chain.pem").write_bytes(node.cert.read_bytes() + Path("own/ca.pem").read_bytes())
+
+    for cert, trusted, blamed in (("chain.pem", "ca.pem", "chain.pem"), (node.cert, "own/ca.pem", "own/ca.pem")):
+        with pytest.raises(ValueError, match=f"intermediate CA certificate CN=between in {blamed} lacks .* {missing}"):
+            load(TlsFiles(Path(cert), node.key, Path(trusted), "n1"))
+
+
 def test_non_loopback_addresses_need_tls_and_authentication(ca: Authority) -> None:
     Path("root").write_text("0123456789abcdef")
     public_flags = TLS_FLAGS | {"http": "0.0.0.0:7001", "peer": "0.0.0.0:7101"}
