@@ -18,6 +18,7 @@ from kvstore.api.failures.error_origin import REJECTED_BEFORE_FORWARDING, is_nod
 from kvstore.api.operations import spec_of
 from kvstore.api.paths import UNKNOWN_PATH_DETAIL
 from kvstore.api.settings.durations import parse_duration
+from kvstore.backends.cluster.encoding.legacy_errors import unsupported_error
 from kvstore.backends.cluster.transport.connection_errors import port_hint
 from kvstore.backends.cluster.transport.messages import NodeResponse
 from kvstore.backends.cluster.transport.node_endpoints import url_of
@@ -281,12 +282,17 @@ def error_of_fields(status: int, fields: Mapping[str, Any], headers: Mapping[str
     # The retry policy decides about 404, because it knows whether the address has ever led to a node.
     if is_foreign(error) and not is_read and status not in REJECTED_BEFORE_FORWARDING and status != NOT_FOUND:
         return unconfirmed_write_error(error)
-    return error
+    return unsupported_error(error) or error
 
 
 def is_foreign(error: KvstoreError) -> bool:
     """Return True if the error stands for an error response that no node wrote."""
     return error.code == f"status-{error.status}"
+
+
+def rejects_secret(error: KvstoreError) -> bool:
+    """Return True if authentication failed, as opposed to a missing permission."""
+    return isinstance(error, errors.NotAllowed) and error.status != 403
 
 
 def unconfirmed_write_error(foreign: KvstoreError) -> OutcomeUnknown:
