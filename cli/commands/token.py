@@ -18,7 +18,7 @@ import click
 
 from kvstore.api.paths import TOKENS, WHOAMI
 from kvstore.api.settings.durations import duration_text, parse_seconds
-from kvstore.cli.common.admin.token_expiry import expiry_warnings, in_whole_seconds
+from kvstore.cli.common.admin.token_expiry import expiry_warnings, in_whole_seconds, shortening_warnings
 from kvstore.cli.common.connect import with_nodes
 from kvstore.cli.common.errors import CommandFailed, ExitCode
 from kvstore.cli.common.global_options import CliOptions
@@ -179,10 +179,12 @@ def extend_command(options: CliOptions, /, name: str, expires: float | None, gra
     """
     if expires is None and grace is None:
         raise click.UsageError("Missing option: pass --expires, such as --expires 90d, or --grace.")
+    before = _find_token(options, name)
     extended = _send_change(
         options, "extending the token", "PATCH", _path_of(name), _durations(expires=expires, grace=grace)
     )
     show_fields(_format_token(extended, options), options.output)
+    _warn_if_shortened(before, extended)
 
 
 @token_command.command("rotate")
@@ -204,12 +206,30 @@ def rotate_command(options: CliOptions, /, name: str, out: Path | None, expires:
     If the new secret is lost, rotate again: that does not shorten the grace period of an earlier secret.
     """
     if_lost = "The grace period of the old secret may have begun, and the new secret is lost: rotate the token again."
-    _issue_secret(options, "rotating the token", _path_of(name), _durations(expires=expires, grace=grace), out, if_lost)
+    before = None if expires is None else _find_token(options, name)
+    durations = _durations(expires=expires, grace=grace)
+    _warn_if_shortened(before, _issue_secret(options, "rotating the token", _path_of(name), durations, out, if_lost))
+
+
+def _fetch_tokens(options: CliOptions) -> list[Token]:
+    return list(with_nodes(options, lambda nodes: nodes.get_json(TOKENS, timeout_s=TIMEOUT_S))["tokens"])
+
+
+def _find_token(options: CliOptions, name: str) -> Token | None:
+    """Return None also if the tokens cannot be read. The change that follows reports the more useful error."""
+    with suppress(KvstoreError):
+        return next((token for token in _fetch_tokens(options) if token["name"] == name), None)
+    return None
+
+
+def _warn_if_shortened(before: Token | None, after: Token) -> None:
+    for warning in shortening_warnings(before or after, after):
+        note(warning)
 
 
 def _issue_secret(
     options: CliOptions, description: str, path: str, request_body: Token, out: Path | None, if_lost: str
-) -> None:
+) -> Token:
     """Send a request whose response has a new secret, and print or save it. `if_lost` is the advice if that fails."""
 
     def send() -> dict[str, Any]:
@@ -242,6 +262,7 @@ def _issue_secret(
         note(f"Replace the old secret in every application before {in_whole_seconds(min(ends))}.")
     for warning in expiry_warnings([token]):
         note(warning)
+    return token
 
 
 @contextmanager
@@ -283,7 +304,7 @@ def _new_file(path: Path, if_lost: str) -> Iterator[IO[bytes]]:
 @click.pass_obj
 def list_command(options: CliOptions) -> None:
     """List the tokens with their permissions, expiry times, offline times and rate limits."""
-    tokens = with_nodes(options, lambda nodes: nodes.get_json(TOKENS, timeout_s=TIMEOUT_S))["tokens"]
+    tokens = _fetch_tokens(options)
     columns = ("name", "allow", "expires_at", "expired", "created_by", "offline", "rate")
     rare_columns = ["grace_until"] if any(token.get("old_secrets_expire_at") for token in tokens) else []
     for warning in expiry_warnings(tokens):

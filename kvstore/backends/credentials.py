@@ -100,8 +100,15 @@ class Credentials:
 
         Raise ValueError if the token file is unusable and has never been read successfully.
         """
-        token = self._token.current() if self.token_file else self.token
+        token = self.current_secret()
         return {"Authorization": f"Bearer {token}"} if token else {}
+
+    def current_secret(self) -> str:
+        return self._token.current() if self.token_file else self.token
+
+    def cached_secret(self) -> str:
+        """Return the secret without checking the token file. A request that is sent later has it or a newer one."""
+        return self._token.value if self.token_file else self.token
 
     def context(self) -> ssl.SSLContext:
         """Return the SSL context for HTTPS. Raise ValueError if the files are unusable and have never been loaded
@@ -151,17 +158,17 @@ class _ReloadedFromFiles(Generic[T]):
         self._load = load
         self._files = list(filter(os.path.isfile, files))
         self._loaded_stamps = self._stamps()
-        self._value = load()
+        self.value = load()
 
     def current(self) -> T:
         stamps = self._loaded_stamps
         try:
             if (stamps := self._stamps()) != self._loaded_stamps:
-                self._value = self._load()
+                self.value = self._load()
         except (OSError, ValueError) as error:
             raise_if_interruption(error)
         self._loaded_stamps = stamps
-        return self._value
+        return self.value
 
     def _stamps(self) -> list[tuple[int, int, int]]:
         return [(status.st_ino, status.st_size, status.st_ctime_ns) for status in map(os.stat, self._files)]

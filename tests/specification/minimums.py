@@ -69,6 +69,7 @@ ONLY_ON_NODES = {
     "revoke_token",
     "outlive_token",
     "renew_token",
+    "rotate_during_lock_wait",
     "abandon_token",
     "operation_on_all_replicas",
     "restore_over_keys",

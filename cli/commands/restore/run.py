@@ -14,8 +14,10 @@ from kvstore.cli.common.errors import CommandFailed, ExitCode
 from kvstore.cli.common.global_options import CliOptions
 from kvstore.cli.common.terminal.output import note, show_fields
 from kvstore.cli.common.terminal.progress import ProgressDisplay
+from kvstore.cluster.model.keys import TOKENS_KEY
 from kvstore.cluster.model.snapshot_entries import SnapshotEntry
 from kvstore.errors import KvstoreError
+from kvstore.server.auth import tokens
 from kvstore.tools.backup.chain import chain_entries, load_chain
 from kvstore.tools.backup.snapshot_client import accept_partial, restore
 from kvstore.tools.errors import describe_error
@@ -25,6 +27,11 @@ UNFINISHED_STATUS = (
     "run the same command again, or keep the partial data with `kvstore restore --accept-partial`"
 )
 """The text that tells the user the cluster's state if a restore is interrupted after it has begun to write."""
+TOKENS_NOTICE = (
+    "kvstore: restored access tokens are as they were at the backup, so secrets that were rotated or revoked since "
+    "then work again, and newer secrets do not; check `kvstore token list`, and rotate or revoke those tokens again "
+    "(after a leak, rotate with --grace 0)"
+)
 
 
 def restore_from(options: CliOptions, files: Sequence[Path], key_file: str | None) -> None:
@@ -34,10 +41,12 @@ def restore_from(options: CliOptions, files: Sequence[Path], key_file: str | Non
     """
     key = load_encryption_key(key_file, options.credential_files)
     restored_keys = 0
+    has_tokens = False
     endpoints = options.endpoints  # Report an invalid address before the slow verification of the files.
 
     def on_written(entries: Sequence[SnapshotEntry]) -> None:
-        nonlocal restored_keys
+        nonlocal restored_keys, has_tokens
+        has_tokens |= any(entry.key == TOKENS_KEY and tokens.decode(entry.value) for entry in entries)
         signals.state.change_status = UNFINISHED_STATUS
         restored_keys += sum(entry.is_user_value for entry in entries)
         progress.show(f"restore: {restored_keys:,} of {total:,} keys", restored_keys, total)
@@ -61,6 +70,8 @@ def restore_from(options: CliOptions, files: Sequence[Path], key_file: str | Non
     signals.state.change_status = "the backup is restored"
     if not restored_keys:
         note(f"kvstore: {chain[-1].path} has no keys; if it was taken after the data was lost, restore an older backup")
+    if has_tokens:
+        note(TOKENS_NOTICE)
     moment = summarize_backup(chain[-1])["moment"]
     paths = [str(backup.path) for backup in chain]
     show_fields({"files": paths, "moment": moment, "keys": restored_keys}, options.output)
@@ -75,6 +86,7 @@ def accept_partial_restore(options: CliOptions) -> None:
 
     if accepted := signals.run(send()):
         note("kvstore: the cluster now serves the partial data; keys, votes and tokens of the backup may be missing")
+        note(TOKENS_NOTICE)
     else:
         note("kvstore: the cluster has no unfinished restore, so nothing was changed")
     show_fields({"accepted": accepted}, options.output)

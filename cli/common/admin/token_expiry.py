@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Mapping, Sequence
+from datetime import datetime
 from typing import TYPE_CHECKING, Any
 
 from kvstore.api.paths import TOKENS, WHOAMI
@@ -40,6 +41,25 @@ def expiry_warnings(tokens: Sequence[Mapping[str, Any]]) -> Iterator[str]:
         )
     if len(due) > WARNINGS_MAX:
         yield f"{len(due)} tokens need renewal in all. `kvstore token list` shows when each expires."
+
+
+def shortening_warnings(before: Mapping[str, Any], after: Mapping[str, Any]) -> Iterator[str]:
+    """Warn if a change has made a token, or old secrets that still work, expire sooner."""
+
+    def is_sooner(new: str | None, old: str | None) -> bool:
+        return new is not None and (old is None or datetime.fromisoformat(new) < datetime.fromisoformat(old))
+
+    name = after["name"]
+    advice = (
+        f"A duration counts from now, in seconds unless it has a unit. To correct it, run `kvstore token extend {name}"
+    )
+    old_grace, new_grace = (max(token.get("old_secrets_expire_at", ()), default=None) for token in (before, after))
+    if is_sooner(after["expires_at"], before["expires_at"]):
+        times = in_whole_seconds(f"{after['expires_at']} instead of {before['expires_at'] or 'never'}")
+        yield f"Lifetime shortened: the token {name} now expires at {times}. {advice} --expires DURATION`."
+    elif old_grace and is_sooner(new_grace, old_grace):
+        times = in_whole_seconds(f"{new_grace} instead of {old_grace}")
+        yield f"Grace period shortened: the old secrets of {name} now end at {times}. {advice} --grace DURATION`."
 
 
 def in_whole_seconds(time: str) -> str:

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from functools import partial
 from typing import Any
 from urllib.parse import quote
@@ -28,6 +28,7 @@ from kvstore.api.settings.durations import duration_text
 from kvstore.backends.cluster.encoding import responses
 from kvstore.backends.cluster.encoding.requests import JSON
 from kvstore.backends.cluster.nodes import RELEASE_TIMEOUT_S, AlreadyApplied, Nodes, Request
+from kvstore.backends.cluster.secret_changes import until_new_secret
 from kvstore.backends.cluster.transport.messages import NodeResponse
 from kvstore.backends.orphaned_locks import ACQUIRE_UNKNOWN, RELEASE_UNKNOWN, advising
 from kvstore.backends.scheduling import timers
@@ -75,10 +76,12 @@ class HttpLocks:
         deadline_s = now_s() + wait_s
         left_s = wait_s
         has_warned = False
+        follows_token_file = wait_s > 0 and self._nodes.connections.credentials.token_file
         while True:
             try:
                 request = replace(request, wait_s=min(left_s, WAIT_S_MAX))
-                return await self._send_acquire(name, ttl_s, request, timeout_s)
+                async with until_new_secret(self._nodes) if follows_token_file else nullcontext():
+                    return await self._send_acquire(name, ttl_s, request, timeout_s)
             except LockHeld:
                 if left_s <= WAIT_S_MAX:
                     raise

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator
+from contextlib import closing
 from urllib.parse import quote
 
 import aiohttp
@@ -32,16 +33,12 @@ async def leaders(nodes: Nodes, name: str, timeout_s: float) -> AsyncGenerator[L
             await _pause(opener, tries)
         else:
             opener.take_reports()  # The stream has made them obsolete.
-            try:
+            with closing(stream.response), opener.reading(stream):
                 while True:
                     leader = await _next_leader(stream.response, name)
                     last_id = str(leader.term if leader else 0)
                     opener.note_batch()
                     yield leader
-            except KvstoreError as error:
-                opener.note_failure(stream.endpoint, error)
-            finally:
-                stream.response.close()
             if not last_id:
                 await _pause(opener, tries)
         for reason in opener.take_reports():

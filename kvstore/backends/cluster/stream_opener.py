@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
+from functools import partial
 from typing import NamedTuple
 from urllib.parse import quote
 
@@ -15,9 +16,10 @@ from kvstore.api.failures.connection_problems import combined_problem_fields
 from kvstore.api.failures.outages import READ_OUTAGES
 from kvstore.api.headers.rate_limits import is_rate_limited, retry_after_s
 from kvstore.api.paths import EVENT_STREAM
-from kvstore.backends.cluster.encoding.responses import error_of_fields, problem_fields_of
+from kvstore.backends.cluster.encoding.responses import error_of_fields, problem_fields_of, rejects_secret
 from kvstore.backends.cluster.nodes import Nodes
 from kvstore.backends.cluster.retries.retry_policy import BACKOFF
+from kvstore.backends.cluster.secret_changes import on_new_secret
 from kvstore.backends.cluster.transport.messages import NodeResponse
 from kvstore.backends.cluster.transport.node_endpoints import reasons_by_url, url_of
 from kvstore.backends.scheduling import timers
@@ -36,6 +38,7 @@ log = logging.getLogger("kvstore.client")
 class Stream(NamedTuple):
     endpoint: str
     response: aiohttp.ClientResponse
+    secret: str
 
 
 class StreamOpener:
@@ -44,6 +47,7 @@ class StreamOpener:
     def __init__(self, nodes: Nodes, target: str, timeout_s: float, *, is_mirror: bool = False) -> None:
         self._is_mirror = is_mirror
         self._nodes = nodes
+        self._credentials = nodes.connections.credentials
         self._target = target
         self._now_s = timers.clock_of(asyncio.get_running_loop())
         self._deadline_s = self._now_s() + timeout_s
@@ -67,6 +71,7 @@ class StreamOpener:
         async def attempt(endpoint: str) -> Stream | None:
             began_s = self._now_s()
             connect_s = max(until_s - began_s, self._next_node_s)
+            secret = self._credentials.current_secret()
             try:
                 if not await self._nodes.addresses.is_one_node(endpoint, connect_s):
                     return None
@@ -77,10 +82,12 @@ class StreamOpener:
                     opened.append(response := await request.__aenter__())
                     await _require_event_stream(response, endpoint)
             except KvstoreError as error:
-                self.note_failure(endpoint, error)
+                if rejects_secret(error) and self._credentials.current_secret() != secret:
+                    return await attempt(endpoint)
+                self._note_failure(endpoint, error)
                 return None
             self._opening_s = self._now_s() - began_s
-            return Stream(endpoint, response)
+            return Stream(endpoint, response, secret)
 
         race = Race(attempt, self._next_node_s, on_overtaken=self._nodes.note_unavailable)
         stream = None
@@ -91,6 +98,21 @@ class StreamOpener:
                 if stream is None or response is not stream.response:
                     response.close()
         return stream
+
+    @contextmanager
+    def reading(self, stream: Stream) -> Iterator[None]:
+        """Catch and record the error that ends a stream.
+
+        A stream that can resume is also ended when the token file gets a new secret, which is not a failure.
+        """
+        end = partial(stream.response.content.set_exception, ReadFailed("the access token has a new secret"))
+        url = url_of(stream.endpoint)
+        try:
+            with nullcontext() if self._is_mirror else on_new_secret(self._nodes, stream.secret, end, url):
+                yield
+        except KvstoreError as error:
+            if self._is_mirror or not self._has_begun or self._credentials.current_secret() == stream.secret:
+                self._note_failure(stream.endpoint, error)
 
     async def pause(self) -> None:
         """Wait until some node may be tried again. Raise the error that ends a watch which has not begun."""
@@ -112,7 +134,7 @@ class StreamOpener:
         self._errors.clear()
         self._pauses_s.clear()
 
-    def note_failure(self, endpoint: str, error: KvstoreError) -> None:
+    def _note_failure(self, endpoint: str, error: KvstoreError) -> None:
         """Record when the endpoint may be tried again. Raise the error if it denies the watch."""
         if isinstance(error, NotAllowed):
             raise error

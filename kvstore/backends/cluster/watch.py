@@ -17,7 +17,7 @@ from kvstore.backends.cluster.nodes import Nodes
 from kvstore.backends.cluster.stream_opener import START_TIMEOUT, Stream, StreamOpener, as_read_failure
 from kvstore.backends.cluster.watch_progress import CheckedStream, ProgressRequests
 from kvstore.backends.events import Event, EventBatch, Freshness
-from kvstore.errors import KvstoreError, ReadFailed
+from kvstore.errors import ReadFailed
 
 
 class Checks(NamedTuple):
@@ -51,13 +51,11 @@ async def changes(
                 await opener.pause()
                 continue
             batches = _batches(stream.response, parser) if checks is None else _checked_batches(stream, parser, checks)
-            try:
+            with opener.reading(stream):
                 async with aclosing(batches):
                     async for batch in batches:
                         opener.note_batch()
                         yield batch
-            except KvstoreError as error:
-                opener.note_failure(stream.endpoint, error)
         finally:
             if stream is not None:
                 stream.response.close()

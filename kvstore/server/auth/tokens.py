@@ -6,8 +6,8 @@ add security.
 The table has one row for each secret. The first row with a name is the token's current secret, and the others are old
 secrets, which expire at the end of their grace periods. Older releases therefore accept all of them.
 
-A token is removed only by `majority_ms`, a time that the clocks of a majority have reached, so that one wrong clock
-cannot remove a valid token.
+Tokens and old secrets are removed only by `majority_ms`, a time that the clocks of a majority have reached, so that one
+wrong clock cannot remove a valid one. The register's own time is unsuitable: it stays ahead after a clock is corrected.
 """
 
 from __future__ import annotations
@@ -133,20 +133,20 @@ def by_name(rows: Iterable[TokenRecord]) -> dict[str, Token]:
     return found
 
 
-def encode(tokens: Iterable[Token], now_ms: int) -> bytes:
-    """Encode the token table, without the old secrets whose grace periods have ended."""
+def encode(tokens: Iterable[Token], majority_ms: int = 0) -> bytes:
+    """Encode the token table, without the old secrets whose grace periods have ended by `majority_ms`."""
     rows: list[TokenRecord] = []
     for token in tokens:
-        kept = token.without_ended_secrets(now_ms)
+        kept = token.without_ended_secrets(majority_ms)
         # An older release revokes the first row with a name, but restores the last. Both must be the current secret.
         rows += (*kept.rows, kept.current) if kept.old else kept.rows
     return msgspec.msgpack.encode(rows)
 
 
-def _encode_with_room(others: Iterable[Token], token: Token, now_ms: int, majority_ms: int) -> bytes:
+def _encode_with_room(others: Iterable[Token], token: Token, majority_ms: int) -> bytes:
     """Encode the table with `token`. If it is too large, leave out other tokens that have expired, oldest first."""
     kept = {other.current.name: other for other in others} | {token.current.name: token}
-    table = encode(kept.values(), now_ms)
+    table = encode(kept.values(), majority_ms)
     excess_bytes = len(table) - TABLE_BYTES_MAX
     if excess_bytes <= 0:
         return table
@@ -155,7 +155,7 @@ def _encode_with_room(others: Iterable[Token], token: Token, now_ms: int, majori
         del kept[row.name]
         if (excess_bytes := excess_bytes - len(msgspec.msgpack.encode(row))) <= 0:
             break
-    return encode(kept.values(), now_ms)
+    return encode(kept.values(), majority_ms)
 
 
 async def read(register: Register, timeout_s: float) -> dict[str, Token]:
@@ -172,9 +172,9 @@ async def add(register: Register, token: TokenRecord, majority_ms: int, timeout_
         RegisterError: The table could not be updated, or the outcome is unknown.
     """
 
-    def with_token(table: bytes | None, now_ms: int) -> bytes | None:
+    def with_token(table: bytes | None, _now_ms: int) -> bytes | None:
         existing = by_name(decode(table))
-        new_table = _encode_with_room(existing.values(), Token(token), now_ms, majority_ms)
+        new_table = _encode_with_room(existing.values(), Token(token), majority_ms)
         return None if len(new_table) > TABLE_BYTES_MAX or token.name in existing else new_table
 
     rows = decode((await register.change(with_token, timeout_s)).value)
@@ -195,8 +195,8 @@ async def add_missing(register: Register, incoming: list[TokenRecord], timeout_s
     Raises RegisterError if the update fails.
     """
 
-    def merged(table: bytes | None, now_ms: int) -> bytes:
-        return encode((by_name(incoming) | by_name(decode(table))).values(), now_ms)
+    def merged(table: bytes | None, _now_ms: int) -> bytes:
+        return encode((by_name(incoming) | by_name(decode(table))).values())
 
     await register.change(merged, timeout_s)
 
@@ -213,20 +213,20 @@ async def update(
         RegisterError: The table could not be updated, or the outcome is unknown.
     """
 
-    def changed(table: bytes | None, now_ms: int) -> bytes:
+    def changed(table: bytes | None) -> bytes:
         existing = by_name(decode(table))
         before = existing.get(name)
         after = change(before)
-        new_table = _encode_with_room(existing.values(), after, now_ms, majority_ms)
+        new_table = _encode_with_room(existing.values(), after, majority_ms)
         if len(new_table) > TABLE_BYTES_MAX and before is not None and len(after.old) > len(before.old):
             raise _table_full("Nothing was changed")
         return new_table
 
     refusals: list[KvstoreError] = []
 
-    def changed_unless_refused(table: bytes | None, now_ms: int) -> bytes | None:
+    def changed_unless_refused(table: bytes | None, _now_ms: int) -> bytes | None:
         try:
-            return changed(table, now_ms)
+            return changed(table)
         except KvstoreError as error:  # The refusal counts only once the register has confirmed this table.
             refusals.append(error)
             return None
@@ -240,12 +240,12 @@ async def update(
 async def remove(register: Register, token: TokenRecord, timeout_s: float) -> None:
     """Remove a token with all its secrets. Raises RegisterError if the token table cannot be updated."""
 
-    def without_token(table: bytes | None, now_ms: int) -> bytes | None:
+    def without_token(table: bytes | None, _now_ms: int) -> bytes | None:
         existing = by_name(decode(table))
         found = existing.pop(token.name, None)
         # A token that was rotated since it was read is still the same one, but a new token with its name is not.
         is_same = found and (found.current.created_ms, found.current.grants) == (token.created_ms, token.grants)
-        return encode(existing.values(), now_ms) if is_same else None
+        return encode(existing.values()) if is_same else None
 
     await register.change(without_token, timeout_s)
 

@@ -114,11 +114,9 @@ def test_mirror_follows_the_rotation_and_revocation_of_its_token(
         with pytest.raises(kvstore.NotAllowed):
             client.mirror("other/")
         bounded, unbounded = client.mirror("app/", max_staleness=BOUND_S), client.mirror("app/")
-        first_watch = bounded._follower.values
         token_command(cluster, "rotate", "app", f"--out={tmp_path / 'new'}")
         (tmp_path / "new").replace(tmp_path / "token")
         token_command(cluster, "extend", "app", "--grace=0")
-        wait_until(lambda: bounded._follower.values is not first_watch, "a watch with the new secret")
         db.put_many({"app/secret": "v", "app/key": "new"})
         assert_reaches(bounded, {"app/key": "new"})
         unbounded.sync()

@@ -62,6 +62,30 @@ class TokenRenewalRules(TokenRules):
             secrets.revoke()
             self._try_secrets(name, secrets, CACHE_S)
 
+    @step(when=lambda self: has_tokens(self) and self.environment.is_virtual, weight=0.5, has_caller=False)
+    def rotate_during_lock_wait(self) -> None:
+        """A waiter whose token file gets the new secret keeps its place in the queue."""
+        with self.as_root():
+            name = self._create({("lock", "")})
+            del self.model.tokens[name]
+            (file := self.environment.new_path(".token")).write_text(self.subject.secrets.pop(name))
+            clients = [self.store.connect(**options) for options in ({}, {"token_file": file}, {})]
+            locks = [client.lock(name, ttl=60) for client in clients]
+            waits = []
+            for lock in locks:
+                waits.append(self.environment.loop.create_task(lock.acquire()))
+                self.settle(CACHE_S)
+            rotated = self.command("token", "rotate", name, f"--grace={self.dice.one_of(0, 2)}", "-o", "json")
+            file.write_text(rotated.json["token"] + "\n")
+            self.settle(3 * CACHE_S)
+            for lock, wait in zip(locks, waits, strict=True):
+                require(wait.done() and not wait.exception(), "a rotation cost a waiter its turn")
+                self.succeed(lock.release)
+                self.settle(CACHE_S)
+            for client in clients:
+                self.succeed(client.close)
+            self.command("token", "revoke", name, "-o", "json")
+
     def _change(self, name: str, secrets: Secrets) -> None:
         self._wait_until_clear(secrets, 0)
         now = self.environment.now()

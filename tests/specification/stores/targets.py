@@ -74,7 +74,9 @@ class Target:
         """Return a new client, which tries the node with this number first."""
         first = node % len(self.endpoints)
         options.setdefault("endpoints", ",".join(self.endpoints[first:] + self.endpoints[:first]))
-        client = (kvstore.connect if is_sync else kvstore.connect_async)(token=token or self.token, **options)
+        if "token_file" not in options:
+            options["token"] = token or self.token
+        client = (kvstore.connect if is_sync else kvstore.connect_async)(**options)
         self._running.callback(client.close if is_sync else lambda: self.environment.run(client.close()))
         return client
 

@@ -10,7 +10,7 @@ from typing import Any
 
 from kvstore.api.bodies.shared_calls import Call
 from kvstore.api.failures.connection_problems import PROTOCOL
-from kvstore.backends.cluster.encoding.responses import error_of_fields, problem_fields_of
+from kvstore.backends.cluster.encoding.responses import error_of_fields, problem_fields_of, rejects_secret
 from kvstore.backends.cluster.pool.liveness_probe import PROBE_TIMEOUT_S
 from kvstore.backends.cluster.pool.node_pool import MISDIRECTED
 from kvstore.backends.cluster.retries import fast_path
@@ -37,6 +37,8 @@ class RequestAttempts:
         self.policy = policy
         self._keys = IdempotencyKeys(policy) if policy.key else None
         self._lock_tokens = None if request.lock_tokens is None else LockTokens(policy, request.lock_tokens)
+        self._credentials = pool.connections.credentials
+        self._first_secret = self._credentials.cached_secret()
         self.route = pool.route_of(request)
         self._client: SmallClient[Any] = pool.blocking if is_blocking else pool.pipeline
         self._first_exchange: Exchange | None = None
@@ -56,7 +58,8 @@ class RequestAttempts:
         self._first_exchange = None
         self._pool.note_response(result)
         if result.status >= 400:
-            self._note_failure(endpoint, self._error_of(result), result)
+            if not self._switch_secret(self._first_secret, error := self._error_of(result)):
+                self._note_failure(endpoint, error, result)
             return None
         if self._lock_tokens:
             self._lock_tokens.note_granted(token, result)
@@ -74,6 +77,7 @@ class RequestAttempts:
         """
         began_s = self._now_s()
         started = self._first_exchange
+        secret = self._credentials.cached_secret() if started is None else self._first_secret
         token = self._lock_tokens.token_for(started) if self._lock_tokens else ""
         if self._keys and started is None:
             self._keys.drop_or_restore(endpoint)
@@ -93,7 +97,7 @@ class RequestAttempts:
         waited_s = 0.0 if isinstance(error, NoNodeReachable) else self._now_s() - began_s
         if self._lock_tokens:
             self._lock_tokens.note_failure(token, error, waited_s)
-        if started is not None and self._fall_back_to_lock_queue(error):
+        if self._switch_secret(secret, error) or (started is not None and self._fall_back_to_lock_queue(error)):
             return None
         self._note_failure(endpoint, error, response)
         self._discount_lock_wait(error, waited_s)
@@ -176,6 +180,17 @@ class RequestAttempts:
             return
         is_replay = response is not None and "Idempotent-Replayed" in response.headers
         self.policy.note_failure(endpoint, error, is_replay)
+
+    def _switch_secret(self, sent: str, error: KvstoreError) -> bool:
+        """Prepare another attempt and return True, if a node rejected a secret that has been replaced since."""
+        if not rejects_secret(error):
+            return False
+        if self._keys and self.policy.is_tied_to_secret:
+            return self._keys.pin_new_secret()
+        if self._credentials.current_secret() == sent:
+            return False
+        self.policy.retry_window_start_s = self._now_s()  # The attempt may have waited in a lock's queue.
+        return True
 
     def _fall_back_to_lock_queue(self, error: KvstoreError) -> bool:
         """Let the next attempt queue if the fast path has found the lock held, and return True in that case."""

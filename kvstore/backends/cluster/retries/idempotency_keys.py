@@ -62,9 +62,16 @@ class IdempotencyKeys:
                 policy.key = self._key = request_ids.with_creation_time(policy.key, now_ms)
 
     def pin_access_token(self, call: Call, endpoint: str) -> None:
-        key = self._policy.key
-        if key and not key.startswith(request_ids.PREFIX) and self._pool.connections.uses_token(endpoint):
+        if self._policy.is_tied_to_secret and self._pool.connections.uses_token(endpoint):
             call.headers |= self._authorization
+
+    def pin_new_secret(self) -> bool:
+        """Switch to a new secret and return True, if there is one and the write was certainly not applied."""
+        current = self._pool.connections.credentials.headers()
+        if self._policy.may_be_applied or current == self._authorization:
+            return False
+        self._authorization = current
+        return True
 
     def fall_back(self, endpoint: str, error: KvstoreError) -> bool:
         """Switch to the next kind of key if the error rejects a generated one, and return True in that case."""

@@ -27,7 +27,7 @@ from kvstore.api.failures.outages import READ_OUTAGES
 from kvstore.api.headers.rate_limits import is_rate_limited, retry_after_s
 from kvstore.api.idempotency import request_ids
 from kvstore.api.paths import GENERATED_KEY_PREFIX
-from kvstore.backends.cluster.encoding.responses import NOT_FOUND, is_foreign, unconfirmed_write_error
+from kvstore.backends.cluster.encoding.responses import NOT_FOUND, is_foreign, rejects_secret, unconfirmed_write_error
 from kvstore.backends.cluster.node_request import AlreadyApplied, Request
 from kvstore.backends.cluster.pool.node_pool import NodePool
 from kvstore.backends.cluster.retries.older_nodes import may_mistake_retry
@@ -117,6 +117,11 @@ class RetryPolicy:
         """For a weak append, the endpoint that has the client's earlier ones."""
         self.stays_at_append_endpoint = False
         """Whether that node works, and has only asked the client to wait."""
+
+    @property
+    def is_tied_to_secret(self) -> bool:
+        """Return True if a node recognizes a retry only if it has the same secret of the access token."""
+        return self.key is not None and not self.key.startswith(request_ids.PREFIX)
 
     def remaining_s(self) -> float:
         """Return the number of seconds during which further attempts may start.
@@ -287,6 +292,8 @@ class RetryPolicy:
         is_request_id = (self.key or "").startswith(request_ids.PREFIX)
         when = "immediately (later writes to the key can erase its result)" if is_request_id else "within ten minutes"
         advice = f"To find out, repeat the same request {when} with the idempotency key {self.key}"
+        if self.is_tied_to_secret and rejects_secret(last):
+            advice = "Read the data before you retry, because a call with another secret could apply it twice."
         detail = (
             f"Outcome unknown: the write was sent but no node confirmed it ({reason}). The write may or may not have "
             f"been applied. {advice if self.key else 'A second call could apply it twice.'}"

@@ -169,6 +169,8 @@ class AccessControl:
         self.failures = dict.fromkeys(("missing", "wrong", "expired", "unconfirmed", "forbidden"), 0)
         """The number of rejected requests for each `reason` label of the metric kvstore_auth_failures."""
         self._old_secret_uses: dict[str | None, int] = {}
+        self.headers_by_watch: dict[str, str] = {}
+        """The Authorization header that keeps each watch with progress requests open. A watch removes its own entry."""
 
     def check(self, context: AuthContext, route: ProtectedRoute, rest_of_path: str) -> None:
         """Set `context.caller`, and check that the caller may use the route.
@@ -249,12 +251,14 @@ class AccessControl:
         )
         return Problem("forbidden", detail, headers=INSUFFICIENT_SCOPE, needs=str(grant))
 
-    def authenticate(self, context: AuthContext, route: ProtectedRoute) -> Caller:
+    def authenticate(self, context: AuthContext, route: ProtectedRoute, header: str = "") -> Caller:
         """Return the caller that the request's access token identifies, if the token is valid now.
+
+        `header` replaces the request's own Authorization header.
 
         Raises Problem if the token is missing or invalid, or TokenRefreshNeeded if the check must be repeated later.
         """
-        header = context.request.headers.get(hdrs.AUTHORIZATION, "")
+        header = header or context.request.headers.get(hdrs.AUTHORIZATION, "")
         caller = self.keyring.callers_by_header.get(header) or self._look_up_caller(context, header)
         if caller is not ROOT:
             now_ms = self._wall_ms()
@@ -274,6 +278,15 @@ class AccessControl:
                     self._old_secret_uses = {**self.old_secret_uses(), caller.name: 0}
                 self._old_secret_uses[caller.name] += 1
         return caller
+
+    def pass_secret_to_watches(self, context: AuthContext, watch_ids: list[str]) -> None:
+        """Let those of the watches that use an old secret of the caller's token go on with the caller's current one."""
+        header = context.request.headers.get(hdrs.AUTHORIZATION, "")
+        for watch_id in watch_ids:
+            if (used := self.headers_by_watch.get(watch_id, header)) != header and not context.caller.has_old_secret:
+                owner = self.keyring.find(secret_from_authorization(used))
+                if owner is not None and owner.name == context.caller.name:
+                    self.headers_by_watch[watch_id] = header
 
     def old_secret_uses(self) -> dict[str | None, int]:
         """Return how often this node has accepted an old secret, for each token that is in a grace period."""

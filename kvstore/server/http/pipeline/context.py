@@ -196,11 +196,11 @@ class RequestContext:
         """
         self.counts_as_latency = False
 
-    def reauthenticate(self) -> None:
+    def reauthenticate(self, header: str = "") -> None:
         """Check the request's access token again, because it may have been revoked during a wait. Raises Problem."""
         if (access := self.service.access) is not None:
             assert self.route is not None
-            access.authenticate(self, self.route)
+            access.authenticate(self, self.route, header)
 
     def count_operations(self, operations: int) -> None:
         """Count the request as this many against its token's rate limit. Call this before any work: it may raise."""

@@ -14,7 +14,7 @@ from collections.abc import Callable
 from typing import cast
 
 import msgspec
-from aiohttp import HttpVersion11
+from aiohttp import HttpVersion11, hdrs
 
 from kvstore.cluster.watching.events import WatchUnavailable
 from kvstore.server.http.access.guard import cors_headers
@@ -158,6 +158,10 @@ class EventStream(Response, ABC):
     def _event_id(self) -> str:
         """Return the event id that covers all the events queued so far."""
 
+    def _authorization(self) -> str:
+        """Return the Authorization header that must stay valid while the stream is open."""
+        return self._context.request.headers.get(hdrs.AUTHORIZATION, "")
+
     async def write_eof(self) -> None:
         """Send the response headers, then stream events until the stream ends. aiohttp calls this method."""
         assert self.unsubscribe is not None
@@ -205,7 +209,7 @@ class EventStream(Response, ABC):
         if the client is too slow. If the stream is idle, schedule a heartbeat.
         """
         try:
-            self._context.reauthenticate()
+            self._context.reauthenticate(self._authorization())
         except Problem:
             self.end("the access token is no longer valid, or this node cannot verify it")
         if not self._began_while_sick and self._context.service.view.sickness_for_clients():

@@ -61,12 +61,14 @@ class WatchStream(EventStream):
     """The changes to the keys with a prefix. It receives them through the WatchSubscriber protocol."""
 
     _watch: WatchSubscription
+    _id = ""
 
     def __init__(self, streams: EventStreams, context: RequestContext, encoder: EventEncoder) -> None:
         super().__init__(streams, context)
         self._encoder = encoder
         self.wants_values = context.params.values
         self._event_count = 0
+        self._headers_by_watch = {} if (access := context.service.access) is None else access.headers_by_watch
         self._after = context.request.headers.get("Last-Event-ID") or context.params.after
         if self._after and context.params.progress:
             raise invalid_parameter("after", "a watch with progress=true cannot resume; list the prefix again instead")
@@ -75,15 +77,23 @@ class WatchStream(EventStream):
         context, params = self._context, self._context.params
         watches = context.service.cluster.watches()
         if params.progress:
-            watch_id = new_watch_id(watches.requester.services.node_id)
-            self.headers += f"{WATCH_ID}: {watch_id}\r\n"
+            self._id = new_watch_id(watches.requester.services.node_id)
+            self.headers += f"{WATCH_ID}: {self._id}\r\n"
             self._watch = await watches.subscribe_with_progress(
-                params.prefix.encode(), watch_id, self, params.timeout_s
+                params.prefix.encode(), self._id, self, params.timeout_s
             )
+            self._headers_by_watch[self._id] = self._authorization()
         else:
             self._watch = await watches.subscribe(params.prefix.encode(), self._after, self, params.timeout_s)
         self._enqueue(f"retry: 500\nid: {self._watch.id()}\n\n".encode())
-        return self._watch.close
+        return self._close
+
+    def _close(self) -> None:
+        self._headers_by_watch.pop(self._id, None)
+        self._watch.close()
+
+    def _authorization(self) -> str:
+        return self._headers_by_watch.get(self._id) or super()._authorization()
 
     def _event_id(self) -> str:
         return self._watch.id()

@@ -48,5 +48,7 @@ def _request_progress(context: RequestContext, body: bytes) -> None:
         watches = context.service.cluster.watches()
     except WatchUnavailable as error:
         raise unavailable(error) from None
+    if (access := context.service.access) is not None:
+        access.pass_secret_to_watches(context, watch_ids)
     context.exclude_from_latency()
     watches.request_progress(node_id, watch_ids, lambda events: context.send(json_response({"events": events})))

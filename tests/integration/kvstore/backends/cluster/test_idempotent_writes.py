@@ -135,6 +135,37 @@ async def test_retry_uses_the_access_token_of_the_first_attempt(tmp_path: Path) 
     assert [request.headers["Authorization"][-1] for request in node.requests] == ["o", "o", "n"]
 
 
+@pytest.mark.parametrize("is_in_doubt", [False, True])
+async def test_rejected_write_switches_to_a_new_secret_unless_it_may_be_applied(tmp_path: Path, is_in_doubt) -> None:
+    def rotate_token(_: object) -> Action:
+        file.write_text("n" * 33)
+        return problem(401, "unauthenticated")
+
+    (file := tmp_path / "token").write_text("o" * 32)
+    node = ScriptedNode(*[Disconnect()] * is_in_doubt, rotate_token, WRITTEN)
+    async with serve_nodes(node) as urls, kvstore.connect(urls, token_file=file, timeout=30) as client:
+        if is_in_doubt:
+            with pytest.raises(kvstore.OutcomeUnknown, match="could apply it twice"):
+                await client.put("k", "v")
+        else:
+            await client.put("k", "v")
+    assert [request.headers["Authorization"][-1] for request in node.requests] == ["o", "o" if is_in_doubt else "n"]
+
+
+@pytest.mark.parametrize("method", ["get", "watch", "mirror"])
+async def test_rejected_read_is_repeated_once_for_a_new_secret(tmp_path: Path, method: str) -> None:
+    def rotate_token(_: object) -> Action:
+        file.write_text("n" * 33)
+        return problem(429, "too-many-attempts")
+
+    (file := tmp_path / "token").write_text("o" * 32)
+    node = ScriptedNode(rotate_token)
+    async with serve_nodes(node) as urls, kvstore.connect(urls, token_file=file, timeout=30) as client:
+        with pytest.raises(kvstore.NotAllowed):
+            await getattr(client, method)("k")
+    assert [request.headers["Authorization"][-1] for request in node.requests] == ["o", "n"]
+
+
 async def test_first_attempt_of_a_batch_gets_most_of_the_deadline() -> None:
     node = ScriptedNode(Respond(200, {"results": [UNAVAILABLE.body]}, {"KV-Receipt": "n=3"}))
     async with serve_nodes(node) as urls, kvstore.connect(urls, timeout=60) as client:

@@ -1,4 +1,6 @@
-"""Tests the warnings before a token expires, and the limits of extending and rotating it."""
+"""Tests the warnings before a token expires, and what extending and rotating it does to its users."""
+
+# ruff: noqa: ASYNC110 - a node has no events for these conditions
 
 from __future__ import annotations
 
@@ -11,6 +13,7 @@ from pathlib import Path
 import pytest
 from structlog.testing import capture_logs
 
+import kvstore
 from kvstore.cluster.protocol.versions import TOKEN_ROTATION_PROTOCOL
 from kvstore.server.auth.expiry import DAY_MS, REPORTED_TOKENS_MAX
 from kvstore.server.auth.renewal import OLD_SECRETS_MAX
@@ -158,3 +161,115 @@ async def test_grace_period_is_refused_while_a_member_has_an_older_release(node:
     node.cluster.peer_health.protocols[node.view.node_id] = TOKEN_ROTATION_PROTOCOL - 1
     assert (await call(node, ROOT_TOKEN, "POST", "/v1/tokens/shop", grace="1h")).json["code"] == "not-yet-supported"
     assert (await call(node, ROOT_TOKEN, "POST", "/v1/tokens/shop", grace="0s")).status == 200
+
+
+async def rotate(node, name):
+    return (await call(node, ROOT_TOKEN, "POST", f"/v1/tokens/{name}", grace="1h")).json["token"]
+
+
+async def is_old_secret_in_use(node):
+    before = await by_token(node, "kvstore_token_old_secret_uses_total")
+    for stream in node.server._streams.open:
+        stream.check()
+    return await by_token(node, "kvstore_token_old_secret_uses_total") != before
+
+
+async def test_streams_switch_to_a_valid_new_secret_without_an_outage(node: HttpNode, tmp_path: Path, caplog) -> None:
+    caplog.set_level("INFO", "kvstore.client")
+    access = node.server.service.access
+    (file := tmp_path / "token").write_text(await create(node, "shop", "read", "write", "lock"))
+    async with (
+        asyncio.timeout(60),
+        kvstore.connect(f"127.0.0.1:{node.port}", token_file=file, timeout=30) as client,
+        client.watch("app/") as watch,
+        client.election("job").observe() as observer,
+    ):
+        secret = file.read_text()
+        file.write_text("a-mistyped-secret")
+        while access.failures["wrong"] < 2:
+            await asyncio.sleep(0.05)
+        file.write_text(secret)
+        async with client.mirror("app/") as mirror:
+            loaded = mirror._follower.values
+            secret = await rotate(node, "shop")
+            assert await is_old_secret_in_use(node)
+            file.write_text(secret)
+            while await is_old_secret_in_use(node):
+                await asyncio.sleep(0.2)
+            await call(node, ROOT_TOKEN, "PATCH", "/v1/tokens/shop", grace="0s")
+            assert not await is_old_secret_in_use(node)
+
+            await mirror.sync(await client.put("app/k", "v"))
+            assert mirror._follower.values is loaded
+        assert (await anext(watch)).key == "app/k"
+        async with client.election("job", candidate="a"):
+            assert await observer.next() is None
+            assert await observer.next() is not None
+        while access.headers_by_watch:
+            await asyncio.sleep(0.05)
+    assert "watch failed" not in caplog.text
+
+
+async def test_only_its_own_token_gives_a_mirror_a_new_secret(node: HttpNode) -> None:
+    old = await create(node, "shop", "read")
+    async with kvstore.connect(f"127.0.0.1:{node.port}", token=old, timeout=30) as client, client.mirror("app/"):
+        await rotate(node, "shop")
+        headers = node.server.service.access.headers_by_watch
+        assert (await call(node, ROOT_TOKEN, "POST", "/v1/watch/progress", watches=list(headers))).status == 200
+        assert list(headers.values()) == [f"Bearer {old}"]
+
+
+@pytest.mark.parametrize("has_switched", [False, True])
+async def test_lock_waiter_outlasts_its_old_secret(node: HttpNode, tmp_path: Path, has_switched: bool) -> None:
+    (file := tmp_path / "token").write_text(await create(node, "shop", "lock"))
+    address, order, waiters = f"127.0.0.1:{node.port}", [], []
+
+    async def wait(client):
+        async with client.lock("job", ttl=600):
+            order.append(client)
+
+    async with (
+        asyncio.timeout(60),
+        kvstore.connect(address, token_file=file, timeout=30) as shop,
+        kvstore.connect(address, token=ROOT_TOKEN, timeout=30) as root,
+    ):
+        async with root.lock("job", ttl=600):
+            for client in (shop, root):
+                waiters.append(asyncio.create_task(wait(client)))
+                while (await root.lock_info("job")).waiters < len(waiters):
+                    await asyncio.sleep(0.3)
+            file.write_text(await rotate(node, "shop"))
+            await call(node, ROOT_TOKEN, "PATCH", "/v1/tokens/shop", grace="0s")
+            while has_switched and (
+                b'outcome="gone"' not in (await call(node, ROOT_TOKEN, "GET", "/metrics")).body
+                or (await root.lock_info("job")).waiters < 2
+            ):
+                await asyncio.sleep(0.2)
+        await asyncio.gather(*waiters)
+    assert order == [shop, root] or not has_switched
+
+
+async def test_grace_period_survives_every_change_of_the_tokens_after_a_clock_was_ahead(node: HttpNode) -> None:
+    old = await create(node, "shop")
+    ballots = node.cluster.services.context.ballots
+    ahead_ms = ballots.now_ms() + 2 * DAY_MS
+    ballots.now_ms = lambda: ahead_ms
+    await rotate(node, "shop")
+    await create(node, "other")
+    await call(node, ROOT_TOKEN, "PATCH", "/v1/tokens/other", expires="1d")
+    assert (await call(node, ROOT_TOKEN, "DELETE", "/v1/tokens/other")).status == 200
+    assert (await call(node, old, "GET", "/v1/whoami")).status == 200
+
+
+async def test_commands_warn_when_they_shorten_a_lifetime_or_a_grace_period(node: HttpNode) -> None:
+    await create(node, "shop")
+    cli = Cli([f"http://127.0.0.1:{node.port}"], {"KVSTORE_TOKEN": ROOT_TOKEN})
+    for command, expected in {
+        "extend shop --expires=30d": ["Lifetime"],
+        "rotate shop --expires=90d": [],
+        "extend shop --grace=600": ["Grace period"],
+        "extend shop --grace=0": [],
+        "rotate shop --expires=90": ["Lifetime"],
+    }.items():
+        result = await asyncio.to_thread(cli, "token", *command.split())
+        assert (result.code, re.findall("(.*) shortened:", result.err)) == (0, expected), command
