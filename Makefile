@@ -34,6 +34,7 @@ lint: $(VENV)/.develops
 	$(BIN)/lint-imports
 	$(BIN)/python -m tests.contracts.operation_table
 	$(BIN)/python -m tests.specification.coverage
+	$(BIN)/python -m tests.refusals.coverage
 
 # Builds the images and runs the containers with each installed version of Compose. The tests are skipped if no
 # container engine is running.

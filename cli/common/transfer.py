@@ -43,6 +43,7 @@ LOG_INTERVAL_S = 5.0
 """The minimum time between two messages about retries, so that an outage does not flood the terminal."""
 LISTED_KEYS_MAX = 5
 """The maximum number of keys that a warning lists by name, so that it fits on about one line."""
+RESUME_ADVICE = "Run the same command again to resume."
 _WARNING_BY_FIELD = {
     "expired": "import: these keys have expired and were not stored",
     "others": "export: these existing files are not part of this export and were kept (an import would store them too)",
@@ -112,14 +113,18 @@ def run_transfer(
         message = f"{command_name}: interrupted {position}; run the same command again to resume"
         raise CommandFailed(message, ExitCode.INTERRUPTED) from None
     except KvstoreError as error:
+        reason = without_outcome(describe_error(error))
+        cause = "; ".join(filter(None, (reason, advice_for(error))))
         if describe_state is not None:
-            cause = "; ".join(filter(None, (without_outcome(describe_error(error)), advice_for(error))))
             raise CommandFailed(f"{command_name} failed: {cause}. {describe_state()}", exit_code_of(error)) from error
         if not isinstance(error, OUTAGES):
-            raise
+            if not progress.total:
+                raise
+            message = f"{command_name} failed after {progress.done} of {progress.total} files: {cause}. {RESUME_ADVICE}"
+            raise CommandFailed(message, exit_code_of(error)) from error
         # Some errors are not retried, and then the message must not mention the retry time.
         after = f" after {options.timeout:g} s" if time.monotonic() - started_s > options.timeout / 4 else ""
-        message = f"gave up{after}: {describe_error(error).rstrip('.')}. Run the same command again to resume."
+        message = f"gave up{after}: {reason}. {RESUME_ADVICE}"
         raise CommandFailed(message, exit_code_of(error)) from error
 
 

@@ -45,10 +45,9 @@ class RegisteredKey:
         renewal = replace(options, is_renewal=True)
         if self.version is not None and await self._write_if(store, self.version, renewal):
             return
-        if await self._write_if(store, None, options):
-            return
         if not self.is_unconfirmed:
-            self.version = None
+            self.version = None  # The key is gone or overwritten, even if the store refuses the next write.
+        if await self._write_if(store, None, options) or not self.is_unconfirmed:
             return
         await self._find_own_version(store, renewal)
         if self.version is not None:

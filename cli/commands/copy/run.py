@@ -37,7 +37,7 @@ from kvstore.tools.copy.report import CopyReport
 from kvstore.tools.copy.source_guard import SourceChanged, SourceGuard
 from kvstore.tools.copy.source_records import SourceRecords
 from kvstore.tools.copy.target_guard import TargetGuard
-from kvstore.tools.errors import describe_error, is_token_rejected
+from kvstore.tools.errors import describe_error, is_token_rejected, without_outcome
 
 COMPLETE_STATUS = "the copy is complete"
 UNFINISHED_COPY_STATUS = "the copy is not complete; run the same command again to resume"
@@ -341,5 +341,6 @@ def _listen(address: HostPort) -> socket.socket:
 
 def _command_error(error: KvstoreError, remedy: str, message_prefix: str) -> CommandFailed:
     """Return a CommandFailed with the error's exit code and the message "<prefix><error>; <remedy>"."""
-    message = "; ".join(filter(None, [describe_error(error).rstrip("."), remedy]))
+    cause = without_outcome(describe_error(error)) if signals.state.change_status else describe_error(error).rstrip(".")
+    message = "; ".join(filter(None, [cause, remedy]))
     return CommandFailed(message_prefix + message, exit_code_of(error))

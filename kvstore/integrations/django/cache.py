@@ -49,7 +49,9 @@ QUORUM_WAIT_S = 0.3
 QUORUM_RECHECK_S = 5.0
 """How long a weak cache then does without such writes."""
 RATE_LIMIT_PREFIXES = ("throttle_", "allauth:rl:")
-"""Django REST framework and django-allauth count requests with `get()` and `set()`, so a miss would lift the limit."""
+"""Django REST framework and django-allauth count requests with `get()` and `set()`, so a miss or a skipped write
+would lift the limit.
+"""
 
 _MISSING = object()
 _DOES_NOT_FIT = (kvstore.TooLarge, kvstore.QuotaExceeded)
@@ -147,7 +149,7 @@ class KvstoreCache(BaseCache):  # type: ignore[misc]
         except kvstore.Exists:
             return False
         except _DOES_NOT_FIT as error:
-            if is_only_copy_of_session(key):
+            if self._must_keep(key, error):
                 raise
             self._report_too_large(data, error)
             return False
@@ -246,10 +248,11 @@ class KvstoreCache(BaseCache):  # type: ignore[misc]
         try:
             _write_with_ttl(lambda ttl: self._client.put_many(entries.values(), ttl=ttl), ttl)
         except kvstore.KvstoreError as error:
-            if not isinstance(error, _DOES_NOT_FIT) and not isinstance(error.__cause__, _DOES_NOT_FIT):
+            cause = error if isinstance(error, _DOES_NOT_FIT) else error.__cause__
+            if not isinstance(cause, _DOES_NOT_FIT):
                 raise
             if self._raise_too_large:
-                self._delete_many(stored_key for stored_key, _ in entries.values())
+                self._delete_many(stored for key, (stored, _) in entries.items() if not self._must_keep(key, cause))
                 raise
             # The error does not list the values that are too large, so each value is written separately.
             return [key for key, entry in entries.items() if not self._put(key, *entry, ttl)]
@@ -372,12 +375,18 @@ class KvstoreCache(BaseCache):  # type: ignore[misc]
         try:
             _write_with_ttl(lambda ttl: self._client.put(stored_key, data, ttl=ttl), ttl)
         except _DOES_NOT_FIT as error:
-            if is_only_copy_of_session(key):
+            if self._must_keep(key, error):
                 raise
             self._client.delete(stored_key)
             self._report_too_large(data, error)
             return False
         return True
+
+    def _must_keep(self, key: Any, error: kvstore.NotApplied) -> bool:
+        """Return whether a value that does not fit must raise its error and leave the old value in place."""
+        if self._raise_too_large and isinstance(error, kvstore.QuotaExceeded):
+            return True  # Even the smallest value can meet a full quota, so any key may be that of a rate limit.
+        return is_only_copy_of_session(key) or _any_starts_with([key], RATE_LIMIT_PREFIXES)
 
     def _report_too_large(self, data: bytes, error: kvstore.NotApplied) -> None:
         if self._raise_too_large:

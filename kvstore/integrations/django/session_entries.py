@@ -9,6 +9,7 @@ from contextvars import ContextVar
 from typing import Any
 
 from django.conf import settings
+from django.contrib.sessions.backends.cache import SessionStore as CacheSessionStore
 
 import kvstore
 
@@ -23,16 +24,26 @@ _unread_session: ContextVar[str | None] = ContextVar("unread_session", default=N
 """The cache key of the last session whose read has failed without raising."""
 
 
+def _configured_store() -> Any:
+    engine = sys.modules.get(settings.SESSION_ENGINE) if settings.configured else None
+    return getattr(engine, "SessionStore", None)
+
+
 def session_prefixes() -> tuple[str, ...]:
     """Return how the cache keys of sessions start. A project's own engine may have another prefix than Django's."""
-    engine = sys.modules.get(settings.SESSION_ENGINE) if settings.configured else None
-    prefix = getattr(getattr(engine, "SessionStore", None), "cache_key_prefix", None)
+    prefix = getattr(_configured_store(), "cache_key_prefix", None)
     return (DJANGO_SESSION_PREFIX, prefix) if isinstance(prefix, str) else (DJANGO_SESSION_PREFIX,)
 
 
 def is_only_copy_of_session(key: object) -> bool:
     """Return whether a key holds a session that has no other storage, so that skipping a write would lose data."""
-    return isinstance(key, str) and (key == saved_session.get() or DJANGO_SESSION_KEY.match(key) is not None)
+    if not isinstance(key, str):
+        return False
+    if key == saved_session.get() or DJANGO_SESSION_KEY.match(key):
+        return True
+    store = _configured_store()
+    has_only_cache = isinstance(store, type) and issubclass(store, CacheSessionStore)
+    return has_only_cache and key.startswith(session_prefixes()) and not key.startswith(DJANGO_SESSION_PREFIX)
 
 
 def must_exist(key: object) -> bool:

@@ -16,7 +16,7 @@ from kvstore.api.limits import TTL_S_MIN, VALUE_BYTES_MAX
 from kvstore.api.rules import validation
 from kvstore.cluster.runtime.workers import for_each_concurrently
 from kvstore.errors import BadRequest, KvstoreError, NotAllowed, ReadFailed
-from kvstore.tools.errors import describe_error, is_invalid_request
+from kvstore.tools.errors import describe_error, is_invalid_request, without_outcome
 from kvstore.tools.progress import Progress
 from kvstore.tools.transfer.export_format import StoredValue, stored_value
 from kvstore.tools.transfer.report import SkippedFile, TransferReport
@@ -84,7 +84,8 @@ async def import_files(
         except BadRequest as error:
             if not is_invalid_request(error):
                 raise
-            report.failed.append(SkippedFile(file.path, describe_error(error)))  # The other files may still be valid.
+            # The other files may still be valid.
+            report.failed.append(SkippedFile(file.path, without_outcome(describe_error(error))))
         progress.advance()
 
     progress.start(source.file_count)

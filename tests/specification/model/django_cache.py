@@ -18,6 +18,7 @@ TEN_YEARS_S = 315_360_000
 KEY_BYTES_MAX = 1_024
 PREFIX_BYTES_MAX = 256
 VALUE_BYTES_MAX = 1 << 20
+THROTTLE_PREFIXES = ("throttle_", "allauth:rl:")
 
 
 class Entry(NamedTuple):
@@ -67,13 +68,14 @@ class Cache:
         return {key: self.get(key, version=version) for key in keys if self.has_key(key, version)}
 
     def set(self, key: Any, value: Any, timeout: Any = DEFAULT, version: int | None = None) -> None:
-        self.delete(key, version)
+        if not self._refuses_throttle(key, value, timeout):
+            self.delete(key, version)
         self.add(key, value, timeout, version)
 
     def add(self, key: Any, value: Any, timeout: Any = DEFAULT, version: int | None = None) -> bool:
         ttl = self._ttl(timeout)
         if ttl and is_too_large(value):
-            if self.raises_too_large:
+            if self.raises_too_large or self._refuses_throttle(key, value, timeout):
                 raise Refused("TooLarge")
             return False
         if self.has_key(key, version):
@@ -139,6 +141,9 @@ class Cache:
 
     def close(self) -> None:
         """Django calls this after each request, and the cache stays usable."""
+
+    def _refuses_throttle(self, key: Any, value: Any, timeout: Any) -> bool:
+        return str(key).startswith(THROTTLE_PREFIXES) and is_too_large(value) and self._ttl(timeout) > 0
 
     def _ttl(self, timeout: Any) -> float:
         """Return the seconds for which an entry lives, which are 0 if it is not stored."""

@@ -22,7 +22,14 @@ from django.core.cache.backends.base import CacheKeyWarning
 
 from kvstore.integrations import django as adapter
 from tests.specification.comparison import require
-from tests.specification.model.django_cache import KEY_BYTES_MAX, TEN_YEARS_S, VALUE_BYTES_MAX, Cache, Entry
+from tests.specification.model.django_cache import (
+    KEY_BYTES_MAX,
+    TEN_YEARS_S,
+    THROTTLE_PREFIXES,
+    VALUE_BYTES_MAX,
+    Cache,
+    Entry,
+)
 from tests.specification.model.state import Refused
 from tests.specification.rules.applications import ApplicationRules, application_step, run_inline
 
@@ -164,6 +171,9 @@ class DjangoRules(ApplicationRules):
         argument = (lambda: value) if name == "get_or_set" and self.dice.chance(0.5) else value
         self._use_cache(cache, name, key, argument, **self._draw_timeout(), **version)
         self._written.append(target)
+        for throttle in THROTTLE_PREFIXES if value is TOO_LARGE else ():
+            self._use_cache(cache, "set", throttle, [1], None)
+            self._use_cache(cache, "set", throttle, value, None)
 
     @application_step(weight=1.5)
     def cache_write_many(self) -> None:

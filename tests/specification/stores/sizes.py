@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import cache
 from importlib import import_module
+from inspect import getsource
 from typing import Any
 
 from tests.specification.stores.environments import product_modules
@@ -80,4 +81,4 @@ def _modules_with(module: str, name: str) -> list[Any]:
 def _imports(module: Any, home: Any, name: str) -> bool:
     if module is home or vars(module).get(name) is not getattr(home, name):
         return False
-    return f"from {home.__name__} import" in module.__loader__.get_source(module.__name__)
+    return f"from {home.__name__} import" in getsource(module)

@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable
 from itertools import islice
 
 from kvstore.client.async_client import AsyncClient
-from kvstore.errors import BadRequest, KvstoreError, NotAllowed
+from kvstore.errors import BadRequest, KvstoreError, NotAllowed, QuotaExceeded
 from kvstore.tools.consul.errors import GatewayError
 from kvstore.tools.consul.store.entries import SESSION_ID
 from kvstore.tools.consul.store.sessions import Sessions
@@ -24,6 +24,8 @@ FULL_SWEEP_PERIOD_S = 60.0
 """How often all holders are checked. A watch can miss a session that both began and ended during an outage."""
 RETRY_S = 1.0
 RECORDS_PER_PAGE = 500
+_REJECTIONS = (NotAllowed, BadRequest, QuotaExceeded)
+"""The errors that may concern only some keys. The next full sweep tries those keys again."""
 log = logging.getLogger("kvstore.consul")
 
 
@@ -97,11 +99,11 @@ class Sweeper:
         ended = await self._sessions.ended(group)  # A restore from a backup can bring a session back.
         try:
             await self.sweep(*ended)
-        except (NotAllowed, BadRequest):  # One session that cannot be swept must not hold up the others.
+        except _REJECTIONS:  # One session that cannot be swept must not hold up the others.
             for session_id in ended:
                 try:
                     await self.sweep(session_id)
-                except (NotAllowed, BadRequest) as error:
+                except _REJECTIONS as error:
                     self._warn(error)
         for session_id in group:
             del self._ended[session_id]
