@@ -273,7 +273,7 @@ class CopyJob:
 
         is_lasting = self.follows or self.deletes
         await guard.identify(self.accepted_source, copier.checkpoint, is_lasting=is_lasting, policies=copier.policies)
-        async with guarding_source(guard, self.source, self.prefix):
+        async with guarding_source(guard, self.source, source):
             if self.follows:
                 follower = Follower(source, copier, target_guard, on_caught_up)
                 checks = (guard.check_while_idle, target_guard.check_promotion)

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import secrets
-from collections.abc import Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
 
@@ -78,6 +78,8 @@ class SourceGuard:
         self._lock = asyncio.Lock()
         self._checks_begun = 0
         self._last_passed_check = 0
+        self.check_access: Callable[[], Awaitable[None]] = _no_check
+        """Raises if the source may have hidden keys from a read."""
 
     async def identify(
         self,
@@ -163,6 +165,7 @@ class SourceGuard:
 
     async def check(self) -> None:
         """Check the source once, without retries. Concurrent calls share a check that begins after each of them."""
+        await self.check_access()
         begun = self._checks_begun
         async with self._lock:
             if self._last_passed_check > begun:
@@ -236,6 +239,10 @@ class SourceGuard:
         record = replace(record, serial=record.serial + 1)
         await self._records.save(record)
         self._record = record
+
+
+async def _no_check() -> None:
+    pass
 
 
 def _has_lost(lineage: Lineage, mark: Mark) -> bool:

@@ -200,3 +200,19 @@ def test_policy_without_settings_is_left_out(cli: Cli, main: Source, target: Sou
     assert policies(target.address) == ["jobs/"]
     for stores in ((main.address, target.address), (target.address, main.address)):
         assert cli("copy", *stores, "--policies", "--check").code == 0
+
+
+def test_follower_stops_if_its_new_token_may_read_fewer_keys(tmp_path: Path) -> None:
+    for name in ("root", "from"):
+        (tmp_path / name).write_text(ROOT_TOKEN)
+    with ClusterHarness(tmp_path / "node", 1, replicas=1, flags=["--root-token-file", str(tmp_path / "root")]) as node:
+        root = Cli(node.endpoints, {"KVSTORE_TOKEN": ROOT_TOKEN})
+        assert root("put", "b/1", "1").code == 0
+        (tmp_path / "narrow").write_text(root("token", "create", "a", "--allow=read:a/", "-o", "json").json()["token"])
+        standby = f"file:{tmp_path / 'standby.db'}"
+        cli = Cli(node.endpoints, {"XDG_STATE_HOME": str(tmp_path)})
+        with following(cli, node.endpoints[0], standby, "--delete", f"--from-token-file={tmp_path / 'from'}") as copy:
+            (tmp_path / "narrow").replace(tmp_path / "from")
+            wait_for_stderr(copy, b"may not read all the keys")
+            assert copy.wait() == 7
+        assert contents(standby).keys() == {"b/1"}
