@@ -14,7 +14,7 @@ from time import monotonic
 
 from kvstore.api.failures.outages import OUTAGES
 from kvstore.cluster.runtime.workers import for_each_concurrently
-from kvstore.errors import KvstoreError, NotAllowed
+from kvstore.errors import KvstoreError, NotAllowed, Unavailable
 from kvstore.tools.bulk_writer import wait_for_freed_space
 from kvstore.tools.copy.change_tracker import ChangeTracker
 from kvstore.tools.copy.copier import CONCURRENT_BATCHES, Copier
@@ -292,10 +292,15 @@ class Follower:
 
 async def _apply_each(policies: PolicyCopier, changes: list[PolicyChange]) -> KvstoreError | None:
     """Make the changes that the target accepts now, and return its error for one of the others."""
-    refusal = None
+    refusal: KvstoreError | None = None
+    is_member_down = False
     for change in changes:
+        if is_member_down and not change.raises_limit:  # Only a higher quota does without all members.
+            continue
         try:
             await policies.apply([change], POLICY_TIMEOUT_S)
+        except Unavailable as error:
+            refusal, is_member_down = error, True
         except OUTAGES as error:
             return error
         except REJECTIONS as error:

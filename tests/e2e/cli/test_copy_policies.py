@@ -201,11 +201,17 @@ def test_keys_keep_arriving_while_the_target_cannot_take_a_policy(
     with ClusterHarness(tmp_path / "standby") as standby:
         new = ",".join(standby.endpoints[:2])
         with following(cli, old, new, "--policies") as copy:
+            with kvstore.connect(old) as client:
+                client.set_policy("q/", keys_max=5)
+            wait_for_stderr(copy, b"set the policy of 'q/'")
             standby.kill("n3")
             set_policies(old, Policy("a/", 2))
             wait_for_stderr(copy, b"cannot copy the policies yet")
             write(old, Put("second", "2"))
             wait_until(lambda: "second" in contents(new), "the key to arrive")
+            with kvstore.connect(old) as client:
+                client.update_policy("q/", keys_max=100)
+            wait_for_stderr(copy, b"set the policy of 'q/'")
             standby.restart("n3")
             finish(copy)
         assert policies(new) == policies(old)
