@@ -17,6 +17,8 @@ ENTRIES_MAX = 1_000
 """The maximum number of backup entries in one request of a restore."""
 MARGIN_MS_MAX = 86_400_000
 """The most by which a restore skips ahead. It covers 86 million grants of one lock after the backup."""
+USUAL_LEAD_MS_MAX = 30_000
+"""Clock offsets, restarts and recoveries can put the versions of a healthy cluster this far ahead."""
 
 
 class Snapshot(Struct, frozen=True):
@@ -52,15 +54,18 @@ class RestorePart(Struct, frozen=True, forbid_unknown_fields=True):
         False
     )
 
-    def with_margin(self, clock_ms: int) -> RestorePart:
+    def with_margin(self, clock_ms: int, age_ms: int = 0) -> RestorePart:
         """Raise `version` and `fence` above those that the old cluster issued after the backup.
 
         Normally the time of the restore exceeds them. But after a clock has been ahead, versions and fencing tokens
         count up from the time that it had reached, until the corrected clock catches up. If the backup is ahead of
-        `clock_ms`, the restore therefore skips as much again.
+        `clock_ms`, the restore therefore skips as much again. If it is far ahead, its age is added too, so that a
+        second restore of the same backup continues above the first.
         """
         highest_ms = max(unix_ms_of(self.version), self.fence)
         if highest_ms <= clock_ms:
             return self
         fence = highest_ms + min(highest_ms - clock_ms, MARGIN_MS_MAX)
+        if highest_ms - clock_ms > USUAL_LEAD_MS_MAX:
+            fence += max(age_ms, 0)
         return replace(self, version=ballot_of(fence, 0, 0), fence=fence)

@@ -19,6 +19,7 @@ from kvstore.backends.cluster.transport.messages import NodeResponse
 from kvstore.cluster.model.locks.forgetting import RETENTION_MS
 from kvstore.cluster.model.snapshot_bodies import RestorePart, Snapshot
 from kvstore.cluster.model.snapshot_entries import SnapshotEntry
+from kvstore.cluster.runtime.clock import SystemClock
 from kvstore.cluster.runtime.workers import for_each_concurrently
 from kvstore.errors import KvstoreError
 from kvstore.storage.ballot import EPOCH_MS, ballot_of
@@ -97,10 +98,12 @@ async def restore(nodes: Nodes, chain: Sequence[Backup], on_written: Callable[[S
     """
     maxima = [(backup.trailer.version, backup.trailer.fence, backup.trailer.value_bytes) for backup in chain]
     version, fence, value_bytes = map(max, zip(*maxima, strict=True))
+    moment_ms = chain[-1].header.moment_ms
     # The backup lacks the locks that were forgotten. Their tokens are older than this, and new ones exceed `version`.
-    forgotten_ms = max(chain[-1].header.moment_ms - RETENTION_MS, EPOCH_MS) + 1
+    forgotten_ms = max(moment_ms - RETENTION_MS, EPOCH_MS) + 1
     version, fence = max(version, ballot_of(forgotten_ms, 0, 0)), max(fence, forgotten_ms)
-    part = RestorePart(chain[-1].header.name, version, fence, value_bytes).with_margin(chain[-1].header.moment_ms)
+    part = RestorePart(chain[-1].header.name, version, fence, value_bytes)
+    part = part.with_margin(moment_ms, age_ms=SystemClock().wall_ms() - moment_ms)
 
     async def send(entries: Sequence[SnapshotEntry], timeout_s: float = STEP_TIMEOUT_S) -> None:
         await _post(nodes, RESTORE, replace(part, entries=tuple(entries)), dict, timeout_s)

@@ -51,3 +51,11 @@ async def test_forgotten_lock_stays_forgotten_and_its_next_token_exceeds_those_a
     granted = await cluster.nodes[1].restorer._registers.of(state.lock_key("purged")).change(acquire, 5)
     on_key = cluster.nodes[0].engine.directory.states[b"a"].record.fences["purged"]
     assert state.decode(granted.value).fence > on_key > last_fence + lead_ms // 4
+
+
+@pytest.mark.parametrize("lead_ms", [3_600_000, 2 * 86_400_000])
+def test_second_restore_of_a_backup_that_is_ahead_continues_above_the_first(lead_ms: int) -> None:
+    moment_ms = 1_800_000_000_000
+    part = RestorePart("backup", fence=moment_ms + lead_ms)
+    first, second = (part.with_margin(moment_ms, age_ms).with_margin(moment_ms + age_ms) for age_ms in (1_000, 16_000))
+    assert second.fence - first.fence == 15_000
