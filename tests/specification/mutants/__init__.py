@@ -1,16 +1,21 @@
 """Deliberate faults in the product, which the specification must catch. Each TOML file in this package has some.
 
-A mutant replaces a piece of source code while its module is imported, so no file is changed.
+A mutant replaces a piece of source code in memory, so no file is changed.
 """
 
 from __future__ import annotations
 
+import ast
 import builtins
+import gc
 import tomllib
-from collections.abc import Iterable
+from collections import defaultdict
+from collections.abc import Iterable, Iterator
+from functools import cache
 from importlib.machinery import SourceFileLoader
 from pathlib import Path
 from symtable import symtable
+from types import CodeType, FunctionType
 from typing import Any, NamedTuple
 
 ROOT = Path(__file__).parents[3]
@@ -41,7 +46,7 @@ class Mutant(NamedTuple):
         return source
 
     def install(self) -> None:
-        """Apply the mutant to this process, which must not have imported its module yet."""
+        """Apply the mutant when this process imports its module."""
         source, path, get_code = self.mutated_source(), (ROOT / self.file).resolve(), SourceFileLoader.get_code
 
         def get_mutated_code(loader: SourceFileLoader, name: str) -> Any:
@@ -49,6 +54,47 @@ class Mutant(NamedTuple):
             return loader.source_to_code(source, loader.path) if is_target else get_code(loader, name)
 
         SourceFileLoader.get_code = get_mutated_code
+
+    def changed_function(self) -> int | None:
+        """Return the first line of the outermost function whose body contains the whole change, if there is one."""
+        try:
+            source, _ = (ROOT / self.file).read_text("utf-8"), self.mutated_source()
+        except (OSError, LookupError, SyntaxError, NameError):
+            return None
+        first = source.count("\n", 0, source.index(self.old)) + 1
+        last = first + self.old.rstrip().count("\n")
+        for node in ast.walk(ast.parse(source)):
+            is_function = isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)
+            if is_function and node.body[0].lineno <= first and last <= node.end_lineno:
+                return min(each.lineno for each in (node, *node.decorator_list))
+        return None
+
+    def patch_function(self) -> None:
+        """Apply the mutant to a function that this process has already imported."""
+        path, line = (ROOT / self.file).resolve(), self.changed_function()
+        codes = _nested_code(compile(self.mutated_source(), path, "exec", dont_inherit=True))
+        new = next(code for code in codes if code.co_firstlineno == line and code.co_name.isidentifier())
+        for function in loaded_functions()[line]:
+            old = function.__code__
+            if old.co_name == new.co_name and Path(old.co_filename).resolve() == path:
+                function.__code__ = new
+
+
+@cache
+def loaded_functions() -> dict[int, list[FunctionType]]:
+    """Index all functions by their first line. The first call must come before gc.freeze(), which hides them."""
+    functions = defaultdict(list)
+    for each in gc.get_objects():
+        if type(each) is FunctionType:
+            functions[each.__code__.co_firstlineno].append(each)
+    return functions
+
+
+def _nested_code(code: CodeType) -> Iterator[CodeType]:
+    for constant in code.co_consts:
+        if isinstance(constant, CodeType):
+            yield constant
+            yield from _nested_code(constant)
 
 
 def _undefined_names(source: str, file: str) -> set[str]:
