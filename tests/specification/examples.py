@@ -14,9 +14,9 @@ from tests.specification.comparison import Mismatch
 from tests.specification.machine import Machine, Step
 from tests.specification.machines import machine_class
 from tests.specification.model.state import Undecided
+from tests.specification.read_back import ReadBack
 from tests.specification.stores.targets import TARGETS
 
-STEPS = 80
 FAVOURED_SHARE = 0.12
 """The weight of a favoured rule, relative to that of all rules."""
 TRANSCRIPT_LINES = 40
@@ -54,13 +54,14 @@ def run(example: Example, steps: list[Step] | None = None) -> Outcome:
     """Run these steps, or else those that the example's seed gives."""
     target = TARGETS[example.store]
     machine = machine_class(example.area, bool(target.namespace))(target, example.seed)
-    outcome = Outcome(example, seen=machine.seen)
+    outcome, read_back = Outcome(example, seen=machine.seen), ReadBack(machine)
     with machine.environment:
         try:
             machine.begin()
             for step in _draw_steps(machine, example) if steps is None else steps:
                 outcome.steps.append(step)
                 machine.run_step(step)
+                read_back.check()
             machine.end()
         except Undecided:
             outcome.seen["undecided examples"] += 1
@@ -79,7 +80,7 @@ def _draw_steps(machine: Machine, example: Example) -> Iterator[Step]:
     random = Random(example.seed)
     weights = {name: rule.weight * random.choice((0.3, 1, 1, 3)) for name, rule in machine.rules.items()}
     weights |= dict.fromkeys(example.favoured, FAVOURED_SHARE * sum(weights.values()))
-    for _ in range(STEPS):
+    for _ in range(machine.steps_per_example):
         names = [name for name, rule in machine.rules.items() if rule.when(machine)]
         yield Step(random.choices(names, [weights[name] for name in names])[0], random.getrandbits(32))
 

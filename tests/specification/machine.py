@@ -85,6 +85,7 @@ class Subject:
 
 class Machine:
     area = ""
+    steps_per_example = 80
 
     def __init__(self, target: type[Target], seed: int) -> None:
         self.seen: Counter[str] = Counter()

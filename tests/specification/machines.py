@@ -19,6 +19,7 @@ from tests.specification.rules.listings import ListingRules
 from tests.specification.rules.locks import LockRules
 from tests.specification.rules.mirrors import MirrorRules
 from tests.specification.rules.outages import RestartRules, SiteRules
+from tests.specification.rules.policy_changes import PolicyChangeRules
 from tests.specification.rules.quotas import QuotaRules
 from tests.specification.rules.rate_limits import RateLimitRules
 from tests.specification.rules.registrations import RegistrationRules
@@ -47,6 +48,7 @@ AREAS = {
     "http": (HttpRules,),
     "tokens": (TokenRenewalRules,),
     "quotas": (QuotaRules, RestartRules),
+    "policy-changes": (PolicyChangeRules,),
     "everything": (
         *(RollbackRules, RetryRules, WeakChangeRules, ListingRules, LockRules, WatchRules, RegistrationRules),
         *(TransferRules, BackupRules, RestartRules),

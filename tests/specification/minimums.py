@@ -49,6 +49,7 @@ RESULTS = {
 """What must occur besides the rules, under the rule that is most likely to produce it."""
 RESULTS_ON_NODES = {
     "wait_for_own_write": {"mirror awaits a weak write": 5},
+    "change_policy_during_writes": {"write during a policy change": 20},
     "back_up": {"incremental backup read": 10},
     "put": {"result NotAllowed": 100},
 }

@@ -11,10 +11,12 @@ EXAMPLES = {
         **{"adapters": 2, "consul": 2, "commands": 5, "http": 8, "tokens": 1, "quotas": 3, "forgetting": 1},
         "cache-outages": 1,
         "mirrors": 2,
+        "policy-changes": 2,
     },
     "cluster": {
         **{"keys": 2, "outages": 6, "history": 2, "locks": 2, "forgetting": 1, "watches": 1, "everything": 1},
         "mirrors": 1,
+        "policy-changes": 1,
     },
     "large": {"keys": 2, "everything": 1},
     "etcd": {"keys": 3, "locks": 2, "watches": 2, "copies": 1, "mirrors": 1},

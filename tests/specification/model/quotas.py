@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from typing import Any
 
 from tests.specification.model.history import History
 from tests.specification.model.keys import Operation
-from tests.specification.model.state import Change, Refused, require_allowed
+from tests.specification.model.state import Change, Commit, Refused, Version, require_allowed
 
 
 class Quotas(History):
@@ -42,6 +43,19 @@ class Quotas(History):
             elif sum(self._growth(key, changes[key], unit) for key in keys) > max(limit - usage, 0):
                 refusals.append(Refused("QuotaExceeded", prefix=prefix, unit=unit, usage=usage, limit=limit))
         return refusals
+
+    def largest_value_size(self, key: str) -> float:
+        """Return the size of the largest value that the key's size limit and byte quotas allow, or 0 if none fits."""
+        quotas = {prefix: limit for (prefix, unit), limit in self.quotas.items() if unit == "bytes"}
+        if not (prefixes := [*filter(key.startswith, quotas)]):
+            return self.state.size_limit(key)
+        room = max(0, min(quotas[prefix] - self.quota_usage(prefix, "bytes") for prefix in prefixes))
+
+        def is_refused(size: int) -> bool:
+            return self._growth(key, Change(Version(key, 0), Commit(0, self.now), bytes(size)), "bytes") > room
+
+        sizes = range(1, room + self.quota_usage(key, "bytes") + 1)
+        return min(bisect_left(sizes, True, key=is_refused), self.state.size_limit(key))
 
     def _growth(self, key: str, new: Change, unit: str) -> int:
         old = self.current(key)

@@ -1,4 +1,4 @@
-"""The base of the rules that use a store only through an adapter or a gateway, and that have a model of their own."""
+"""The base of the rules that do not use the shared model, such as those for an adapter or a gateway."""
 
 from __future__ import annotations
 

@@ -13,6 +13,7 @@ from tests.specification.rules.writes import WriteRules
 KEY = "limit"
 """A key outside the model. A rule deletes it again."""
 TEN_YEARS_S = 315_360_000
+SLOW_CASES = ("value size", "appended size", "keys of a transaction", "operations of a batch")
 
 
 def _puts(count: int) -> list[kvstore.Put]:
@@ -64,8 +65,12 @@ def _is_unobserved(machine: WriteRules) -> bool:
 class LimitRules(WriteRules):
     @step("Client.put", when=_is_unobserved, weight=0.7)
     def request_at_a_limit(self) -> None:
+        names = sorted(_cases(self.client, 0, self.store.namespace))
+        for name in self.dice.choice(names), *self.dice.sample([each for each in names if each not in SLOW_CASES], 2):
+            self._check_limit(name)
+
+    def _check_limit(self, name: str) -> None:
         namespace = self.store.namespace
-        name = self.dice.choice(sorted(_cases(self.client, 0, namespace)))
         refusal = ["BadRequest", *(["NotAllowed"] if self.caller.token else [])]
         self.compare(
             f"a request beyond the {name}", Refused(*refusal), self.call(*_cases(self.client, 1, namespace)[name])
@@ -84,8 +89,12 @@ class LimitRules(WriteRules):
             self.compare(f"{method.__name__} with {options}", refusal, self.call(method, *given, **options))
 
     @step("Client.lock", weight=0.3)
-    def lock_beyond_a_limit(self) -> None:
-        options = self.dice.one_of({"ttl": 0.9}, {"ttl": 3_601}, {"permits": 101}, {"permits": 0})
-        lock = self.call(self.client.lock, "limit/lock", wait=0, **options)
+    def lock_at_a_limit(self) -> None:
         refusal = Refused("BadRequest", *(["NotAllowed"] if self.caller.token else []))
-        self.compare("acquire", refusal, lock if isinstance(lock, Exception) else self.call(lock.acquire))
+        for options in {"ttl": 0.9}, {"ttl": 3_601}, {"permits": 101}, {"permits": 0}:
+            lock = self.call(self.client.lock, "limit/lock", wait=0, **options)
+            self.compare("acquire", refusal, lock if isinstance(lock, Exception) else self.call(lock.acquire))
+        with self.as_root() as client:
+            lock = self.succeed(client.lock, "limit/lock", wait=0, ttl=3_600, permits=100)
+            self.succeed(lock.acquire)
+            self.succeed(lock.release)

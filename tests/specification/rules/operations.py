@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from dataclasses import replace
 from datetime import timedelta
+from math import inf
 from typing import Any
 
 import kvstore
@@ -34,9 +35,13 @@ FIELDS = {
     "getset": (*_VALUE, "keep_ttl"),
 }
 """The arguments of each operation, besides its key, its condition and its fencing token."""
+AT_LIMIT_SHARE = 0.5
+"""This share of the writes under a size limit or a byte quota just fits, or is one byte too large."""
+COUNTER_DIGITS_MAX = 9
+"""Increments aim only at limits up to this size, which keeps counters far from an overflow."""
 
 
-def draw_plain(dice: Dice, kind: str, key: str) -> Operation:
+def draw_plain(dice: Dice, model: Model, kind: str, key: str) -> Operation:
     """Return an operation that needs no quorum, if its kind allows that."""
     fields = {
         "value": dice.value(),
@@ -44,17 +49,32 @@ def draw_plain(dice: Dice, kind: str, key: str) -> Operation:
         "ttl": dice.ttl(),
         "by": dice.one_of(1, -2, 500),
     }
+    if (size_max := model.largest_value_size(key)) < inf and dice.chance(AT_LIMIT_SHARE):
+        fields |= _draw_at_limit(dice, model, kind, key, int(size_max))
     return Operation(kind, key, **{name: value for name, value in fields.items() if name in FIELDS[kind]})
+
+
+def _draw_at_limit(dice: Dice, model: Model, kind: str, key: str, size_max: int) -> dict[str, Any]:
+    excess, current = dice.one_of(0, 1), model.current(key)
+    if kind == "incr" and 0 < size_max <= COUNTER_DIGITS_MAX:
+        highest, lowest = 10**size_max - 1, 1 - 10 ** (size_max - 1)
+        return {"by": dice.one_of(highest + excess, lowest - excess) - _counter(model, key) or 1}
+    kept = len(current.value) if current and kind == "append" else 0
+    return {"value": (b"9" if size_max <= COUNTER_DIGITS_MAX else b"x") * (size_max + excess - kept)}
+
+
+def _counter(model: Model, key: str) -> int:
+    current = model.current(key)
+    return int(current.value) if current and re.fullmatch(rb"-?\d+", current.value) else 0
 
 
 def draw(dice: Dice, model: Model, kind: str, key: str) -> Operation:
     """Return an operation that may have a condition, bounds and a fencing token."""
-    operation = replace(draw_plain(dice, kind, key), fence=draw_fence(dice, model, key))
+    operation = replace(draw_plain(dice, model, kind, key), fence=draw_fence(dice, model, key))
     if "keep_ttl" in FIELDS[kind]:
         operation = replace(operation, keep_ttl=dice.chance(0.3))
     if kind == "incr":
-        current = model.current(key)
-        total = operation.by + (int(current.value) if current and re.fullmatch(rb"-?\d+", current.value) else 0)
+        total = operation.by + _counter(model, key)
         bounds = dice.one_of({}, {}, {"min": total}, {"max": total}, {"min": total + 1}, {"max": total - 1}, {"min": 0})
         operation = replace(operation, **bounds)
     is_conditional = kind != "get" and dice.chance(0.3)

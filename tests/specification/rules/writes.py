@@ -40,7 +40,7 @@ class WriteRules(Machine):
         return operations.draw(self.dice, self.model, self.dice.choice(kinds), key or self.key())
 
     def plain_operation(self, *kinds: str, key: str | None = None) -> Operation:
-        return draw_plain(self.dice, self.dice.choice(kinds), key or self.key())
+        return draw_plain(self.dice, self.model, self.dice.choice(kinds), key or self.key())
 
     def level_options(self, level: str, quorum: str) -> dict[str, Any]:
         count = self.store.weak_quorum

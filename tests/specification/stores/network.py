@@ -28,6 +28,8 @@ class VirtualNetworkLoop(VirtualTimeLoop):
         self._directory = directory
         self.loses_next_response = False
         """If true, the next HTTP response is not sent, and its connection breaks."""
+        self.break_delay_s = 0.0
+        """How long that connection stays open, which delays the client's retry."""
         self._cut_off: int | None = None
         self._peer_links: WeakKeyDictionary[socket.socket, tuple[int, int]] = WeakKeyDictionary()
 
@@ -42,7 +44,10 @@ class VirtualNetworkLoop(VirtualTimeLoop):
     def write_or_lose(self, transport: asyncio.Transport, data: bytes) -> None:
         if self.loses_next_response and bytes(data[:7]) == b"HTTP/1.":
             self.loses_next_response = False
-            transport.abort()
+            if self.break_delay_s:
+                self.call_later(self.break_delay_s, transport.abort)
+            else:
+                transport.abort()
         else:
             _WRITE(transport, data)
 
