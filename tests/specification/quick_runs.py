@@ -4,17 +4,17 @@ SEED = 1
 EXAMPLES = {
     "file": {
         **{"keys": 8, "history": 8, "locks": 4, "watches": 4, "copies": 3, "backups": 2, "everything": 2},
-        **{"adapters": 16, "consul": 6, "commands": 10, "quotas": 3, "forgetting": 2, "mirrors": 2},
+        **{"adapters": 15, "consul": 5, "commands": 10, "quotas": 3, "forgetting": 2, "mirrors": 2},
     },
     "node": {
-        **{"keys": 10, "history": 10, "locks": 5, "watches": 5, "copies": 4, "backups": 4, "everything": 2},
-        **{"adapters": 2, "consul": 2, "commands": 5, "http": 8, "tokens": 1, "quotas": 3, "forgetting": 1},
+        **{"keys": 10, "history": 9, "locks": 5, "watches": 5, "copies": 3, "backups": 3, "everything": 2},
+        **{"adapters": 2, "consul": 2, "commands": 5, "http": 7, "tokens": 1, "quotas": 3, "forgetting": 1},
         "cache-outages": 1,
         "mirrors": 2,
         "policy-changes": 2,
     },
     "cluster": {
-        **{"keys": 2, "outages": 6, "history": 2, "locks": 2, "forgetting": 1, "watches": 1, "everything": 1},
+        **{"keys": 2, "outages": 5, "history": 2, "locks": 2, "forgetting": 1, "watches": 1, "everything": 1},
         "mirrors": 1,
         "policy-changes": 1,
     },

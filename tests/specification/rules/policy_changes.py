@@ -109,7 +109,9 @@ class PolicyChangeRules(ApplicationRules):
             in_force.remove(old)
 
         async def write_once(client: Any) -> None:
-            writes.append(write := Write(self.dice.one_of("put", "append", "txn"), f"w{len(writes)}", [*in_force]))
+            may_be_retried = self.environment.loop.loses_next_response  # Only an append shows if it ran twice.
+            kind = "append" if may_be_retried else self.dice.one_of("put", "append", "txn")
+            writes.append(write := Write(kind, f"w{len(writes)}", [*in_force]))
             await write.run(client, prefix)
             write.policies += [policy for policy in in_force if policy not in write.policies]
 
