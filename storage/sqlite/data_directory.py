@@ -35,7 +35,7 @@ RESERVE_NAME = "reserve"
 LOG_TRUNCATED_MARKER = "log-cut-short"
 """The name of a file that records why the write-ahead log lost commits, until the reason is stored in the database."""
 LOG_IN_DOUBT_MARKER = "log-in-doubt"
-"""The same for a log that may have lost commits."""
+"""The name of a file that records why the log may have lost commits, until the reason is stored in the database."""
 CORRUPT_MARKER = "to-be-set-aside"
 """The name of a file that records why the database is corrupt, until the database is renamed and replaced.
 
