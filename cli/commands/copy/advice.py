@@ -65,6 +65,7 @@ def token_rejected(role: str) -> str:
     cause = (
         f"if the token used to work, the likely cause is that {role} came back empty or in an earlier state, and lost "
         "its access tokens with its keys; otherwise the token was revoked or has expired. "
+        "If it was only rotated, start the copy with the new secret. "
     )
     if role == "TO":
         return cause + "Create a new token in TO, and start the copy with it to fill TO again"
