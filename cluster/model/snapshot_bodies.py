@@ -16,7 +16,9 @@ from kvstore.storage.ballot import NONE, Ballot, ballot_of, unix_ms_of
 ENTRIES_MAX = 1_000
 """The maximum number of backup entries in one request of a restore."""
 MARGIN_MS_MAX = 86_400_000
-"""The most by which a restore skips ahead. It covers 86 million grants of one lock after the backup."""
+"""The largest margin above a backup that is ahead. It covers 86 million grants of one lock after the backup."""
+AGE_MS_MAX = 7 * MARGIN_MS_MAX
+"""A higher age is not added, because a clock that was years behind may have dated the backup."""
 USUAL_LEAD_MS_MAX = 30_000
 """Clock offsets, restarts and recoveries can put the versions of a healthy cluster this far ahead."""
 
@@ -67,5 +69,5 @@ class RestorePart(Struct, frozen=True, forbid_unknown_fields=True):
             return self
         fence = highest_ms + min(highest_ms - clock_ms, MARGIN_MS_MAX)
         if highest_ms - clock_ms > USUAL_LEAD_MS_MAX:
-            fence += max(age_ms, 0)
+            fence += min(max(age_ms, 0), AGE_MS_MAX)
         return replace(self, version=ballot_of(fence, 0, 0), fence=fence)
