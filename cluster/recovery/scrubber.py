@@ -26,7 +26,7 @@ ROWS_PER_S = 5_000
 BUSY_ROWS_PER_S = 500
 """The maximum number of rows that the scrubber checks per second on a node that is busy with client requests.
 
-A pass over a million rows then takes about 40 minutes.
+A pass over a million rows then takes about 55 minutes.
 """
 COMPARISON_COST = 0.4
 """The cost of comparing a row with the hash trees, relative to that of checking it."""
