@@ -1,0 +1,160 @@
+"""The reads that the asynchronous and the synchronous mirror share."""
+
+from __future__ import annotations
+
+import copy
+from abc import abstractmethod
+from collections.abc import ItemsView, Iterator, Mapping, ValuesView
+from typing import Any, TypeVar, overload
+
+from kvstore.client.mirrors.contents import MirroredValue
+from kvstore.client.mirrors.follower import Follower
+from kvstore.errors import TooLarge, Unavailable
+from kvstore.values import ANY_JSON, Decoded
+
+Default = TypeVar("Default")
+
+OPTIONAL_RELOAD_S = 1.0
+"""How long a read waits for a mirror to load again after a fork, if it could also return the parent's state."""
+
+
+class MirrorReads(Mapping[str, MirroredValue]):
+    """The base class of Mirror and AsyncMirror."""
+
+    _follower: Follower
+
+    def __getitem__(self, key: str) -> MirroredValue:
+        return self._values()[key]
+
+    def __contains__(self, key: object) -> bool:
+        return key in self._values()
+
+    def __len__(self) -> int:
+        return len(self._values())
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self.copy())
+
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__} of {self._follower.settings.prefix!r}>"
+
+    @overload
+    def get(self, key: str) -> MirroredValue | None: ...
+    @overload
+    def get(self, key: str, default: Default) -> MirroredValue | Default: ...
+    def get(self, key: str, default: Any = None) -> Any:
+        """Look up a key in memory.
+
+        Args:
+            key: The whole key, including the mirror's prefix.
+            default: The result if the key does not exist.
+
+        Returns:
+            The key's `MirroredValue`, or `default`.
+
+        Raises:
+            Unavailable: The mirror may be older than `max_staleness`.
+            TooLarge: The prefix has outgrown `max_bytes`.
+        """
+        return self._values().get(key, default)
+
+    @overload
+    def get_json(self, key: str, type: type[Decoded] = ANY_JSON) -> Decoded | None: ...
+    @overload
+    def get_json(self, key: str, type: type[Decoded] = ANY_JSON, *, default: Default) -> Decoded | Default: ...
+    def get_json(self, key: str, type: type[Decoded] = ANY_JSON, *, default: Any = None) -> Any:
+        """Look up a key, and return its value as JSON. Each version is decoded once, so do not modify the result.
+
+        Args:
+            key: The whole key, including the mirror's prefix.
+            type: The type to check the data against and convert it to, such as `bool` or a dataclass.
+            default: The result if the key does not exist.
+
+        Returns:
+            The decoded data, or `default`.
+
+        Raises:
+            ValueError: The value is not valid JSON, or does not have the type.
+            KvstoreError: The read failed, as for `get()`.
+        """
+        follower = self._follower  # _values() and json() are inlined, to keep a read within a microsecond of a dict's.
+        if follower.now_s() > follower.readable_until_s:
+            self._require_readable()
+        if (found := follower.values.get(key)) is None:
+            return default
+        try:
+            return found._decoded[type]
+        except KeyError:
+            pass
+        return found.json(type)
+
+    def copy(self) -> dict[str, MirroredValue]:
+        """Copy the mirror. Unlike `dict(mirror)`, this cannot fail if a key is deleted meanwhile.
+
+        Returns:
+            A dict that later changes do not affect.
+        """
+        return self._values().copy()
+
+    def items(self) -> ItemsView[str, MirroredValue]:
+        """Read all keys with their values.
+
+        Returns:
+            The items of a copy, in no particular order.
+        """
+        return self.copy().items()
+
+    def values(self) -> ValuesView[MirroredValue]:
+        """Read all values.
+
+        Returns:
+            The values of a copy, in no particular order.
+        """
+        return self.copy().values()
+
+    @property
+    def age(self) -> float:
+        """The seconds by which the mirror may be behind. It has every strong write that was acknowledged longer ago."""
+        follower = self._follower
+        if follower.now_s() > follower.readable_until_s and follower.has_loaded and not follower.is_closed:
+            self._resume()
+        current_at_s = follower.current_at_s
+        return follower.now_s() - current_at_s
+
+    def _values(self) -> dict[str, MirroredValue]:
+        follower = self._follower
+        if follower.now_s() > follower.readable_until_s:
+            self._require_readable()
+        return follower.values
+
+    def _require_readable(self) -> None:
+        follower = self._follower
+        self._require_open()
+        if not follower.has_loaded:
+            raise RuntimeError("The mirror has not been loaded. Await it, or use it in an `async with` block.")
+        bound_s = follower.settings.bound_s
+        if (age_s := self.age) > bound_s or isinstance(follower.error, TooLarge):
+            raise self._stale_error(f"may be {age_s:.2f} s old, and its max_staleness is {bound_s:g} s")
+
+    def _require_open(self) -> None:
+        if self._follower.is_closed:
+            raise RuntimeError("The mirror is closed.")
+
+    def _stale_error(self, state: str) -> Unavailable | TooLarge:
+        if isinstance(error := self._follower.error, TooLarge):
+            return copy.copy(error)  # Several threads must not raise the same exception object.
+        cause = f"The last error was: {error}" if error else "The store is slow, or this process was paused or busy."
+        return Unavailable(f"Stale mirror: the mirror of {self._follower.settings.prefix!r} {state}. {cause}")
+
+    def _reload_wait_s(self) -> float:
+        """Return how long to wait for the mirror to load in a new process or on a new event loop."""
+        follower = self._follower
+        is_too_old = follower.now_s() - follower.current_at_s > follower.settings.bound_s - OPTIONAL_RELOAD_S
+        wait_s = follower.settings.timeout_s if is_too_old else OPTIONAL_RELOAD_S
+        if not follower.is_running:
+            return wait_s
+        return 0 if follower.current_at_s >= follower.started_s else follower.started_s + wait_s - follower.now_s()
+
+    @abstractmethod
+    def _resume(self) -> None:
+        """Start the follower again if it was left behind in a parent process or on an event loop that has ended."""
