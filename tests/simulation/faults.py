@@ -20,6 +20,7 @@ from unittest.mock import AsyncMock, patch
 
 from kvstore.backends.cluster.watch_progress import CheckedStream, ProgressRequests
 from kvstore.client.mirrors.follower import Follower
+from kvstore.client.mirrors.subscription import Subscription
 from kvstore.cluster.coordination.driver import ProtocolDriver
 from kvstore.cluster.coordination.fencing.granted_fences import GrantedFences
 from kvstore.cluster.coordination.forwarding.forwarding import ForwardedWrites
@@ -1155,7 +1156,7 @@ MUTANTS = (
         "the contents of a new watch are hidden until their first confirmation",
         "an event that is older than the listing brings a deleted key back",
         lambda: [
-            patch.object(Follower, "_begin_check", mirror_patches.show_contents_at_first_check),
+            patch.object(Subscription, "begin_check", mirror_patches.show_contents_at_first_check),
             patch.object(ProgressRequests, "checking", mirror_patches.begin_check_before_any_event),
         ],
         mirror_scenarios.OPTIONS,

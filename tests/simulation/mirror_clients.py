@@ -17,8 +17,9 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from kvstore.client.client_loop import ClientLoop
 from kvstore.client.mirrors.contents import BYTES_MAX, MirroredValue
-from kvstore.client.mirrors.follower import Follower, MirrorSettings
+from kvstore.client.mirrors.follower import Follower
 from kvstore.client.mirrors.mirror import AsyncMirror
+from kvstore.client.mirrors.subscription import MirrorSettings
 from kvstore.cluster.model.intents import TxnApplied
 from kvstore.errors import ReadFailed, Unavailable
 from kvstore.storage.ballot import parse_version

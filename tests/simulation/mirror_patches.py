@@ -6,6 +6,7 @@ from math import inf
 
 from kvstore.backends.cluster.watch_progress import ProgressRequests
 from kvstore.client.mirrors.follower import Follower
+from kvstore.client.mirrors.subscription import Subscription
 from kvstore.cluster.watching.coverage import PrefixCoverage
 
 
@@ -25,13 +26,13 @@ async def read_for_each_round(self, node_ids, since_s, straggler_s, original=Pre
     await original(self, node_ids, inf, straggler_s)
 
 
-def date_check_at_its_reply(self, contents, began_s, waiters, original=Follower._confirm) -> None:
-    original(self, contents, self.now_s(), waiters)
+def date_check_at_its_reply(self, began_s, waiters, original=Follower._confirm) -> None:
+    original(self, self.now_s(), waiters)
 
 
-def show_contents_at_first_check(self, contents, original=Follower._begin_check):
-    self.values = contents.values
-    return original(self, contents)
+def show_contents_at_first_check(self, original=Subscription.begin_check):
+    self._publish()
+    return original(self)
 
 
 def begin_check_before_any_event(self, endpoint, stream, original=ProgressRequests.checking):

@@ -104,7 +104,7 @@ def _script(steps: Callable[[_Schedule], Awaitable[None]]) -> Script:
     async def run(world: SimulatedWorld) -> None:
         await world.wait_until(lambda: not world.member_activity(), WITHIN_S, "all members are healthy")
         with _Schedule(world) as schedule:
-            schedule.enter_context(patch("kvstore.client.mirrors.follower.INTERVAL_S_MAX", CHECK_INTERVAL_S))
+            schedule.enter_context(patch("kvstore.client.mirrors.subscription.INTERVAL_S_MAX", CHECK_INTERVAL_S))
             await steps(schedule)
             for mirror in world.mirrors:
                 await mirror.require_current(WITHIN_S)

@@ -1,8 +1,7 @@
 """Keeps a mirror's contents current with a watch, and knows how old they may be.
 
 The mirror's age counts from the start of the last check that its backend has confirmed (see Freshness in
-backends/events.py). After any failure or reset, the follower starts a new watch and lists the prefix again. It keeps
-the new contents hidden until their first confirmation, because an earlier event can be older than the listing.
+backends/events.py). After any failure or reset, the follower starts a new watch and lists the prefix again.
 """
 
 from __future__ import annotations
@@ -14,7 +13,6 @@ import random
 import weakref
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass
 from functools import partial
 from math import inf
 
@@ -30,17 +28,13 @@ from kvstore.backends.scheduling.tasks import (
 from kvstore.backends.store import StoreOpener
 from kvstore.client.client_loop import ClientLoop
 from kvstore.client.mirrors.callbacks import ChangeQueue, OnChange
-from kvstore.client.mirrors.contents import Change, Contents, MirroredValue
+from kvstore.client.mirrors.contents import Change, MirroredValue
+from kvstore.client.mirrors.subscription import MirrorSettings, Subscription
 from kvstore.client.watches.outage import Outage
-from kvstore.client.watches.watched_keys import WatchedKeys
 from kvstore.cluster.runtime.backoff import BackoffSchedule
 from kvstore.errors import KvstoreError, ReadFailed, TooLarge, Unavailable
 from kvstore.storage.unpatched import boot_time
 
-INTERVAL_SHARE = 0.4
-"""The fraction of its bound after which a mirror is checked again. One check may thus fail without any harm."""
-INTERVAL_S_MAX = 1.0
-"""The interval of a mirror with a long bound or without one, which keeps its age meaningful."""
 UNEXAMINED_S_MAX = 2.5
 """A read that finds a mirror older than this checks for a fork, because uWSGI forks without Python's hooks."""
 BACKOFF = BackoffSchedule(first_s=0.02, max_s=1.0, jitter=(0.5, 1.0))
@@ -48,22 +42,6 @@ BACKOFF = BackoffSchedule(first_s=0.02, max_s=1.0, jitter=(0.5, 1.0))
 TOO_LARGE_BACKOFF = BackoffSchedule(first_s=1.0, max_s=10.0, jitter=(0.5, 1.0))
 """The pauses while the prefix exceeds the limit are longer, because each attempt loads that much."""
 _Waiters = tuple[asyncio.Future[bool], ...]
-
-
-@dataclass(frozen=True)
-class MirrorSettings:
-    prefix: str
-    bound_s: float
-    """The highest age at which a read returns, or infinity."""
-    bytes_max: int
-    timeout_s: float
-
-
-class _Freshness:
-    def __init__(self, interval_s: float, begin_check: Callable[[], Confirm]) -> None:
-        self.interval_s = interval_s
-        self.begin_check = begin_check
-        self.check_now: Callable[[], None] = lambda: None
 
 
 class Follower:
@@ -93,11 +71,8 @@ class Follower:
         self.is_closed = False
         self._pid = os.getpid()
         self._tasks: list[asyncio.Task[None]] = []
-        self._contents: Contents | None = None
-        """The contents that the current watch updates."""
-        self._freshness: _Freshness | None = None
-        self._listed_s = inf
-        """When the current watch finished its listing."""
+        self._subscription: Subscription | None = None
+        self._has_watch_begun = False
         self._waiters: dict[asyncio.Future[bool], None] = {}
         self._waiter_added = asyncio.Event()
         self._outage = Outage(settings.prefix, None)
@@ -135,7 +110,10 @@ class Follower:
         self._pid = os.getpid()
         self._waiters = {}
         self._waiter_added = asyncio.Event()
-        self._contents = self._freshness = None
+        if self._subscription is not None:
+            self._subscription.end()
+        self._subscription = None
+        self._has_watch_begun = False
         self._outage = Outage(self.settings.prefix, None)
         self._tasks = [start_background_task(self._follow(), "kvstore mirror")]
         self._tasks[0].add_done_callback(self._note_end)
@@ -165,7 +143,8 @@ class Follower:
         """Wait for the first state. The timeout applies to each page of the listing, and then to the first check."""
         timeout_s = wait_s = self.settings.timeout_s
         while not (await self.wait_until_current(wait_s) or self.has_loaded or self.is_closed):
-            if (wait_s := min(timeout_s, self._listed_s + timeout_s - self.now_s())) <= 0:
+            listed_s = inf if self._subscription is None else self._subscription.listed_s
+            if (wait_s := min(timeout_s, listed_s + timeout_s - self.now_s())) <= 0:
                 raise Unavailable(
                     f"Timeout: the store did not confirm within {timeout_s:g} s that the mirror of "
                     f"{self.settings.prefix!r} is current. The mirror was not started."
@@ -186,8 +165,8 @@ class Follower:
         waiters = self._waiters
         waiters[confirmed] = None
         self._waiter_added.set()
-        if self._freshness is not None:
-            self._freshness.check_now()
+        if self._subscription is not None:
+            self._subscription.check_now()
         try:
             await timers.wait([confirmed, tasks[0]], timeout_s)
         finally:
@@ -235,11 +214,13 @@ class Follower:
             while True:
                 waiters = tuple(self._waiters)
                 self._waiter_added.clear()
+                subscription = self._subscription = Subscription(self._open_store, self)
                 try:
-                    await self._follow_one_watch()
+                    await subscription.run()
                 except Exception as error:  # Not even a faulty engine plug-in may end the updates.
                     if task.cancelling() or running_loop() is not task.get_loop():  # The cleanup has failed.
                         return
+                    self._has_watch_begun |= subscription.has_begun
                     if not (self.has_loaded or self._may_retry_start(error)):
                         raise
                     self.error = error if isinstance(error, KvstoreError) else ReadFailed(repr(error))
@@ -258,63 +239,27 @@ class Follower:
     def _may_retry_start(self, error: Exception) -> bool:
         """Return True if the first watch had begun. Until then, the backend does the retrying."""
         has_time = self.now_s() < self.started_s + self.settings.timeout_s
-        return has_time and self._freshness is not None and isinstance(error, OUTAGES)
+        return has_time and self._has_watch_begun and isinstance(error, OUTAGES)
 
     def _next_pause_s(self, backoff: BackoffSchedule) -> float:
         pause_s = min(max(self._pause_s, backoff.first_s), backoff.max_s)
         self._pause_s = backoff.next_delay_s(pause_s)
         return backoff.with_jitter(pause_s, self.random.uniform)
 
-    async def _follow_one_watch(self) -> None:
-        """Load the prefix and apply its changes, until the watch fails or the prefix must be loaded again."""
-        settings = self.settings
-        contents = self._contents = Contents(settings.prefix, settings.bytes_max)
-        interval_s = min(INTERVAL_SHARE * settings.bound_s, INTERVAL_S_MAX)
-        freshness = _Freshness(interval_s, partial(self._begin_check, contents))
-        no_outage = Outage(settings.prefix, limit_s=0)
-        keys = WatchedKeys(self._open_store, settings.prefix, no_outage, values=True, is_one_key=False, snapshot=False)
-        batches = keys.batches(None, initial=True, freshness=freshness)
-        try:
-            async for batch in batches:
-                self._freshness = freshness
-                if batch.is_reset:
-                    raise Unavailable("The watch may have missed changes.")
-                if batch.is_current:
-                    self._listed_s = self.now_s()
-                for event in batch.events:
-                    key, old, new = contents.apply(event)
-                    if contents.values is self.values and old is not new:
-                        self._report([(key, old, new)])
-        except TooLarge:
-            if contents.values is not self.values:  # Otherwise, the rest of a transaction may free the space again.
-                raise
-        finally:
-            if self._contents is contents:
-                self._contents = None
-                self._listed_s = inf
-            if not getattr(batches, "ag_running", False):  # It is if this task is being garbage collected.
-                await batches.aclose()
+    def begin_check(self) -> Confirm:
+        return partial(self._confirm, self.now_s(), tuple(self._waiters))
 
-    def _begin_check(self, contents: Contents) -> Confirm:
-        return partial(self._confirm, contents, self.now_s(), tuple(self._waiters))
-
-    def _confirm(self, contents: Contents, began_s: float, waiters: _Waiters) -> None:
-        if contents is not self._contents:
-            return
-        if contents.values is not self.values:
-            if self.has_loaded:
-                self._report(contents.take_over_from(self.values))
-            self.values = contents.values
-            self.error = None
-            self._outage.succeeded()
-            self._pause_s = BACKOFF.first_s
+    def _confirm(self, began_s: float, waiters: _Waiters) -> None:
+        self.error = None
+        self._outage.succeeded()
+        self._pause_s = BACKOFF.first_s
         self.current_at_s = max(self.current_at_s, began_s)
         self.readable_until_s = self.current_at_s + min(self.settings.bound_s, UNEXAMINED_S_MAX)
         if self.is_closed:  # Another thread may have closed the mirror just now.
             self.readable_until_s = -inf
         _wake(waiters, is_current=True)
 
-    def _report(self, changes: list[Change]) -> None:
+    def report(self, changes: list[Change]) -> None:
         if (queue := self._changes) is not None:
             queue.add(changes)
 

@@ -12,8 +12,9 @@ from typing import Any, Self
 from kvstore.backends.arguments import optional, to_int, to_seconds, to_text
 from kvstore.backends.scheduling.threads import is_uwsgi_master
 from kvstore.client.client_loop import RunOnLoop, Work
-from kvstore.client.mirrors.follower import Follower, MirrorSettings
+from kvstore.client.mirrors.follower import Follower
 from kvstore.client.mirrors.reads import MirrorReads
+from kvstore.client.mirrors.subscription import MirrorSettings
 from kvstore.errors import BadRequest, OutcomeUnknown
 from kvstore.values import Duration, Written
 

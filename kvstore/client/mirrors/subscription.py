@@ -1,0 +1,112 @@
+"""Turns the events of one watch into the contents of a mirror, and decides when readers may see them.
+
+New contents stay hidden until their first confirmation, because an earlier event can be older than the listing.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+from math import inf
+from typing import Protocol
+
+from kvstore.backends.events import Confirm
+from kvstore.backends.store import StoreOpener
+from kvstore.client.mirrors.contents import Change, Contents, MirroredValue
+from kvstore.client.watches.outage import Outage
+from kvstore.client.watches.watched_keys import WatchedKeys
+from kvstore.errors import TooLarge, Unavailable
+
+INTERVAL_SHARE = 0.4
+"""The fraction of its bound after which a mirror is checked again. One check may thus fail without any harm."""
+INTERVAL_S_MAX = 1.0
+"""The interval of a mirror with a long bound or without one, which keeps its age meaningful."""
+
+
+@dataclass(frozen=True)
+class MirrorSettings:
+    prefix: str
+    bound_s: float
+    """The highest age at which a read returns, or infinity."""
+    bytes_max: int
+    timeout_s: float
+
+
+class Subscriber(Protocol):
+    """Holds the state that readers see, which outlasts each watch."""
+
+    settings: MirrorSettings
+    values: dict[str, MirroredValue]
+    now_s: Callable[[], float]
+
+    @property
+    def has_loaded(self) -> bool: ...
+
+    def begin_check(self) -> Confirm:
+        """Return a function to call once `values` has every strong write that is acknowledged by now."""
+
+    def report(self, changes: list[Change]) -> None:
+        """Take note of changes that `values` already has."""
+
+
+class Subscription:
+    """One watch of a mirror. It is the Freshness of its stream."""
+
+    def __init__(self, open_store: StoreOpener, subscriber: Subscriber) -> None:
+        self._open_store = open_store
+        self._subscriber = subscriber
+        settings = subscriber.settings
+        self._contents = Contents(settings.prefix, settings.bytes_max)
+        self.interval_s = min(INTERVAL_SHARE * settings.bound_s, INTERVAL_S_MAX)
+        self.check_now: Callable[[], None] = lambda: None
+        self.has_begun = False
+        self.listed_s = inf
+        """When the listing finished, or infinity before that and after the end of the watch."""
+        self._has_ended = False
+
+    async def run(self) -> None:
+        """Load the prefix and apply its changes, until the watch fails or the prefix must be loaded again."""
+        subscriber, contents = self._subscriber, self._contents
+        prefix = subscriber.settings.prefix
+        no_outage = Outage(prefix, limit_s=0)
+        keys = WatchedKeys(self._open_store, prefix, no_outage, values=True, is_one_key=False, snapshot=False)
+        batches = keys.batches(None, initial=True, freshness=self)
+        try:
+            async for batch in batches:
+                self.has_begun = True
+                if batch.is_reset:
+                    raise Unavailable("The watch may have missed changes.")
+                if batch.is_current:
+                    self.listed_s = subscriber.now_s()
+                for event in batch.events:
+                    key, old, new = contents.apply(event)
+                    if contents.values is subscriber.values and old is not new:
+                        subscriber.report([(key, old, new)])
+        except TooLarge:
+            if contents.values is not subscriber.values:  # Otherwise, the rest of a transaction may free the space.
+                raise
+        finally:
+            self.end()
+            if not getattr(batches, "ag_running", False):  # It is if this task is being garbage collected.
+                await batches.aclose()
+
+    def end(self) -> None:
+        """Ignore the checks that are still under way."""
+        self._has_ended = True
+        self.listed_s = inf
+
+    def begin_check(self) -> Confirm:
+        return partial(self._confirm, self._subscriber.begin_check())
+
+    def _confirm(self, confirm: Confirm) -> None:
+        if not self._has_ended:
+            self._publish()
+            confirm()
+
+    def _publish(self) -> None:
+        subscriber, contents = self._subscriber, self._contents
+        if contents.values is not subscriber.values:
+            changes = contents.take_over_from(subscriber.values) if subscriber.has_loaded else []
+            subscriber.values = contents.values
+            subscriber.report(changes)
