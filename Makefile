@@ -185,7 +185,7 @@ bench-sick: $(VENV)/.develops
 bench-floods: $(VENV)/.develops
 	@$(BIN)/python -m loadtests floods
 
-# Compares a mirror's reads with a dict and with gets, and shows what 1,000 mirrors cost, in about twelve minutes.
+# Compares a mirror's reads with a dict and with gets, and measures the cost and age of mirrors, in about 15 minutes.
 bench-mirrors: $(VENV)/.develops
 	@$(BIN)/python -m loadtests mirrors
 

@@ -22,12 +22,14 @@ import uvloop
 
 import kvstore
 from loadtests.bench.client import VALUE, Call, call_rate, etcd_unavailable_reason, urls_of
+from loadtests.bench.mirror_maintenance import measure_maintenance
 from loadtests.bench.systems import MeasuredSystem, cpu_s, etcd, kvstore_system
 from loadtests.bench.tables import print_markdown, start_markdown
 from loadtests.fresh_cluster import fresh_cluster
 
-PARTS = ("reads", "idle", "age")
+PARTS = ("reads", "idle", "age", "maintenance")
 BOUND_S = 1.0
+MAINTENANCE_AGE_S_MAX = 5.0
 KEYS = 1_000
 KEY = "flags/7"
 ROUNDS = 9
@@ -115,8 +117,23 @@ async def _measure_age(connect: Connect, seconds: float) -> int:
 @click.option("--seconds", default=10.0, help="The length of each measurement of `reads` and `idle`.")
 @click.option("--mirrors", default=1_000, help="The number of idle mirrors.")
 @click.option("--age-seconds", default=600.0, help="The length of `age`.")
-def main(parts: tuple[str, ...], seconds: float, mirrors: int, age_seconds: float) -> None:
-    """Measure the time of a read, the cost of idle mirrors, and a mirror's age. Fail if a read of `age` fails."""
+@click.option("--large-mirrors", default=50, help="The number of mirrors in `maintenance`.")
+@click.option("--keys", default=20_000, help="The number of keys in `maintenance`.")
+@click.option("--processes", default=10, help="The number of processes that hold the mirrors of `maintenance`.")
+def main(
+    parts: tuple[str, ...],
+    *,
+    seconds: float,
+    mirrors: int,
+    age_seconds: float,
+    large_mirrors: int,
+    keys: int,
+    processes: int,
+) -> None:
+    """Measure the time of a read, the cost of idle mirrors, and the age of mirrors with and without maintenance.
+
+    Fail if a read of `age` fails, or if a mirror becomes five seconds old in a rolling restart or a join.
+    """
     parts = parts or PARTS
     _, files_max = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
@@ -139,3 +156,7 @@ def main(parts: tuple[str, ...], seconds: float, mirrors: int, age_seconds: floa
                     print_row(uvloop.run(_idle_row(connect, nodes.pids, mirror_count, clients, seconds)))
             if "age" in parts and (failed := uvloop.run(_measure_age(connect, age_seconds))):
                 sys.exit(f"{failed} reads failed.")
+            if "maintenance" in parts:
+                age_s = cluster.run(measure_maintenance(cluster, root, large_mirrors, keys, processes))
+                if age_s >= MAINTENANCE_AGE_S_MAX:
+                    sys.exit(f"A mirror became {age_s:.1f} s old, and the limit is {MAINTENANCE_AGE_S_MAX:g} s.")

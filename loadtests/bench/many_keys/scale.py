@@ -36,6 +36,19 @@ JOIN_ATTEMPTS = 100
 JOIN_RETRY_S = 0.2
 
 
+async def join_node(cluster: LoadCluster, run_command: Callable[..., Awaitable[object]]) -> None:
+    """Add a node to the cluster, and wait for its data. `run_command` takes the arguments of a `kvstore` command."""
+    name = await cluster.start_joiner()
+    for _ in range(JOIN_ATTEMPTS):  # The command fails until the new node has contacted the cluster.
+        await asyncio.sleep(JOIN_RETRY_S)
+        with suppress(click.ClickException):
+            await run_command("cluster", "join", name)
+            break
+    else:
+        await run_command("cluster", "join", name)
+    await run_command("cluster", "commit")
+
+
 class Steps:
     """The steps of the benchmark on one cluster."""
 
@@ -71,15 +84,7 @@ class Steps:
         require_all((await self._kvstore("count", PREFIX))["count"], self._keys, "the count")
 
     async def join(self) -> None:
-        name = await self._cluster.start_joiner()
-        for _ in range(JOIN_ATTEMPTS):  # The command fails until the new node has contacted the cluster.
-            await asyncio.sleep(JOIN_RETRY_S)
-            with suppress(click.ClickException):
-                await self._kvstore("cluster", "join", name)
-                break
-        else:
-            await self._kvstore("cluster", "join", name)
-        await self._kvstore("cluster", "commit")
+        await join_node(self._cluster, self._kvstore)
 
     async def backup(self) -> None:
         require_all((await self._kvstore("backup", str(self._backup)))["keys"], self._keys, "the backup")

@@ -44,6 +44,7 @@ def test_each_case_is_measured_and_nothing_fails(tmp_path: Path) -> None:
         ("sick hung-disk --seconds 1", "0 of 40"),
         ("floods puts --times 0.2 --seconds 1", "kept"),
         ("mirrors idle --mirrors 5 --seconds 1", "%"),
+        ("mirrors maintenance --large-mirrors 3 --keys 50 --processes 2", "Join"),
     ],
 )
 def test_benchmark_with_tokens_runs(arguments: str, expected: str) -> None:
