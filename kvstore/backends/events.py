@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Literal, Protocol
 
 import msgspec
 
+from kvstore.backends.differences import Compare
 from kvstore.errors import KvstoreError
 from kvstore.values import ANY_JSON, Decoded, decode_json
 
@@ -104,6 +105,8 @@ class EventBatch(msgspec.Struct, frozen=True):
     """The reason why the store is unreachable. The backend keeps retrying, and a batch without an error ends the
     outage.
     """
+    compare: Compare | None = None
+    """A cheaper substitute for listing the prefix, which a backend may offer in the first batch of a stream."""
 
 
 Confirm = Callable[[], None]

@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from kvstore.backends.events import Event
+from kvstore.cluster.model.key_digests import fingerprint_of
 from kvstore.errors import TooLarge
 from kvstore.values import ANY_JSON, Decoded, decode_json
 
@@ -26,6 +27,7 @@ class MirroredValue:
     version: str
     """The version of the write that stored the value. Pass it as `if_match` to write only if the key is unchanged."""
     _decoded: dict[object, Any] = field(default_factory=dict, init=False, repr=False, compare=False)
+    _fingerprint: int = field(default=0, init=False, repr=False, compare=False)
 
     @property
     def text(self) -> str:
@@ -52,6 +54,12 @@ class MirroredValue:
             self._decoded.setdefault(type, decode_json(self.key, self.value, type))
         decoded: Decoded = self._decoded[type]
         return decoded
+
+    def _compute_fingerprint(self, prefix: str) -> int:
+        if not self._fingerprint:
+            suffix = self.key[len(prefix) :].encode()
+            object.__setattr__(self, "_fingerprint", fingerprint_of(suffix, self.version, self.value))
+        return self._fingerprint
 
 
 Change = tuple[str, MirroredValue | None, MirroredValue | None]
@@ -81,6 +89,7 @@ class Contents:
         if new is None:
             self.values.pop(event.key, None)
         else:
+            new._compute_fingerprint(self._prefix)  # At a failover, all mirrors would hash all their keys at once.
             self.values[event.key] = new
         return event.key, old, new
 

@@ -23,6 +23,7 @@ from msgspec.structs import replace
 from kvstore.api.failures.outages import READ_OUTAGES
 from kvstore.api.limits import LIST_LIMIT_MAX
 from kvstore.backends import snapshots
+from kvstore.backends.differences import Compare, KnownKeys, KnownValue, compare_with_listing
 from kvstore.backends.events import Event, EventBatch, Freshness
 from kvstore.backends.scheduling import timers
 from kvstore.backends.store import CallOptions, Store, StoreOpener
@@ -58,6 +59,8 @@ class WatchedKeys:
         self.outage = outage
         self._present: dict[str, str] = {}
         """The latest known version of each key that exists."""
+        self._unchanged: dict[str, KnownValue] = {}
+        """The keys of the reader's earlier copy that have had no event. They are not repeated in `_present`."""
         self._deleted: OrderedDict[str, str] = OrderedDict()
         """The version of each recent deletion, oldest first."""
         self._unreported: dict[str, str] = {}
@@ -68,11 +71,12 @@ class WatchedKeys:
         """The last version before the latest snapshot. It is "" on a cluster, and None if there was no snapshot."""
 
     async def batches(
-        self, after: str | None, initial: bool, freshness: Freshness | None = None
+        self, after: str | None, initial: bool, freshness: Freshness | None = None, known: KnownKeys | None = None
     ) -> AsyncGenerator[EventBatch]:
         """Yield an empty batch once the watch has started, and then each batch with new or missed events.
 
-        With `initial`, the last batch of the initial state has `is_current` set.
+        With `initial`, the last batch of the initial state has `is_current` set. With `known`, the initial state has
+        only the differences from that copy, and the reader must stop at the first reset.
         """
         store = await self._open_store()
         if self._is_one_key:  # A stream and a listing hide a key that the token may not read, whereas a read fails.
@@ -92,7 +96,9 @@ class WatchedKeys:
                     log.warning("the watch of %r may have missed changes, and reads the prefix again", self._prefix)
                 if events or batch.is_reset:
                     yield EventBatch(events, batch.is_reset)
-                if initial or batch.is_reset:
+                if initial and known is not None and known.values:
+                    yield EventBatch(await self._differences(store, known, batch.compare), is_current=True)
+                elif initial or batch.is_reset:
                     async for page in self._initial_state(store) if initial else self._missed(store, batch):
                         yield page
                     if self._snapshot_version == "":
@@ -113,6 +119,24 @@ class WatchedKeys:
             previous = events or previous
         yield EventBatch(previous, is_current=True)
 
+    async def _differences(self, store: Store, known: KnownKeys, compare: Compare | None) -> list[Event]:
+        """Return the events that bring a copy up to date. Those that free space come first, because of its limit."""
+
+        def growth(entry: Entry) -> int:
+            old = known.values.get(entry.key)
+            return 1 if old is None else len(entry.value or b"") - len(old.value)
+
+        found = None if compare is None else await compare(known)
+        if found is None:
+            async with aclosing(self._pages(store, with_values=True, retry=True)) as pages:
+                found = await compare_with_listing(known, pages)
+        self._unchanged = dict(known.values)
+        # These versions are not remembered, because a restored store may write the keys again with lower ones.
+        events = [Event(key, "delete", self._unchanged.pop(key).version, None, NO_ID) for key in found.removed]
+        # An empty key stands for the prefix of a namespace, which lies outside it.
+        changed = sorted((entry for entry in found.changed if entry.key), key=growth)
+        return events + [self._remember(Event(each.key, "put", each.version, each.value, NO_ID)) for each in changed]
+
     async def _missed(self, store: Store, reset: EventBatch) -> AsyncIterator[EventBatch]:
         async for events in self._relist(store, reports_all=reset.reuses_versions):
             if events:
@@ -132,6 +156,8 @@ class WatchedKeys:
             key = event.key
             if self._is_one_key and key != self._prefix:
                 continue
+            if key in self._unchanged:
+                self._present[key] = self._unchanged.pop(key).version
             is_deleted = event.kind != "put"
             known = (self._deleted[key], True) if key in self._deleted else (self._present.get(key, ""), False)
             # After a reset, the deletion that is remembered may belong to a history that the store has lost.
@@ -150,7 +176,7 @@ class WatchedKeys:
         return any((entry.key, entry.version) == (event.key, event.version) for entry in page.entries)
 
     def _remember(self, event: Event) -> Event:
-        for versions in (self._present, self._deleted, self._unreported):
+        for versions in (self._present, self._unchanged, self._deleted, self._unreported):
             versions.pop(event.key, None)
         (self._present if event.kind == "put" else self._deleted)[event.key] = event.version
         if len(self._deleted) > DELETED_KEYS_MAX:
@@ -215,7 +241,7 @@ class WatchedKeys:
             async for batch in changes:
                 yield batch
 
-    async def _pages(self, store: Store, *, with_values: bool, retry: bool) -> AsyncIterator[tuple[Entry, ...]]:
+    async def _pages(self, store: Store, *, with_values: bool, retry: bool) -> AsyncGenerator[tuple[Entry, ...]]:
         after = None
         limit = 1 if self._is_one_key else LIST_LIMIT_MAX
         while True:
