@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
+from operator import attrgetter
 from typing import Any
 
+from kvstore.backends.differences import KnownKeys
 from kvstore.backends.events import Event
 from kvstore.cluster.model.key_digests import fingerprint_of
 from kvstore.errors import TooLarge
@@ -74,6 +76,19 @@ class Contents:
         self._bytes_max = bytes_max
         self._bytes = 0
         self.values: dict[str, MirroredValue] = {}
+        self._base: dict[str, MirroredValue] | None = None
+        """The state that these contents have started from, until they take over."""
+        self._touched: dict[str, None] = {}
+        """The keys that may differ from `_base`."""
+
+    def start_from(self, earlier: dict[str, MirroredValue]) -> KnownKeys | None:
+        """Begin as a copy of an earlier state, and describe it for a watch. Stay empty if it exceeds the limit."""
+        value_bytes = sum(map(len, map(attrgetter("value"), earlier.values())))
+        size = BYTES_PER_KEY * len(earlier) + len("".join(earlier).encode()) + value_bytes
+        if not 0 < size <= self._bytes_max:
+            return None
+        self._base, self.values, self._bytes = earlier, earlier.copy(), size
+        return KnownKeys(self._prefix, self.values, self._bytes_max)
 
     def apply(self, event: Event) -> Change:
         """Raise TooLarge if the event would take the contents over their limit."""
@@ -86,6 +101,8 @@ class Contents:
                 "Mirror a longer prefix, or raise max_bytes.",
                 limit=self._bytes_max,
             )
+        if self._base is not None:
+            self._touched[event.key] = None
         if new is None:
             self.values.pop(event.key, None)
         else:
@@ -95,12 +112,15 @@ class Contents:
 
     def take_over_from(self, earlier: dict[str, MirroredValue]) -> list[Change]:
         """Return the differences from an earlier state, and reuse its unchanged values with their decoded JSON."""
-        changes: list[Change] = [(key, old, None) for key, old in earlier.items() if key not in self.values]
-        for key, new in self.values.items():
-            if (old := earlier.get(key)) == new:
-                self.values[key] = earlier[key]
-            else:
+        keys = self._touched if earlier is self._base else earlier | self.values
+        self._base, self._touched = None, {}
+        changes: list[Change] = []
+        for key in keys:
+            old, new = earlier.get(key), self.values.get(key)
+            if old != new:
                 changes.append((key, old, new))
+            elif old is not None:
+                self.values[key] = old
         return changes
 
 

@@ -71,7 +71,7 @@ class Subscription:
         prefix = subscriber.settings.prefix
         no_outage = Outage(prefix, limit_s=0)
         keys = WatchedKeys(self._open_store, prefix, no_outage, values=True, is_one_key=False, snapshot=False)
-        batches = keys.batches(None, initial=True, freshness=self)
+        batches = keys.batches(None, initial=True, freshness=self, known=contents.start_from(subscriber.values))
         try:
             async for batch in batches:
                 self.has_begun = True
