@@ -33,6 +33,7 @@ from kvstore.cluster.model.keys import KEY_BYTES_MAX
 from kvstore.errors import BadRequest
 from kvstore.values import BatchStep, Compare, Count, Delete, Fence, Fencing, MaybeVersioned, Put, TxnStep
 from kvstore.values.fences import AbsoluteFence, NamespacedFence
+from kvstore.values.pydantic_models import encode_model, is_model_class
 
 T = TypeVar("T")
 S = TypeVar("S", bound=TxnStep)
@@ -41,6 +42,7 @@ IDEMPOTENCY_KEY_CHARACTERS_MAX = 255
 """The maximum length of an idempotency key, which is also what a node accepts."""
 SECONDS_MAX = 999_999_999.0
 """The maximum of any duration argument: about 31 years, the most that a node can parse. Longer ones are capped."""
+JSON_CONTENT_TYPE = "application/json"
 _FIELD_NAMES = ":[^:]*:"
 """Matches the names of fields in the format string of a structured buffer."""
 
@@ -235,6 +237,8 @@ def _to_base_type(item: object) -> object:
         return str.__str__(item)  # str() returns the subclass if that overrides __str__().
     if isinstance(item, msgspec.Raw):
         return msgspec.json.decode(item)
+    if is_model_class(type(item)):
+        return msgspec.json.decode(encode_model(item))
     if isinstance(item, int | float):
         return int(item) if isinstance(item, int) else float(item)
     if isinstance(item, Mapping):

@@ -38,6 +38,7 @@ from kvstore.client.methods.batches import AsyncBatches
 from kvstore.client.methods.history import AsyncHistory
 from kvstore.client.methods.overloads import WatchOptions
 from kvstore.client.methods.prefixes import AsyncPrefixes
+from kvstore.client.methods.result_keys import namespace_of
 from kvstore.client.mirrors.callbacks import OnChange
 from kvstore.client.mirrors.contents import BYTES_MAX
 from kvstore.client.mirrors.follower import Follower
@@ -297,7 +298,7 @@ class AsyncClient(AsyncHistory, AsyncBatches, AsyncPrefixes):
         settings = mirror_settings(prefix, max_staleness, max_bytes, self._store.timeout_s)
         follower = Follower(self._open_store, settings, on_change, self._loop)
         self._watches[follower] = None
-        return AsyncMirror(follower, self.get)
+        return AsyncMirror(follower, self.get, namespace_of(self._store))
 
     def register(
         self, key: str, value: Data, *, ttl: Duration = 10.0, content_type: str | None = None
@@ -515,7 +516,7 @@ class AsyncClient(AsyncHistory, AsyncBatches, AsyncPrefixes):
             permits=to_int("permits", permits),
             clock=self._clock,
             client_loop=self._loop,
-            namespace=self._store.namespace if isinstance(self._store, NamespacedStore) else "",
+            namespace=namespace_of(self._store),
         )
         self._lease_holders[holder] = None
         return holder

@@ -7,6 +7,8 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import msgspec
 
+from kvstore.values.json_types import decoder_of
+
 if TYPE_CHECKING:
     import typing_extensions
 
@@ -19,10 +21,11 @@ ANY_JSON: Any = Any
 
 def decode_json(key: str, value: bytes | None, type: type[Decoded]) -> Decoded:
     """Decode the value of a key as JSON. Raise ValueError if it is missing, is not JSON, or does not fit the type."""
+    decode = decoder_of(type)
     if value is None:
         raise ValueError(f"No value for {key!r}: only a put has one, and only if it was requested with values=True.")
     try:
-        decoded: Decoded = msgspec.json.decode(value.removeprefix(codecs.BOM_UTF8), type=type)
+        decoded: Decoded = decode(value.removeprefix(codecs.BOM_UTF8))
     except msgspec.ValidationError as error:
         raise ValueError(f"Invalid value: the JSON in {key!r} does not have the requested type. {error}") from error
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:

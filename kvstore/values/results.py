@@ -75,7 +75,7 @@ class Value(msgspec.Struct, frozen=True):
         return decode_json(self.key, self.value, type)
 
 
-class Written(msgspec.Struct, frozen=True):
+class Written(msgspec.Struct, frozen=True, dict=True):
     """The result of a successful write or delete."""
 
     key: str

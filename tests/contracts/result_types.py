@@ -38,6 +38,8 @@ def synchronous(client: kvstore.Client) -> kvstore.Watch:
         assert_type(mirror.get("k"), kvstore.MirroredValue | None)
         assert_type(mirror.get_json("k", User), User | None)
         assert_type(mirror.get_json("k", bool, default=False), bool)
+        assert_type(mirror.setting("k", False), bool)
+        assert_type(mirror.setting("k", None, User), User | None)
     return watch
 
 

@@ -13,6 +13,7 @@ from msgspec import UNSET, UnsetType
 from kvstore.backends.arguments import normalize_comparison, normalize_operation, optional, to_seconds
 from kvstore.client.methods.base import ClientBase, exists_as_version_mismatch
 from kvstore.client.methods.overloads import TxnOptions
+from kvstore.client.methods.result_keys import with_namespace
 from kvstore.errors import Exists, NotFound
 from kvstore.storage.unpatched import monotonic
 from kvstore.values import (
@@ -359,8 +360,9 @@ class AsyncAtomicOperations(ClientBase):
     ) -> Any:
         normalized = normalize_operation(operation)
         options = self._call_options(consistency or "strong", timeout, idempotency_key, w=w)
+        store = await self._open_store()
         try:
-            return await (await self._open_store()).edit(normalized, options)
+            return with_namespace(await store.edit(normalized, options), store)
         except Exists as error:
             raise exists_as_version_mismatch(operation, error) from None
 

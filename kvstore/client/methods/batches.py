@@ -13,6 +13,7 @@ from kvstore.backends.arguments import normalize_batch_operation, to_bytes, to_t
 from kvstore.backends.store import BatchResults
 from kvstore.client.methods.base import ClientBase, exists_as_version_mismatch
 from kvstore.client.methods.overloads import BatchOptions
+from kvstore.client.methods.result_keys import with_namespace
 from kvstore.cluster.runtime.workers import in_batches
 from kvstore.errors import BadRequest, KvstoreError, NotApplied, OutcomeUnknown, TooLarge
 from kvstore.values import (
@@ -99,7 +100,12 @@ class AsyncBatches(ClientBase):
         options = self._call_options(consistency, timeout, idempotency_key, r=r, w=w)
         steps = [normalize_batch_operation(operation) for operation in operations]
         sent = [step for step in steps if not isinstance(step, BadRequest)]
-        results = iter(await (await self._open_store()).batch(sent, options))
+        store = await self._open_store()
+        received = await store.batch(sent, options)
+        for result in received:  # Bulk loads skip the cost, because a mirror needs the key only of a weaker write.
+            if isinstance(result, Written) and result.level != "strong":
+                with_namespace(result, store)
+        results = iter(received)
         return [
             step if isinstance(step, BadRequest) else exists_as_version_mismatch(operation, next(results))
             for operation, step in zip(operations, steps, strict=True)

@@ -9,6 +9,7 @@ from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
 
 from kvstore.backends.arguments import (
+    JSON_CONTENT_TYPE,
     normalize_operation,
     optional,
     to_bytes,
@@ -20,8 +21,15 @@ from kvstore.backends.arguments import (
 from kvstore.client.methods.atomic_operations import AsyncAtomicOperations
 from kvstore.client.methods.base import exists_as_version_mismatch
 from kvstore.client.methods.compare_and_set import compare_and_write, write_if_value_equals
-from kvstore.client.methods.update import UPDATE_TIMEOUT_S, UpdateAttempts, UpdateFunction, without_idempotency_key
-from kvstore.errors import Exists
+from kvstore.client.methods.result_keys import namespace_of, reject_result_of_other_key, with_namespace
+from kvstore.client.methods.update import (
+    UPDATE_TIMEOUT_S,
+    UpdateAttempts,
+    UpdateFunction,
+    encode_update,
+    without_idempotency_key,
+)
+from kvstore.errors import Exists, VersionLost
 from kvstore.values import (
     ANY_JSON,
     Consistency,
@@ -39,8 +47,7 @@ from kvstore.values import (
     Versioned,
     Written,
 )
-
-JSON_CONTENT_TYPE = "application/json"
+from kvstore.values.json_types import type_and_default
 
 
 class AsyncKeys(AsyncAtomicOperations):
@@ -90,7 +97,12 @@ class AsyncKeys(AsyncAtomicOperations):
             known_version = optional(to_version, "newer_than", newer_than)
             is_estimate = getattr(getattr(at_least, "receipt", None), "estimate", False)
             options = replace(options, at_least=min_version, newer_than=known_version, follows_change=is_estimate)
-        return await (await self._open_store()).read(operation, options)
+        store = await self._open_store()
+        try:
+            return await store.read(operation, options)
+        except VersionLost:
+            reject_result_of_other_key(at_least, namespace_of(store) + operation.key)
+            raise
 
     async def exists(
         self,
@@ -235,8 +247,9 @@ class AsyncKeys(AsyncAtomicOperations):
 
         Args:
             key: The key, 1 to 1,024 bytes of UTF-8 without NUL.
-            type: The type to check the data against and convert it to, such as a dataclass, a msgspec struct or
-                `list[int]`. By default the result consists of plain dictionaries and lists, as with `json.loads()`.
+            type: The type to check the data against and convert it to, such as a dataclass, a msgspec struct, a
+                pydantic model or `list[int]`. By default the result consists of plain dictionaries and lists. A value
+                that is not a type, such as `False`, is taken as the result for a key that does not exist.
             fence: The fencing token to send, as for `get()`.
             consistency: The consistency level, as for `get()`.
             r: How many replicas must respond, as for `get()`.
@@ -250,7 +263,9 @@ class AsyncKeys(AsyncAtomicOperations):
             KvstoreError: The read failed, as for `get()`.
         """
         found = await self.get(key, fence=fence, consistency=consistency, r=r, timeout=timeout)
-        return None if found is None else found.json(type)
+        kind, default = type_and_default(type)
+        decoded: Decoded | None = default if found is None else found.json(kind)
+        return decoded
 
     async def put_json(
         self,
@@ -271,8 +286,8 @@ class AsyncKeys(AsyncAtomicOperations):
 
         Args:
             key: The key, 1 to 1,024 bytes of UTF-8 without NUL.
-            data: The data to store. Besides the types of JSON, it may contain dataclasses, msgspec structs, enums,
-                sets, dates, UUIDs, decimals and bytes. `get_json()` restores those if it is given their type.
+            data: The data to store. Besides the types of JSON, it may contain dataclasses, msgspec structs, pydantic
+                models, enums, sets, dates, UUIDs, decimals and bytes. `get_json()` restores those, given their type.
             if_match: The version that the key must have, as for `put()`.
             create: If True, write only if the key does not exist.
             fence: The fencing token to send, as for `put()`.
@@ -374,7 +389,7 @@ class AsyncKeys(AsyncAtomicOperations):
             key: The key, 1 to 1,024 bytes of UTF-8 without NUL.
             function: A function that receives the key's current `Value`, or None if the key does not exist, and returns
                 the new value, or None to leave the key unchanged. It runs in the caller's thread and may run several
-                times, so it should have no side effects.
+                times, so it should have no side effects. A pydantic model that it returns is stored as JSON.
             fence: The fencing token to send, given as a held lock, a won election or a `Fence`. A write with a fencing
                 token is rejected if a later holder of the same lock has already used the key.
             ttl: The value's time to live, from 0.1 seconds to ten years. By default the value never expires.
@@ -401,10 +416,10 @@ class AsyncKeys(AsyncAtomicOperations):
             found = await self.get(key, consistency="strong")
             if (value := function(found)) is None:
                 return None
-            media_type = found.content_type if keep_content_type and found is not None else content_type
+            data, media_type = encode_update(value, found if keep_content_type else None, content_type)
             with attempts.write():
                 return await self.put(
-                    key, value, if_match=found, fence=fence, ttl=ttl, keep_ttl=keep_ttl, content_type=media_type
+                    key, data, if_match=found, fence=fence, ttl=ttl, keep_ttl=keep_ttl, content_type=media_type
                 )
 
     async def _write(
@@ -418,7 +433,8 @@ class AsyncKeys(AsyncAtomicOperations):
         normalized = normalize_operation(operation)
         needs_strong = normalized.if_match is not UNSET or (isinstance(normalized, Put) and normalized.keep_ttl)
         options = self._call_options(consistency or ("strong" if needs_strong else None), timeout, idempotency_key, w=w)
+        store = await self._open_store()
         try:
-            return await (await self._open_store()).write(normalized, options)
+            return with_namespace(await store.write(normalized, options), store)
         except Exists as error:
             raise exists_as_version_mismatch(operation, error) from None

@@ -5,15 +5,25 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
-from kvstore.backends.arguments import to_seconds
+from kvstore.backends.arguments import JSON_CONTENT_TYPE, to_bytes, to_json_bytes, to_seconds
 from kvstore.errors import OutcomeUnknown, VersionMismatch
 from kvstore.storage.unpatched import monotonic
 from kvstore.values import Data, Duration, Value
+from kvstore.values.pydantic_models import PydanticModel, is_model_class
 
-UpdateFunction = Callable[[Value | None], Data | None]
+UpdateFunction = Callable[[Value | None], Data | PydanticModel | None]
 """Receives the current value of a key, or None if there is none. Returns the new value, or None for no change."""
 UPDATE_TIMEOUT_S = 30.0
 """The default time for all attempts of one update(). It is long, because many clients may queue for the same key."""
+
+
+def encode_update(value: object, keep_type_of: Value | None, content_type: str | None) -> tuple[bytes, str | None]:
+    """Return the bytes and the content type to write for the result of an update function."""
+    if keep_type_of is not None:
+        content_type = keep_type_of.content_type
+    if is_model_class(type(value)) and not hasattr(value, "__bytes__"):
+        return to_json_bytes(value), content_type or JSON_CONTENT_TYPE
+    return to_bytes(value), content_type
 
 
 class UpdateAttempts:

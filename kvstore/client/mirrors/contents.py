@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from operator import attrgetter
 from typing import Any
@@ -18,8 +19,18 @@ BYTES_PER_KEY = 400
 """The memory that a key takes in a mirror and its watch, apart from its name and its value."""
 
 
+class _SettingState:
+    """What fallbacks.py attaches to a value. These are not fields, so that copies and pickles leave them out."""
+
+    __slots__ = ("_history", "_settings")
+    _settings: dict[object, Any]
+
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "_settings", {})
+
+
 @dataclass(frozen=True, slots=True)
-class MirroredValue:
+class MirroredValue(_SettingState):
     """The value of a key in a mirror. It never changes, because each write replaces it with another object."""
 
     key: str
@@ -90,7 +101,7 @@ class Contents:
         self._base, self.values, self._bytes = earlier, earlier.copy(), size
         return KnownKeys(self._prefix, self.values, self._bytes_max)
 
-    def apply(self, event: Event) -> Change:
+    def apply(self, event: Event, before_change: Callable[[list[Change]], None] | None = None) -> Change:
         """Raise TooLarge if the event would take the contents over their limit."""
         old = self.values.get(event.key)
         new = MirroredValue(event.key, event.value or b"", event.version) if event.kind == "put" else None
@@ -103,6 +114,8 @@ class Contents:
             )
         if self._base is not None:
             self._touched[event.key] = None
+        if before_change is not None:
+            before_change([(event.key, old, new)])
         if new is None:
             self.values.pop(event.key, None)
         else:

@@ -29,6 +29,7 @@ from kvstore.backends.store import StoreOpener
 from kvstore.client.client_loop import ClientLoop
 from kvstore.client.mirrors.callbacks import ChangeQueue, OnChange
 from kvstore.client.mirrors.contents import Change, MirroredValue
+from kvstore.client.mirrors.fallbacks import Fallbacks
 from kvstore.client.mirrors.subscription import MirrorSettings, Subscription
 from kvstore.client.watches.outage import Outage
 from kvstore.cluster.runtime.backoff import BackoffSchedule
@@ -61,6 +62,7 @@ class Follower:
         self._client_loop = client_loop
         self.now_s = now_s
         self.values: dict[str, MirroredValue] = {}
+        self.fallbacks = Fallbacks(settings.bytes_max)
         self.current_at_s = -inf
         """`values` has every strong write that was acknowledged before this time. Read it before `values`."""
         self.readable_until_s = -inf

@@ -12,10 +12,11 @@ from typing import Any, Self
 from kvstore.backends.arguments import optional, to_int, to_seconds, to_text
 from kvstore.backends.scheduling.threads import is_uwsgi_master
 from kvstore.client.client_loop import RunOnLoop, Work
+from kvstore.client.methods.result_keys import possible_keys
 from kvstore.client.mirrors.follower import Follower
 from kvstore.client.mirrors.reads import MirrorReads
 from kvstore.client.mirrors.subscription import MirrorSettings
-from kvstore.errors import BadRequest, OutcomeUnknown
+from kvstore.errors import BadRequest, OutcomeUnknown, VersionLost
 from kvstore.values import Duration, Written
 
 BOUND_S_MIN = 0.1
@@ -40,10 +41,11 @@ class AsyncMirror(MirrorReads):
     task keeps the mirror current, so it ages while the event loop is blocked.
     """
 
-    def __init__(self, follower: Follower, get: Callable[..., Awaitable[object]]) -> None:
+    def __init__(self, follower: Follower, get: Callable[..., Awaitable[object]], namespace: str = "") -> None:
         """Create a mirror that has not loaded yet. `get` is the method of its client."""
         self._follower = follower
         self._get = get
+        self._namespace = namespace
         if not follower.has_callback:  # With one, the application may have no reason to keep the mirror.
             weakref.finalize(self, follower._close_soon).atexit = False
 
@@ -81,11 +83,24 @@ class AsyncMirror(MirrorReads):
             raise BadRequest("Invalid timeout: it must be above 0.", code="bad-parameter", parameter="timeout")
         self._require_open()
         deadline_s = follower.now_s() + timeout_s
-        if written is not None and written.level != "strong":  # The read returns once a majority has the write.
-            await self._get(written.key, at_least=written, consistency="strong", timeout=timeout_s)
+        if written is not None and written.level != "strong":
+            await self._wait_for_majority(written, timeout_s)
         if not await follower.wait_until_current(deadline_s - follower.now_s()):
             self._require_open()
             raise self._stale_error(f"did not catch up within {timeout_s:g} s")
+
+    async def _wait_for_majority(self, written: Written, timeout_s: float) -> None:
+        """Read a write at the strong level, unless its key is outside the mirror."""
+        keys = [
+            key for key in possible_keys(written, self._namespace) if key.startswith(self._follower.settings.prefix)
+        ]
+        for key in keys:
+            try:
+                await self._get(key, at_least=written, consistency="strong", timeout=timeout_s)
+                return
+            except VersionLost:
+                if key == keys[-1]:
+                    raise
 
     async def close(self) -> None:
         """Stop updating the mirror. Later reads raise `RuntimeError`. Closing a mirror twice has no effect."""

@@ -8,9 +8,11 @@ from collections.abc import ItemsView, Iterator, Mapping, ValuesView
 from typing import Any, TypeVar, overload
 
 from kvstore.client.mirrors.contents import MirroredValue
+from kvstore.client.mirrors.fallbacks import INVALID, decode_setting
 from kvstore.client.mirrors.follower import Follower
 from kvstore.errors import TooLarge, Unavailable
 from kvstore.values import ANY_JSON, Decoded
+from kvstore.values.json_types import TYPE_CLASSES, is_type, require_decodable, type_and_default
 
 Default = TypeVar("Default")
 
@@ -62,12 +64,15 @@ class MirrorReads(Mapping[str, MirroredValue]):
     def get_json(self, key: str, type: type[Decoded] = ANY_JSON) -> Decoded | None: ...
     @overload
     def get_json(self, key: str, type: type[Decoded] = ANY_JSON, *, default: Default) -> Decoded | Default: ...
-    def get_json(self, key: str, type: type[Decoded] = ANY_JSON, *, default: Any = None) -> Any:
+    @overload
+    def get_json(self, key: str, type: object) -> Any: ...
+    def get_json(self, key: str, type: Any = ANY_JSON, *, default: Any = None) -> Any:
         """Look up a key, and return its value as JSON. Each version is decoded once, so do not modify the result.
 
         Args:
             key: The whole key, including the mirror's prefix.
-            type: The type to check the data against and convert it to, such as `bool` or a dataclass.
+            type: The type to check the data against and convert it to, such as `bool`, a dataclass or a pydantic
+                model. A value that is not a type, such as `False`, is taken as the default.
             default: The result if the key does not exist.
 
         Returns:
@@ -81,12 +86,51 @@ class MirrorReads(Mapping[str, MirroredValue]):
         if follower.now_s() > follower.readable_until_s:
             self._require_readable()
         if (found := follower.values.get(key)) is None:
-            return default
+            return default if default is not None or isinstance(type, TYPE_CLASSES) or is_type(type) else type
         try:
             return found._decoded[type]
-        except KeyError:
+        except (KeyError, TypeError):
             pass
-        return found.json(type)
+        return found.json(type_and_default(type)[0])
+
+    @overload
+    def setting(self, key: str, default: None) -> Any: ...
+    @overload
+    def setting(self, key: str, default: Default) -> Default: ...
+    @overload
+    def setting(self, key: str, default: Default, type: type[Decoded]) -> Decoded | Default: ...
+    @overload
+    def setting(self, key: str, default: object, type: object) -> Any: ...
+    def setting(self, key: str, default: Any, type: Any = None) -> Any:
+        """Look up a key as `get_json()` does, but log one warning for an invalid value instead of raising.
+
+        Args:
+            key: The whole key, including the mirror's prefix.
+            default: The result if the key does not exist, or if the mirror has seen no valid value of it.
+            type: The type of a valid value. By default it is the class of `default`, or any JSON if that is None. A
+                type that accepts strings also accepts text without quotes.
+
+        Returns:
+            The last valid value that the mirror has seen since the key was created, or `default`. Do not modify it.
+
+        Raises:
+            TypeError: JSON cannot be decoded as this type.
+            KvstoreError: The read failed, as for `get()`.
+        """
+        follower = self._follower
+        if follower.now_s() > follower.readable_until_s:
+            self._require_readable()
+        if type is None:
+            type = ANY_JSON if default is None else default.__class__
+        if (found := follower.values.get(key)) is None:
+            require_decodable(type)
+            return default
+        try:
+            decoded = found._settings[type]
+        except KeyError:
+            require_decodable(type)
+            decoded = decode_setting(found, type)
+        return default if decoded is INVALID else decoded
 
     def copy(self) -> dict[str, MirroredValue]:
         """Copy the mirror. Unlike `dict(mirror)`, this cannot fail if a key is deleted meanwhile.

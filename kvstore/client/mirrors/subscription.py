@@ -14,6 +14,7 @@ from typing import Protocol
 from kvstore.backends.events import Confirm
 from kvstore.backends.store import StoreOpener
 from kvstore.client.mirrors.contents import Change, Contents, MirroredValue
+from kvstore.client.mirrors.fallbacks import Fallbacks
 from kvstore.client.watches.outage import Outage
 from kvstore.client.watches.watched_keys import WatchedKeys
 from kvstore.errors import TooLarge, Unavailable
@@ -38,6 +39,7 @@ class Subscriber(Protocol):
 
     settings: MirrorSettings
     values: dict[str, MirroredValue]
+    fallbacks: Fallbacks
     now_s: Callable[[], float]
 
     @property
@@ -79,8 +81,9 @@ class Subscription:
                     raise Unavailable("The watch may have missed changes.")
                 if batch.is_current:
                     self.listed_s = subscriber.now_s()
+                record = subscriber.fallbacks.record if contents.values is subscriber.values else None
                 for event in batch.events:
-                    key, old, new = contents.apply(event)
+                    key, old, new = contents.apply(event, record)
                     if contents.values is subscriber.values and old is not new:
                         subscriber.report([(key, old, new)])
         except TooLarge:
@@ -108,5 +111,6 @@ class Subscription:
         subscriber, contents = self._subscriber, self._contents
         if contents.values is not subscriber.values:
             changes = contents.take_over_from(subscriber.values) if subscriber.has_loaded else []
+            subscriber.fallbacks.record(changes)
             subscriber.values = contents.values
             subscriber.report(changes)

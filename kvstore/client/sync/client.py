@@ -29,7 +29,7 @@ from kvstore.client.methods.batches import KeysAndValues, distinct_keys, values_
 from kvstore.client.methods.history_gaps import GapHandler, GapReporter
 from kvstore.client.methods.keys import AsyncKeys
 from kvstore.client.methods.overloads import BatchOptions, ListingOptions, TxnOptions, WatchOptions
-from kvstore.client.methods.update import UPDATE_TIMEOUT_S, UpdateAttempts, UpdateFunction
+from kvstore.client.methods.update import UPDATE_TIMEOUT_S, UpdateAttempts, UpdateFunction, encode_update
 from kvstore.client.mirrors.callbacks import OnChange, OnOwnThread
 from kvstore.client.mirrors.contents import BYTES_MAX
 from kvstore.client.mirrors.mirror import Mirror
@@ -178,10 +178,10 @@ class SyncKeys(ABC):
             found = self.get(key, consistency="strong")
             if (value := function(found)) is None:
                 return None
-            media_type = found.content_type if keep_content_type and found is not None else content_type
+            data, media_type = encode_update(value, found if keep_content_type else None, content_type)
             with attempts.write():
                 return self.put(
-                    key, value, if_match=found, fence=fence, ttl=ttl, keep_ttl=keep_ttl, content_type=media_type
+                    key, data, if_match=found, fence=fence, ttl=ttl, keep_ttl=keep_ttl, content_type=media_type
                 )
 
     @abstractmethod

@@ -40,6 +40,12 @@ class MirrorView:
         return f"missed a {events[-1].kind}"
 
 
+def integer_setting(seen: list[bytes | None], default: int) -> int:
+    """Return the result of setting() after a mirror has seen these values of a key. None stands for a delete."""
+    last = next((value for value in reversed(seen) if value is None or value.isdigit()), None)
+    return default if last is None else int(last)
+
+
 def _leaves(event: Event | None, found: Any) -> bool:
     if event is None or event.kind != "put":
         return found is None

@@ -22,7 +22,7 @@ from kvstore.storage.shared_file import schema
 from tests.specification.comparison import require
 from tests.specification.machine import step
 from tests.specification.model.keys import Operation
-from tests.specification.model.mirrors import MirrorView
+from tests.specification.model.mirrors import MirrorView, integer_setting
 from tests.specification.model.state import Refused
 from tests.specification.model.watches import EXPIRY_S
 from tests.specification.rules.writes import WriteRules
@@ -126,6 +126,22 @@ class MirrorRules(WriteRules):
                     require(first == expected, "a mirror decoded wrong data", (expected, first))
                     require(first is second, "a mirror decoded a value twice")
             self.check(lambda: 7, each.mirror.get_json, f"{key}?", default=7)
+            self._close(each)
+
+    @step("Mirror.setting", weight=1.5)
+    def read_setting(self) -> None:
+        key = self.key()
+        if self.model.may("read", key) and (each := self._open(self.client, key, None)):
+            seen: list[bytes | None] = []
+            for value in (b"1", self.dice.one_of(b"2", b"true", None), b"two", b"2.5"):
+                self.settle()
+                operation = Operation("delete", key) if value is None else Operation("put", key, value)
+                if isinstance(self.run_alone(operation), Exception):
+                    break
+                self._sync(each)
+                seen.append(value)
+                if self.dice.chance(0.6):
+                    self.compare("a setting", integer_setting(seen, 7), self.call(each.mirror.setting, key, 7))
             self._close(each)
 
     @step(when=lambda self: self.mirrors and self.dice.has_short_ttls, has_caller=False)
