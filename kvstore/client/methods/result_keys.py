@@ -24,7 +24,7 @@ def with_namespace(result: Result, store: Store) -> Result:
 
 def possible_keys(written: Written, namespace: str) -> list[str]:
     """Return the names that a written key may have in a namespace. Only a copied or unpickled result can have two."""
-    origins = [written.__dict__["_namespace"]] if written.__dict__ else dict.fromkeys([namespace, ""])
+    origins = [written.__dict__["_namespace"]] if written.__dict__ else dict.fromkeys(["", namespace])
     full_keys = [origin + written.key for origin in origins]
     return [key.removeprefix(namespace) for key in full_keys if key.startswith(namespace) and key != namespace]
 

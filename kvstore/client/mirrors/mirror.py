@@ -96,7 +96,7 @@ class AsyncMirror(MirrorReads):
         ]
         for key in keys:
             try:
-                await self._get(key, at_least=written, consistency="strong", timeout=timeout_s)
+                await self._get(key, at_least=written, consistency="strong", timeout=timeout_s / len(keys))
                 return
             except VersionLost:
                 if key == keys[-1]:

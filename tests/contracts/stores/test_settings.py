@@ -114,4 +114,4 @@ def test_version_of_another_key_is_not_reported_as_lost(db: Client, key: str) ->
     first, second = (db.namespace(key + name) for name in "ab")
     first.put("banner", "a")
     with pytest.raises(kvstore.BadRequest, match="Invalid at_least"):
-        first.get("banner", at_least=second.put("banner", "b"))
+        first.get("banner", at_least=second.put("banner", "b"), timeout=3)
