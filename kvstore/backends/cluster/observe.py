@@ -11,10 +11,10 @@ import orjson
 
 from kvstore.api.paths import OBSERVE
 from kvstore.backends.cluster.nodes import Nodes
-from kvstore.backends.cluster.stream_opener import START_TIMEOUT, StreamOpener, as_read_failure
+from kvstore.backends.cluster.stream_opener import START_TIMEOUT, StreamOpener, as_read_failure, receive
 from kvstore.backends.scheduling import timers
 from kvstore.backends.store import LeaderReport
-from kvstore.errors import KvstoreError, ReadFailed, Unsupported
+from kvstore.errors import KvstoreError, Unsupported
 from kvstore.values import Leader
 
 OLDER_NODE_TRIES = 7
@@ -59,8 +59,8 @@ async def _pause(opener: StreamOpener, tries: int) -> None:
 
 async def _next_leader(response: aiohttp.ClientResponse, name: str) -> Leader | None:
     with as_read_failure():
-        while (line := await response.content.readline()).endswith(b"\n"):
-            if line.startswith(b"data:"):
+        while True:
+            line = await receive(response.content.readline)
+            if line.startswith(b"data:") and line.endswith(b"\n"):
                 event = orjson.loads(line.removeprefix(b"data:"))
                 return None if event["leader"] is None else Leader(name, event["leader"], event["term"])
-    raise ReadFailed("the node closed the event stream")

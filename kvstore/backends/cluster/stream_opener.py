@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import asyncio
 import logging
-from collections.abc import Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, nullcontext
 from functools import partial
 from typing import NamedTuple
@@ -22,7 +21,7 @@ from kvstore.backends.cluster.retries.retry_policy import BACKOFF
 from kvstore.backends.cluster.secret_changes import on_new_secret
 from kvstore.backends.cluster.transport.messages import NodeResponse
 from kvstore.backends.cluster.transport.node_endpoints import reasons_by_url, url_of
-from kvstore.backends.scheduling import timers
+from kvstore.backends.scheduling import pauses, timers
 from kvstore.backends.scheduling.race import Race
 from kvstore.errors import KvstoreError, NoNodeReachable, NotAllowed, ReadFailed, Unsupported
 
@@ -32,6 +31,7 @@ START_TIMEOUT = "2s"
 """The node's timeout for starting a watch. It is below SILENCE_S, so that a node that fails has time to report why."""
 NEXT_NODE_S = 1.0
 """How long a node may take to start a stream before the next node is asked too."""
+_DISCONNECTIONS = aiohttp.ClientError, ConnectionError, EOFError
 log = logging.getLogger("kvstore.client")
 
 
@@ -49,7 +49,10 @@ class StreamOpener:
         self._nodes = nodes
         self._credentials = nodes.connections.credentials
         self._target = target
-        self._now_s = timers.clock_of(asyncio.get_running_loop())
+        self._clock = pauses.running_clock()
+        self._now_s = self._clock.now_s
+        self._paused_s = self._clock.paused_s
+        """The clock's total of pauses when the last stream began to open."""
         self._deadline_s = self._now_s() + timeout_s
         self._next_node_s = min(NEXT_NODE_S, timeout_s / 4)
         self._has_begun = False
@@ -67,20 +70,27 @@ class StreamOpener:
         # A watch that has begun reports its failures, so its attempts must end even if its timeout is long.
         until_s = self._now_s() + max(SILENCE_S, 2 * self._opening_s) if self._has_begun else self._deadline_s
         opened: list[aiohttp.ClientResponse] = []
+        self._paused_s = self._clock.paused_s
+
+        async def request(endpoint: str, connect_s: float) -> aiohttp.ClientResponse | None:
+            if not await self._nodes.addresses.is_one_node(endpoint, connect_s):
+                return None
+            if self._nodes.follower is not None:
+                await self._nodes.follower.verify(endpoint, connect_s)
+            with as_read_failure():
+                opening = self._nodes.stream(endpoint, self._target, headers, SILENCE_S, connect_s)
+                opened.append(response := await opening.__aenter__())
+                await _require_event_stream(response, endpoint)
+            _stop_read_timeout(response)
+            return response
 
         async def attempt(endpoint: str) -> Stream | None:
             began_s = self._now_s()
             connect_s = max(until_s - began_s, self._next_node_s)
             secret = self._credentials.current_secret()
             try:
-                if not await self._nodes.addresses.is_one_node(endpoint, connect_s):
+                if (response := await pauses.repeat_if_paused(partial(request, endpoint, connect_s))) is None:
                     return None
-                if self._nodes.follower is not None:
-                    await self._nodes.follower.verify(endpoint, connect_s)
-                with as_read_failure():
-                    request = self._nodes.stream(endpoint, self._target, headers, SILENCE_S, connect_s)
-                    opened.append(response := await request.__aenter__())
-                    await _require_event_stream(response, endpoint)
             except KvstoreError as error:
                 if rejects_secret(error) and self._credentials.current_secret() != secret:
                     return await attempt(endpoint)
@@ -89,7 +99,7 @@ class StreamOpener:
             self._opening_s = self._now_s() - began_s
             return Stream(endpoint, response, secret)
 
-        race = Race(attempt, self._next_node_s, on_overtaken=self._nodes.note_unavailable)
+        race = Race(attempt, self._next_node_s, on_overtaken=self._note_overtaken)
         stream = None
         try:
             stream = await race.run(lambda: self._delays_s(may_retry=self._now_s() < until_s))
@@ -99,11 +109,16 @@ class StreamOpener:
                     response.close()
         return stream
 
+    def _note_overtaken(self, endpoint: str) -> None:
+        if self._clock.paused_s == self._paused_s:
+            self._nodes.note_unavailable(endpoint)
+
     @contextmanager
     def reading(self, stream: Stream) -> Iterator[None]:
         """Catch and record the error that ends a stream.
 
-        A stream that can resume is also ended when the token file gets a new secret, which is not a failure.
+        A stream that can resume is also ended when the token file gets a new secret, which is not a failure. Nor is
+        the end of a stream during a pause, because nodes and proxies disconnect a client that does not read.
         """
         end = partial(stream.response.content.set_exception, ReadFailed("the access token has a new secret"))
         url = url_of(stream.endpoint)
@@ -111,7 +126,11 @@ class StreamOpener:
             with nullcontext() if self._is_mirror else on_new_secret(self._nodes, stream.secret, end, url):
                 yield
         except KvstoreError as error:
-            if self._is_mirror or not self._has_begun or self._credentials.current_secret() == stream.secret:
+            was_paused = self._clock.has_just_resumed and self._clock.paused_s > self._paused_s + NEXT_NODE_S
+            if self._has_begun and was_paused and isinstance(error.__cause__, _DISCONNECTIONS):
+                if self._is_mirror:  # Its stream cannot resume.
+                    self._reports.append(ReadFailed("the connection was closed while this process was paused or busy"))
+            elif self._is_mirror or not self._has_begun or self._credentials.current_secret() == stream.secret:
                 self._note_failure(stream.endpoint, error)
 
     async def pause(self) -> None:
@@ -184,11 +203,26 @@ async def _require_event_stream(response: aiohttp.ClientResponse, endpoint: str)
         raise ReadFailed("the server is not a kvstore node", is_lasting=True)
 
 
+def _stop_read_timeout(response: aiohttp.ClientResponse) -> None:
+    """Leave the detection of silence to receive(), because aiohttp's timeout also counts the pauses of this process."""
+    if response.connection is not None and (protocol := response.connection.protocol) is not None:
+        protocol.read_timeout = None
+        protocol.start_timeout()
+
+
+async def receive(read: Callable[[], Awaitable[bytes]]) -> bytes:
+    """Read from an open stream. Raise TimeoutError if the node is silent, and EOFError at the end of the stream."""
+    async with pauses.running_clock().timeout(SILENCE_S):
+        if data := await read():
+            return data
+    raise EOFError("the node closed the event stream")
+
+
 @contextmanager
 def as_read_failure() -> Iterator[None]:
     try:
         yield
     except TimeoutError as error:
         raise ReadFailed(f"timeout: the node sent nothing for {SILENCE_S:g} s") from error
-    except (aiohttp.ClientError, OSError, ValueError, KeyError) as error:
+    except (aiohttp.ClientError, OSError, EOFError, ValueError, KeyError) as error:
         raise ReadFailed(str(error) or type(error).__name__) from error

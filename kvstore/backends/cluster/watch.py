@@ -14,7 +14,7 @@ from kvstore.api.headers.watch_progress import WATCH_ID
 from kvstore.api.paths import WATCH
 from kvstore.backends.cluster.encoding.responses import value_bytes_of
 from kvstore.backends.cluster.nodes import Nodes
-from kvstore.backends.cluster.stream_opener import START_TIMEOUT, Stream, StreamOpener, as_read_failure
+from kvstore.backends.cluster.stream_opener import START_TIMEOUT, Stream, StreamOpener, as_read_failure, receive
 from kvstore.backends.cluster.watch_progress import CheckedStream, ProgressRequests
 from kvstore.backends.events import Event, EventBatch, Freshness
 from kvstore.errors import ReadFailed
@@ -67,12 +67,12 @@ async def _batches(response: aiohttp.ClientResponse, parser: _EventStreamParser)
     """Yield the event batches from one node. The stream always ends by raising KvstoreError."""
     pending = bytearray()
     with as_read_failure():
-        async for data in response.content.iter_any():
+        while True:
+            data = await receive(response.content.readany)
             pending += data
             if (end := pending.rfind(b"\n\n", -len(data) - 1)) >= 0:
                 yield parser.parse(bytes(pending[:end]))
                 del pending[: end + 2]
-    raise ReadFailed("the node closed the event stream")
 
 
 async def _checked_batches(stream: Stream, parser: _EventStreamParser, checks: Checks) -> AsyncGenerator[EventBatch]:

@@ -16,7 +16,7 @@ from kvstore.backends.cluster.encoding.requests import JSON
 from kvstore.backends.cluster.encoding.responses import decode_response, error_of_fields, problem_fields_of
 from kvstore.backends.cluster.nodes import Nodes
 from kvstore.backends.events import Confirm, Freshness
-from kvstore.backends.scheduling import timers
+from kvstore.backends.scheduling import pauses, timers
 from kvstore.backends.scheduling.tasks import start_background_task
 from kvstore.errors import KvstoreError, ReadFailed
 
@@ -123,7 +123,7 @@ class _StreamGroup:
             task.add_done_callback(self._tasks.discard)
 
     async def _check(self, streams: list[CheckedStream]) -> None:
-        began_s = self._nodes.now_s()
+        began_s = self._nodes.now_s() - pauses.paused_s()
         for stream in streams:
             if stream.unanswered_since_s is None:
                 stream.unanswered_since_s = began_s
@@ -132,7 +132,7 @@ class _StreamGroup:
             while unanswered:
                 unanswered = await self._request(unanswered)
         except KvstoreError as error:
-            limit_s = self._nodes.now_s() - TIMEOUT_S
+            limit_s = self._nodes.now_s() - pauses.paused_s() - TIMEOUT_S
             for stream in unanswered:
                 if stream.unanswered_since_s is not None and stream.unanswered_since_s <= limit_s:
                     stream.abort(error)

@@ -17,6 +17,7 @@ from kvstore.backends.engines.layout_version import LayoutVersion
 from kvstore.backends.engines.promotion import PromotionCondition
 from kvstore.backends.engines.server_clock import wall_ms
 from kvstore.backends.scheduling import timers
+from kvstore.backends.scheduling.pauses import RunningClock
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.runtime.backoff import BackoffSchedule
 from kvstore.storage.unpatched import monotonic
@@ -59,22 +60,26 @@ class EngineCall:
     promotion: PromotionCondition | None = None
     on_commit: Callable[[int], None] | None = None
     """Is called with the number of writes after each successful commit()."""
+    clock: RunningClock | None = None
+    """Measures the timeouts of a stream, which do not include the pauses of this process."""
 
     def __post_init__(self) -> None:
         self.is_outcome_unknown = False
         """True once the call has sent a commit that may have been applied although no response arrived."""
+        self._now_s = monotonic if self.clock is None else self.clock.now_s
+        self._timeout = timers.timeout if self.clock is None else self.clock.timeout
         self.reset_deadline()
 
     def reset_deadline(self) -> None:
         """Start the call's timeout from now, and reset the backoff."""
-        self._deadline_s = monotonic() + self.timeout_s
+        self._deadline_s = self._now_s() + self.timeout_s
         self._attempt_timeout_s = min(ATTEMPT_TIMEOUT_S, self.timeout_s / 2)
         self._pause_s = BACKOFF.first_s
 
     @property
     def remaining_s(self) -> float:
         """The number of seconds until the call's deadline."""
-        return self._deadline_s - monotonic()
+        return self._deadline_s - self._now_s()
 
     @property
     def clock_offset_ms(self) -> int:
@@ -192,7 +197,7 @@ class EngineCall:
 
     async def _attempt(self, attempt_timeout_s: float, work: Awaitable[T]) -> T:
         try:
-            async with timers.timeout(min(attempt_timeout_s, self.remaining_s)):
+            async with self._timeout(min(attempt_timeout_s, self.remaining_s)):
                 return await work
         except TimeoutError:
             self._attempt_timeout_s = attempt_timeout_s * 1.5

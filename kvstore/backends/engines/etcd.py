@@ -24,7 +24,7 @@ from kvstore.backends.engines.address import Address
 from kvstore.backends.engines.engine import Cell, Change, Compacted, Found, Lease, RangeSummary, Write
 from kvstore.backends.engines.etcd_gateway import LeaseEnded, LoginEnded, MessageTooLarge, decode_cell
 from kvstore.backends.engines.server_clock import corrected_offset_ms, wall_ms
-from kvstore.backends.scheduling import tasks, timers
+from kvstore.backends.scheduling import pauses, tasks, timers
 from kvstore.backends.scheduling.race import Race
 from kvstore.backends.tls_errors import NO_TLS
 from kvstore.storage.unpatched import monotonic
@@ -402,9 +402,13 @@ class Etcd:
             tasks.cancel_from_anywhere(task)
 
     async def _require_alive(self, member: str) -> None:
-        async with timers.timeout(WATCH_IDLE_S + min(4 * self._probe_s, PROBE_TIMEOUT_S)):  # It may be far away.
-            if await self._probe(member):
-                raise TimeoutError
+        clock = pauses.running_clock()
+        paused_s = clock.paused_s
+        async with clock.timeout(WATCH_IDLE_S + min(4 * self._probe_s, PROBE_TIMEOUT_S)):  # It may be far away.
+            while await self._probe(member):
+                if clock.paused_s == paused_s:
+                    raise TimeoutError
+                paused_s = clock.paused_s
 
     def _user_and_password(self) -> tuple[str, str]:
         user, _, password = os.environ.get("ETCDCTL_USER", "").partition(":")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Iterable
 from contextlib import aclosing
+from dataclasses import replace
 from itertools import groupby
 
 from kvstore.api.failures.outages import OUTAGES
@@ -12,13 +13,14 @@ from kvstore.backends.engines.calls import BACKOFF, EngineCall
 from kvstore.backends.engines.engine import Cell, Compacted
 from kvstore.backends.engines.locks import WAITS, LockSnapshot
 from kvstore.backends.engines.reads import scan_all
-from kvstore.backends.scheduling import timers
+from kvstore.backends.scheduling import pauses, timers
 from kvstore.backends.store import LeaderReport
 from kvstore.values import Leader
 
 
 async def leaders(call: EngineCall, name: str) -> AsyncGenerator[LeaderReport]:
     """Yield what Store.leaders() specifies. Each new stream starts from a read, so a restore needs no detection."""
+    call = replace(call, clock=pauses.running_clock())
     first, end = layout.key_range(layout.lock_key(name))
     has_begun = False
     while True:

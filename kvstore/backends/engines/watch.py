@@ -21,7 +21,7 @@ from kvstore.backends.engines.expiry import ExpiryTracker
 from kvstore.backends.engines.restore_detection import PrefixFingerprint, read_fingerprint, with_previous_values
 from kvstore.backends.engines.watch_progress import CheckedChanges
 from kvstore.backends.events import Event, EventBatch, Freshness
-from kvstore.backends.scheduling import timers
+from kvstore.backends.scheduling import pauses, timers
 from kvstore.storage.ballot import version_text
 
 _EVENT_ID = re.compile(
@@ -40,6 +40,7 @@ async def changes(
     call: EngineCall, prefix: bytes, after: str | None, with_values: bool, freshness: Freshness | None
 ) -> AsyncGenerator[EventBatch]:
     """Stream the changes to the keys with a prefix, as Store.changes() specifies."""
+    call = replace(call, clock=pauses.running_clock())
     cursor = _Cursor(call, prefix, with_values)
     yield EventBatch((), is_reset=not await cursor.start(after))
     reset: EventBatch | None = None

@@ -19,7 +19,7 @@ from kvstore.backends.engines.calls import EngineCall
 from kvstore.backends.engines.engine import Change, Compacted, RangeSummary
 from kvstore.backends.engines.restore_detection import with_previous_values
 from kvstore.backends.events import Confirm, Freshness
-from kvstore.backends.scheduling import timers
+from kvstore.backends.scheduling import pauses, timers
 from kvstore.backends.scheduling.tasks import cancel_from_anywhere, ignore_error, start_background_task
 from kvstore.errors import ReadFailed
 from kvstore.storage.unpatched import boot_time
@@ -39,6 +39,7 @@ class CheckedChanges:
         self._scan_call = replace(call)
         self._range = first, end
         self._freshness = freshness
+        self._clock = pauses.running_clock()
         self._revision = after
         """The reader has applied all changes of the range up to this revision."""
         self._keys = 0
@@ -71,7 +72,7 @@ class CheckedChanges:
     async def _check_repeatedly(self, revision: int) -> None:
         summary = RangeSummary(revision, self._keys, 0)
         now_s = timers.clock_of(asyncio.get_running_loop())
-        checked_s = boot_time()
+        checked_s, stopped_s = self._clock.now_s(), self._stopped_s()
         while True:
             self._is_due.clear()
             next_s = now_s() + self._freshness.interval_s
@@ -80,18 +81,25 @@ class CheckedChanges:
             self._call.reset_deadline()
             if (revision := await self._call.current_revision()) < seen:
                 raise Compacted("The engine was restored to an earlier state.")
-            if boot_time() > min(checked_s + self._freshness.interval_s, self._owes_since_s) + SILENCE_S:
+            if self._clock.now_s() > min(checked_s + self._freshness.interval_s, self._owes_since_s) + SILENCE_S:
                 raise ReadFailed(f"Timeout: the watch could not be confirmed for {SILENCE_S:g} s.")
+            if self._stopped_s() > stopped_s + SILENCE_S:  # That is long enough to have missed a restore.
+                raise ReadFailed("This process was paused or busy, so the mirror is checking its keys again.")
+            stopped_s = self._stopped_s()
             if revision > summary.revision:
                 summary = await self._summarize(revision)
             self._checks.append((summary, confirm))
             self._confirm_passed_checks()
-            checked_s = boot_time()
+            checked_s = self._clock.now_s()
             if self._checks:
                 self._owes_since_s = min(self._owes_since_s, checked_s)
             with suppress(TimeoutError):
                 async with timers.timeout_at(next_s):
                     await self._is_due.wait()
+
+    def _stopped_s(self) -> float:
+        """Return a time that advances only while the event loop pauses or the machine is suspended."""
+        return boot_time() - self._clock.now_s()
 
     def _confirm_passed_checks(self) -> None:
         checks, self._checks = self._checks, []

@@ -25,7 +25,7 @@ from kvstore.api.limits import LIST_LIMIT_MAX
 from kvstore.backends import snapshots
 from kvstore.backends.differences import Compare, KnownKeys, KnownValue, compare_with_listing
 from kvstore.backends.events import Event, EventBatch, Freshness
-from kvstore.backends.scheduling import timers
+from kvstore.backends.scheduling import pauses, timers
 from kvstore.backends.store import CallOptions, Store, StoreOpener
 from kvstore.client.watches.outage import Outage
 from kvstore.storage.ballot import version_text
@@ -126,7 +126,7 @@ class WatchedKeys:
             old = known.values.get(entry.key)
             return 1 if old is None else len(entry.value or b"") - len(old.value)
 
-        found = None if compare is None else await compare(known)
+        found = None if compare is None else await pauses.repeat_if_paused(partial(compare, known))
         if found is None:
             async with aclosing(self._pages(store, with_values=True, retry=True)) as pages:
                 found = await compare_with_listing(known, pages)
@@ -246,7 +246,7 @@ class WatchedKeys:
         limit = 1 if self._is_one_key else LIST_LIMIT_MAX
         while True:
             read = partial(store.page, self._prefix, after, limit, CallOptions("strong", with_values=with_values))
-            page = await (self._with_retries(read) if retry else read())
+            page = await (self._with_retries(read) if retry else pauses.repeat_if_paused(read))
             if self._is_one_key and page.entries:  # A key sorts before all longer keys that start with it.
                 yield page.entries if page.entries[0].key == self._prefix else ()
                 return
@@ -257,7 +257,7 @@ class WatchedKeys:
     async def _with_retries(self, read: Callable[[], Awaitable[T]]) -> T:
         async def attempt() -> tuple[T] | None:
             try:
-                return (await read(),)
+                return (await pauses.repeat_if_paused(read),)
             except READ_OUTAGES as error:
                 self.outage.failed(error)
                 await timers.sleep(RETRY_S)

@@ -1,0 +1,128 @@
+"""Measures time without the pauses of the event loop, so that a stream does not mistake them for a silent server.
+
+A loop pauses while its process is stopped, or while a callback blocks it. Its timers then expire before it has read the
+responses that arrived meanwhile. Never use this time for the age of data or for a lease.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import weakref
+from collections.abc import Awaitable, Callable
+from functools import partial
+from math import inf
+from types import TracebackType
+from typing import TypeVar
+
+from kvstore.backends.scheduling import timers
+from kvstore.errors import KvstoreError
+
+T = TypeVar("T")
+
+TICK_S = 0.25
+"""Up to this much of a pause goes unnoticed, which is well below the timeouts of streams."""
+TICK_AFTER_PAUSE_S = 0.05
+"""A loop that is blocked again and again gets twenty iterations for each second of a timeout."""
+LATE_S = 0.2
+"""A tick that is less late than this only shows a busy machine."""
+CATCH_UP_S = 2.0
+"""How long it may take after a pause to read the buffered data, and find that the server has closed the connection."""
+
+
+class RunningClock:
+    """A clock that stands still while its event loop pauses. It ticks for as long as something refers to it."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+        self._loop = loop
+        self._time_s = timers.clock_of(loop)
+        self._paused_s = 0.0
+        self._resumed_s = -inf
+        self._schedule_tick(TICK_S)
+
+    @property
+    def paused_s(self) -> float:
+        """The total length of all pauses so far."""
+        return self._paused_s + self._late_s(self._time_s())
+
+    @property
+    def has_just_resumed(self) -> bool:
+        return self.paused_s > self._paused_s or self._time_s() < self._resumed_s + CATCH_UP_S
+
+    def now_s(self) -> float:
+        time_s = self._time_s()
+        return time_s - self._paused_s - self._late_s(time_s)
+
+    def timeout(self, seconds: float) -> _Timeout:
+        return _Timeout(self, seconds)
+
+    def _late_s(self, time_s: float) -> float:
+        late_s = time_s - self._due_s
+        return late_s if late_s > LATE_S else 0.0
+
+    def _schedule_tick(self, delay_s: float) -> None:
+        self._due_s = self._time_s() + delay_s
+        timers.call_later(delay_s, partial(_call_if_alive, weakref.WeakMethod(self._tick)))
+
+    def _tick(self) -> None:
+        time_s = self._time_s()
+        if late_s := self._late_s(time_s):
+            self._paused_s += late_s
+            self._resumed_s = time_s
+        self._schedule_tick(TICK_AFTER_PAUSE_S if late_s else TICK_S)
+
+
+def _call_if_alive(method: weakref.WeakMethod[Callable[[], None]]) -> None:
+    if (call := method()) is not None:
+        call()
+
+
+class _Timeout:
+    def __init__(self, clock: RunningClock, seconds: float) -> None:
+        self._clock = clock
+        self._deadline_s = clock.now_s() + seconds
+        self._timeout = asyncio.timeout(None)
+        self._timer: timers.Timer | None = None
+
+    async def __aenter__(self) -> None:
+        await self._timeout.__aenter__()
+        self._expire_when_due()
+
+    def _expire_when_due(self) -> None:
+        if (left_s := self._deadline_s - self._clock.now_s()) > 0:
+            self._timer = timers.call_later(left_s, self._expire_when_due)
+        else:
+            self._timeout.reschedule(-inf)
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        await self._timeout.__aexit__(kind, error, trace)
+
+
+_clocks: weakref.WeakValueDictionary[int, RunningClock] = weakref.WeakValueDictionary()
+"""The clocks by the id of their loop. Each clock refers to its loop, so that the id is not reused."""
+
+
+def running_clock() -> RunningClock:
+    """Return the clock that the streams of the running loop share. A stream keeps it until it ends."""
+    loop = asyncio.get_running_loop()
+    return _clocks.get(id(loop)) or _clocks.setdefault(id(loop), RunningClock(loop))
+
+
+def paused_s() -> float:
+    """Return the total length of the running loop's pauses, or 0 if no stream keeps its clock."""
+    clock = _clocks.get(id(asyncio.get_running_loop()))
+    return 0.0 if clock is None else clock.paused_s
+
+
+async def repeat_if_paused(read: Callable[[], Awaitable[T]]) -> T:
+    """Make a read that has an ordinary timeout, and repeat it once if it fails after a pause."""
+    before_s = paused_s()
+    try:
+        return await read()
+    except KvstoreError:
+        if paused_s() <= before_s:
+            raise
+    return await read()
