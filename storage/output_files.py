@@ -10,6 +10,7 @@ import errno
 import os
 import stat
 import sys
+import zlib
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from itertools import islice
@@ -48,6 +49,14 @@ def replacing(path: Path, mode: int | None = None) -> Iterator[IO[bytes]]:
         file.close()  # Windows cannot rename an open file.
         Path(file.name).replace(path)
     sync_name(path)
+
+
+def remove_leftovers(path: Path) -> None:
+    """Remove the temporary files of processes that were killed in replacing(). Nobody else may be replacing `path`."""
+    path = path.resolve()
+    for leftover in path.parent.glob(f"{_temporary_prefix(path)}*"):
+        with suppress(OSError):
+            leftover.unlink()
 
 
 def replace_together(*files: tuple[Path, bytes, int]) -> None:
@@ -132,9 +141,13 @@ def sync_tree(root: Path, descriptor: int | None = None) -> None:
     sync_name(root)
 
 
+def _temporary_prefix(path: Path) -> str:
+    return f".kvstore-partial-{zlib.crc32(os.fsencode(path.name)):08x}"
+
+
 @contextmanager
 def _temporary_file(beside: Path, mode: int | None) -> Iterator[IO[bytes]]:
-    path = beside.with_name(f".kvstore-partial-{os.urandom(8).hex()}")
+    path = beside.with_name(_temporary_prefix(beside) + os.urandom(8).hex())
     try:
         with path.open("xb") if mode is None else create_private(path) as file:
             if mode is not None:

@@ -146,6 +146,9 @@ class Store(Protocol):
     timeout_s: float
     """The timeout of calls that do not specify one."""
 
+    def identity(self) -> tuple[str, ...]:
+        """Return texts that are equal for two stores that show the same keys. They can include a secret."""
+
     async def open(self) -> None:
         """Prepare the store for use on the running event loop. The client calls open() before any other method.
 

@@ -6,6 +6,7 @@ sync/client.py offers the same methods without `await` and shows the same docstr
 from __future__ import annotations
 
 import asyncio
+import os
 import weakref
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
@@ -39,6 +40,7 @@ from kvstore.client.methods.history import AsyncHistory
 from kvstore.client.methods.overloads import WatchOptions
 from kvstore.client.methods.prefixes import AsyncPrefixes
 from kvstore.client.methods.result_keys import namespace_of
+from kvstore.client.mirrors.cache_file import cache_location
 from kvstore.client.mirrors.callbacks import OnChange
 from kvstore.client.mirrors.contents import BYTES_MAX
 from kvstore.client.mirrors.follower import Follower
@@ -269,6 +271,8 @@ class AsyncClient(AsyncHistory, AsyncBatches, AsyncPrefixes):
         max_staleness: Duration | None = None,
         on_change: OnChange | None = None,
         max_bytes: int = BYTES_MAX,
+        initial: bool = False,
+        cache_file: str | os.PathLike[str] | None = None,
     ) -> AsyncMirror:
         """Keep the keys that start with a prefix in memory, where a read takes about as long as in a dict.
 
@@ -284,6 +288,9 @@ class AsyncClient(AsyncHistory, AsyncBatches, AsyncPrefixes):
                 stands for an absent key. A synchronous client calls it on a separate thread. An asynchronous client
                 calls it on the event loop, and also accepts a coroutine function.
             max_bytes: The limit on the size of all keys and values, plus 400 bytes for each key. The default is 16 MiB.
+            initial: If True, `on_change` is first called for each key that already exists, with None as the old value.
+            cache_file: The path of a file in which the mirror saves its state. If the store is unavailable, the mirror
+                starts from that file within about two seconds, and catches up later. Processes can share the file.
 
         Returns:
             The mirror, which is a read-only mapping and a context manager.
@@ -296,7 +303,8 @@ class AsyncClient(AsyncHistory, AsyncBatches, AsyncPrefixes):
         if not (on_change is None or callable(on_change)):
             raise TypeError("Invalid on_change: it must be a function of key, old and new.")
         settings = mirror_settings(prefix, max_staleness, max_bytes, self._store.timeout_s)
-        follower = Follower(self._open_store, settings, on_change, self._loop)
+        cache = None if cache_file is None else cache_location(cache_file, self._store, settings.prefix)
+        follower = Follower(self._open_store, settings, on_change, self._loop, initial=bool(initial), cache=cache)
         self._watches[follower] = None
         return AsyncMirror(follower, self.get, namespace_of(self._store))
 
@@ -491,6 +499,7 @@ class AsyncClient(AsyncHistory, AsyncBatches, AsyncPrefixes):
             self._is_open = False
             self._opening = asyncio.Lock()
             self._loop.start_queued()
+            self._resume_mirrors()
         if not self._is_open:
             async with self._opening:
                 if not self._is_open:
@@ -498,6 +507,13 @@ class AsyncClient(AsyncHistory, AsyncBatches, AsyncPrefixes):
                     await self._store.open()
                     self._is_open = True
         return self._store
+
+    def _resume_mirrors(self) -> None:
+        """Move the mirrors that have `on_change` to the running loop, because the application may never read them."""
+        for client in self._with_namespaces():
+            for watch in _alive(client._watches):
+                if isinstance(watch, Follower) and watch.has_callback and watch.is_ready:
+                    watch.start()
 
     def _new_observer(self, name: str) -> AsyncObserver:
         observer = AsyncObserver(self._open_store, name, self._loop)

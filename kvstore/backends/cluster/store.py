@@ -128,6 +128,10 @@ class HttpStore:
             constructor = partial(constructor, follow_members=True, known_members=follower.known)
         return constructor, (self._endpoints, self._credentials)
 
+    def identity(self) -> tuple[str, ...]:
+        # The path of a token file stays the same when the token is rotated.
+        return *sorted(set(self._endpoints)), self._credentials.token_file or self._credentials.token
+
     async def open(self) -> None:
         """Prepare the store for use on the running event loop. Nothing is sent before the first call."""
         self._nodes.open()

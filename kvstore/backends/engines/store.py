@@ -91,6 +91,10 @@ class EngineStore(LocalStore):
         """Pickle only the constructor arguments, so that another process opens its own connections."""
         return EngineStore, self._constructor_arguments
 
+    def identity(self) -> tuple[str, ...]:
+        address = self._address
+        return address.name, *sorted({f"{host}:{port}" for host, port in address.members}), address.user
+
     async def open(self) -> None:
         """Create the engine object on the running event loop. Nothing is sent until the first call."""
         self._engine = self._engine_factory(self._address)

@@ -109,6 +109,9 @@ class FileStore(LocalStore):
         """Pickle only the absolute path and the timeout, so that another process opens the file for itself."""
         return partial(FileStore, timeout_s=self.timeout_s), (self._file.path,)
 
+    def identity(self) -> tuple[str, ...]:
+        return (f"file:{os.path.realpath(self._file.path)}",)
+
     async def open(self) -> None:
         """Open or create the file now, so that an unusable file is reported before the first operation."""
         await super().open()

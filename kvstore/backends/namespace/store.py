@@ -64,6 +64,9 @@ class NamespacedStore:
         """Give each copy a backend of its own, even if several namespaces are in one pickle."""
         return NamespacedStore, (copy.copy(self._store), self.namespace)
 
+    def identity(self) -> tuple[str, ...]:
+        return *self._store.identity(), self.namespace
+
     async def open(self) -> None:
         await self._store.open()
 

@@ -30,16 +30,31 @@ class ChangeQueue:
         self._changes: deque[Change] = deque()
         self._merge_above = BACKLOG_MAX
         self._added = asyncio.Event()
+        self.is_forking = False
+        """True if the function itself made the last fork. Its call then continues in the child."""
 
     def add(self, changes: Iterable[Change]) -> None:
         self._changes += changes
         if len(self._changes) > self._merge_above:
-            merged: dict[str, Change] = {}
-            for key, old, new in self._changes:
-                merged[key] = key, merged.pop(key)[1] if key in merged else old, new
-            self._changes = deque(change for change in merged.values() if change[1] != change[2])
-            self._merge_above = max(BACKLOG_MAX, 2 * len(self._changes))
+            self._merge()
         self._added.set()
+
+    def add_after_fork(self, changes: Iterable[Change]) -> None:
+        """Merge changes with the calls that the parent had not finished, so that none reports an outdated value."""
+        self._added = asyncio.Event()
+        if isinstance(on_change := self._on_change, OnOwnThread):
+            if not self.is_forking:
+                self._changes.extendleft(on_change.unfinished)
+            on_change.unfinished = []
+        self._changes += changes
+        self._merge()
+
+    def _merge(self) -> None:
+        merged: dict[str, Change] = {}
+        for key, old, new in self._changes:
+            merged[key] = key, merged.pop(key)[1] if key in merged else old, new
+        self._changes = deque(change for change in merged.values() if change[1] != change[2])
+        self._merge_above = max(BACKLOG_MAX, 2 * len(self._changes))
 
     def close(self) -> None:
         """Make no further call, and drop the function, which ends its thread. Any thread may call this."""
@@ -76,15 +91,20 @@ class OnOwnThread:
             raise TypeError("Invalid on_change: a synchronous client needs a plain function of key, old and new.")
         self._on_change = on_change
         self._thread_by_pid: dict[int, WorkerThread] = {}
+        self.unfinished: list[Change] = []
+        """The change of the call in progress, if there is one."""
 
     async def __call__(self, key: str, old: MirroredValue | None, new: MirroredValue | None) -> None:
+        self.unfinished = [(key, old, new)]
         if (pid := os.getpid()) not in self._thread_by_pid:
             self._thread_by_pid[pid] = WorkerThread("kvstore mirror")
-        await self._thread_by_pid[pid].submit(partial(_call_and_log, self._on_change, (key, old, new)))
+        await self._thread_by_pid[pid].submit(partial(_call_and_log, self._on_change, self.unfinished))
 
 
-def _call_and_log(on_change: OnChange, change: Change) -> None:
+def _call_and_log(on_change: OnChange, unfinished: list[Change]) -> None:
+    (change,) = unfinished
     try:
         on_change(*change)
     except BaseException:  # An exception such as SystemExit would end the client's event loop.
         log.exception(_FAILED, change[0])
+    unfinished.clear()

@@ -13,6 +13,7 @@ from kvstore.backends.arguments import optional, to_int, to_seconds, to_text
 from kvstore.backends.scheduling.threads import is_uwsgi_master
 from kvstore.client.client_loop import RunOnLoop, Work
 from kvstore.client.methods.result_keys import possible_keys
+from kvstore.client.mirrors import forks
 from kvstore.client.mirrors.follower import Follower
 from kvstore.client.mirrors.reads import MirrorReads
 from kvstore.client.mirrors.subscription import MirrorSettings
@@ -52,7 +53,7 @@ class AsyncMirror(MirrorReads):
     async def begin(self) -> Self:
         """Load the mirror, or let it catch up on a new event loop. It is closed if its first load does not succeed."""
         follower = self._follower
-        if not follower.has_loaded:
+        if not follower.is_ready:
             try:
                 await follower.load()
             except BaseException:
@@ -125,14 +126,17 @@ class Mirror(MirrorReads):
     """A read-only mapping of the keys under a prefix to their `MirroredValue`, created by `Client.mirror()`.
 
     It has loaded when `Client.mirror()` returns. Reads are safe from any thread, and send nothing. Only the first read
-    in a forked child waits, while that process loads the prefix. Close it with `close()`, or use it in a `with` block.
+    in a forked child can wait, while that process catches up. Close it with `close()`, or use it in a `with` block.
     """
 
-    def __init__(self, run: RunOnLoop, mirror: AsyncMirror) -> None:
+    def __init__(self, run: RunOnLoop, mirror: AsyncMirror, start: Callable[[Work[None]], None]) -> None:
+        """Load the mirror. Unlike `run`, `start` does not wait for the coroutine, or keep the client alive."""
         self._run = run
         self._mirror = mirror
         self._follower = mirror._follower
         self._run_follower(mirror.begin)
+        if (self._follower.has_callback or is_uwsgi_master()) and not self._follower.is_closed:
+            forks.resume_in_workers(self._follower, partial(start, self._follower.resume))
 
     def sync(self, written: Written | None = None, *, timeout: Duration | None = None) -> None:
         """Wait until the mirror has every strong write that was acknowledged before this call.

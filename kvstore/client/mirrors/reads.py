@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 from abc import abstractmethod
 from collections.abc import ItemsView, Iterator, Mapping, ValuesView
+from math import inf
 from typing import Any, TypeVar, overload
 
 from kvstore.client.mirrors.contents import MirroredValue
@@ -158,10 +159,14 @@ class MirrorReads(Mapping[str, MirroredValue]):
 
     @property
     def age(self) -> float:
-        """The seconds by which the mirror may be behind. It has every strong write that was acknowledged longer ago."""
+        """The seconds by which the mirror may be behind. It has every strong write that was acknowledged longer ago.
+
+        It is infinite from a start with `cache_file` during an outage until the mirror has caught up.
+        """
         follower = self._follower
-        if follower.now_s() > follower.readable_until_s and follower.has_loaded and not follower.is_closed:
+        if follower.now_s() > follower.readable_until_s and follower.is_ready and not follower.is_closed:
             self._resume()
+            follower.prepare_for_read()
         current_at_s = follower.current_at_s
         return follower.now_s() - current_at_s
 
@@ -174,11 +179,15 @@ class MirrorReads(Mapping[str, MirroredValue]):
     def _require_readable(self) -> None:
         follower = self._follower
         self._require_open()
-        if not follower.has_loaded:
+        if not follower.is_ready:
             raise RuntimeError("The mirror has not been loaded. Await it, or use it in an `async with` block.")
         bound_s = follower.settings.bound_s
-        if (age_s := self.age) > bound_s or isinstance(follower.error, TooLarge):
-            raise self._stale_error(f"may be {age_s:.2f} s old, and its max_staleness is {bound_s:g} s")
+        age_s = self.age
+        if (rejection := follower.rejection) is not None:
+            raise copy.copy(rejection)
+        if age_s > bound_s or isinstance(follower.error, TooLarge):
+            state = "has only the state from its cache file" if age_s == inf else f"may be {age_s:.2f} s old"
+            raise self._stale_error(f"{state}, and its max_staleness is {bound_s:g} s")
 
     def _require_open(self) -> None:
         if self._follower.is_closed:
@@ -197,7 +206,7 @@ class MirrorReads(Mapping[str, MirroredValue]):
         wait_s = follower.settings.timeout_s if is_too_old else OPTIONAL_RELOAD_S
         if not follower.is_running:
             return wait_s
-        return 0 if follower.current_at_s >= follower.started_s else follower.started_s + wait_s - follower.now_s()
+        return follower.started_s + wait_s - follower.now_s() if follower.is_starting else 0
 
     @abstractmethod
     def _resume(self) -> None:

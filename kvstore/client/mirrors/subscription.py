@@ -13,6 +13,7 @@ from typing import Protocol
 
 from kvstore.backends.events import Confirm
 from kvstore.backends.store import StoreOpener
+from kvstore.client.mirrors import forks
 from kvstore.client.mirrors.contents import Change, Contents, MirroredValue
 from kvstore.client.mirrors.fallbacks import Fallbacks
 from kvstore.client.watches.outage import Outage
@@ -32,6 +33,7 @@ class MirrorSettings:
     """The highest age at which a read returns, or infinity."""
     bytes_max: int
     timeout_s: float
+    is_atomic: bool = False
 
 
 class Subscriber(Protocol):
@@ -82,10 +84,11 @@ class Subscription:
                 if batch.is_current:
                     self.listed_s = subscriber.now_s()
                 record = subscriber.fallbacks.record if contents.values is subscriber.values else None
-                for event in batch.events:
-                    key, old, new = contents.apply(event, record)
-                    if contents.values is subscriber.values and old is not new:
-                        subscriber.report([(key, old, new)])
+                with forks.GUARD:
+                    for event in batch.events:
+                        key, old, new = contents.apply(event, record)
+                        if contents.values is subscriber.values and old is not new:
+                            subscriber.report([(key, old, new)])
         except TooLarge:
             if contents.values is not subscriber.values:  # Otherwise, the rest of a transaction may free the space.
                 raise
@@ -104,7 +107,8 @@ class Subscription:
 
     def _confirm(self, confirm: Confirm) -> None:
         if not self._has_ended:
-            self._publish()
+            with forks.GUARD:
+                self._publish()
             confirm()
 
     def _publish(self) -> None:

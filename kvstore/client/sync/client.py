@@ -414,11 +414,20 @@ class Client(SyncKeys):
         max_staleness: Duration | None = None,
         on_change: OnChange | None = None,
         max_bytes: int = BYTES_MAX,
+        initial: bool = False,
+        cache_file: str | os.PathLike[str] | None = None,
     ) -> Mirror:
         """Keep the keys that start with a prefix in memory. See AsyncClient.mirror()."""
         on_change = None if on_change is None else OnOwnThread(on_change)
-        mirror = self._async.mirror(prefix, max_staleness=max_staleness, on_change=on_change, max_bytes=max_bytes)
-        return Mirror(self._run_in_background, mirror)
+        mirror = self._async.mirror(
+            prefix,
+            max_staleness=max_staleness,
+            on_change=on_change,
+            max_bytes=max_bytes,
+            initial=initial,
+            cache_file=cache_file,
+        )
+        return Mirror(self._run_in_background, mirror, self._background.start)
 
     @_documented_by(AsyncClient.register)
     def register(self, key: str, value: Data, *, ttl: Duration = 10.0, content_type: str | None = None) -> Registration:
@@ -524,6 +533,7 @@ class _Namespace(Client):
 
     def __init__(self, parent: Client, prefix: str) -> None:
         self._parent = parent
+        self._background = parent._background
         self._async: _AsyncNamespace = _AsyncNamespace(parent._async, prefix)
         self._entered: AsyncClient | None = None
         self._pickled_as = partial(Client, consistency=self._async._consistency), (self._async._store,)

@@ -1,0 +1,129 @@
+"""Resumes mirrors in forked workers, but not in a child that only starts another program."""
+
+from __future__ import annotations
+
+import inspect
+import os
+import sys
+import weakref
+from collections.abc import Callable
+from contextlib import suppress
+from math import inf
+from typing import Any, Protocol
+
+from kvstore.backends.scheduling.threads import is_uwsgi_master
+from kvstore.client.mirrors import callbacks
+from kvstore.storage.unpatched import NativeRLock, unpatched
+
+RESUME_AFTER_S = 1.0
+"""A child that has neither called exec() nor exited after this time counts as a worker."""
+GUARD = NativeRLock()
+"""A fork waits for this lock, so that no child inherits a change that is only partly published."""
+_SPAWNING_MODULES = frozenset({"subprocess", "gevent.subprocess"})
+
+
+class Forkable(Protocol):
+    readable_until_s: float
+
+    def prepare_for_fork(self, *, is_in_on_change: bool = False) -> None: ...
+
+
+_mirrors: weakref.WeakKeyDictionary[Forkable, None] = weakref.WeakKeyDictionary()
+_resume_functions: dict[Forkable, Callable[[], None]] = {}
+"""This keeps a mirror alive until it is closed, because the application need not keep one that has `on_change`."""
+
+
+def register(mirror: Forkable) -> None:
+    """Register a mirror once it has loaded."""
+    _mirrors[mirror] = None
+    if is_uwsgi_master():
+        with GUARD:
+            mirror.prepare_for_fork()
+        _UwsgiHook.install(sys.modules["uwsgi"])
+
+
+def resume_in_workers(mirror: Forkable, resume: Callable[[], None]) -> None:
+    """Have each worker call a function that does not block, even if it never reads the mirror."""
+    _resume_functions[mirror] = resume
+
+
+def unregister(mirror: Forkable) -> None:
+    _mirrors.pop(mirror, None)
+    _resume_functions.pop(mirror, None)
+
+
+def _registered() -> list[Forkable]:
+    return [mirror for reference in _mirrors.keyrefs() if (mirror := reference()) is not None]
+
+
+def _calling_modules() -> set[str]:
+    names = set()
+    frame = inspect.currentframe()
+    while frame is not None:
+        names.add(frame.f_globals.get("__name__", ""))
+        frame = frame.f_back
+    return names
+
+
+def _before_fork() -> None:
+    GUARD.acquire()
+    if _mirrors and not (callers := _calling_modules()) & _SPAWNING_MODULES:
+        for mirror in _registered():
+            mirror.prepare_for_fork(is_in_on_change=callbacks.__name__ in callers)
+
+
+def _after_fork_in_child() -> None:
+    with suppress(RuntimeError):  # uWSGI's py-call-osafterfork runs only this hook.
+        GUARD.release()
+    _check_at_next_read()
+    # A child of an on_change function that got its own calls would fork again at each change.
+    if _resume_functions and not _calling_modules() & {*_SPAWNING_MODULES, callbacks.__name__}:
+        unpatched("_thread", "start_new_thread")(_resume_later, (unpatched("time", "sleep"),))
+
+
+def _check_at_next_read() -> None:
+    for mirror in _registered():
+        mirror.readable_until_s = -inf
+
+
+def _resume_later(sleep: Callable[[float], None]) -> None:
+    sleep(RESUME_AFTER_S)
+    _resume()
+
+
+def _resume() -> None:
+    for resume in list(_resume_functions.values()):
+        with suppress(RuntimeError):  # The client is closed.
+            resume()
+
+
+class _UwsgiHook:
+    """The `post_fork_hook` of uWSGI, which forks without Python's hooks. It also calls the application's hook."""
+
+    _is_finalizing = staticmethod(sys.is_finalizing)
+
+    def __init__(self, uwsgi: Any) -> None:
+        self._uwsgi = uwsgi
+        self._next_hook = getattr(uwsgi, "post_fork_hook", None)
+        self._has_run = False
+
+    @classmethod
+    def install(cls, uwsgi: Any) -> None:
+        if not isinstance(getattr(uwsgi, "post_fork_hook", None), cls):
+            uwsgi.post_fork_hook = cls(uwsgi)
+
+    def __call__(self) -> None:
+        self._has_run = True
+        _check_at_next_read()
+        _resume()
+        if self._next_hook is not None:
+            self._next_hook()
+
+    def __del__(self) -> None:
+        """Wrap a hook that has replaced this one. uWSGI has only one, and importing uwsgidecorators overwrites it."""
+        if not (self._has_run or self._is_finalizing()):
+            self.install(self._uwsgi)
+
+
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(before=_before_fork, after_in_parent=GUARD.release, after_in_child=_after_fork_in_child)

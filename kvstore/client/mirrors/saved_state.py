@@ -1,0 +1,84 @@
+"""Decides which of a mirror's values are newer than those in a log that other processes write too.
+
+A value or a deletion replaces the saved one in three cases:
+
+- Nobody else has saved the key since the mirror and the log last agreed on it.
+- Both have changed the key since then, and the mirror has the higher version.
+- The store has confirmed the mirror in a check that began after this process read the saved value.
+
+No rule compares the clocks of two processes, and the last one also holds after a restore has lowered the versions.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+
+from kvstore.client.mirrors.contents import MirroredValue
+from kvstore.client.mirrors.fallbacks import earlier_values, restore_earlier_values
+from kvstore.client.mirrors.state_log import Stamp, StateLog
+
+
+class SavedState:
+    def __init__(self, log: StateLog, now_s: Callable[[], float]) -> None:
+        self.log = log
+        self._now_s = now_s
+        self.changed_here: set[str] = set()
+        self._changed_elsewhere: dict[str, float] = {}
+        """The keys that other processes have saved, each with the time at which this one read it."""
+
+    def read(self, descriptor: int) -> None:
+        generation = self.log.generation
+        keys = self.log.read(descriptor)
+        if self.log.generation != generation:  # A compaction leaves no trace of deletions.
+            keys |= self.changed_here
+        self._changed_elsewhere.update(dict.fromkeys(keys, self._now_s()))
+
+    def changes_to_save(
+        self, values: Mapping[str, MirroredValue], stamp: Stamp
+    ) -> dict[str, MirroredValue | None] | None:
+        """Return the contents of the record to append, or None. An atomic mirror saves all its differences or none."""
+        newer: dict[str, MirroredValue | None] = {}
+        may_be_behind = False
+        for key in self.changed_here.union(self._changed_elsewhere):
+            own, saved = values.get(key), self.log.values.get(key)
+            is_current = key not in self._changed_elsewhere or stamp.current_at_s > self._changed_elsewhere[key]
+            if own == saved:
+                if own is not None and saved is not None and own is not saved:
+                    restore_earlier_values(own, earlier_values(saved))
+                    self.log.values[key] = own
+                # The mirror may still have to receive a key that another process has seen come and go.
+                if own is not None or is_current or key in self.changed_here:
+                    self._forget(key)
+            elif is_current or (key in self.changed_here and own and saved and own.version > saved.version):
+                newer[key] = own
+            else:
+                may_be_behind = True
+        if stamp.is_atomic and may_be_behind:
+            return None
+        return newer if newer or (stamp.is_atomic and not self.log.stamp.is_atomic) else None
+
+    def append(self, descriptor: int, changes: Mapping[str, MirroredValue | None], stamp: Stamp) -> None:
+        self.log.append(descriptor, changes, stamp)
+        for key in changes:
+            self._forget(key)
+
+    def reset(self, values: dict[str, MirroredValue], stamp: Stamp) -> None:
+        """Take the mirror's state as that of a log which is about to be rewritten."""
+        self.log.values, self.log.stamp = values, stamp
+        self.changed_here.clear()
+        self._changed_elsewhere.clear()
+
+    def is_newer_than(self, values: Mapping[str, MirroredValue], stamp: Stamp) -> bool:
+        """Return True if the whole log is known to be at least as new as a state that did not come from it."""
+        saved = self.log.stamp
+        if saved.clock_id == stamp.clock_id:
+            if saved.current_at_s > stamp.changed_at_s:
+                return True
+            if stamp.current_at_s > saved.changed_at_s:
+                return False
+        pairs = [(values[key].version, each.version) for key, each in self.log.values.items() if key in values]
+        return any(own < other for own, other in pairs) and not any(own > other for own, other in pairs)
+
+    def _forget(self, key: str) -> None:
+        self.changed_here.discard(key)
+        self._changed_elsewhere.pop(key, None)
