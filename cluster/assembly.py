@@ -278,7 +278,7 @@ class NodeComponents(ABC):
 
     def _build_watches(self) -> None:
         peer_requests = WatchRequester(self.services, self.coordinator.read, self.sizes)
-        self.watches = WatchService(peer_requests, self.state_loss.boot_id, self.purge_after_s)
+        self.watches = WatchService(peer_requests, self.lister.page, self.state_loss.boot_id, self.purge_after_s)
         self.hooks.on_accepted = self.watches.log.add
         self.hooks.on_restored = self.watches.log.mark_gap
 

@@ -6,39 +6,45 @@ then accepts the write too. The write is acknowledged, although the logs of A an
 
 A record that one member holds, and that may still be committed, is therefore remembered as *undecided*. Its key is read
 again for each progress request. The event feed reports the undecided records among new log entries. Older ones are
-found by a scan of the prefix, and a member counts only while its log has had no gap since that scan.
+found by a scan of the prefix, and a member counts only while its log has had no gap since that scan. It must
+not have gained a partition either, because the records that are moved to a member do not enter its log.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass, field
 from itertools import count
 from math import inf
 
 from kvstore.cluster.coordination.reading.replica_inspector import merged_keys
 from kvstore.cluster.link.transport import broadcast
+from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.model.keys import AFTER_INTERNAL_KEYS
 from kvstore.cluster.protocol.messages.replication import PeerResult, Scan, ScanReply
 from kvstore.cluster.protocol.reader import shared_ballot
 from kvstore.cluster.watching.events import CountingSubscriber, WatchEvent, WatchUnavailable, may_replace, rank_of
 from kvstore.cluster.watching.feed import NO_QUORUM, PENDING_MAX, EventFeed
-from kvstore.cluster.watching.peer_requests import READ_TIMEOUT_S, READS_AT_ONCE, WatchRequester
+from kvstore.cluster.watching.peer_requests import READ_TIMEOUT_S, READS_AT_ONCE, UNAVAILABLE_AFTER_S, WatchRequester
 from kvstore.storage.ballot import NONE
 from kvstore.storage.engine import ScanEntry
+from kvstore.storage.keyspace import partition_of
 from kvstore.storage.record import Record, is_intent
 
-PAGE_KEYS = 1_000
-"""The size of a scan's pages. Comparing one page blocks the event loop for a few milliseconds."""
+PAGE_KEYS = 4_000
+"""The size of a scan's pages. Each costs a round trip, and blocks the event loop for about ten milliseconds."""
 STRAGGLER_S = 0.25
 """How long a client is kept waiting for a member that is not needed. That covers a round trip between continents."""
 RESCAN_S = 5.0
-"""The shortest pause between attempts to scan a member that is missing, because each one reads the whole prefix."""
+"""The pause after a scan that has failed to add a missing member, because each attempt reads the whole prefix."""
 JUST_EXPIRED_MS = 30_000
 """A value that expired this recently still needs an event, because a node with a slower clock may list it."""
 SWEEP_S = 10.0
 """How often all undecided keys are read, so that few are left to read when another member fails."""
+
+_Gaps = tuple[float, int]
+"""The time of the last gap in a member's log, and the last epoch in which it gained a partition."""
 
 
 @dataclass
@@ -63,9 +69,11 @@ class PrefixCoverage:
         self.prefix = prefix
         self.subscribers: dict[CountingSubscriber, float] = {}
         """The time at which each subscriber joined."""
-        self._epoch = self._services.topology().epoch
-        self._scanned: dict[int, float] = {}
-        """For each member that was scanned, the time of the last gap in its log before that scan."""
+        self._topology = self._services.topology()
+        self._gained_in: dict[int, int] = {}
+        """The last epoch in which each member may have gained a partition."""
+        self._scanned: dict[int, _Gaps] = {}
+        """For each member that was scanned, its last gaps before that scan."""
         self._undecided: dict[bytes, _UndecidedKey] = {}
         self._serial_numbers = count()
         self._reading = asyncio.Lock()
@@ -103,12 +111,25 @@ class PrefixCoverage:
 
     def _members_read(self, since_s: float) -> list[int]:
         """Return the members whose logs have been read without a gap from their scan up to this time."""
-        if self._epoch != self._services.topology().epoch:  # Records that are moved to a member do not enter its log.
-            return []
         logs = self._tailer.logs.items()
         return [
-            node_id for node_id, log in logs if log.since_s == self._scanned.get(node_id) and log.until_s >= since_s
+            node_id
+            for node_id, log in logs
+            if self._gaps_of(node_id) == self._scanned.get(node_id) and log.until_s >= since_s
         ]
+
+    def _gaps_of(self, node_id: int) -> _Gaps:
+        return self._tailer.logs[node_id].since_s, self._gained_in.get(node_id, 0)
+
+    def on_topology_changed(self) -> None:
+        """Stop counting the members that own new partitions. Until then, every write needed the earlier owners too."""
+        before, self._topology = self._topology, (topology := self._services.topology())
+        self._gained_in |= dict.fromkeys(_gaining_members(before, topology), topology.epoch)
+        for node_id in before.by_node_id.keys() - topology.by_node_id.keys():
+            self._scanned.pop(node_id, None)
+            for key, undecided in list(self._undecided.items()):
+                if undecided.reports.pop(node_id, None) is not None and not undecided.reports:
+                    del self._undecided[key]
 
     # -- undecided records -------------------------------------------------------------------------------------------
 
@@ -174,12 +195,18 @@ class PrefixCoverage:
         if not self.first_scan.done() or self.end_reason is not None:
             return
         counting = self._members_read(-inf)
-        if not self._tailer.sees_all_writes(*counting):
+        is_enough = self._tailer.sees_all_writes
+        # If a member stops before one that has restarted counts again, only a new scan can do without it.
+        is_stuck = not is_enough(*self._requester.reachable(counting)) and is_enough(*self._members_to_scan())
+        if is_stuck or not is_enough(*counting):
             self.end("several replicas have restarted, or the members of the cluster have changed")
-        elif len(counting) < len(self._tailer.logs) and self._requester.now_s() >= self._rescan_at_s:
-            sick = self._services.context.peer_health.sick
-            if any(node_id not in counting and node_id not in sick for node_id in self._members_to_scan()):
-                self._scanning = self._services.tasks.keep_running(self._scanning, self._rescan, "scan a prefix again")
+        elif self._requester.now_s() >= self._rescan_at_s and self._is_member_missing(counting):
+            self._scanning = self._services.tasks.keep_running(self._scanning, self._rescan, "scan a prefix again")
+
+    def _is_member_missing(self, node_ids: Collection[int]) -> bool:
+        """Return True if another member is worth a scan. One that is joining would need a second scan soon."""
+        others = set(self._topology.voters).difference(node_ids, self._services.context.peer_health.sick)
+        return bool(others and others & self._members_to_scan().keys())
 
     async def _scan_first(self) -> None:
         self._scanned = await self._scan(STRAGGLER_S)
@@ -189,7 +216,6 @@ class PrefixCoverage:
     async def _rescan(self) -> None:
         """Add members. No client lists what the scan finds committed, so the earlier members must first report it."""
         scanned = await self._scan(READ_TIMEOUT_S)
-        self._rescan_at_s = self._requester.now_s() + RESCAN_S
         try:
             async with asyncio.timeout(READ_TIMEOUT_S):
                 await self.catch_up(self._tailer.poll_now())
@@ -197,13 +223,15 @@ class PrefixCoverage:
             self.end(NO_QUORUM)
         else:
             self._scanned |= scanned
+            if self._is_member_missing(self._members_read(-inf)):
+                self._rescan_at_s = self._requester.now_s() + RESCAN_S
 
-    def _members_to_scan(self) -> dict[int, float]:
+    def _members_to_scan(self) -> dict[int, _Gaps]:
         logs = self._tailer.logs
         readable = filter(self._services.context.peer_health.is_readable, self._requester.reachable(logs))
-        return {node_id: logs[node_id].since_s for node_id in readable if logs[node_id].since_s < inf}
+        return {node_id: self._gaps_of(node_id) for node_id in readable if logs[node_id].since_s < inf}
 
-    async def _scan(self, straggler_s: float) -> dict[int, float]:
+    async def _scan(self, straggler_s: float) -> dict[int, _Gaps]:
         """Find the undecided records. Return the members that were read in full, or none if those are too few."""
 
         def is_enough(replies: dict[int, PeerResult]) -> bool:
@@ -214,16 +242,33 @@ class PrefixCoverage:
         after: bytes | None = AFTER_INTERNAL_KEYS
         while after is not None:
             scans = dict.fromkeys(members, Scan(self.prefix, after, PAGE_KEYS, values=False))
-            replies = await broadcast(transport, scans, READ_TIMEOUT_S, is_enough=is_enough, stragglers_s=straggler_s)
+            replies = await broadcast(
+                transport, scans, UNAVAILABLE_AFTER_S, is_enough=is_enough, stragglers_s=straggler_s
+            )
             if not is_enough(replies):
                 return {}
             pages = _pages_among(replies)
             members = {node_id: members[node_id] for node_id in pages}
             entries = {node_id: {entry.key: entry for entry in page.entries} for node_id, page in pages.items()}
             keys, after = merged_keys(pages)
-            for key in keys:
+            for key in self._unsettled(keys, entries):
                 self._compare(key, entries)
         return members
+
+    def _unsettled(self, keys: list[bytes], entries: Mapping[int, Mapping[bytes, ScanEntry]]) -> Iterator[bytes]:
+        """Leave out the usual key, whose scanned replicas are a majority and hold one record without a TTL or lock."""
+        topology = self._services.topology()
+        quorums: dict[int, list[Mapping[bytes, ScanEntry]]] = {}
+        for key in keys:
+            partition = partition_of(key, topology.partitions)
+            if (quorum := quorums.get(partition)) is None:
+                node_ids = [node_id for node_id in topology.replica_ids[partition] if node_id in entries]
+                is_majority = topology.votes[partition](node_ids) >= topology.majority
+                quorum = quorums[partition] = [entries[node_id] for node_id in node_ids] if is_majority else [{}]
+            held = [page.get(key) for page in quorum]
+            first = held[0]
+            if first is None or held.count(first) < len(held) or first.record.expires_at_ms or is_intent(first.record):
+                yield key
 
     def _compare(self, key: bytes, entries: Mapping[int, Mapping[bytes, ScanEntry]]) -> None:
         topology = self._services.topology()
@@ -240,6 +285,15 @@ class PrefixCoverage:
         for node_id, entry in held.items():
             if entry is not None and (needs_read or _is_undecided(entry, committed)):
                 self.note_undecided(node_id, key)
+
+
+def _gaining_members(before: Topology, after: Topology) -> set[int]:
+    """Return the members that own a partition only in `after`, or all members unless that is an ordinary next step."""
+    if after.epoch != before.epoch + 1 or after.n != before.n or (after.change is not None and after.change.is_forced):
+        return {*before.by_node_id, *after.by_node_id}
+    return {
+        node_id for old, new in zip(before.owners, after.owners, strict=True) for node_id in new if node_id not in old
+    }
 
 
 def _pages_among(replies: Mapping[int, PeerResult]) -> dict[int, ScanReply]:

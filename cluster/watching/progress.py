@@ -66,17 +66,27 @@ class ProgressRounds:
         self._starter: asyncio.Task[None] | None = None
         feed.on_undecided = self._on_undecided
 
-    async def add(self, watch_id: str, prefix: bytes, subscriber: CountingSubscriber) -> None:
-        """Accept requests for a subscriber of the feed. Call remove() later, even if this raises WatchUnavailable."""
+    async def add(
+        self, watch_id: str, prefix: bytes, subscriber: CountingSubscriber, scan_wait_s: float | None
+    ) -> asyncio.Task[None]:
+        """Accept requests for a subscriber of the feed. Wait for the first scan of the prefix, and return its task.
+
+        Call remove() later, even if this raises WatchUnavailable.
+        """
         if (coverage := self._coverages.get(prefix)) is not None:
             coverage.check_members()
         if coverage is None or coverage.end_reason is not None:
             coverage = self._coverages[prefix] = PrefixCoverage(self._requester, self._feed, prefix)
         coverage.subscribers[subscriber] = self._requester.now_s()
         self._watches[watch_id] = _Watch(subscriber, coverage)
-        await asyncio.wait([coverage.first_scan])
+        await asyncio.wait([coverage.first_scan], timeout=scan_wait_s)
         if coverage.end_reason is not None:
             raise WatchUnavailable(coverage.end_reason)
+        return coverage.first_scan
+
+    def on_topology_changed(self) -> None:
+        for coverage in self._coverages.values():
+            coverage.on_topology_changed()
 
     def remove(self, watch_id: str) -> None:
         subscriber, coverage = self._watches.pop(watch_id)

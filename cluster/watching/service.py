@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial
 
+from kvstore.cluster.coordination.reading.listing import ListFunction
 from kvstore.cluster.protocol.messages.replication import PeerResult, Respond
 from kvstore.cluster.protocol.messages.watches import (
     ChangeLogEntry,
@@ -29,6 +30,7 @@ from kvstore.cluster.watching.events import (
 from kvstore.cluster.watching.expiries import find_expiring
 from kvstore.cluster.watching.feed import EventFeed
 from kvstore.cluster.watching.peer_requests import UNAVAILABLE_AFTER_S, WatchRequester
+from kvstore.cluster.watching.prefix_cache import PrefixCaches
 from kvstore.cluster.watching.progress import OnProgress, ProgressRounds
 
 RESUMING_AT_ONCE = 16
@@ -43,11 +45,12 @@ KEYS_AT_ONCE = 16
 class WatchService:
     """Owns a node's change log and event feed, and creates the subscriptions for its clients' watches."""
 
-    def __init__(self, requester: WatchRequester, boot_id: int, purge_after_s: float) -> None:
+    def __init__(self, requester: WatchRequester, list_page: ListFunction, boot_id: int, purge_after_s: float) -> None:
         self.requester = requester
         self.purge_after_s = purge_after_s
         self.log = ChangeLog(requester.services, boot_id)
         self.resuming = asyncio.Semaphore(RESUMING_AT_ONCE)
+        self.caches = PrefixCaches(requester, list_page, self.subscribe_with_progress, self.request_progress)
         self._feed: EventFeed | None = None
         self._progress: ProgressRounds | None = None
 
@@ -56,6 +59,8 @@ class WatchService:
         self.log.on_topology_changed()
         if (feed := self._running_feed()) is not None:
             feed.tailer.advance()
+        if self._progress is not None:
+            self._progress.on_topology_changed()
 
     def needs_previous_epoch(self) -> bool:
         """Return True if this node's watches still depend on the replicas of an earlier topology epoch."""
@@ -88,14 +93,22 @@ class WatchService:
         return WatchSubscription(self, feed, prefix, after, subscriber)
 
     async def subscribe_with_progress(
-        self, prefix: bytes, watch_id: str, subscriber: CountingSubscriber, timeout_s: float
+        self,
+        prefix: bytes,
+        watch_id: str,
+        subscriber: CountingSubscriber,
+        timeout_s: float,
+        scan_wait_s: float | None = None,
     ) -> WatchSubscription:
-        """Start a new watch like subscribe(), and accept progress requests for it under an id that is never reused."""
+        """Start a new watch like subscribe(), and accept progress requests for it under an id that is never reused.
+
+        After `scan_wait_s`, return although the subscription's `first_scan` is still running.
+        """
         subscription = await self.subscribe(prefix, "", subscriber, timeout_s)
         assert self._progress is not None
         subscription.on_close = partial(self._progress.remove, watch_id)
         try:
-            await self._progress.add(watch_id, prefix, subscriber)
+            subscription.first_scan = await self._progress.add(watch_id, prefix, subscriber, scan_wait_s)
         except BaseException:
             subscription.close()
             raise
@@ -147,6 +160,7 @@ class WatchSubscription:
         The ranks keep a key's events in order, because a read for a missed change may be ahead of the live events or
         behind them.
         """
+        self.first_scan: asyncio.Task[None] | None = None
         self.on_close: Callable[[], None] = lambda: None
         feed.subscribers.add(prefix, self)
 
@@ -158,6 +172,9 @@ class WatchSubscription:
     def id(self) -> str:
         """Return the event id that covers all the events sent to this subscriber so far."""
         return self._after or self._feed.id()
+
+    def expired_until_ms(self) -> int:
+        return self._feed.expiries.done_ms
 
     def on_event(self, event: WatchEvent) -> None:
         """Pass an event to the subscriber, unless resuming already sent it this state of the key or a newer one."""

@@ -74,6 +74,7 @@ from kvstore.cluster.watching.coverage import PrefixCoverage
 from kvstore.cluster.watching.events import purged_tombstone
 from kvstore.cluster.watching.feed import EventFeed
 from kvstore.cluster.watching.log_tailer import LogTailer
+from kvstore.cluster.watching.prefix_cache import PrefixCaches
 from kvstore.cluster.watching.progress import ProgressRounds
 from kvstore.storage.ballot import NONE
 from tests.simulation import (
@@ -1161,6 +1162,14 @@ MUTANTS = (
         ],
         mirror_scenarios.OPTIONS,
         mirror_scenarios.delete_before_the_listing,
+    ),
+    Mutant(
+        "mirror-compared-with-stale-cache",
+        "a node's copy of a prefix makes a progress request before each comparison",
+        "a mirror that reconnects goes back to an older value",
+        lambda: [patch.object(PrefixCaches, "_catch_up", AsyncMock(return_value=True))],
+        mirror_scenarios.OPTIONS,
+        mirror_scenarios.compare_with_a_lagging_cache,
     ),
     Mutant(
         "mirror-expiry-missed",

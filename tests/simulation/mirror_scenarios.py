@@ -95,6 +95,10 @@ class _Schedule(ExitStack):
         await self.hide_log(1)
         await self.accept(record, 1)
 
+    def reset_watches(self) -> None:
+        for subscriber in self.node(MIRROR_HOST).watches._feed.subscribers.all():
+            subscriber.reset("the script resets this watch")
+
     async def open_mirror(self, prefix: str = "k") -> None:
         await MirrorClient(self.world, f"m{len(self.world.mirrors)}", 0, MIRROR_HOST, prefix).require_current(WITHIN_S)
 
@@ -213,21 +217,45 @@ async def read_slowly_for_many_rounds(schedule: _Schedule) -> None:
 
 @_script
 async def delete_before_the_listing(schedule: _Schedule) -> None:
-    """Restart the watch, and put and delete the key before the listing. Both events arrive after it."""
+    """Restart the watch, and put and delete the key before the comparison. Both events arrive after it."""
     has_listed = asyncio.Event()
 
-    async def list_late(*arguments: Any, page: Any = MirrorStore.page) -> Any:
+    async def list_late(*arguments: Any, compare: Any = MirrorStore.compare) -> Any:
         await schedule.accept(schedule.propose("deleted"), 0, 1, 2)
         await schedule.accept(schedule.propose(None), 0, 1, 2)
         has_listed.set()
-        return await page(*arguments)
+        return await compare(*arguments)
 
     await schedule.accept(schedule.propose("first"), 0, 1, 2)
     await schedule.open_mirror()
-    with patch.object(MirrorStore, "page", list_late):
-        for subscriber in schedule.node(MIRROR_HOST).watches._feed.subscribers.all():
-            subscriber.reset("the script resets this watch")
+    with patch.object(MirrorStore, "compare", list_late):
+        schedule.reset_watches()
         await has_listed.wait()
+
+
+@_script
+async def compare_with_a_lagging_cache(schedule: _Schedule) -> None:
+    """Let a mirror see a write, and then compare its copy at n0, whose cache has not heard of that write."""
+
+    async def compare_at_n0(store: MirrorStore, _: int, *arguments: Any, compare: Any = MirrorStore.compare) -> Any:
+        return await compare(store, 0, *arguments)
+
+    async def read_slowly(*arguments: Any) -> Any:
+        page = await read_page(*arguments)
+        await asyncio.sleep(2 * SETTLE_S)
+        return page
+
+    schedule.enter_context(patch.object(MirrorStore, "compare", compare_at_n0))
+    await schedule.accept(schedule.propose("old"), 0, 1, 2)
+    await schedule.open_mirror()
+    schedule.reset_watches()
+    await schedule.world.mirrors[0].require_current(WITHIN_S)
+    tailer = schedule.node(0).watches._feed.tailer
+    read_page = tailer._read_page
+    with patch.object(tailer, "_read_page", read_slowly):
+        await asyncio.sleep(SETTLE_S)
+        await schedule.accept(schedule.propose("new"), 0, 1, 2)
+    schedule.reset_watches()
 
 
 @_script

@@ -4,14 +4,17 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, Callable, Coroutine
+from functools import partial
 from types import SimpleNamespace
 from typing import Any
 
 import msgspec
 
+from kvstore.api.bodies.comparisons import CompareBody, Comparison
 from kvstore.api.headers.watch_progress import node_id_of
 from kvstore.backends.cluster.stream_opener import SILENCE_S
 from kvstore.backends.cluster.transport.messages import NodeResponse
+from kvstore.backends.cluster.watch_compare import find_differences
 from kvstore.backends.cluster.watch_progress import CheckedStream, ProgressRequests
 from kvstore.backends.events import Event, EventBatch, Freshness
 from kvstore.backends.store import CallOptions
@@ -19,8 +22,11 @@ from kvstore.cluster.model.consistency import Level, majority
 from kvstore.cluster.model.requests import ListOk, ListRequest
 from kvstore.cluster.node import ClusterNode
 from kvstore.cluster.watching.events import WatchEvent, WatchUnavailable
+from kvstore.cluster.watching.prefix_cache import CacheScope
 from kvstore.errors import KvstoreError, ReadFailed
+from kvstore.server.http.handlers.streams.watch_compare import compare
 from kvstore.storage.ballot import version_text
+from kvstore.storage.ranges import END_OF_KEYS, KeyRange
 from kvstore.values import Entry
 from tests.simulation.clients import SimulatedClient
 
@@ -109,7 +115,7 @@ class MirrorStore:
             while stream.has_ended.is_set():
                 await stream.receive()
             self._trace(f"watches at n{host}")
-            yield EventBatch(())
+            yield EventBatch((), compare=partial(find_differences, partial(self.compare, host, prefix), prefix))
             checked = CheckedStream(stream.watch_id, freshness, stream.end, applied_events=0)
             with self._requests.checking(str(host), checked):
                 while True:
@@ -132,6 +138,18 @@ class MirrorStore:
         entries = [Entry(row.key.decode(), version_text(row.version), 0, "", row.value) for row in page.entries]
         self._trace(f"lists {[(entry.key, entry.version) for entry in entries]}")
         return SimpleNamespace(entries=entries, next=page.next_after and page.next_after.decode())
+
+    async def compare(self, host: int, prefix: str, body: CompareBody) -> Comparison:
+        async def handle(node: ClusterNode) -> Comparison | WatchUnavailable:
+            scope = CacheScope(prefix.encode(), (KeyRange(b"", END_OF_KEYS),), 0)
+            try:
+                return await compare(node.watches.caches, scope, body)
+            except WatchUnavailable as error:
+                return error
+
+        reply = await self._call(self._client.node() if self._is_behind_proxy else host, handle, SILENCE_S, Comparison)
+        self._trace(f"gets {reply}")
+        return reply
 
     async def _request_progress(
         self, endpoint: str, method: str, path: str, timeout_s: float, *, body: bytes, **_: Any

@@ -7,6 +7,9 @@ import os
 WATCH_ID = "KV-Watch"
 """The response header with the id of a watch that accepts progress requests."""
 WATCH_ID_PATTERN = "^[0-9]{1,5}-[0-9a-f]{24}$"
+PREFER = "Prefer"
+EARLY_HEADERS = "early-headers"
+"""With this preference, a node responds while it still scans the prefix. The watch starts at its first event id."""
 WATCHES_PER_REQUEST_MAX = 200
 """A request with this many ids is still small enough to wait in a busy node's queue."""
 

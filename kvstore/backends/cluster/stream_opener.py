@@ -14,6 +14,7 @@ import aiohttp
 from kvstore.api.failures.connection_problems import combined_problem_fields
 from kvstore.api.failures.outages import READ_OUTAGES
 from kvstore.api.headers.rate_limits import is_rate_limited, retry_after_s
+from kvstore.api.headers.watch_progress import EARLY_HEADERS, PREFER
 from kvstore.api.paths import EVENT_STREAM
 from kvstore.backends.cluster.encoding.responses import error_of_fields, problem_fields_of, rejects_secret
 from kvstore.backends.cluster.nodes import Nodes
@@ -67,6 +68,8 @@ class StreamOpener:
     async def open(self, last_id: str) -> Stream | None:
         """Return a stream that continues after this event id, or None if the nodes that may be tried now all fail."""
         headers = {"Accept": EVENT_STREAM} | ({"Last-Event-ID": quote(last_id)} if last_id else {})
+        if self._is_mirror:
+            headers[PREFER] = EARLY_HEADERS
         # A watch that has begun reports its failures, so its attempts must end even if its timeout is long.
         until_s = self._now_s() + max(SILENCE_S, 2 * self._opening_s) if self._has_begun else self._deadline_s
         opened: list[aiohttp.ClientResponse] = []

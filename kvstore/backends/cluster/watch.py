@@ -4,18 +4,22 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator
 from contextlib import aclosing
+from functools import partial
 from typing import NamedTuple
 from urllib.parse import quote, urlencode
 
 import aiohttp
 import orjson
+from msgspec.structs import replace
 
 from kvstore.api.headers.watch_progress import WATCH_ID
 from kvstore.api.paths import WATCH
 from kvstore.backends.cluster.encoding.responses import value_bytes_of
 from kvstore.backends.cluster.nodes import Nodes
 from kvstore.backends.cluster.stream_opener import START_TIMEOUT, Stream, StreamOpener, as_read_failure, receive
+from kvstore.backends.cluster.watch_compare import find_differences, send_comparison
 from kvstore.backends.cluster.watch_progress import CheckedStream, ProgressRequests
+from kvstore.backends.differences import Compare
 from kvstore.backends.events import Event, EventBatch, Freshness
 from kvstore.errors import ReadFailed
 
@@ -50,7 +54,11 @@ async def changes(
             if stream is None:
                 await opener.pause()
                 continue
-            batches = _batches(stream.response, parser) if checks is None else _checked_batches(stream, parser, checks)
+            if checks is None:
+                batches = _batches(stream.response, parser)
+            else:
+                compare = partial(find_differences, partial(send_comparison, nodes, stream.endpoint, prefix), prefix)
+                batches = _checked_batches(stream, parser, checks, compare)
             with opener.reading(stream):
                 async with aclosing(batches):
                     async for batch in batches:
@@ -75,12 +83,16 @@ async def _batches(response: aiohttp.ClientResponse, parser: _EventStreamParser)
                 del pending[: end + 2]
 
 
-async def _checked_batches(stream: Stream, parser: _EventStreamParser, checks: Checks) -> AsyncGenerator[EventBatch]:
+async def _checked_batches(
+    stream: Stream, parser: _EventStreamParser, checks: Checks, compare: Compare
+) -> AsyncGenerator[EventBatch]:
     """Yield the batches from one node, and make progress requests for them."""
     if (watch_id := stream.response.headers.get(WATCH_ID)) is None:
         raise ReadFailed(f"a proxy has removed the response header {WATCH_ID}", is_lasting=True)
     async with aclosing(_batches(stream.response, parser)) as batches:
-        yield (first := await anext(batches))
+        while not (first := await anext(batches)).id:
+            pass  # The node is still scanning the prefix.
+        yield replace(first, compare=compare)
         abort = stream.response.content.set_exception
         checked = CheckedStream(watch_id, checks.freshness, abort, applied_events=len(first.events))
         with checks.requests.checking(stream.endpoint, checked):

@@ -26,6 +26,7 @@ from kvstore.server.http.handlers.reference.handler import home, openapi
 from kvstore.server.http.handlers.streams.event_stream import EventStreams
 from kvstore.server.http.handlers.streams.observe import LeaderStream
 from kvstore.server.http.handlers.streams.watch import watch_handler
+from kvstore.server.http.handlers.streams.watch_compare import post_compare
 from kvstore.server.http.handlers.streams.watch_progress import begin_progress, post_progress
 from kvstore.server.http.idempotency.recorded_responses import idempotent, look_up_recorded
 from kvstore.server.http.idempotency.replays import replaying
@@ -167,6 +168,7 @@ def _add_multi_key_routes(routes: _Routes, streams: EventStreams) -> None:
     add("GET", paths.REPLICAS, replicas.list_compared, READ_SOME, "page", "replicas")
     add("GET", f"{paths.REPLICAS}/values", replicas.show_values, READ_KEY, "page", "values")
     add("GET", paths.WATCH, watch_handler(streams), READ_SOME, "watch", "watch", reject_fence)
+    add("POST", paths.WATCH_COMPARE, post_compare, READ_SOME, "watch", "compare", _json_body)
     # Like a lease, a mirror must not fail because of a flood or a rate limit.
     add("POST", paths.WATCH_PROGRESS, post_progress, ANY_TOKEN, VITAL, "none", _json_body, serve_fast=begin_progress)
     add("POST", paths.CALLS, post_calls, ANY_TOKEN, VITAL, "none", _json_body, serve_fast=begin_calls)

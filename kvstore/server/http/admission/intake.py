@@ -57,7 +57,7 @@ _LEASE_MARKS = (b"kv-renewal", b"kv-registration", b"kv-lock-token", b'["put","/
 """The headers of renewals and releases, and the renewal of a lock within POST /v1/calls."""
 _KINDS = re.compile(
     rb"(?P<health>(?:GET|HEAD) /(?:livez|readyz|metrics))|(?P<read>(?:GET|HEAD) /v1/kv/)"
-    rb"|(?P<write>(?:PUT|DELETE) /v1/kv/)|(?P<page>GET /v1/(?:kv|count))|(?P<progress>POST /v1/watch/)"
+    rb"|(?P<write>(?:PUT|DELETE) /v1/kv/)|(?P<page>GET /v1/(?:kv|count))|(?P<progress>POST /v1/watch/progress)"
     rb"|(?P<lease>PUT /v1/(?:locks|elections)/)|(?P<lock>[A-Z]+ /v1/(?:locks|elections))"
 )
 

@@ -232,6 +232,7 @@ def query_parsers(level: Level) -> Mapping[str, QueryParser]:
         ),
         "sweep": QueryParser("a delete by prefix", (*page, "all", "r", *write), level, limit=0),
         "watch": QueryParser("a watch", ("prefix", "values", "after", "heartbeat", "progress", "timeout"), level),
+        "compare": QueryParser("a comparison with a copy", ("prefix",), level),
         "batch": QueryParser("a batch", ("consistency", "r", "w", "timeout", "idempotency"), level),
         "listing": QueryParser(
             "a listing",

@@ -120,7 +120,7 @@ async def readable_page(context: RequestContext, after: bytes, limit: int, verb:
     prefix = params.prefix.encode()
     request = ListRequest(prefix, after or None, limit, params.values, params.level, params.reads_needed, timeout_s)
     request = replace(request, reverse=params.reverse, delimiter=params.delimiter.encode())
-    ranges = _readable_ranges(context, after)
+    ranges = readable_ranges(context, after)
     if params.snapshot:
         outcome = await _snapshot_page(context, request, ranges)
     else:
@@ -187,7 +187,7 @@ async def _joined_page(
     return page
 
 
-def _readable_ranges(context: RequestContext, after: bytes) -> list[KeyRange]:
+def readable_ranges(context: RequestContext, after: bytes) -> list[KeyRange]:
     """Return the parts of the requested range after `after` that the caller may read, in the order of the listing.
 
     If nothing is left, return one empty range, so that the response still has a receipt from a quorum.

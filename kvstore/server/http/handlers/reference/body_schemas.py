@@ -12,6 +12,7 @@ from typing import Annotated, Any
 import msgspec
 from msgspec import Meta
 
+from kvstore.api.bodies.comparisons import CompareBody
 from kvstore.api.bodies.copy_state import Mark, TokenMark
 from kvstore.api.bodies.operation_json import BatchOperation, TxnBody, TxnComparison, TxnOperation
 from kvstore.api.bodies.shared_calls import CALLS_MAX, Call
@@ -34,6 +35,7 @@ BODY_TYPES: dict[str, Any] = {
     "TxnOperation": TxnOperation,
     "Calls": Annotated[list[Call], Meta(min_length=1, max_length=CALLS_MAX)],
     "Call": Call,
+    "WatchCompare": CompareBody,
     "WatchProgress": ProgressBody,
     "Acquire": AcquireBody,
     "Campaign": CampaignBody,

@@ -8,7 +8,7 @@ from functools import partial
 
 import msgspec
 
-from kvstore.api.headers.watch_progress import WATCH_ID, new_watch_id
+from kvstore.api.headers.watch_progress import EARLY_HEADERS, PREFER, WATCH_ID, new_watch_id
 from kvstore.api.paths import value_fields
 from kvstore.api.rules.validation import invalid_parameter
 from kvstore.cluster.watching.events import WatchEvent, WatchUnavailable
@@ -28,6 +28,8 @@ BURST_BYTES_MAX = 32 * 1024 * 1024
 """A watch resets at once if its unsent events exceed this size. Its client must then list the keys again."""
 CATCH_UP_POLL_S = 0.02
 """How often a watch that is sending past events checks whether its client has read those sent so far."""
+EARLY_HEADERS_S = 0.25
+"""How long early headers wait for the scan of the prefix. After a second, the client would make another node scan."""
 
 
 def watch_handler(streams: EventStreams) -> Handler:
@@ -62,6 +64,7 @@ class WatchStream(EventStream):
 
     _watch: WatchSubscription
     _id = ""
+    _is_scanning = False
 
     def __init__(self, streams: EventStreams, context: RequestContext, encoder: EventEncoder) -> None:
         super().__init__(streams, context)
@@ -79,14 +82,29 @@ class WatchStream(EventStream):
         if params.progress:
             self._id = new_watch_id(watches.requester.services.node_id)
             self.headers += f"{WATCH_ID}: {self._id}\r\n"
+            scan_wait_s = EARLY_HEADERS_S if EARLY_HEADERS in context.request.headers.get(PREFER, "") else None
             self._watch = await watches.subscribe_with_progress(
-                params.prefix.encode(), self._id, self, params.timeout_s
+                params.prefix.encode(), self._id, self, params.timeout_s, scan_wait_s
             )
+            if (scan := self._watch.first_scan) is not None and not scan.done():
+                self._is_scanning = True
+                scan.add_done_callback(self._on_scanned)
             self._headers_by_watch[self._id] = self._authorization()
         else:
             self._watch = await watches.subscribe(params.prefix.encode(), self._after, self, params.timeout_s)
         self._enqueue(f"retry: 500\nid: {self._watch.id()}\n\n".encode())
         return self._close
+
+    def _on_scanned(self, _: object) -> None:
+        self._is_scanning = False
+        self._streams.flush_soon(self)
+
+    def flush(self) -> None:
+        """Send only heartbeats without an event id while the client must not list the prefix yet."""
+        if not self._is_scanning:
+            super().flush()
+        elif self._has_sent_headers and not self._end_reason and self._idle_checks >= HEARTBEAT_AFTER_CHECKS:
+            self._send(b": starting\n\n")
 
     def _close(self) -> None:
         self._headers_by_watch.pop(self._id, None)

@@ -58,7 +58,9 @@ def required_permission(method: str, path: str) -> str | None:
         return None
     if path.startswith(("/v1/incr", "/v1/getset")) or (method, path) == ("DELETE", "/v1/kv"):
         return "write:app read:app"
-    if path.startswith(("/v1/kv", "/v1/count", "/v1/watch", "/v1/append", "/v1/touch", "/v1/cluster/partitions")):
+    if path.startswith("/v1/watch"):
+        return "read:app"
+    if path.startswith(("/v1/kv", "/v1/count", "/v1/append", "/v1/touch", "/v1/cluster/partitions")):
         return "read:app" if method in ("GET", "HEAD") else "write:app"
     if path.startswith("/v1/copy-"):
         return "write:app" if method == "PUT" else "read:app"
@@ -80,7 +82,7 @@ async def test_every_route_requires_its_documented_permission(
     queries = dict.fromkeys(("/v1/kv", "/v1/locks", "/v1/count", "/v1/watch", "/v1/replicas"), "?prefix=app/")
     queries |= dict.fromkeys(("/v1/cluster/partitions", "/v1/replicas/values"), "?key=app/x")
     queries |= dict.fromkeys(("/v1/copy-marks", "/v1/copy-sources"), "?prefix=app/")
-    queries["/v1/changes"] = queries["/v1/usage"] = "?prefix=app/"
+    queries["/v1/changes"] = queries["/v1/usage"] = queries["/v1/watch/compare"] = "?prefix=app/"
     queries["/v1/history"] = "?prefix=app/&at=2030-01-01T00:00:00Z"
     neighbour = await create_token(
         secured_node, *(f"{permission}:{prefix}" for permission in PERMISSIONS for prefix in ("ap", "apple", "app/x/y"))
