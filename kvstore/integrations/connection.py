@@ -5,9 +5,11 @@ from __future__ import annotations
 import os
 from collections.abc import Iterable, Mapping
 from typing import Any
+from weakref import WeakKeyDictionary
 
 import kvstore
 from kvstore.api.settings import isolation
+from kvstore.api.settings.addresses import as_address_list, backend_kind, parse_file_address, split_addresses
 from kvstore.backends.credentials import FILE_SETTINGS, VARIABLES, absolute_path
 from kvstore.client.relative_paths import absolute_variables
 
@@ -34,7 +36,12 @@ class Connection:
                 self._options[name] = absolute_path(os.fsdecode(options[name]))
         self._first_paths = {(name, os.environ[name]): path for name, path in absolute_variables(os.environ).items()}
         """What the variables' relative paths meant at first. A later client may be created in another directory."""
-        self._own_client = None if address is None else kvstore.connect(address, **self._options)
+        self.store_names: WeakKeyDictionary[kvstore.Client, str] = WeakKeyDictionary()
+        """A name for each client's store, on which the processes of a host agree."""
+        self._own_client = None
+        if address is not None:
+            self._own_client = kvstore.connect(address, **self._options)
+            self.store_names[self._own_client] = _store_name(address)
         self._follower = self._connect() if address is None else None
 
     @property
@@ -63,4 +70,15 @@ class Connection:
         for name in FILE_SETTINGS:
             if options.get(name) is None and not (name == "token_file" and has_token):
                 options[name] = self._first_paths.get((VARIABLES[name], os.environ.get(VARIABLES[name], "")))
-        return address, kvstore.connect(self._first_paths.get(("KVSTORE_ENDPOINTS", address)), **options)
+        first_path = self._first_paths.get(("KVSTORE_ENDPOINTS", address))
+        client = kvstore.connect(first_path, **options)
+        self.store_names[client] = _store_name(first_path or address)
+        return address, client
+
+
+def _store_name(address: str | Iterable[str]) -> str:
+    """Return a file's real path, or the sorted endpoints without their schemes and passwords."""
+    if backend_kind(address) == "file":
+        return os.path.realpath(parse_file_address(address))
+    endpoints = split_addresses(",".join(as_address_list(address)))
+    return ",".join(sorted({each.rpartition("://")[2].rpartition("@")[2].rstrip("/") for each in endpoints}))

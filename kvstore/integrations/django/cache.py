@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 import logging
 import math
+import os
 from collections.abc import Callable, Iterable, Mapping
 from datetime import timedelta
 from functools import partial
@@ -29,9 +30,26 @@ from kvstore.integrations.django.entries import (
     is_counter,
     text_or_digest,
 )
-from kvstore.integrations.django.outages import CallKind, Request, breaker_of, is_outage
+from kvstore.integrations.django.journal import Record
+from kvstore.integrations.django.outages import (
+    QUORUM_RECHECK_S,
+    QUORUM_WAIT_S,
+    CallKind,
+    Request,
+    breaker_of,
+    is_outage,
+)
+from kvstore.integrations.django.repairs import (
+    Repairer,
+    add_record,
+    content_type_of,
+    repairer_of,
+    set_record,
+    touch_record,
+)
 from kvstore.integrations.django.session_entries import (
     DJANGO_SESSION_PREFIX,
+    is_copy_of_database_session,
     is_only_copy_of_session,
     must_exist,
     read_session,
@@ -44,13 +62,9 @@ Fallback = TypeVar("Fallback")
 Keys = Mapping[str, Any]
 """The stored keys of a call, each with the key that the application gave."""
 
-QUORUM_WAIT_S = 0.3
-"""How long a weak cache tries a conditional write that it can do without, before it assumes that there is no quorum."""
-QUORUM_RECHECK_S = 5.0
-"""How long a weak cache then does without such writes."""
-RATE_LIMIT_PREFIXES = ("throttle_", "allauth:rl:")
-"""Django REST framework and django-allauth count requests with `get()` and `set()`, so a miss or a skipped write
-would lift the limit.
+RATE_LIMIT_PREFIXES = ("throttle_", "allauth:rl:", "axes-", "rl:")
+"""Django REST framework, django-allauth, django-axes and django-ratelimit count requests under these keys, so a miss or
+a skipped write would lift a limit or a lockout.
 """
 
 _MISSING = object()
@@ -74,7 +88,8 @@ class KvstoreCache(BaseCache):  # type: ignore[misc]
                 a local file. If the location is empty, the address comes from `KVSTORE_ENDPOINTS`.
             params: The other settings of the cache. Its OPTIONS are passed to `kvstore.connect()`, except for
                 `raise_too_large`, which makes a value that is too large raise `TooLarge` instead of being skipped,
-                and `ignore_outages`, which turns reads into misses and skips writes while the store is down.
+                `ignore_outages`, which turns reads into misses and skips writes while the store is down, and
+                `journal_dir`, the directory in which skipped writes are recorded until their entries are repaired.
 
         Raises:
             InvalidCacheBackendError: LOCATION or OPTIONS is invalid.
@@ -84,6 +99,9 @@ class KvstoreCache(BaseCache):  # type: ignore[misc]
         self._raise_too_large = options.pop("raise_too_large", False)
         if (ignore_outages := options.pop("ignore_outages", False)) not in (True, False):
             raise InvalidCacheBackendError("Invalid OPTIONS in CACHES: ignore_outages must be True or False.")
+        if not isinstance(journal_dir := options.pop("journal_dir", None), str | os.PathLike | None):
+            raise InvalidCacheBackendError("Invalid OPTIONS in CACHES: journal_dir must be a path.")
+        self._journal_dir = None if journal_dir is None else os.fsdecode(journal_dir)
         self._is_weak = options.get("consistency") in ("weak", "eventual")
         self._no_quorum_until_s = -math.inf
         self._connection = shared_connection(location, options)
@@ -114,13 +132,16 @@ class KvstoreCache(BaseCache):  # type: ignore[misc]
         if self._breaker is not None and _any_starts_with([key], session_prefixes()):
             return read_session(key, lambda: KvstoreCache.get(self._without_breaker(), key, default, version))
         stored_key = self._stored_key(key, version)
-        found = self._call_or(None, {stored_key: key}, lambda: self._client.get(stored_key))
+        found = self._call_or(None, {stored_key: key}, lambda: self._read(self._client.get, stored_key))
         return default if found is None else decode(found.value)
 
     def has_key(self, key: Any, version: int | None = None) -> bool:
         """Return True if a key exists, without fetching its value."""
         stored_key = self._stored_key(key, version)
-        return self._call_or(False, {stored_key: key}, lambda: self._client.exists(stored_key))
+        return bool(self._call_or(False, {stored_key: key}, lambda: self._read(self._client.exists, stored_key)))
+
+    def _read(self, read: Callable[[str], T], stored_key: str) -> T | None:
+        return None if self._repairer.outdated([stored_key]) else read(stored_key)
 
     def set(self, key: Any, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> None:
         """Store a value. A timeout of 0 or less, or a value that is too large, deletes the key."""
@@ -128,24 +149,38 @@ class KvstoreCache(BaseCache):  # type: ignore[misc]
         if (ttl := self.get_backend_timeout(timeout)) == 0:
             self._call({stored_key: key}, lambda: self._client.delete(stored_key), "deletes")
         elif must_exist(key):
+            replace = partial(self._client.put, stored_key, data, if_match="*")
             try:
-                _write_with_ttl(lambda ttl: self._client.put(stored_key, data, ttl=ttl, if_match="*"), ttl)
+                self._call({stored_key: key}, lambda: _write_with_ttl(lambda ttl: replace(ttl=ttl), ttl), "writes")
             except kvstore.VersionMismatch:
                 raise UpdateError from None
         else:
-            self._call_or(False, {stored_key: key}, lambda: self._put(key, stored_key, data, ttl), "writes")
+            self._call_or(False, {stored_key: key}, lambda: self._put(key, stored_key, data, ttl), "writes", set_record)
 
     def add(self, key: Any, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> bool:
         """Atomically store a value if its key does not exist. Return False if it exists or the value is too large."""
-        stored_key = self._stored_key(key, version)
-        add = partial(self._add, key, stored_key, encode(value), self.get_backend_timeout(timeout), None)
-        return self._call_or(False, {stored_key: key}, add, "atomic updates")
+        stored_key, data = self._stored_key(key, version), encode(value)
+        add = partial(self._add, key, stored_key, data, self.get_backend_timeout(timeout), None)
+        if self._breaker is None or _must_not_skip([key]):
+            return self._call({stored_key: key}, add, "atomic updates")
+        record = add_record(stored_key, data)
+        add = partial(add, content_type_of(record))
+        return self._call_or(False, {stored_key: key}, add, "atomic updates", lambda _: record)
 
-    def _add(self, key: Any, stored_key: str, data: bytes, ttl: float | None, wait_s: float | None) -> bool:
+    def _add(
+        self,
+        key: Any,
+        stored_key: str,
+        data: bytes,
+        ttl: float | None,
+        wait_s: float | None,
+        content_type: str | None = None,
+    ) -> bool:
         if ttl == 0:
             return not self._client.exists(stored_key)
+        create = partial(self._client.put, stored_key, data, create=True, content_type=content_type, timeout=wait_s)
         try:
-            _write_with_ttl(lambda ttl: self._client.put(stored_key, data, ttl=ttl, create=True, timeout=wait_s), ttl)
+            _write_with_ttl(lambda ttl: create(ttl=ttl), ttl)
         except kvstore.Exists:
             return False
         except _DOES_NOT_FIT as error:
@@ -168,8 +203,8 @@ class KvstoreCache(BaseCache):  # type: ignore[misc]
         if (ttl := self.get_backend_timeout(timeout)) == 0:
             return self.delete(key, version)
         stored_key = self._stored_key(key, version)
-        touch = partial(self._client.touch, stored_key)
-        return self._call_or(False, {stored_key: key}, lambda: _write_with_ttl(touch, ttl), "atomic updates")
+        touch = partial(_write_with_ttl, partial(self._client.touch, stored_key), ttl)
+        return self._call_or(False, {stored_key: key}, touch, "atomic updates", partial(touch_record, ttl=ttl))
 
     def delete(self, key: Any, version: int | None = None) -> bool:
         """Delete a key. Return False if the key does not exist."""
@@ -230,8 +265,12 @@ class KvstoreCache(BaseCache):  # type: ignore[misc]
         """Return the values of those keys that exist."""
         stored_keys = {key: self._stored_key(key, version) for key in keys}
         by_stored_key = {stored: key for key, stored in stored_keys.items()}
-        found = self._call_or(None, by_stored_key, lambda: self._client.get_many(by_stored_key.keys())) or {}
+        found = self._call_or(None, by_stored_key, lambda: self._read_many(by_stored_key)) or {}
         return {key: decode(found[stored].value) for key, stored in stored_keys.items() if stored in found}
+
+    def _read_many(self, keys: Keys) -> dict[str, kvstore.Value]:
+        outdated = self._repairer.outdated(keys)
+        return self._client.get_many([stored_key for stored_key in keys if stored_key not in outdated])
 
     def set_many(
         self, data: Mapping[Any, Any], timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
@@ -242,7 +281,7 @@ class KvstoreCache(BaseCache):  # type: ignore[misc]
             return []
         entries = {key: (self._stored_key(key, version), encode(value)) for key, value in data.items()}
         stored_keys = {stored_key: key for key, (stored_key, _) in entries.items()}
-        return self._call_or(list(data), stored_keys, lambda: self._put_many(entries, ttl), "writes")
+        return self._call_or(list(data), stored_keys, lambda: self._put_many(entries, ttl), "writes", set_record)
 
     def _put_many(self, entries: Mapping[Any, tuple[str, bytes]], ttl: float | None) -> list[Any]:
         try:
@@ -319,6 +358,11 @@ class KvstoreCache(BaseCache):  # type: ignore[misc]
     def _client(self) -> kvstore.Client:
         return self._connection.client
 
+    @property
+    def _repairer(self) -> Repairer:
+        """A cache without `ignore_outages` has one too, because it can share its entries with one that skips writes."""
+        return repairer_of(self._connection, self._prefix, self._journal_dir, self._is_weak)
+
     def _without_breaker(self) -> Self:
         """Return this cache as it would be without `ignore_outages`."""
         if self._breaker is None:
@@ -329,19 +373,44 @@ class KvstoreCache(BaseCache):  # type: ignore[misc]
 
     def _call(self, keys: Keys, call: Callable[[], T], kind: CallKind) -> T:
         """Make a call, or raise Unavailable if the store counts as down."""
-        if self._breaker is None or _any_starts_with(keys.values(), session_prefixes()):
-            return call()
-        needs_quorum = not self._is_weak or kind == "atomic updates"
-        return self._breaker.call(call, Request(self._client, self._prefix, keys, kind, needs_quorum))
 
-    def _call_or(self, fallback: Fallback, keys: Keys, call: Callable[[], T], kind: CallKind = "reads") -> T | Fallback:
-        """Make a call that the application can do without. Return `fallback` in an outage that the cache ignores."""
+        def repair_and_call() -> T:
+            if kind != "reads":
+                self._repairer.repair_before_write(keys)
+            return call()
+
+        if self._breaker is None:
+            return repair_and_call()
+        if not _any_starts_with(keys.values(), session_prefixes()):
+            needs_quorum = not self._is_weak or kind == "atomic updates"
+            return self._breaker.call(repair_and_call, Request(self._client, self._prefix, keys, kind, needs_quorum))
+        try:
+            return repair_and_call()
+        except kvstore.KvstoreError:
+            if kind != "reads":  # The engine `cached_db` has already changed its database, and only logs a failed save.
+                self._repairer.remember(set_record(each) for each in keys if is_copy_of_database_session(keys[each]))
+            raise
+
+    def _call_or(
+        self,
+        fallback: Fallback,
+        keys: Keys,
+        call: Callable[[], T],
+        kind: CallKind = "reads",
+        record_of: Callable[[str], Record] | None = None,
+    ) -> T | Fallback:
+        """Make a call that the application can do without.
+
+        In an outage that the cache ignores, add the record of each stored key to the journal, and return `fallback`.
+        """
         try:
             return self._call(keys, call, kind)
         except kvstore.KvstoreError as error:
-            is_ignored = self._breaker is not None and is_outage(error)
-            if not is_ignored or _any_starts_with(keys.values(), session_prefixes() + RATE_LIMIT_PREFIXES):
+            if self._breaker is None or not is_outage(error) or _must_not_skip(keys.values()):
                 raise
+            if record_of is not None:
+                may_be_applied = isinstance(error, kvstore.OutcomeUnknown)
+                self._repairer.remember(each for each in map(record_of, keys) if may_be_applied or each.call != "add")
             return fallback
 
     def _set_if_missing(self, key: Any, value: Any, timeout: Any, version: int | None) -> Any:
@@ -408,6 +477,10 @@ def _write_with_ttl(write: Callable[[float | None], T], ttl: float | None) -> T:
         if error.feature != "ttl":
             raise
         return write(error.fields["limit"])
+
+
+def _must_not_skip(keys: Iterable[object]) -> bool:
+    return _any_starts_with(keys, session_prefixes() + RATE_LIMIT_PREFIXES)
 
 
 def _any_starts_with(keys: Iterable[object], prefixes: tuple[str, ...]) -> bool:

@@ -39,6 +39,10 @@ PROBED_KEYS_MAX = 20
 """A probe also reads this many keys of the failed call, because an outage may affect only some partitions."""
 UNPROBED_S_MAX = 5.0
 """How long a process believes in an outage that it is not probing, such as one from before a fork."""
+QUORUM_WAIT_S = 0.3
+"""How long a weak cache tries a conditional write that it can do without, before it assumes that there is no quorum."""
+QUORUM_RECHECK_S = 5.0
+"""How long a weak cache then does without such writes."""
 REMINDER_S = 60.0
 """The interval between the warnings about one outage."""
 
@@ -96,8 +100,8 @@ class CircuitBreaker:
         outage = self._current_outage(request.client) or self._outages.setdefault(request.client, new)
         if outage is new:
             log.warning(
-                "Cache unavailable: until the store is back, reads are misses, deletes fail, and writes are skipped "
-                "and leave the old value in place. The error was: %s",
+                "Cache unavailable: until the store is back, reads are misses, deletes fail, and writes are skipped. "
+                "The error was: %s",
                 outage.reason,
             )
             for client in self._outages.copy().keys() - {request.client}:
@@ -145,7 +149,7 @@ class _Outage:
                     self.allows_weak_calls = await self._probe(None)
                 await timers.sleep(PROBE_PAUSE_S)
                 if self.allows_weak_calls and await self._probe("strong"):
-                    log.warning("Cache available again %s. Entries may have kept old values.", self._summary())
+                    log.warning("Cache available again %s.", self._summary())
                     return
                 if monotonic() >= warned_s + REMINDER_S:
                     warned_s = monotonic()

@@ -46,6 +46,12 @@ def is_only_copy_of_session(key: object) -> bool:
     return has_only_cache and key.startswith(session_prefixes()) and not key.startswith(DJANGO_SESSION_PREFIX)
 
 
+def is_copy_of_database_session(key: object) -> bool:
+    if not isinstance(key, str) or not key.startswith(session_prefixes()) or is_only_copy_of_session(key):
+        return False
+    return key.startswith(DJANGO_SESSION_PREFIX) or hasattr(_configured_store(), "get_model_class")
+
+
 def must_exist(key: object) -> bool:
     """Return whether a write would undo a logout if it created this key."""
     return key is not None and key in (saved_session.get(), _unread_session.get())

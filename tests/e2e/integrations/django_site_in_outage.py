@@ -65,7 +65,7 @@ def main(url, node_pid):
     call_command("migrate", verbosity=0)
     logging.getLogger(MODULE).addHandler(log := BufferingHandler(1000))
     sessions = list(map(new_session, ENGINES))
-    cache.set("k", "before")
+    cache.set_many({"k": "before", "skipped-by-child": "before"})
 
     os.kill(node_pid, signal.SIGSTOP)
     with ThreadPoolExecutor(4) as threads:
@@ -77,10 +77,14 @@ def main(url, node_pid):
     if (child := os.fork()) == 0:
         try:
             check_that_calls_are_not_sent()
+            cache.set("skipped-by-child", "during")
         finally:
             os.kill(node_pid, signal.SIGCONT)
 
     wait_until(lambda: cache.get("k") == "before", "the cache is back")
+    assert cache.get("skipped-by-child") is None
+    with kvstore.connect(url) as db:
+        wait_until(lambda: not db.exists("django-cache//:1:skipped-by-child"), "the entry is deleted")
     if child:
         assert os.waitpid(child, 0)[1] == 0
         assert [type(each)(each.session_key)["user"] for each in sessions] == ["alice"] * 3

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import time
 from contextlib import suppress
+from tempfile import TemporaryDirectory
 
 import pytest
 from django.conf import settings
@@ -29,7 +30,9 @@ def new_cache(deployment):
     environment, connections = deployment.environment, {}
     environment.replace(adapter.connections, "_connections", connections)
     environment.callback(lambda: [each.close() for each in connections.values()])
-    for module in (adapter.cache, adapter.outages):
+    journals = environment.enter_context(TemporaryDirectory())
+    environment.replace(adapter.journal, "default_directory", lambda: journals)
+    for module in (adapter.cache, adapter.outages, adapter.repairs):
         environment.replace(module, "monotonic", time.monotonic)
     common = {"token_file": deployment.token_file, "timeout": TIMEOUT_S}
     return lambda **options: adapter.KvstoreCache(deployment.store.address, {"OPTIONS": common | options})

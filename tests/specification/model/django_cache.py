@@ -18,7 +18,7 @@ TEN_YEARS_S = 315_360_000
 KEY_BYTES_MAX = 1_024
 PREFIX_BYTES_MAX = 256
 VALUE_BYTES_MAX = 1 << 20
-THROTTLE_PREFIXES = ("throttle_", "allauth:rl:")
+THROTTLE_PREFIXES = ("throttle_", "allauth:rl:", "axes-", "rl:")
 
 
 class Entry(NamedTuple):
@@ -158,7 +158,7 @@ OUTAGE_ERRORS = ("Unavailable", "NoNodeReachable", "ReadFailed", "OutcomeUnknown
 
 
 class CacheInOutage(Cache):
-    """A cache with `ignore_outages` while its store is down. No call changes an entry."""
+    """A cache with `ignore_outages` while its store is down. A skipped write invalidates its entry."""
 
     def has_key(self, key: Any, version: int | None = None) -> bool:
         return False
@@ -169,15 +169,15 @@ class CacheInOutage(Cache):
     def set(self, key: Any, value: Any, timeout: Any = DEFAULT, version: int | None = None) -> None:
         if not self._ttl(timeout):
             self.delete(key, version)
+        self.entries.pop(self.stored_key(key, version), None)
 
     def set_many(self, data: dict[Any, Any], timeout: Any = DEFAULT, version: int | None = None) -> list[Any]:
-        if not self._ttl(timeout):
-            self.delete_many(data, version)
+        for key, value in data.items():
+            self.set(key, value, timeout, version)
         return list(data)
 
     def touch(self, key: Any, timeout: Any = DEFAULT, version: int | None = None) -> bool:
-        self.set(key, None, timeout, version)
-        return False
+        return False if self._ttl(timeout) else self.delete(key, version)
 
     def _fail(self, *_: Any, **__: Any) -> Any:
         raise Refused(*OUTAGE_ERRORS)

@@ -12,6 +12,7 @@ from decimal import Decimal
 from functools import partial
 from http import HTTPStatus
 from math import inf
+from tempfile import TemporaryDirectory
 from typing import Any, NamedTuple
 
 from asgiref.sync import SyncToAsync
@@ -75,7 +76,9 @@ class DjangoRules(ApplicationRules):
         environment, connections = self.environment, {}
         environment.replace(adapter.connections, "_connections", connections)
         environment.callback(lambda: [each.close() for each in connections.values()])
-        for module in (adapter.cache, adapter.outages):
+        journals = environment.enter_context(TemporaryDirectory())
+        environment.replace(adapter.journal, "default_directory", lambda: journals)
+        for module in (adapter.cache, adapter.outages, adapter.repairs):
             environment.replace(module, "monotonic", time.monotonic)
         environment.replace(SyncToAsync, "__call__", lambda call, *rest, **more: run_inline(call.func, *rest, **more))
         environment.replace(logging.getLogger(adapter.__name__), "disabled", True)

@@ -24,6 +24,7 @@ class DjangoOutageRules(DjangoRules):
     @application_step(when=lambda self: self.store.is_cluster and self.store.replicas == 1, weight=2)
     def use_cache_during_outage(self) -> None:
         cache, key, version = self._draw_target()
+        self._use_cache(cache, "set", key, "old", None, **version)
         self.environment.run(self.store.stop_node(0))
         calls = self._calls_of_each_kind(key)
         self.dice.shuffle(calls)
@@ -36,6 +37,7 @@ class DjangoOutageRules(DjangoRules):
         self._use_sessions_during_outage()
         self.environment.run(self.store.start_node(0))
         self.settle(RECOVERY_S)
+        self._compare_entries({cache.model.stored_key(key, **version)})
         self._use_cache(cache, "get", key, **version)
         self._use_cache(cache, "delete", key, **version)
         self.settle(PROBE_EXPIRY_S)

@@ -97,6 +97,7 @@ def test_caches_with_the_same_settings_share_a_client(file: Path) -> None:
         ("file:cache.db", {"timout": 1}, "timout"),
         ("file:cache.db", {"timeout": math.nan}, "Invalid timeout"),
         ("file:cache.db", {"ignore_outages": "false"}, "True or False"),
+        ("file:cache.db", {"journal_dir": True}, "must be a path"),
         ("file:cache.db", {"MAX_ENTRIES": 10}, "does not evict"),
     ],
 )
@@ -163,7 +164,7 @@ def test_ignore_outages_skips_writes_while_the_file_is_locked(file: Path) -> Non
         assert cache.set_many({"k": "new"}) == ["k"]
         assert cache.get("k") is None
         other.rollback()
-        wait_until(lambda: cache.get("k") == "old", "the cache is back")
+        wait_until(lambda: cache.add("k", "newer"), "the cache is back without the old value")
 
 
 @pytest.mark.parametrize("is_async", [False, True])
