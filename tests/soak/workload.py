@@ -180,6 +180,8 @@ async def watches(use: Use) -> None:
 async def mirrors(use: Use) -> None:
     async with use.client.mirror(use.name, on_change=lambda *_: None) as mirror:
         await mirror.sync(await use.client.put(use.name, VALUE, ttl=TTL_S))
+        await mirror.sync(await use.client.put(use.name, "text", ttl=TTL_S))
+        mirror.setting(use.name, "")
 
 
 @feature

@@ -45,11 +45,16 @@ class SavedState:
             if own == saved:
                 if own is not None and saved is not None and own is not saved:
                     restore_earlier_values(own, earlier_values(saved))
+                    if _newest_first(own) > _newest_first(saved):  # The process that saved it had skipped a version.
+                        newer[key] = own
+                        continue
                     self.log.values[key] = own
                 # The mirror may still have to receive a key that another process has seen come and go.
                 if own is not None or is_current or key in self.changed_here:
                     self._forget(key)
             elif is_current or (key in self.changed_here and own and saved and own.version > saved.version):
+                if own is not None and saved is not None and key in self._changed_elsewhere:
+                    _add_skipped_versions(own, saved)
                 newer[key] = own
             else:
                 may_be_behind = True
@@ -82,3 +87,15 @@ class SavedState:
     def _forget(self, key: str) -> None:
         self.changed_here.discard(key)
         self._changed_elsewhere.pop(key, None)
+
+
+def _newest_first(found: MirroredValue) -> list[str]:
+    """Return the earlier versions. Each save must raise this list, so processes cannot overwrite each other forever."""
+    return sorted((version for version, _ in earlier_values(found)), reverse=True)
+
+
+def _add_skipped_versions(own: MirroredValue, saved: MirroredValue) -> None:
+    """Fill the gaps among a key's earlier values. Older ones are left out, because a delete may have followed them."""
+    if known := _newest_first(own):
+        others = [(saved.version, saved.value), *earlier_values(saved)]
+        restore_earlier_values(own, [each for each in others if known[-1] < each[0] < own.version])

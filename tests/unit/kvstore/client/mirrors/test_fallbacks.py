@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import pickle
 from itertools import count
+from pathlib import Path
 from typing import Annotated
 
 import msgspec
+import pytest
 
 from kvstore import MirroredValue
+from kvstore.client.mirrors.cache_file import CacheFile, CacheLocation
 from kvstore.client.mirrors.fallbacks import (
     BUDGET_BYTES_MIN,
     EARLIER_VALUES_MAX,
@@ -18,6 +21,8 @@ from kvstore.client.mirrors.fallbacks import (
     earlier_values,
     restore_earlier_values,
 )
+from kvstore.client.mirrors.state_log import Stamp
+from kvstore.client.mirrors.subscription import MirrorSettings
 
 
 class Keys(dict[str, MirroredValue]):
@@ -62,3 +67,17 @@ def test_saved_values_replace_an_older_fallback() -> None:
     for start, expected in ((2, INVALID), (1, 1), (0, 2), (1, 2)):
         restore_earlier_values(found, earlier_values(saved)[start:])
         assert decode_setting(found, int) == expected
+
+
+@pytest.mark.parametrize("saves", [([1, 3], [1, 2, 3]), ([1, 2, 3], [1, 3]), ([1, 2], [1, 3])])
+def test_worker_that_skipped_the_valid_value_does_not_erase_it(saves: tuple[list[int], ...], tmp_path: Path) -> None:
+    def new_worker() -> CacheFile:
+        location = CacheLocation(tmp_path / "cache", bytes(32))
+        return CacheFile(location, MirrorSettings("", 1, BUDGET_BYTES_MIN, 1), {}, lambda: 0)
+
+    values = {1: b"1", 2: b"2", 3: b"bad"}
+    for *earlier, current in saves:
+        found = MirroredValue("a", values[current], str(current))
+        restore_earlier_values(found, [(str(version), values[version]) for version in reversed(earlier)])
+        new_worker().save({"a": found}, ["a"], Stamp())
+    assert decode_setting(new_worker().load()["a"], int) == 2
