@@ -186,6 +186,24 @@ class Etcd:
         newest = max((decode_cell(kv).revision for kv in response.get("kvs", ())), default=0)
         return RangeSummary(at or gateway.response_revision(response), int(response.get("count", 0)), newest)
 
+    async def written_since(self, first: bytes, end: bytes, limit: int, *, at: int, since: int) -> Found:
+        request = {"key": first, "range_end": end, "revision": at, "keys_only": True, "min_mod_revision": since}
+        response = await self._range(request, limit, is_strong=True)
+        cells = [*map(decode_cell, response.get("kvs", ()))]
+        return Found(cells, at, cells[-1].key + b"\0" if response.get("more") else None)
+
+    async def count_ranges(self, spans: Sequence[tuple[bytes, bytes]], *, at: int) -> list[int]:
+        options = {"revision": at, "count_only": True}
+        ranges = [{"request_range": {"key": first, "range_end": end, **options}} for first, end in spans]
+        response = await self._call("kv/txn", {"success": ranges})
+        return [int(item["response_range"].get("count", 0)) for item in response["responses"]]
+
+    async def has_leases(self, first: bytes, end: bytes) -> bool:
+        no_lease = {"key": first, "range_end": end, "target": "LEASE", "lease": "0"}
+        # etcd treats a transaction without a linearizable read as serializable.
+        read = {"request_range": {"key": first, "count_only": True}}
+        return not (await self._call("kv/txn", {"compare": [no_lease], "failure": [read]})).get("succeeded")
+
     async def _range(self, request: Mapping[str, object], limit: int, is_strong: bool) -> Any:
         """Send a range request, and lower its limit until the response fits through the gateway."""
         while True:
@@ -250,6 +268,18 @@ class Etcd:
             except TimeoutError:
                 self._fail_over_from(member)
             raise LoginEnded(denied.detail) from None
+
+    async def all_changes(self, after: int) -> AsyncGenerator[tuple[list[Change], int]]:
+        """Stream the changes to all keys, without previous values, together with the number of bytes received.
+
+        Unlike changes(), this stream neither probes its member nor fails over, because its reader can do without it.
+        """
+        request = {"create_request": {"key": b"\0", "range_end": b"\0", "start_revision": after, "fragment": True}}
+        async with self._post(self._members[0], "watch", request) as response:
+            decoder = gateway.WatchDecoder()
+            async for chunk in response.content.iter_any():
+                yield [change for change in decoder.feed(chunk) if change.revision > after], len(chunk)
+            decoder.finish()
 
     async def _next_chunk(self, member: str, response: aiohttp.ClientResponse) -> bytes | None:
         """Return the next bytes of a stream, b"" at its end, or None if the member is alive but has sent nothing."""

@@ -75,6 +75,11 @@ class ExpiryTracker:
         self._reported: dict[bytes, int] = {}
         """The revision of each stored value whose expiry has been reported."""
 
+    def start_from(self, metadata_cells: Iterable[Cell]) -> None:
+        """Skip the first scan, because the caller has read the metadata of all values that can expire."""
+        self._scan_from = None
+        self._track_visible(metadata_cells)
+
     async def observe(self, changes: Sequence[Change]) -> Callable[[Event], Event | None]:
         """Track the expiry times of changed keys, and return a function that adjusts watch events for expired values.
 
@@ -141,10 +146,13 @@ class ExpiryTracker:
             except NotAllowed:  # This user may not read metadata, so its watch relies on the leases alone.
                 self._scan_from = None
                 return
-            for metadata_cell in found.cells:
-                if layout.is_visible(metadata_cell.key.removeprefix(METADATA)):
-                    self._track(metadata_cell)
+            self._track_visible(found.cells)
             self._scan_from = found.next
+
+    def _track_visible(self, metadata_cells: Iterable[Cell]) -> None:
+        for metadata_cell in metadata_cells:
+            if layout.is_visible(metadata_cell.key.removeprefix(METADATA)):
+                self._track(metadata_cell)
 
     def _track(self, metadata_cell: Cell) -> int:
         """Remember the expiry time from a value's stored metadata, and return it. 0 means no expiry."""

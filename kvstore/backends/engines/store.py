@@ -36,6 +36,7 @@ from kvstore.backends.engines.layout_version import LayoutVersion
 from kvstore.backends.engines.leases import LeaseCache
 from kvstore.backends.engines.promotion import PromotionCondition
 from kvstore.backends.engines.reads import Moment, PageScanner
+from kvstore.backends.engines.revision_feed import RevisionFeed
 from kvstore.backends.engines.server_clock import wall_ms
 from kvstore.backends.engines.sweeper import EngineSweeper
 from kvstore.backends.engines.transactions import OptimisticTransaction, is_blind, replayed_results
@@ -99,6 +100,7 @@ class EngineStore(LocalStore):
         """Create the engine object on the running event loop. Nothing is sent until the first call."""
         self._engine = self._engine_factory(self._address)
         self._leases = LeaseCache()
+        self._mirrors = watch.SharedByMirrors(RevisionFeed(self._engine), set())
         self._layout_version = LayoutVersion()
         self._loop = asyncio.get_running_loop()
         self._key_locks: WeakValueDictionary[bytes, asyncio.Lock] = WeakValueDictionary()
@@ -170,7 +172,8 @@ class EngineStore(LocalStore):
     ) -> AsyncGenerator[EventBatch]:
         """Stream the changes to the keys with a prefix, including the changes that other programs make."""
         encoded_prefix, _ = local_ops.validate_page_bounds(prefix, None)
-        return watch.changes(self._call(None, is_read=True), encoded_prefix, after, with_values, freshness)
+        call = self._call(None, is_read=True)
+        return watch.changes(call, encoded_prefix, after, with_values, freshness, self._mirrors)
 
     def copy_state(self, prefix: str, timeout_s: float) -> EngineCopyState:
         return EngineCopyState(partial(self._call, timeout_s), prefix)

@@ -1,9 +1,11 @@
 """Proves to a mirror that its stream from an engine is current.
 
 A stream does not report the revisions that changed other keys, so it may never reach the engine's current revision.
-etcd's own progress notifications would help, but in older releases they can overtake events. A check therefore
-reads how many keys the range has, and the revision of the newest one. A stream that has passed that revision has every
-key of the range, and it has missed no deletion if it also has the same number of keys.
+etcd's own progress notifications would help, but in older releases they can overtake events. A check therefore asks
+revision_feed.py for the last revision that changed the range, which the stream must reach.
+
+Without the feed, a check reads how many keys the range has, and the revision of the newest one. A stream that has
+passed that revision has every key of the range, and it has missed no deletion if it also has the same number of keys.
 """
 
 from __future__ import annotations
@@ -15,9 +17,11 @@ from dataclasses import replace
 from math import inf
 
 from kvstore.api.limits import LIST_LIMIT_MAX
+from kvstore.backends.engines import layout
 from kvstore.backends.engines.calls import EngineCall
 from kvstore.backends.engines.engine import Change, Compacted, RangeSummary
 from kvstore.backends.engines.restore_detection import with_previous_values
+from kvstore.backends.engines.revision_feed import RevisionFeed, TrackedPrefix
 from kvstore.backends.events import Confirm, Freshness
 from kvstore.backends.scheduling import pauses, timers
 from kvstore.backends.scheduling.tasks import cancel_from_anywhere, ignore_error, start_background_task
@@ -34,10 +38,12 @@ Its connection may be dead without a sign, while the checks reach a restored eng
 
 
 class CheckedChanges:
-    def __init__(self, call: EngineCall, first: bytes, end: bytes, after: int, freshness: Freshness) -> None:
+    def __init__(self, call: EngineCall, prefix: bytes, after: int, freshness: Freshness, feed: RevisionFeed) -> None:
         self._call = replace(call, timeout_s=SILENCE_S)
         self._scan_call = replace(call)
-        self._range = first, end
+        self._prefix = prefix
+        self._range = layout.key_range(prefix)
+        self._feed = feed
         self._freshness = freshness
         self._clock = pauses.running_clock()
         self._revision = after
@@ -52,7 +58,7 @@ class CheckedChanges:
         """Yield what Engine.changes() yields. The caller must apply each batch before it asks for the next one."""
         self._keys = (await self._summarize(self._revision)).keys
         self._freshness.check_now = self._is_due.set
-        checker = start_background_task(self._check_repeatedly(self._revision), "kvstore mirror")
+        checker = start_background_task(self._run_checks(self._revision), "kvstore mirror")
         checker.add_done_callback(ignore_error)
         changes = self._call.engine.changes(*self._range, self._revision)
         try:
@@ -69,7 +75,11 @@ class CheckedChanges:
         finally:
             cancel_from_anywhere(checker)
 
-    async def _check_repeatedly(self, revision: int) -> None:
+    async def _run_checks(self, revision: int) -> None:
+        with self._feed.tracking(self._prefix, self._keys) as tracked:
+            await self._check_repeatedly(revision, tracked)
+
+    async def _check_repeatedly(self, revision: int, tracked: TrackedPrefix) -> None:
         summary = RangeSummary(revision, self._keys, 0)
         now_s = timers.clock_of(asyncio.get_running_loop())
         checked_s, stopped_s = self._clock.now_s(), self._stopped_s()
@@ -77,7 +87,8 @@ class CheckedChanges:
             self._is_due.clear()
             next_s = now_s() + self._freshness.interval_s
             confirm = self._freshness.begin_check()
-            seen = max(self._revision, summary.revision)
+            checked = revision
+            seen = max(self._revision, checked)
             self._call.reset_deadline()
             if (revision := await self._call.current_revision()) < seen:
                 raise Compacted("The engine was restored to an earlier state.")
@@ -86,8 +97,13 @@ class CheckedChanges:
             if self._stopped_s() > stopped_s + SILENCE_S:  # That is long enough to have missed a restore.
                 raise ReadFailed("This process was paused or busy, so the mirror is checking its keys again.")
             stopped_s = self._stopped_s()
-            if revision > summary.revision:
-                summary = await self._summarize(revision)
+            if revision > (after := max(self._revision, checked)):
+                tracked.keys = self._keys
+                changed_at = await self._feed.last_change(tracked, after, revision, self._freshness.interval_s / 2)
+                if changed_at is None:
+                    summary = await self._summarize(revision)
+                elif changed_at > after:  # The stream must reach this revision, whatever its number of keys.
+                    summary = RangeSummary(changed_at, self._keys, changed_at)
             self._checks.append((summary, confirm))
             self._confirm_passed_checks()
             checked_s = self._clock.now_s()

@@ -17,9 +17,9 @@ from tests.support.mirrors import BOUND_S, assert_reaches, texts
 
 
 class PlugIn(Etcd):
-    """Has no summarize() and no heartbeat, and reports previous values only for deletions."""
+    """Has no summarize(), no all_changes() and no heartbeat, and reports previous values only for deletions."""
 
-    summarize = None
+    summarize = all_changes = None
     reports_previous_values = False
     fault = None
     """Runs once, before the next changes are delivered."""
@@ -53,9 +53,9 @@ def plug_ins(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.syspath_prepend(tmp_path)
 
 
-@pytest.mark.parametrize("summarize", [None, Etcd.summarize], ids=["scan", "summarize"])
-def test_sync_waits_for_a_stream_that_lags(etcd: EtcdCluster, db: kvstore.Client, summarize, monkeypatch) -> None:
-    monkeypatch.setattr(PlugIn, "summarize", summarize)
+@pytest.mark.parametrize("method", ["scan", "summarize", "all_changes"])
+def test_sync_waits_for_a_stream_that_lags(etcd: EtcdCluster, db: kvstore.Client, method: str, monkeypatch) -> None:
+    monkeypatch.setattr(PlugIn, method, getattr(Etcd, method))
     db.put_many({"app/a": "1", "app/b": "1"})
     with kvstore.connect(f"plugin://{etcd.hosts[0]}", timeout=30) as client, client.mirror("app/") as mirror:
         for operations in ([Put("app/b", "2")], [Delete("app/a")], [Delete("app/b"), Put("app/c", "3")]):
