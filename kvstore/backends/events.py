@@ -80,6 +80,20 @@ else:
     PutEvent = RemovalEvent = Event
 
 
+class IntentNotice(msgspec.Struct, frozen=True):
+    """Reports that a transaction on a cluster has locked a key, and may have written it."""
+
+    key: str
+    after: str
+    """The version that the key had. If the transaction commits, every higher version includes or follows its write."""
+    transaction: str | None
+    """The id that the intents of one transaction share, or None if the node does not know it."""
+
+
+Boundaries = Literal["batches", "checks", "intents", "unknown"]
+"""What separates the transactions in a stream: the end of each batch, each confirmed check, or notices of intents."""
+
+
 class EventBatch(msgspec.Struct, frozen=True):
     """Zero or more events that a backend delivers to a watch together, with the state of the stream."""
 
@@ -105,11 +119,15 @@ class EventBatch(msgspec.Struct, frozen=True):
     """The reason why the store is unreachable. The backend keeps retrying, and a batch without an error ends the
     outage.
     """
+    boundaries: Boundaries = "unknown"
+    """Only the first batch of a stream sets this field."""
+    intents: Sequence[IntentNotice] = ()
     compare: Compare | None = None
     """A cheaper substitute for listing the prefix, which a backend may offer in the first batch of a stream."""
 
 
 Confirm = Callable[[], None]
+"""If this function raises TooLarge, the stream must fail."""
 
 
 class Freshness(Protocol):
@@ -121,6 +139,7 @@ class Freshness(Protocol):
 
     interval_s: float
     """The longest time between the starts of two checks."""
+    wants_intents: bool
     check_now: Callable[[], None]
     """The reader calls this function to have a check sooner. The backend may replace it."""
 
