@@ -39,7 +39,7 @@ SECTIONS = {
     "Clients and sessions": ("Client", "Session"),
     "Locks and elections": ("Lock", "Election", "Observer", "Fence", "LockInfo", "Holder", "Leader", "Decision"),
     "Watches": ("Watch", "Event"),
-    "Mirrors": ("Mirror", "MirroredValue"),
+    "Mirrors": ("Mirror", "MirrorSnapshot", "MirroredValue"),
     "Registered keys": ("Registration",),
     "Results": ("Value", "Written", "Entry", "Receipt"),
     "History and policies": ("HistoryEntry", "HistoryChange", "HistoryGap", "RollbackStep", "Policy"),

@@ -36,6 +36,7 @@ _EXPORTS_BY_MODULE = {
     "kvstore.client.watches.watch": ("AsyncWatch", "Watch"),
     "kvstore.client.mirrors.mirror": ("AsyncMirror", "Mirror"),
     "kvstore.client.mirrors.contents": ("MirroredValue",),
+    "kvstore.client.mirrors.reads": ("MirrorSnapshot",),
     "kvstore.client.registration": ("AsyncRegistration", "Registration"),
     "kvstore.backends.events": ("Event", "PutEvent", "RemovalEvent"),
     "kvstore.values.arguments": ("Consistency", "Count", "Duration", "Fence"),

@@ -15,6 +15,7 @@ from kvstore.client.locks.sync_locks import Lock as Lock
 from kvstore.client.mirrors.contents import MirroredValue as MirroredValue
 from kvstore.client.mirrors.mirror import AsyncMirror as AsyncMirror
 from kvstore.client.mirrors.mirror import Mirror as Mirror
+from kvstore.client.mirrors.reads import MirrorSnapshot as MirrorSnapshot
 from kvstore.client.open_file import open as open
 from kvstore.client.open_file import open_async as open_async
 from kvstore.client.registration import AsyncRegistration as AsyncRegistration

@@ -97,7 +97,7 @@ class _RecordOutline(Struct, array_like=True, gc=False):
 class _IntentOutline(Struct, array_like=True, gc=False):
     """The first fields of an Intent (a transaction's lock on a key), for decoding without the stored values."""
 
-    attempt: Raw
+    attempt: TxnAttempt
     version: int
     before: _RecordOutline
 
@@ -310,6 +310,10 @@ def intent_of(record: Record | None) -> Intent | None:
 def locks_absent_key(record: Record) -> bool:
     """Return True if the key had no value before a transaction locked it. Only the start of the record is decoded."""
     return _decode_outline(record.value or b"").before.value == _NIL
+
+
+def attempt_number_of(intent: Record) -> int:
+    return _decode_outline(intent.value or b"").attempt.number
 
 
 def txn_record_of(record: Record | None) -> TxnRecord:

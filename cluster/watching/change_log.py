@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.membership.topology import ChangePhase
 from kvstore.cluster.model.changes import LOWEST_BALLOT
+from kvstore.cluster.model.intents import attempt_number_of
 from kvstore.cluster.protocol.messages.replication import PeerReply, Unhealthy
 from kvstore.cluster.protocol.messages.watches import ChangeLogEntry, ChangeLogPage, ReadChangeLog
 from kvstore.cluster.watching.events import NEVER_WRITTEN_RANK, is_tombstone_rank, rank_of, tombstone_rank
@@ -109,7 +110,8 @@ class ChangeLog:
             if bytes_left <= 0:
                 pages.append([])
                 bytes_left = PAGE_BYTES
-            pages[-1].append(ChangeLogEntry(end, key, logged, has_value, rank, previous_rank))
+            attempt = attempt_number_of(record) if is_locked else None
+            pages[-1].append(ChangeLogEntry(end, key, logged, has_value, rank, previous_rank, attempt))
             bytes_left -= ENTRY_BYTES + len(key) + size
             end += 1
         if end != self._end:

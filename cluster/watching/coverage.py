@@ -24,7 +24,14 @@ from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.model.keys import AFTER_INTERNAL_KEYS
 from kvstore.cluster.protocol.messages.replication import PeerResult, Scan, ScanReply
 from kvstore.cluster.protocol.reader import shared_ballot
-from kvstore.cluster.watching.events import CountingSubscriber, WatchEvent, WatchUnavailable, may_replace, rank_of
+from kvstore.cluster.watching.events import (
+    CountingSubscriber,
+    WatchedIntent,
+    WatchEvent,
+    WatchUnavailable,
+    may_replace,
+    rank_of,
+)
 from kvstore.cluster.watching.feed import NO_QUORUM, PENDING_MAX, EventFeed
 from kvstore.cluster.watching.peer_requests import READ_TIMEOUT_S, READS_AT_ONCE, UNAVAILABLE_AFTER_S, WatchRequester
 from kvstore.storage.ballot import NONE
@@ -55,6 +62,8 @@ class _UndecidedKey:
     """The rank of the last event that a read of the key has produced."""
     read_s: float = -inf
     """When the last finished read of the key began. It serves every round that had begun by then."""
+    intents: dict[WatchedIntent, None] = field(default_factory=dict)
+    """The intents that the key had not moved past at its last read."""
 
 
 class PrefixCoverage:
@@ -96,6 +105,18 @@ class PrefixCoverage:
         self._undecided.setdefault(key, _UndecidedKey()).reports[node_id] = next(self._serial_numbers)
         if len(self._undecided) > PENDING_MAX:
             self.end("the replicas of too many watched keys differ")
+
+    def note_intent(self, intent: WatchedIntent) -> None:
+        if (undecided := self._undecided.get(intent.key)) is not None:
+            undecided.intents[intent] = None
+        for subscriber in list(self.subscribers):
+            subscriber.on_intent(intent)
+
+    def send_undecided_intents(self, subscriber: CountingSubscriber) -> None:
+        """Tell a new subscriber of the intents that may commit without appearing in another log that is read."""
+        for undecided in self._undecided.values():
+            for intent in undecided.intents:
+                subscriber.on_intent(intent)
 
     def is_caught_up(self, since_s: float) -> bool:
         """Return True if catch_up() would have nothing to wait for, provided that no log entry is pending."""
@@ -161,6 +182,7 @@ class PrefixCoverage:
             if not self._send(key, record, began_s):
                 return
             undecided.sent_rank = rank_of(record)
+            undecided.intents = {intent: None for intent in undecided.intents if intent.version >= record.version}
         for node_id, page in _pages_among(replies).items():
             is_decided = not any(entry.key == key and _is_undecided(entry, record) for entry in page.entries)
             if is_decided and undecided.reports.get(node_id) == reports[node_id]:
@@ -285,6 +307,8 @@ class PrefixCoverage:
         for node_id, entry in held.items():
             if entry is not None and (needs_read or _is_undecided(entry, committed)):
                 self.note_undecided(node_id, key)
+                if is_intent(entry.record):
+                    self.note_intent(WatchedIntent(key, entry.record.version, None))
 
 
 def _gaining_members(before: Topology, after: Topology) -> set[int]:

@@ -29,6 +29,16 @@ class WatchEvent(NamedTuple):
     id: str
 
 
+class WatchedIntent(NamedTuple):
+    """An intent that is not known to have been rolled back. Atomic mirrors group events by these."""
+
+    key: bytes
+    version: int
+    """The version of the record that the intent replaced."""
+    attempt: int | None
+    """The number of the transaction attempt, or None if the intent comes from a scan or from an older member."""
+
+
 class WatchSubscriber(Protocol):
     """Receives the events of one watch. Its methods must not block."""
 
@@ -47,6 +57,9 @@ class WatchSubscriber(Protocol):
 
 class CountingSubscriber(WatchSubscriber, Protocol):
     """The subscriber of a watch whose client makes progress requests."""
+
+    def on_intent(self, intent: WatchedIntent) -> None:
+        """Queue a notice if the client has asked for those. It counts as an event."""
 
     def event_count(self) -> int | None:
         """Return the number of events that were queued for the client, or None after end() or reset()."""

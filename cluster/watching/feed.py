@@ -18,6 +18,7 @@ from kvstore.cluster.protocol.messages.watches import ChangeLogEntry
 from kvstore.cluster.runtime.tasks import Tasks, poll_until
 from kvstore.cluster.watching.events import (
     WatchCursor,
+    WatchedIntent,
     WatchEvent,
     WatchUnavailable,
     kind_of,
@@ -46,6 +47,8 @@ The limit bounds memory use.
 """
 LAST_EVENTS_MAX = 50_000
 """The number of keys for which the event feed remembers the last event, in order to drop duplicates."""
+DECIDED_INTENTS_MAX = 10_000
+"""How many intents the event feed remembers in order to ignore their entries in slower logs. A duplicate is safe."""
 IDLE_S = 5.0
 """How long the event feed keeps running after its last subscriber has left."""
 NO_QUORUM = "too few replicas of some keys are reachable and healthy, or they run a release without watches"
@@ -84,6 +87,8 @@ class EventFeed:
         self.stop_reason: str | None = None
         self.on_undecided: Callable[[int, bytes], None] = lambda node_id, key: None
         """Is called if a replica holds a write that is not committed, but may still be. See coverage.py."""
+        self.on_intent: Callable[[WatchedIntent], None] = lambda intent: None
+        self._decided_intents: OrderedDict[tuple[WatchedIntent, int], None] = OrderedDict()
 
     async def include(self, prefix: bytes, timeout_s: float, *, resumes: bool) -> None:
         """Start watching a key prefix, and return once every later change under the prefix will produce an event.
@@ -181,6 +186,8 @@ class EventFeed:
         if last_event is not None and record.ballot <= last_event[1]:
             if entry.rank > last_event[0]:
                 self.on_undecided(node_id, key)
+            if is_intent(record):
+                self._report_intent(entry, is_decided=True, is_rolled_back=False)
             return
         self.expiries.schedule(key, record.expires_at_ms)
         ballots = self._pending.setdefault(key, {})
@@ -209,6 +216,10 @@ class EventFeed:
         for node_id, entry in resolved:
             if may_replace(entry.record, record):
                 self.on_undecided(node_id, key)
+            if is_intent(entry.record):
+                is_decided = not may_replace(entry.record, record)
+                is_rolled_back = is_decided and record.version == entry.record.version
+                self._report_intent(entry, is_decided=is_decided, is_rolled_back=is_rolled_back)
             if self._pending_by_log[node_id].pop(entry, None) is not None:
                 del ballots[entry.record.ballot][node_id]
                 if not ballots[entry.record.ballot]:
@@ -224,6 +235,17 @@ class EventFeed:
         event = WatchEvent(key, kind, record, self.id())
         for subscriber in self.subscribers.subscribers_of(key):
             subscriber.on_event(event)
+
+    def _report_intent(self, entry: ChangeLogEntry, *, is_decided: bool, is_rolled_back: bool) -> None:
+        intent = WatchedIntent(entry.key, entry.record.version, entry.attempt)
+        if (intent, entry.record.ballot) in self._decided_intents:
+            return
+        if is_decided:
+            self._decided_intents[intent, entry.record.ballot] = None
+            if len(self._decided_intents) > DECIDED_INTENTS_MAX:
+                self._decided_intents.popitem(last=False)
+        if not is_rolled_back:
+            self.on_intent(intent)
 
     def _remember(self, key: bytes, rank: int, ballot: int) -> None:
         self._last_events[key] = rank, ballot

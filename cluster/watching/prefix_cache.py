@@ -21,7 +21,7 @@ from kvstore.cluster.model.key_digests import BUCKETS, bucket_of, fingerprint_of
 from kvstore.cluster.model.requests import ListOk, ListRequest
 from kvstore.cluster.runtime.tasks import poll_until, set_result_once
 from kvstore.cluster.watching.coverage import PAGE_KEYS
-from kvstore.cluster.watching.events import CountingSubscriber, WatchEvent, WatchUnavailable
+from kvstore.cluster.watching.events import CountingSubscriber, WatchedIntent, WatchEvent, WatchUnavailable
 from kvstore.cluster.watching.feed import NO_QUORUM
 from kvstore.cluster.watching.peer_requests import READ_TIMEOUT_S, UNAVAILABLE_AFTER_S, WatchRequester
 from kvstore.cluster.watching.progress import OnProgress
@@ -117,6 +117,9 @@ class PrefixCache:
             self.expiries_ms[key] = state.expires_at_ms
         else:
             self.expiries_ms.pop(key, None)
+
+    def on_intent(self, intent: WatchedIntent) -> None:
+        pass
 
     def event_count(self) -> int | None:
         return 0 if self.end_reason is None else None

@@ -16,7 +16,7 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from kvstore.cluster.watching.coverage import PrefixCoverage
-from kvstore.cluster.watching.events import CountingSubscriber, WatchUnavailable
+from kvstore.cluster.watching.events import CountingSubscriber, WatchedIntent, WatchUnavailable
 from kvstore.cluster.watching.feed import EventFeed
 from kvstore.cluster.watching.peer_requests import WatchRequester
 
@@ -65,6 +65,7 @@ class ProgressRounds:
         self._waiting: list[_Request] = []
         self._starter: asyncio.Task[None] | None = None
         feed.on_undecided = self._on_undecided
+        feed.on_intent = self._on_intent
 
     async def add(
         self, watch_id: str, prefix: bytes, subscriber: CountingSubscriber, scan_wait_s: float | None
@@ -78,6 +79,7 @@ class ProgressRounds:
         if coverage is None or coverage.end_reason is not None:
             coverage = self._coverages[prefix] = PrefixCoverage(self._requester, self._feed, prefix)
         coverage.subscribers[subscriber] = self._requester.now_s()
+        coverage.send_undecided_intents(subscriber)
         self._watches[watch_id] = _Watch(subscriber, coverage)
         await asyncio.wait([coverage.first_scan], timeout=scan_wait_s)
         if coverage.end_reason is not None:
@@ -100,6 +102,11 @@ class ProgressRounds:
         for prefix in self._feed.subscribers.prefixes_of(key):
             if prefix in self._coverages:
                 self._coverages[prefix].note_undecided(node_id, key)
+
+    def _on_intent(self, intent: WatchedIntent) -> None:
+        for prefix in self._feed.subscribers.prefixes_of(intent.key):
+            if prefix in self._coverages:
+                self._coverages[prefix].note_intent(intent)
 
     def request(self, watch_ids: Sequence[str], on_progress: OnProgress) -> None:
         """Call `on_progress` once, when the next round has dealt with these watches."""

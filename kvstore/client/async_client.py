@@ -273,11 +273,11 @@ class AsyncClient(AsyncHistory, AsyncBatches, AsyncPrefixes):
         max_bytes: int = BYTES_MAX,
         initial: bool = False,
         cache_file: str | os.PathLike[str] | None = None,
+        atomic: bool = False,
     ) -> AsyncMirror:
         """Keep the keys that start with a prefix in memory, where a read takes about as long as in a dict.
 
-        A key never goes back to an older version, unless the store is restored to an earlier state. Changes arrive one
-        key at a time, so a mirror can show half of a transaction.
+        A key never goes back to an older version, unless the store is restored to an earlier state.
 
         Args:
             prefix: Mirror only the keys that start with this text. By default all keys are mirrored.
@@ -291,6 +291,8 @@ class AsyncClient(AsyncHistory, AsyncBatches, AsyncPrefixes):
             initial: If True, `on_change` is first called for each key that already exists, with None as the old value.
             cache_file: The path of a file in which the mirror saves its state. If the store is unavailable, the mirror
                 starts from that file within about two seconds, and catches up later. Processes can share the file.
+            atomic: Show all the changes of a transaction at once. By default they arrive one key at a time. Use
+                `snapshot()` to read several keys from the same state.
 
         Returns:
             The mirror, which is a read-only mapping and a context manager.
@@ -302,7 +304,7 @@ class AsyncClient(AsyncHistory, AsyncBatches, AsyncPrefixes):
         """
         if not (on_change is None or callable(on_change)):
             raise TypeError("Invalid on_change: it must be a function of key, old and new.")
-        settings = mirror_settings(prefix, max_staleness, max_bytes, self._store.timeout_s)
+        settings = mirror_settings(prefix, max_staleness, max_bytes, self._store.timeout_s, atomic=atomic)
         cache = None if cache_file is None else cache_location(cache_file, self._store, settings.prefix)
         follower = Follower(self._open_store, settings, on_change, self._loop, initial=bool(initial), cache=cache)
         self._watches[follower] = None

@@ -20,6 +20,7 @@ from unittest.mock import AsyncMock, patch
 
 from kvstore.backends.cluster.watch_progress import CheckedStream, ProgressRequests
 from kvstore.client.mirrors.follower import Follower
+from kvstore.client.mirrors.held_changes import HeldChanges
 from kvstore.client.mirrors.subscription import Subscription
 from kvstore.cluster.coordination.driver import ProtocolDriver
 from kvstore.cluster.coordination.fencing.granted_fences import GrantedFences
@@ -198,6 +199,7 @@ _REQUEST_IDS = replace(ROUGH, request_ids=1.0)
 _RACES = replace(coordinator_failures.QUIET, race_clients=3, duration_s=2.0, think_s=0.1, delay_s=0.003)
 _SNAPSHOT_LISTINGS = replace(_TRANSACTIONS, snapshot_listings=0.3)
 _MIRRORS = replace(PARTITIONED, clients=2, keys=3, duration_s=3.0, loss=0.0, mirror_clients=3, mirror_delay_s=0.3)
+_ATOMIC_MIRRORS = replace(_TRANSACTIONS, keys=4, mirror_clients=3, atomic_mirrors=1.0, mirror_delay_s=0.05)
 HISTORY = replace(coordinator_failures.QUIET, history_clients=4, duration_s=3.0, think_s=0.1, delay_s=0.003)
 
 
@@ -1170,6 +1172,20 @@ MUTANTS = (
         lambda: [patch.object(PrefixCaches, "_catch_up", AsyncMock(return_value=True))],
         mirror_scenarios.OPTIONS,
         mirror_scenarios.compare_with_a_lagging_cache,
+    ),
+    Mutant(
+        "mirror-gets-no-intents",
+        "a node tells an atomic mirror which keys each transaction has locked",
+        "the mirror shows a part of a transaction",
+        lambda: [patch.object(PrefixCoverage, "note_intent", lambda self, intent: None)],
+        _ATOMIC_MIRRORS,
+    ),
+    Mutant(
+        "mirror-releases-at-each-check",
+        "an atomic mirror holds an event until a later check has brought the rest of its transaction",
+        "the mirror shows a part of a transaction",
+        lambda: [patch.object(HeldChanges, "_blocked", lambda *_: set())],
+        _ATOMIC_MIRRORS,
     ),
     Mutant(
         "mirror-expiry-missed",

@@ -27,6 +27,7 @@ from tests.simulation.clients import SimulatedClient, text_of
 from tests.simulation.history import STEP_S, ClientOperation, Violation, is_write
 from tests.simulation.loop import Lifetime
 from tests.simulation.mirror_store import MirrorStore
+from tests.simulation.transaction_checks import ACCOUNTS
 
 if TYPE_CHECKING:
     from tests.simulation.world import SimulatedWorld
@@ -50,7 +51,8 @@ class MirrorClient(SimulatedClient):
         self._host = host
         bound_s = self.random.choice((0.5, 1.0, inf)) if host is None else inf
         prefix = prefix or self.random.choice(("", "k"))
-        self._settings = MirrorSettings(prefix, bound_s, BYTES_MAX, self.options.timeout_s)
+        is_atomic = self.options.atomic_mirrors > 0 and self.random.random() < self.options.atomic_mirrors
+        self._settings = MirrorSettings(prefix, bound_s, BYTES_MAX, self.options.timeout_s, is_atomic=is_atomic)
         self._lifetime = Lifetime(name, self.loop)
         self._store = MirrorStore(self, self._read_mirror)
         self._mirror: AsyncMirror | None = None
@@ -144,6 +146,8 @@ class MirrorClient(SimulatedClient):
 
     def check(self) -> None:
         """Check the versions that the mirror showed, and add its reads to the history for the other checks."""
+        if self._settings.is_atomic:
+            self._check_transactions()
         registers = self.history.by_key()
         writes = list(self._acknowledged_writes())
         keys = {*registers, *(key for key, _, _ in writes), *(key for read in self._reads for key in read.values)}
@@ -159,6 +163,26 @@ class MirrorClient(SimulatedClient):
                     for read in [first, strictest] if found else _first_after_each(registers[key], reads):
                         self._add_to_history(key, read)
         self.history.operations.sort(key=lambda operation: operation.start)
+
+    def _check_transactions(self) -> None:
+        """Check that the accounts add up, and that no state has one write of a transaction and predates another."""
+        transactions = [
+            {
+                key.decode(): (result.version, result.returned_value.version if result.returned_value else 0)
+                for (key, atomic), result in zip(call.atomic_operations, call.result.results, strict=True)
+                if atomic.writes
+            }
+            for call in self.world.transactions.calls
+            if isinstance(call.result, TxnApplied)
+        ]
+        for values, _ in groupby(read.values for read in self._reads):
+            shown = {key: parse_version(found.version) for key, found in values.items()}
+            is_torn = sum(int(found.value) for key, found in values.items() if key.encode() in ACCOUNTS) != 0
+            for writes in transactions:
+                if any(shown.get(key) == written for key, (written, _) in writes.items()):
+                    is_torn |= any(shown.get(key, inf) <= old < written for key, (written, old) in writes.items())
+            if is_torn:
+                raise Violation(f"The atomic mirror of {self.name} showed a part of a transaction: {values}")
 
     def _check_order(self, key: str, operations: list[ClientOperation] | None) -> None:
         """Check that versions only grow, and that the key was absent between two only if it may have been deleted."""

@@ -16,12 +16,12 @@ from kvstore.backends.cluster.stream_opener import SILENCE_S
 from kvstore.backends.cluster.transport.messages import NodeResponse
 from kvstore.backends.cluster.watch_compare import find_differences
 from kvstore.backends.cluster.watch_progress import CheckedStream, ProgressRequests
-from kvstore.backends.events import Event, EventBatch, Freshness
+from kvstore.backends.events import Event, EventBatch, Freshness, IntentNotice
 from kvstore.backends.store import CallOptions
 from kvstore.cluster.model.consistency import Level, majority
 from kvstore.cluster.model.requests import ListOk, ListRequest
 from kvstore.cluster.node import ClusterNode
-from kvstore.cluster.watching.events import WatchEvent, WatchUnavailable
+from kvstore.cluster.watching.events import WatchedIntent, WatchEvent, WatchUnavailable
 from kvstore.cluster.watching.prefix_cache import CacheScope
 from kvstore.errors import KvstoreError, ReadFailed
 from kvstore.server.http.handlers.streams.watch_compare import compare
@@ -29,8 +29,11 @@ from kvstore.storage.ballot import version_text
 from kvstore.storage.ranges import END_OF_KEYS, KeyRange
 from kvstore.values import Entry
 from tests.simulation.clients import SimulatedClient
+from tests.support.snapshot_listings import snapshot_page
 
 START_TIMEOUT_S = 2.0
+OLDER_NODE_SHARE = 0.15
+"""The share of an atomic mirror's watches that get no notices of intents."""
 LONG_DELAY_SHARE = 0.1
 """The share of the messages between a mirror and a node that take up to the option `mirror_delay_s`."""
 
@@ -39,6 +42,7 @@ class _Stream:
     """The subscriber on the node, and the connection that carries its events to the client in order."""
 
     wants_values = True
+    wants_intents = False
 
     def __init__(self, loop: asyncio.AbstractEventLoop, delay_s: Callable[[], float]) -> None:
         self._loop = loop
@@ -65,6 +69,13 @@ class _Stream:
             self._event_count += 1
             record = event.record
             self._send(EventBatch([Event(event.key.decode(), event.kind, version_text(record.version), record.value)]))
+
+    def on_intent(self, intent: WatchedIntent) -> None:
+        if self.wants_intents and self._event_count is not None:
+            self._event_count += 1
+            transaction = None if intent.attempt is None else str(intent.attempt)
+            notice = IntentNotice(intent.key.decode(), version_text(intent.version), transaction)
+            self._send(EventBatch((), intents=[notice]))
 
     def event_count(self) -> int | None:
         return self._event_count
@@ -98,6 +109,7 @@ class MirrorStore:
         self._client = client
         self._world = client.world
         self._random = client.random
+        self.timeout_s = client.options.timeout_s
         self._after_message = after_message
         self._is_behind_proxy = self._random.random() < 0.3
         nodes = SimpleNamespace(now_s=client.loop.time, connections=SimpleNamespace(send=self._request_progress))
@@ -106,6 +118,7 @@ class MirrorStore:
     async def changes(self, prefix: str, after: None, *, freshness: Freshness, **_: Any) -> AsyncGenerator[EventBatch]:
         host = self._client.node()
         stream = _Stream(self._world.loop, self._delay_s)
+        stream.wants_intents = freshness.wants_intents and self._random.random() > OLDER_NODE_SHARE
         serving = self._world.machines[host].call(lambda node: stream.serve(node, prefix))
         serving.add_done_callback(lambda _: stream.end(serving.result()))
         try:
@@ -115,15 +128,19 @@ class MirrorStore:
             while stream.has_ended.is_set():
                 await stream.receive()
             self._trace(f"watches at n{host}")
-            yield EventBatch((), compare=partial(find_differences, partial(self.compare, host, prefix), prefix))
+            yield EventBatch(
+                (),
+                boundaries="intents" if stream.wants_intents else "unknown",
+                compare=partial(find_differences, partial(self.compare, host, prefix), prefix),
+            )
             checked = CheckedStream(stream.watch_id, freshness, stream.end, applied_events=0)
             with self._requests.checking(str(host), checked):
                 while True:
                     self._after_message()
                     batch = await stream.receive()
-                    self._trace(f"gets {batch.events or 'a reset'}")
+                    self._trace(f"gets {batch.events or batch.intents or 'a reset'}")
                     yield batch
-                    checked.note_applied(len(batch.events))
+                    checked.note_applied(len(batch.events) + len(batch.intents))
         except KvstoreError as error:
             self._trace(f"has no watch at n{host}: {error}")
             raise
@@ -134,10 +151,16 @@ class MirrorStore:
         timeout_s = self._world.options.timeout_s
         bounds = prefix.encode(), after and after.encode(), self._random.choice((3, limit))
         request = ListRequest(*bounds, True, Level.STRONG, majority(self._client.n), timeout_s)
-        page = await self._call(self._client.node(), lambda node: node.lister.page(request), timeout_s, ListOk)
+
+        async def read(node: ClusterNode) -> object:
+            if options and options.snapshot:
+                return await snapshot_page(node, msgspec.structs.replace(request, limit=1_000))
+            return await node.lister.page(request)
+
+        page = await self._call(self._client.node(), read, timeout_s, ListOk)
         entries = [Entry(row.key.decode(), version_text(row.version), 0, "", row.value) for row in page.entries]
         self._trace(f"lists {[(entry.key, entry.version) for entry in entries]}")
-        return SimpleNamespace(entries=entries, next=page.next_after and page.next_after.decode())
+        return SimpleNamespace(entries=entries, next=page.next_after and page.next_after.decode(), receipt=None)
 
     async def compare(self, host: int, prefix: str, body: CompareBody) -> Comparison:
         async def handle(node: ClusterNode) -> Comparison | WatchUnavailable:

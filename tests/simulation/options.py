@@ -65,6 +65,8 @@ class SimulationOptions:
     """Clients that increment and append at the weak level (see outbox_clients.py)."""
     mirror_clients: int = 0
     """Clients that keep a mirror of the keys (see mirror_clients.py)."""
+    atomic_mirrors: float = 0.0
+    """The share of the mirrors that are atomic."""
     mirror_delay_s: float = 0.0
     """The longest delay of a message between a mirror and a node."""
     partition_client: str = ""
@@ -222,6 +224,7 @@ def draw_mirror_options(seed: int) -> SimulationOptions:
         options,
         mirror_clients=random.randint(1, 3),
         mirror_delay_s=random.choice((0.0, 0.1, 1.0)),
+        atomic_mirrors=0.7 if options.transaction_clients else 0.2,
         duration_s=options.duration_s / 2,
         **{each.name: 2 * getattr(options, each.name) for each in fields(options) if each.name.endswith("_rate")},
     )

@@ -33,6 +33,7 @@ WORKLOADS = (
     "history",
     "weak-changes",
     "mirror",
+    "atomic-mirror",
 )
 """The workload names from kvstore/tools/verify/plan.py, repeated here so that `--help` need not import the client."""
 RATE_MAX = 5_000

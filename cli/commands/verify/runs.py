@@ -38,6 +38,7 @@ from kvstore.tools.verify.load import RunProgress
 from kvstore.tools.verify.plan import TRANSACTION_ERA_WORKLOADS, RunPlan
 from kvstore.tools.verify.runs import RunResult, run_local, run_on_nodes
 from kvstore.tools.verify.verdict import Verdict
+from kvstore.tools.verify.workloads.atomic_mirrors import AtomicMirrorWorkload
 from kvstore.tools.verify.workloads.capabilities import unsupported_workloads
 from kvstore.tools.verify.workloads.mirrors import MirrorWorkload
 from kvstore.tools.verify.workloads.snapshots import SnapshotWorkload
@@ -169,7 +170,8 @@ async def _workloads_too_new(plan: RunPlan, nodes: Nodes, addresses: Sequence[st
         except KvstoreError as error:
             if error.status == 404 or error.code == "not-yet-supported":
                 return dict.fromkeys(newer, "a node runs an older kvstore version that lacks the required features")
-    probed = [name for name in newer if name in (SnapshotWorkload.name, WeakChangeWorkload.name, MirrorWorkload.name)]
+    newest = SnapshotWorkload, WeakChangeWorkload, MirrorWorkload, AtomicMirrorWorkload
+    probed = [kind.name for kind in newest if kind.name in newer]
     skipped: dict[str, str] = {}
     for address in addresses if probed else ():
         store = store_for_address([address], plan.credentials, idempotent=False)

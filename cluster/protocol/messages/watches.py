@@ -21,6 +21,8 @@ class ChangeLogEntry(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A number that orders the records of one key, derived from the version (rank_of in cluster/watching/events.py)."""
     previous_rank: int
     """The `rank` (place in the key's history) of the record that this write replaced on the replica."""
+    attempt: int | None = None
+    """For an intent, the number of its transaction attempt. Members below protocol 20 neither send nor read it."""
 
 
 class ChangeLogPage(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=61):

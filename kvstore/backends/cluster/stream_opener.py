@@ -24,7 +24,7 @@ from kvstore.backends.cluster.transport.messages import NodeResponse
 from kvstore.backends.cluster.transport.node_endpoints import reasons_by_url, url_of
 from kvstore.backends.scheduling import pauses, timers
 from kvstore.backends.scheduling.race import Race
-from kvstore.errors import KvstoreError, NoNodeReachable, NotAllowed, ReadFailed, Unsupported
+from kvstore.errors import KvstoreError, NoNodeReachable, NotAllowed, ReadFailed, TooLarge, Unsupported
 
 SILENCE_S = 4.0
 """A stream that is silent for this long is considered broken. A node sends a heartbeat every two seconds."""
@@ -50,6 +50,7 @@ class StreamOpener:
         self._nodes = nodes
         self._credentials = nodes.connections.credentials
         self._target = target
+        self.headers = {"Accept": EVENT_STREAM}
         self._clock = pauses.running_clock()
         self._now_s = self._clock.now_s
         self._paused_s = self._clock.paused_s
@@ -67,7 +68,7 @@ class StreamOpener:
 
     async def open(self, last_id: str) -> Stream | None:
         """Return a stream that continues after this event id, or None if the nodes that may be tried now all fail."""
-        headers = {"Accept": EVENT_STREAM} | ({"Last-Event-ID": quote(last_id)} if last_id else {})
+        headers = self.headers | ({"Last-Event-ID": quote(last_id)} if last_id else {})
         if self._is_mirror:
             headers[PREFER] = EARLY_HEADERS
         # A watch that has begun reports its failures, so its attempts must end even if its timeout is long.
@@ -158,7 +159,7 @@ class StreamOpener:
 
     def _note_failure(self, endpoint: str, error: KvstoreError) -> None:
         """Record when the endpoint may be tried again. Raise the error if it denies the watch."""
-        if isinstance(error, NotAllowed):
+        if isinstance(error, NotAllowed) or (self._is_mirror and isinstance(error, TooLarge)):
             raise error
         self._errors[endpoint] = error
         log.info("watch failed at %s, trying the next endpoint: %s", url_of(endpoint), error)

@@ -12,7 +12,7 @@ import aiohttp
 import orjson
 from msgspec.structs import replace
 
-from kvstore.api.headers.watch_progress import WATCH_ID
+from kvstore.api.headers.watch_progress import WATCH_ID, WATCH_INTENTS
 from kvstore.api.paths import WATCH
 from kvstore.backends.cluster.encoding.responses import value_bytes_of
 from kvstore.backends.cluster.nodes import Nodes
@@ -20,7 +20,7 @@ from kvstore.backends.cluster.stream_opener import START_TIMEOUT, Stream, Stream
 from kvstore.backends.cluster.watch_compare import find_differences, send_comparison
 from kvstore.backends.cluster.watch_progress import CheckedStream, ProgressRequests
 from kvstore.backends.differences import Compare
-from kvstore.backends.events import Event, EventBatch, Freshness
+from kvstore.backends.events import Boundaries, Event, EventBatch, Freshness, IntentNotice
 from kvstore.errors import ReadFailed
 
 
@@ -46,6 +46,8 @@ async def changes(
     opener = StreamOpener(
         nodes, f"{WATCH}?{urlencode(query, quote_via=quote)}", timeout_s, is_mirror=checks is not None
     )
+    if checks is not None and checks.freshness.wants_intents:
+        opener.headers[WATCH_INTENTS] = "true"
     while True:
         stream = await opener.open(parser.id)
         try:
@@ -90,15 +92,20 @@ async def _checked_batches(
     if (watch_id := stream.response.headers.get(WATCH_ID)) is None:
         raise ReadFailed(f"a proxy has removed the response header {WATCH_ID}", is_lasting=True)
     async with aclosing(_batches(stream.response, parser)) as batches:
-        while not (first := await anext(batches)).id:
-            pass  # The node is still scanning the prefix.
-        yield replace(first, compare=compare)
+        first = await anext(batches)
+        while not first.id:  # The node is still scanning the prefix, or has sent only notices, which have no id.
+            batch = await anext(batches)
+            first = replace(batch, intents=[*first.intents, *batch.intents])
+        boundaries: Boundaries = "intents" if WATCH_INTENTS in stream.response.headers else "unknown"
+        yield replace(first, compare=compare, boundaries=boundaries)
         abort = stream.response.content.set_exception
-        checked = CheckedStream(watch_id, checks.freshness, abort, applied_events=len(first.events))
+        checked = CheckedStream(
+            watch_id, checks.freshness, abort, applied_events=len(first.events) + len(first.intents)
+        )
         with checks.requests.checking(stream.endpoint, checked):
             async for batch in batches:
                 yield batch
-                checked.note_applied(len(batch.events))
+                checked.note_applied(len(batch.events) + len(batch.intents))
 
 
 class _EventStreamParser:
@@ -112,6 +119,7 @@ class _EventStreamParser:
     def parse(self, blocks: bytes) -> EventBatch:
         """Parse complete server-sent events into a batch. Raise ValueError or KeyError if an event is malformed."""
         events = []
+        intents = []
         last_id = self.id
         is_reset = False
         for block in blocks.split(b"\n\n"):
@@ -119,8 +127,11 @@ class _EventStreamParser:
             last_id = fields.get(b"id", b"").decode() or last_id
             if fields.get(b"event") == b"reset":
                 is_reset = True
+            elif fields.get(b"event") == b"intent":
+                data = orjson.loads(fields[b"data"])
+                intents.append(IntentNotice(data["key"], data["after"], data["transaction"]))
             elif b"data" in fields and not is_reset:  # After a reset, the caller lists the keys again anyway.
                 data = orjson.loads(fields[b"data"])
                 events.append(Event(data["key"], data["kind"], data["version"], value_bytes_of(data), last_id))
         self.id = last_id
-        return EventBatch(events, is_reset, last_id, is_current=last_id != self._first_id)
+        return EventBatch(events, is_reset, last_id, is_current=last_id != self._first_id, intents=intents)

@@ -18,7 +18,7 @@ from kvstore.backends.cluster.nodes import Nodes
 from kvstore.backends.events import Confirm, Freshness
 from kvstore.backends.scheduling import pauses, timers
 from kvstore.backends.scheduling.tasks import start_background_task
-from kvstore.errors import KvstoreError, ReadFailed
+from kvstore.errors import KvstoreError, ReadFailed, TooLarge
 
 TIMEOUT_S = 2.0
 """A stream is given up if none of its requests succeeds for this long. A cluster routes around a lost node sooner."""
@@ -54,7 +54,10 @@ class CheckedStream:
 
     def confirm_after(self, needed: int, confirm: Confirm) -> None:
         if needed <= self.applied_events:
-            confirm()
+            try:
+                confirm()
+            except TooLarge as error:
+                self.abort(error)
         elif len(self.checks) < PENDING_CHECKS_MAX:
             self.checks.append((needed, confirm))
 

@@ -59,7 +59,7 @@ async def changes(
     """Stream the changes to the keys with a prefix, as Store.changes() specifies."""
     call = replace(call, clock=pauses.running_clock())
     cursor = _Cursor(call, prefix, with_values) if freshness is None else _MirrorCursor(call, prefix, freshness, shared)
-    yield EventBatch((), is_reset=not await cursor.start(after), compare=cursor.compare)
+    yield EventBatch((), is_reset=not await cursor.start(after), compare=cursor.compare, boundaries="batches")
     reset: EventBatch | None = None
     has_failed = False
     is_stream_failing = False

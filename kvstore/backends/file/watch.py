@@ -34,7 +34,7 @@ async def changes(
     if after:
         parts = _EVENT_ID.fullmatch(after)
         position = (int(parts[1], 16), int(parts[2], 16)) if parts else (0, 0)
-    yield EventBatch((), id=_event_id(position), is_current=position == newest)
+    yield EventBatch((), id=_event_id(position), is_current=position == newest, boundaries="checks")
     call = replace(call, timeout_s=POLL_TIMEOUT_S)
     is_blocked = False
     while True:

@@ -152,7 +152,8 @@ class NamespacedStore:
         async with aclosing(batches):
             async for batch in batches:
                 events = [names.relative_result(event) for event in batch.events if names.contains(event.key)]
-                yield replace(batch, events=events)
+                intents = [names.relative_result(intent) for intent in batch.intents if names.contains(intent.key)]
+                yield replace(batch, events=events, intents=intents)
 
     def history_store(self, timeout_s: float) -> HistoryStore:
         return NamespacedHistory(history_store_of(self._store, timeout_s), self._names)

@@ -107,11 +107,7 @@ class Contents:
         new = MirroredValue(event.key, event.value or b"", event.version) if event.kind == "put" else None
         self._bytes += _size_of(new) - _size_of(old)
         if self._bytes > self._bytes_max:
-            raise TooLarge(
-                f"Mirror too large: the keys under {self._prefix!r} need more than {self._bytes_max:,} bytes. "
-                "Mirror a longer prefix, or raise max_bytes.",
-                limit=self._bytes_max,
-            )
+            raise self.too_large()
         if self._base is not None:
             self._touched[event.key] = None
         if before_change is not None:
@@ -122,6 +118,25 @@ class Contents:
             new._compute_fingerprint(self._prefix)  # At a failover, all mirrors would hash all their keys at once.
             self.values[event.key] = new
         return event.key, old, new
+
+    def apply_together(self, events: list[Event]) -> None:
+        """Apply events of different keys to a copy of `values`. Raise TooLarge only if the result exceeds the limit."""
+
+        def grows(event: Event) -> bool:
+            old = self.values.get(event.key)
+            return event.kind == "put" and (old is None or len(event.value or b"") > len(old.value))
+
+        self._base, self.values = self.values, self.values.copy()
+        self._touched = {event.key: None for event in events}  # Changes are reported in this order.
+        for event in sorted(events, key=grows):
+            self.apply(event)
+
+    def too_large(self) -> TooLarge:
+        return TooLarge(
+            f"Mirror too large: the keys under {self._prefix!r} need more than {self._bytes_max:,} bytes. "
+            "Mirror a longer prefix, or raise max_bytes.",
+            limit=self._bytes_max,
+        )
 
     def take_over_from(self, earlier: dict[str, MirroredValue]) -> list[Change]:
         """Return the differences from an earlier state, and reuse its unchanged values with their decoded JSON."""

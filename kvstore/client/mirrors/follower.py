@@ -29,6 +29,7 @@ from kvstore.backends.scheduling.threads import is_uwsgi_master
 from kvstore.backends.store import StoreOpener
 from kvstore.client.client_loop import ClientLoop
 from kvstore.client.mirrors import forks
+from kvstore.client.mirrors.atomic_subscription import AtomicSubscription
 from kvstore.client.mirrors.cache_file import CacheLocation
 from kvstore.client.mirrors.callbacks import ChangeQueue, OnChange
 from kvstore.client.mirrors.contents import Change, MirroredValue
@@ -73,6 +74,7 @@ class Follower:
         self.now_s = now_s
         self.values: dict[str, MirroredValue] = {}
         self.fallbacks = Fallbacks(settings.bytes_max)
+        self.revision: object | None = object()
         self.current_at_s = -inf
         """`values` has every strong write that was acknowledged before this time. Read it before `values`."""
         self.readable_until_s = -inf
@@ -325,7 +327,8 @@ class Follower:
             while True:
                 waiters = tuple(self._waiters)
                 self._waiter_added.clear()
-                subscription = self._subscription = Subscription(self._open_store, self)
+                subscribe = AtomicSubscription if self.settings.is_atomic else Subscription
+                subscription = self._subscription = subscribe(self._open_store, self)
                 try:
                     await subscription.run()
                 except Exception as error:  # Not even a faulty engine plug-in may end the updates.

@@ -24,7 +24,9 @@ BOUND_S_MIN = 0.1
 """The lowest `max_staleness`. A mirror with this bound makes 25 requests a second."""
 
 
-def mirror_settings(prefix: str, max_staleness: Duration | None, max_bytes: int, timeout_s: float) -> MirrorSettings:
+def mirror_settings(
+    prefix: str, max_staleness: Duration | None, max_bytes: int, timeout_s: float, *, atomic: bool
+) -> MirrorSettings:
     """Check the arguments of a client's mirror()."""
     bound_s = inf if max_staleness is None else to_seconds("max_staleness", max_staleness)
     if bound_s < BOUND_S_MIN:
@@ -32,7 +34,7 @@ def mirror_settings(prefix: str, max_staleness: Duration | None, max_bytes: int,
         raise BadRequest(detail, code="bad-parameter", parameter="max_staleness")
     if (bytes_max := to_int("max_bytes", max_bytes)) <= 0:
         raise BadRequest("Invalid max_bytes: it must be above 0.", code="bad-parameter", parameter="max_bytes")
-    return MirrorSettings(to_text("prefix", prefix), bound_s, bytes_max, timeout_s)
+    return MirrorSettings(to_text("prefix", prefix), bound_s, bytes_max, timeout_s, is_atomic=bool(atomic))
 
 
 class AsyncMirror(MirrorReads):

@@ -1,12 +1,12 @@
-"""The reads that the asynchronous and the synchronous mirror share."""
+"""The reads that the asynchronous mirror, the synchronous mirror and their snapshots share."""
 
 from __future__ import annotations
 
 import copy
 from abc import abstractmethod
-from collections.abc import ItemsView, Iterator, Mapping, ValuesView
+from collections.abc import Callable, ItemsView, Iterator, Mapping, ValuesView
 from math import inf
-from typing import Any, TypeVar, overload
+from typing import Any, Protocol, TypeVar, overload
 
 from kvstore.client.mirrors.contents import MirroredValue
 from kvstore.client.mirrors.fallbacks import INVALID, decode_setting
@@ -21,10 +21,21 @@ OPTIONAL_RELOAD_S = 1.0
 """How long a read waits for a mirror to load again after a fork, if it could also return the parent's state."""
 
 
-class MirrorReads(Mapping[str, MirroredValue]):
-    """The base class of Mirror and AsyncMirror."""
+class _State(Protocol):
+    values: dict[str, MirroredValue]
+    readable_until_s: float
+    now_s: Callable[[], float]
 
-    _follower: Follower
+
+class _FixedState:
+    def __init__(self, values: dict[str, MirroredValue]) -> None:
+        self.values = values
+        self.readable_until_s = inf
+        self.now_s: Callable[[], float] = float
+
+
+class _Lookups(Mapping[str, MirroredValue]):
+    _follower: _State
 
     def __getitem__(self, key: str) -> MirroredValue:
         return self._values()[key]
@@ -37,9 +48,6 @@ class MirrorReads(Mapping[str, MirroredValue]):
 
     def __iter__(self) -> Iterator[str]:
         return iter(self.copy())
-
-    def __repr__(self) -> str:
-        return f"<{type(self).__name__} of {self._follower.settings.prefix!r}>"
 
     @overload
     def get(self, key: str) -> MirroredValue | None: ...
@@ -157,6 +165,59 @@ class MirrorReads(Mapping[str, MirroredValue]):
         """
         return self.copy().values()
 
+    def _values(self) -> dict[str, MirroredValue]:
+        follower = self._follower
+        if follower.now_s() > follower.readable_until_s:
+            self._require_readable()
+        return follower.values
+
+    def _require_readable(self) -> None:
+        """Raise an error if the state is too old to be read."""
+
+
+class MirrorSnapshot(_Lookups):
+    """One state of a mirror, as a read-only mapping that never changes. `Mirror.snapshot()` returns it.
+
+    Its reads never raise `KvstoreError`, and still work after the mirror has become stale or has been closed.
+    """
+
+    def __init__(self, values: dict[str, MirroredValue]) -> None:
+        self._follower = _FixedState(values)
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._values())
+
+    def __repr__(self) -> str:
+        return f"<MirrorSnapshot of {len(self)} keys>"
+
+
+class MirrorReads(_Lookups):
+    """The base class of Mirror and AsyncMirror."""
+
+    _follower: Follower
+    _last_snapshot: tuple[dict[str, MirroredValue], object, MirrorSnapshot] | None = None
+
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__} of {self._follower.settings.prefix!r}>"
+
+    def snapshot(self) -> MirrorSnapshot:
+        """Return the current state, for several reads that must agree. Calls share it until the mirror changes.
+
+        Returns:
+            A mapping that never changes. It can have a part of a transaction, unless the mirror has `atomic=True`.
+
+        Raises:
+            KvstoreError: The read failed, as for `get()`.
+        """
+        values = self._values()
+        revision = self._follower.revision
+        if (last := self._last_snapshot) is not None and last[0] is values and last[1] is revision:
+            return last[2]
+        snapshot = MirrorSnapshot(values if self._follower.settings.is_atomic else values.copy())
+        if revision is not None:
+            self._last_snapshot = values, revision, snapshot
+        return snapshot
+
     @property
     def age(self) -> float:
         """The seconds by which the mirror may be behind. It has every strong write that was acknowledged longer ago.
@@ -169,12 +230,6 @@ class MirrorReads(Mapping[str, MirroredValue]):
             follower.prepare_for_read()
         current_at_s = follower.current_at_s
         return follower.now_s() - current_at_s
-
-    def _values(self) -> dict[str, MirroredValue]:
-        follower = self._follower
-        if follower.now_s() > follower.readable_until_s:
-            self._require_readable()
-        return follower.values
 
     def _require_readable(self) -> None:
         follower = self._follower

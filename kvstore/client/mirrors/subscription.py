@@ -11,7 +11,7 @@ from functools import partial
 from math import inf
 from typing import Protocol
 
-from kvstore.backends.events import Confirm
+from kvstore.backends.events import Confirm, EventBatch
 from kvstore.backends.store import StoreOpener
 from kvstore.client.mirrors import forks
 from kvstore.client.mirrors.contents import Change, Contents, MirroredValue
@@ -41,6 +41,8 @@ class Subscriber(Protocol):
 
     settings: MirrorSettings
     values: dict[str, MirroredValue]
+    revision: object | None
+    """Is None while `values` is changed in place, and a new object afterwards."""
     fallbacks: Fallbacks
     now_s: Callable[[], float]
 
@@ -57,6 +59,8 @@ class Subscriber(Protocol):
 class Subscription:
     """One watch of a mirror. It is the Freshness of its stream."""
 
+    wants_intents = False
+
     def __init__(self, open_store: StoreOpener, subscriber: Subscriber) -> None:
         self._open_store = open_store
         self._subscriber = subscriber
@@ -67,6 +71,7 @@ class Subscription:
         self.has_begun = False
         self.listed_s = inf
         """When the listing finished, or infinity before that and after the end of the watch."""
+        self._has_published = False
         self._has_ended = False
 
     async def run(self) -> None:
@@ -81,21 +86,31 @@ class Subscription:
                 self.has_begun = True
                 if batch.is_reset:
                     raise Unavailable("The watch may have missed changes.")
+                await self._apply(batch, is_listing=self.listed_s == inf)
                 if batch.is_current:
                     self.listed_s = subscriber.now_s()
-                record = subscriber.fallbacks.record if contents.values is subscriber.values else None
-                with forks.GUARD:
-                    for event in batch.events:
-                        key, old, new = contents.apply(event, record)
-                        if contents.values is subscriber.values and old is not new:
-                            subscriber.report([(key, old, new)])
         except TooLarge:
-            if contents.values is not subscriber.values:  # Otherwise, the rest of a transaction may free the space.
+            if not self._has_published:  # Otherwise, the rest of a transaction may free the space.
                 raise
         finally:
             self.end()
             if not getattr(batches, "ag_running", False):  # It is if this task is being garbage collected.
                 await batches.aclose()
+
+    async def _apply(self, batch: EventBatch, *, is_listing: bool) -> None:
+        subscriber, contents = self._subscriber, self._contents
+        for event in batch.events:
+            if contents.values is not subscriber.values:
+                contents.apply(event)
+                continue
+            with forks.GUARD:
+                subscriber.revision = None
+                try:
+                    key, old, new = contents.apply(event, subscriber.fallbacks.record)
+                finally:
+                    subscriber.revision = object()
+                if old is not new:
+                    subscriber.report([(key, old, new)])
 
     def end(self) -> None:
         """Ignore the checks that are still under way."""
@@ -117,4 +132,5 @@ class Subscription:
             changes = contents.take_over_from(subscriber.values) if subscriber.has_loaded else []
             subscriber.fallbacks.record(changes)
             subscriber.values = contents.values
+            self._has_published = True
             subscriber.report(changes)

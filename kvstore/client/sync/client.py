@@ -416,6 +416,7 @@ class Client(SyncKeys):
         max_bytes: int = BYTES_MAX,
         initial: bool = False,
         cache_file: str | os.PathLike[str] | None = None,
+        atomic: bool = False,
     ) -> Mirror:
         """Keep the keys that start with a prefix in memory. See AsyncClient.mirror()."""
         on_change = None if on_change is None else OnOwnThread(on_change)
@@ -426,6 +427,7 @@ class Client(SyncKeys):
             max_bytes=max_bytes,
             initial=initial,
             cache_file=cache_file,
+            atomic=atomic,
         )
         return Mirror(self._run_in_background, mirror, self._background.start)
 

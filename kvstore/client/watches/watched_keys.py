@@ -88,14 +88,14 @@ class WatchedKeys:
                 versions = self._unreported if after else self._present
                 async for entries in self._pages(store, with_values=False, retry=False):
                     versions.update((entry.key, entry.version) for entry in entries)
-            yield EventBatch(())
+            yield EventBatch((), boundaries=batch.boundaries)
             while True:
                 events = [] if initial else await self._filter_new(store, batch.events)
                 if batch.is_reset:
                     self._was_reset = True
                     log.warning("the watch of %r may have missed changes, and reads the prefix again", self._prefix)
-                if events or batch.is_reset:
-                    yield EventBatch(events, batch.is_reset)
+                if events or batch.is_reset or batch.intents:
+                    yield EventBatch(events, batch.is_reset, intents=batch.intents)
                 if initial and known is not None and known.values:
                     yield EventBatch(await self._differences(store, known, batch.compare), is_current=True)
                 elif initial or batch.is_reset:

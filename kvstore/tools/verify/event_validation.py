@@ -127,6 +127,7 @@ _OK_FIELDS: Final[Mapping[str, _RequiredFields]] = {
     OperationKind.READ: {("value", "version"): _ANY},
     OperationKind.READ_ALL: {("value",): _LIST},
     OperationKind.AUDIT: {("value",): _LIST, ("balances",): _BALANCES},
+    OperationKind.MIRROR_AUDIT: {("value",): _LIST, ("balances",): _BALANCES},
     OperationKind.EVENT: {**_VALUE, ("version",): _VERSION},
     OperationKind.COUNT: {("value",): _NUMBER},
     OperationKind.ACQUIRE: {("fence", "value"): _INTEGER},
@@ -140,6 +141,7 @@ _OPTIONAL_FIELDS: Final[Mapping[str, Mapping[str, _Rule]]] = {
     OperationKind.INCREMENT: {"sum": _NUMBER, "max": _NUMBER},
     OperationKind.MIRROR_READ: {"max_staleness": _SECONDS},
     OperationKind.AUDIT: {"min": _NUMBER},
+    OperationKind.MIRROR_AUDIT: {"min": _NUMBER},
     OperationKind.PLAN: {"unknown": _KEYS},
 }
 """The rules for fields that an event may have, by operation kind."""

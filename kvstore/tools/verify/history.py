@@ -129,6 +129,8 @@ class OperationKind(StrEnum):
     """
     EVENT = "event"
     """A watch event about `key`, delivered to `watcher`. It records `value` (null if deleted) and `version`."""
+    MIRROR_AUDIT = "mirror-audit"
+    """An audit of an atomic mirror. It may lack recent transfers, but must have each transfer in full or not at all."""
     MIRROR_READ = "mirror-read"
     """Read `key` from the mirror of this process, whose bound is `max_staleness` seconds.
 

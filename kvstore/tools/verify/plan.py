@@ -10,6 +10,7 @@ from pathlib import Path
 from kvstore.backends.credentials import NO_CREDENTIALS, Credentials
 from kvstore.backends.store import Store
 from kvstore.client.stores import store_for_address
+from kvstore.tools.verify.workloads.atomic_mirrors import AtomicMirrorWorkload
 from kvstore.tools.verify.workloads.atomic_operations import IdempotencyWorkload, IncrementWorkload
 from kvstore.tools.verify.workloads.bank import BankWorkload
 from kvstore.tools.verify.workloads.key_history import HistoryWorkload
@@ -43,6 +44,7 @@ TRANSACTION_ERA_WORKLOADS: tuple[type[Workload], ...] = (
     HistoryWorkload,
     WeakChangeWorkload,
     MirrorWorkload,
+    AtomicMirrorWorkload,
 )
 """The test workloads that need transactions or other newer features, and so cannot run on older kvstore nodes."""
 WORKLOADS: Mapping[str, type[Workload]] = {kind.name: kind for kind in BASIC_WORKLOADS + TRANSACTION_ERA_WORKLOADS}

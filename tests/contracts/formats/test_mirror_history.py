@@ -21,3 +21,8 @@ def test_read_without_a_valid_bound_is_rejected(tmp_path, bound):
     (path := tmp_path / "history.jsonl").write_text(SAMPLE.read_text().replace('"max_staleness":0.5,', bound))
     with pytest.raises(HistoryError, match="max_staleness"):
         read_history(path, "jsonl")
+
+
+def test_audit_of_a_mirror_may_lag_but_not_split_a_transfer():
+    (finding,) = judge(read_history(SAMPLE.with_name("atomic-mirror-history.jsonl"), "jsonl")).findings
+    assert (finding.check, [each.process for each in finding.operations]) == ("bank", [3])

@@ -17,7 +17,7 @@ from tests.e2e.cluster.mixed_cluster import MixedCluster, unpack_release
 from tests.support.cli_runner import Cli
 from tests.support.cluster_harness import ClusterHarness, wait_until
 from tests.support.faulty_links import ProxiedCluster
-from tests.support.mirrors import BOUND_S, assert_reaches, texts
+from tests.support.mirrors import BOUND_S, assert_reaches, constant_transfers, follow_transfers, texts
 from tests.support.ports import PortBlock
 from tests.support.requirements import require_program
 from tests.support.tokens import ROOT_TOKEN, call_with_token
@@ -178,6 +178,30 @@ def test_mirror_follows_a_restore_into_a_rebuilt_cluster(tmp_path: Path) -> None
         assert_reaches(mirror, {})
         assert Cli(cluster.endpoints)("restore", backup).code == 0
         assert_reaches(mirror, saved)
+
+
+def test_atomic_mirror_with_a_narrow_token_outlasts_its_node(cluster: ProxiedCluster, db: kvstore.Client) -> None:
+    token = token_command(cluster, "create", "accounts", "--allow=read:app/accounts/")
+    with connect(cluster.endpoints, token) as reader, constant_transfers(db, "app/accounts/"):
+        mirror = reader.mirror("app/", atomic=True)
+        db.txn([kvstore.Put("app/accounts/new", "0"), kvstore.Put("app/hidden", "1")])
+        follow_transfers(mirror)
+        cluster.kill("n1")
+        try:
+            follow_transfers(mirror)
+        finally:
+            cluster.restart("n1")
+        follow_transfers(mirror)
+        assert "app/accounts/new" in mirror
+
+
+def test_atomic_mirror_advances_while_nodes_report_no_intents(tmp_path: Path) -> None:
+    with MixedCluster(tmp_path, unpack_release("d637f23", tmp_path), "kvstore") as cluster:
+        cluster.switch_release("n3")
+        with connect(cluster.endpoints, None) as db, constant_transfers(db, "app/"):
+            for name in ("n1", "n3"):
+                with connect(cluster.url(name), None) as reader:
+                    follow_transfers(reader.mirror("app/", atomic=True), states=3)
 
 
 def test_mirror_needs_one_upgraded_node(tmp_path: Path) -> None:

@@ -18,7 +18,7 @@ from kvstore.api.paths import CHANGES, HISTORY, WATCH_PROGRESS
 
 INJECTION_RATE = 0.3
 """The probability that the proxy misbehaves when it has the chance. It always takes the first one."""
-RARE_BUGS = {"torn-snapshot", "no-compare", "refused-but-applied", "two-holders", "frozen-mirror"}
+RARE_BUGS = {"torn-snapshot", "no-compare", "refused-but-applied", "two-holders", "frozen-mirror", "torn-mirror"}
 """The bugs that take all their chances, mostly because they get few."""
 HOP_BY_HOP_HEADERS = {"content-length", "transfer-encoding", "connection", "host", "keep-alive"}
 BUGS = (
@@ -26,7 +26,7 @@ BUGS = (
     "half-transaction", "torn-snapshot", "no-compare", "refused-but-applied", "double-increment", "forgotten-key",
     "lost-event", "late-event", "older-version", "no-snapshots", "older-member", "plain-listing",
     "lost-entry", "short-plan", "no-change-listing", "lost-append", "late-append", "forgotten-change-id",
-    "frozen-mirror", "no-mirrors",
+    "frozen-mirror", "no-mirrors", "torn-mirror",
 )  # fmt: skip
 
 
@@ -176,6 +176,8 @@ class FaultyNode:
             headers = {
                 name: response.headers[name] for name in ("Content-Type", "KV-Watch") if name in response.headers
             }
+            if self._injects("torn-mirror"):  # The proxy promises notices of intents, but has not asked for any.
+                headers["KV-Watch-Intents"] = "true"
             forwarded = web.StreamResponse(status=response.status, headers=headers)
             await forwarded.prepare(request)
             previous_events: dict[str | None, bytes] = {}
@@ -183,6 +185,8 @@ class FaultyNode:
                 if b"data:" not in block:
                     await forwarded.write(block)
                 elif not (self._injects("lost-event") or self._injects("frozen-mirror")):
+                    if self._bug == "torn-mirror":
+                        await asyncio.sleep(0.01)  # A check can then begin between the events of a transaction.
                     key = json.loads(block.partition(b"data:")[2].partition(b"\n")[0]).get("key")
                     previous = previous_events.get(key, b"")  # Repeating an event of another key would be harmless.
                     await forwarded.write(block + previous * bool(key and previous and self._injects("late-event")))

@@ -100,6 +100,7 @@ async def test_each_injected_bug_fails_its_check(
         ("torn-snapshot", "bank", "An audit of bank"),
         ("no-compare", "bank", "An audit of bank"),
         ("plain-listing", "snapshot", "An audit of bank"),
+        ("torn-mirror", "atomic-mirror", "An atomic mirror of bank"),
         ("double-increment", "incr", "applied twice"),
         ("forgotten-key", "repeat", "different responses"),
         ("forgotten-key", "repeat", "more than once"),

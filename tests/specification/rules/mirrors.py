@@ -7,7 +7,7 @@ import json
 import sqlite3
 from collections import deque
 from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
 from math import inf
@@ -51,6 +51,8 @@ class Mirrored:
     """The calls of `on_change` that have not been checked."""
     reported: dict[str, Any]
     """The first state, with the checked calls applied to it."""
+    seen_by_callback: list[Any]
+    """The snapshots that `on_change` has taken."""
 
 
 def has_mirrors(machine: MirrorRules) -> bool:
@@ -87,7 +89,9 @@ class MirrorRules(WriteRules):
 
     @step("Client.mirror", when=lambda self: len(self.mirrors) < MIRRORS_MAX, weight=5)
     def open_mirror(self) -> None:
-        if opened := self._open(self.client, self.dice.prefix(), self.dice.one_of(BOUND_S, None)):
+        if opened := self._open(
+            self.client, self.dice.prefix(), self.dice.one_of(BOUND_S, None), atomic=self.dice.chance(0.3)
+        ):
             self.mirrors.append(opened)
 
     @step("Mirror.close", when=has_mirrors, has_caller=False)
@@ -111,6 +115,28 @@ class MirrorRules(WriteRules):
             found = (*views, self.succeed(mirror.get, key, 7), key in mirror, len(mirror), dict(mirror))
             expected = [*state], [*state.items()], [*state.values()], state.get(key, 7), key in state, len(state), state
             self.compare("the reads of a mirror", expected, found)
+
+    @step("Mirror.snapshot", weight=2)
+    def mirror_transaction(self) -> None:
+        """A snapshot keeps its state, and an atomic mirror goes from that state to the next in one step."""
+        is_atomic = self.dice.chance(0.6)
+        if not (each := self._open(self.client, "", None, atomic=is_atomic)):
+            return
+        self.settle(quiet_s=1)
+        before = self.succeed(each.mirror.snapshot)
+        expected = dict(before)
+        self.run_within_step("transaction")
+        state = self._sync(each)
+        self.compare("an earlier snapshot", expected, dict(before))
+        if self.environment.is_virtual:
+            after = self.succeed(each.mirror.snapshot)
+            self.compare("a snapshot", state, dict(after))
+            require(after is each.mirror.snapshot(), "snapshot() copied a mirror that had not changed")
+        written = {key: found for key, found in state.items() if expected.get(key) != found}
+        for seen in each.seen_by_callback if is_atomic else ():
+            has_writes = {seen.get(key) == found for key, found in written.items()}
+            require(len(has_writes) < 2, "an atomic mirror showed a part of a transaction", (seen, written))
+        self._close(each)
 
     @step("Mirror.get_json", weight=1.5)
     def decode_mirrored_json(self) -> None:
@@ -161,7 +187,7 @@ class MirrorRules(WriteRules):
             return
         refusal = Refused("TooLarge", limit=size - 1)
         self.compare("a mirror above its limit", refusal, self._load(self.client, prefix, max_bytes=size - 1))
-        each = self._open(self.client, prefix, None, max_bytes=size)
+        each = self._open(self.client, prefix, None, max_bytes=size, atomic=self.dice.chance(0.3))
         key = self._key_of(each)
         for operation in (Operation("append", key, b"1"), Operation("delete", key)):
             self.settle(quiet_s=1)
@@ -193,6 +219,7 @@ class MirrorRules(WriteRules):
                 self._read(unbounded, is_healthy=False)
             self.compare("a stale read", Refused("Unavailable"), self.call(bounded.mirror.get, "a"))
             self.compare("a stale read", Refused("Unavailable"), self.call(bounded.mirror.get_json, "absent"))
+            self.compare("a stale snapshot", Refused("Unavailable"), self.call(bounded.mirror.snapshot))
             self.compare("sync in an outage", Refused("Unavailable"), self.call(unbounded.mirror.sync, timeout=0.1))
             require(min(bounded.mirror.age, unbounded.mirror.age) > BOUND_S, "a mirror did not age in an outage")
         for each in (bounded, unbounded, *self.mirrors):
@@ -239,18 +266,26 @@ class MirrorRules(WriteRules):
     def _open(self, client: Any, prefix: str, bound_s: float | None, **options: Any) -> Mirrored | None:
         async def record_later(*change: Any) -> None:
             await asyncio.sleep(0)
+            record(*change)
+
+        def record(*change: Any) -> None:
+            with suppress(kvstore.KvstoreError, RuntimeError):  # The mirror may be stale, too large or closed by now.
+                seen.extend(each.snapshot() for each in loaded)
             calls.append(change)
 
+        seen: list[Any] = []
+        loaded: list[Any] = []
         calls: deque[tuple] = deque()
         is_plain = self.caller.is_sync or self.dice.chance(0.5)
-        on_change = (lambda *change: calls.append(change)) if is_plain else record_later
+        on_change = record if is_plain else record_later
         self.settle()
         view = self.predict(lambda: MirrorView(self.model, prefix))
         mirror = self._load(client, prefix, max_staleness=bound_s, on_change=on_change, **options)
         if isinstance(view, Refused) or isinstance(mirror, Exception):
             self.compare("mirror", view, mirror)
             return None
-        opened = Mirrored(mirror, bound_s or inf, view, MirrorView(self.model, prefix), calls, {})
+        opened = Mirrored(mirror, bound_s or inf, view, MirrorView(self.model, prefix), calls, {}, seen)
+        loaded.append(mirror)
         opened.reported = self._fresh_state(opened, self.model.now)
         return opened
 

@@ -24,14 +24,15 @@ NAME: Final = "bank"
 
 def check(history: History) -> CheckResult:
     """Check that every snapshot read of the simulated bank accounts is consistent with the recorded transfers."""
-    banks = history.by_key(OperationKind.TRANSFER, OperationKind.AUDIT)
+    banks = history.by_key(OperationKind.TRANSFER, OperationKind.AUDIT, OperationKind.MIRROR_AUDIT)
     findings: list[Finding] = []
     for key, operations in banks.items():
         transfers = {str(op.argument): op for op in operations if op.kind == OperationKind.TRANSFER}
         audits = [op for op in operations if op.kind == OperationKind.AUDIT and op.is_ok]
-        for audit in audits:
+        for audit in (op for op in operations if op.kind != OperationKind.TRANSFER and op.is_ok):
             if (problem := _audit_problem(audit, transfers)) is not None:
-                message = f"An audit of bank {key!r} shows {audit.extra['balances']}: {problem}."
+                reader = "audit" if audit.kind == OperationKind.AUDIT else "atomic mirror"
+                message = f"An {reader} of bank {key!r} shows {audit.extra['balances']}: {problem}."
                 findings.append(Finding(NAME, key, message, (audit,)))
                 break  # Later audits usually repeat the same error.
         findings += _incomparable_audits(key, audits)

@@ -47,6 +47,7 @@ PROBES: Mapping[str, Callable[[AsyncClient, str], Awaitable[object]]] = {
     "snapshot": lambda client, key: client.count(key, snapshot=True),
     "weak-changes": lambda client, key: client.incr(key, consistency="weak"),
     "mirror": _mirror,
+    "atomic-mirror": _mirror,
 }
 """For each workload, a request that uses the feature it needs beyond plain reads and writes."""
 

@@ -56,6 +56,9 @@ class SnapshotWorkload(BankWorkload):
 
 async def _audit(worker: WorkloadClient, prefix: str) -> dict[str, Any]:
     listing = worker.client.list(prefix, values=True, snapshot=True)
-    texts = {entry.key.removeprefix(prefix): entry.text async for entry in listing}
+    return audit_fields({entry.key.removeprefix(prefix): entry.text async for entry in listing})
+
+
+def audit_fields(texts: dict[str, str]) -> dict[str, Any]:
     balances = {account: int(texts.pop(account, 0)) for account in ACCOUNTS}
     return {"value": " ".join(texts.values()).split(), "balances": balances}

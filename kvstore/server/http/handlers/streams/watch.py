@@ -8,10 +8,10 @@ from functools import partial
 
 import msgspec
 
-from kvstore.api.headers.watch_progress import EARLY_HEADERS, PREFER, WATCH_ID, new_watch_id
+from kvstore.api.headers.watch_progress import EARLY_HEADERS, PREFER, WATCH_ID, WATCH_INTENTS, new_watch_id
 from kvstore.api.paths import value_fields
 from kvstore.api.rules.validation import invalid_parameter
-from kvstore.cluster.watching.events import WatchEvent, WatchUnavailable
+from kvstore.cluster.watching.events import WatchedIntent, WatchEvent, WatchUnavailable
 from kvstore.cluster.watching.service import WatchSubscription
 from kvstore.server.auth.permissions import Permission
 from kvstore.server.http.handlers.streams.event_stream import (
@@ -70,6 +70,9 @@ class WatchStream(EventStream):
         super().__init__(streams, context)
         self._encoder = encoder
         self.wants_values = context.params.values
+        self._wants_intents = context.params.progress and context.request.headers.get(WATCH_INTENTS) == "true"
+        if self._wants_intents:
+            self.headers += f"{WATCH_INTENTS}: true\r\n"
         self._event_count = 0
         self._headers_by_watch = {} if (access := context.service.access) is None else access.headers_by_watch
         self._after = context.request.headers.get("Last-Event-ID") or context.params.after
@@ -142,6 +145,14 @@ class WatchStream(EventStream):
                 self._streams.events += 1
                 self._event_count += 1
                 self._enqueue(self._encoder.encode(event, self.wants_values))
+
+    def on_intent(self, intent: WatchedIntent) -> None:
+        is_wanted = self._wants_intents and self._reset_reason is None
+        if is_wanted and self._context.caller.permissions.allows(Permission.READ, intent.key):
+            transaction = None if intent.attempt is None else f"{intent.attempt:x}"
+            data = {"key": intent.key.decode(), "after": version_text(intent.version), "transaction": transaction}
+            self._event_count += 1
+            self._enqueue(b"event: intent\ndata: %b\n\n" % msgspec.json.encode(data))
 
     def event_count(self) -> int | None:
         return None if self._was_reset or self._end_reason else self._event_count
