@@ -115,3 +115,14 @@ def test_version_of_another_key_is_not_reported_as_lost(db: Client, key: str) ->
     first.put("banner", "a")
     with pytest.raises(kvstore.BadRequest, match="Invalid at_least"):
         first.get("banner", at_least=second.put("banner", "b"), timeout=3)
+
+
+@pytest.mark.parametrize("atomic", [False, True])
+def test_unread_valid_value_reaches_the_next_mirror(db: Client, key: str, atomic: bool, tmp_path: Path) -> None:
+    with db.mirror(key, atomic=atomic, cache_file=tmp_path / "cache") as mirror:
+        for value in ("1", "2", "three"):
+            mirror.sync(db.put(key, value))
+    db.put(key, "four")
+    with db.mirror(key, atomic=atomic, cache_file=tmp_path / "cache") as mirror:
+        mirror.sync()
+        assert mirror.setting(key, 0) == mirror.snapshot().setting(key, 0) == 2
