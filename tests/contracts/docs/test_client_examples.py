@@ -62,7 +62,8 @@ def test_python_examples_in_the_guides_run(tmp_path: Path, monkeypatch: pytest.M
 def test_every_expected_section_has_a_python_example() -> None:
     topics = {heading for path in PAGES for heading, _, _ in python_blocks(path)}
     assert topics == {
-        "Read flags from memory", "Invalid values", "Change several keys together", "Bound the age", "React to changes", "Mirrors with asyncio",
+        "Read flags from memory", "Invalid values", "Change several keys together",
+        "Bound the age", "React to changes", "Mirrors with asyncio",
         "Read and write", "Use asyncio", "Conditional writes", "Work with many keys", "Handle errors",
         "Open a file", "Atomic operations", "Transactions", "Retry a write safely", "Sessions", "Locks",
         "Losing a lock", "Semaphores", "Elections", "Votes", "Watch from Python", "Strong", "Weak", "Eventual",
