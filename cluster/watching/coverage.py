@@ -13,15 +13,12 @@ not have gained a partition either, because the records that are moved to a memb
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from itertools import count
 from math import inf
 
-from kvstore.cluster.coordination.reading.replica_inspector import merged_keys
-from kvstore.cluster.link.transport import broadcast
 from kvstore.cluster.membership.topology import Topology
-from kvstore.cluster.model.keys import AFTER_INTERNAL_KEYS
 from kvstore.cluster.protocol.messages.replication import PeerResult, Scan, ScanReply
 from kvstore.cluster.protocol.reader import shared_ballot
 from kvstore.cluster.watching.events import (
@@ -33,14 +30,12 @@ from kvstore.cluster.watching.events import (
     rank_of,
 )
 from kvstore.cluster.watching.feed import NO_QUORUM, PENDING_MAX, EventFeed
-from kvstore.cluster.watching.peer_requests import READ_TIMEOUT_S, READS_AT_ONCE, UNAVAILABLE_AFTER_S, WatchRequester
+from kvstore.cluster.watching.peer_requests import READ_TIMEOUT_S, READS_AT_ONCE, WatchRequester
+from kvstore.cluster.watching.prefix_scan import PrefixScan
 from kvstore.storage.ballot import NONE
 from kvstore.storage.engine import ScanEntry
-from kvstore.storage.keyspace import partition_of
 from kvstore.storage.record import Record, is_intent
 
-PAGE_KEYS = 4_000
-"""The size of a scan's pages. Each costs a round trip, and blocks the event loop for about ten milliseconds."""
 STRAGGLER_S = 0.25
 """How long a client is kept waiting for a member that is not needed. That covers a round trip between continents."""
 RESCAN_S = 5.0
@@ -255,42 +250,12 @@ class PrefixCoverage:
 
     async def _scan(self, straggler_s: float) -> dict[int, _Gaps]:
         """Find the undecided records. Return the members that were read in full, or none if those are too few."""
-
-        def is_enough(replies: dict[int, PeerResult]) -> bool:
-            return self._tailer.sees_all_writes(*_pages_among(replies))
-
-        transport = self._services.context.transport
         members = self._members_to_scan()
-        after: bytes | None = AFTER_INTERNAL_KEYS
-        while after is not None:
-            scans = dict.fromkeys(members, Scan(self.prefix, after, PAGE_KEYS, values=False))
-            replies = await broadcast(
-                transport, scans, UNAVAILABLE_AFTER_S, is_enough=is_enough, stragglers_s=straggler_s
-            )
-            if not is_enough(replies):
-                return {}
-            pages = _pages_among(replies)
-            members = {node_id: members[node_id] for node_id in pages}
-            entries = {node_id: {entry.key: entry for entry in page.entries} for node_id, page in pages.items()}
-            keys, after = merged_keys(pages)
-            for key in self._unsettled(keys, entries):
-                self._compare(key, entries)
-        return members
-
-    def _unsettled(self, keys: list[bytes], entries: Mapping[int, Mapping[bytes, ScanEntry]]) -> Iterator[bytes]:
-        """Leave out the usual key, whose scanned replicas are a majority and hold one record without a TTL or lock."""
-        topology = self._services.topology()
-        quorums: dict[int, list[Mapping[bytes, ScanEntry]]] = {}
-        for key in keys:
-            partition = partition_of(key, topology.partitions)
-            if (quorum := quorums.get(partition)) is None:
-                node_ids = [node_id for node_id in topology.replica_ids[partition] if node_id in entries]
-                is_majority = topology.votes[partition](node_ids) >= topology.majority
-                quorum = quorums[partition] = [entries[node_id] for node_id in node_ids] if is_majority else [{}]
-            held = [page.get(key) for page in quorum]
-            first = held[0]
-            if first is None or held.count(first) < len(held) or first.record.expires_at_ms or is_intent(first.record):
-                yield key
+        scan = PrefixScan(
+            self._requester, self.prefix, members, self._tailer.sees_all_writes, straggler_s, self._compare
+        )
+        await scan.run()
+        return {node_id: members[node_id] for node_id in scan.node_ids}
 
     def _compare(self, key: bytes, entries: Mapping[int, Mapping[bytes, ScanEntry]]) -> None:
         topology = self._services.topology()

@@ -7,7 +7,7 @@ progress request, it is therefore as good as a strong listing. It exists only wh
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable
 from itertools import count
 from math import inf
 from typing import Any, NamedTuple, Protocol
@@ -20,10 +20,10 @@ from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.key_digests import BUCKETS, bucket_of, fingerprint_of
 from kvstore.cluster.model.requests import ListOk, ListRequest
 from kvstore.cluster.runtime.tasks import poll_until, set_result_once
-from kvstore.cluster.watching.coverage import PAGE_KEYS
 from kvstore.cluster.watching.events import CountingSubscriber, WatchedIntent, WatchEvent, WatchUnavailable
 from kvstore.cluster.watching.feed import NO_QUORUM
 from kvstore.cluster.watching.peer_requests import READ_TIMEOUT_S, UNAVAILABLE_AFTER_S, WatchRequester
+from kvstore.cluster.watching.prefix_scan import PAGE_KEYS
 from kvstore.cluster.watching.progress import OnProgress
 from kvstore.storage.ballot import version_text
 from kvstore.storage.live_row import LiveRow
@@ -36,6 +36,8 @@ BYTES_PER_KEY = 300
 """The memory that a cached key or tombstone takes, apart from its name and its value."""
 BYTES_PER_CACHE = 32 << 10
 """The memory of an empty cache with its watch."""
+ROWS_PER_STEP = 500
+"""Hashing this many keys blocks the event loop for a few milliseconds."""
 IDLE_S = 10.0
 """An unused cache is dropped after this long. The mirrors of a failed node reconnect within a few seconds."""
 WAIT_S = 0.75
@@ -87,9 +89,11 @@ class PrefixCache:
         self.ended: asyncio.Future[Any] = asyncio.Future()
         self.is_too_large = False
 
-    def add_rows(self, rows: Iterable[LiveRow]) -> None:
-        for row in rows:
-            self._store(row.key, row)
+    async def add_rows(self, rows: list[LiveRow]) -> None:
+        for start in range(0, len(rows), ROWS_PER_STEP):
+            await asyncio.sleep(0)
+            for row in rows[start : start + ROWS_PER_STEP]:
+                self._store(row.key, row)
 
     def on_event(self, event: WatchEvent) -> None:
         if any(event.key in keys for keys in self.scope.ranges):
@@ -239,10 +243,13 @@ class PrefixCaches:
         request = ListRequest(
             cache.scope.prefix, None, PAGE_KEYS, True, Level.STRONG, needed, UNAVAILABLE_AFTER_S, keys.start, keys.end
         )
+        rows: list[LiveRow] = []
         while cache.end_reason is None:
-            if not isinstance(page := await self._list_page(request), ListOk):
+            page, _ = await asyncio.gather(self._list_page(request), cache.add_rows(rows))
+            if not isinstance(page, ListOk):
                 raise WatchUnavailable(NO_QUORUM)
-            cache.add_rows(page.entries)
+            rows = page.entries
             if page.next_after is None:
-                return
+                break
             request = replace(request, after=page.next_after)
+        await cache.add_rows(rows)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Awaitable, Callable
+from functools import partial
 from http import HTTPStatus
 from itertools import compress
 from math import inf
@@ -25,7 +26,7 @@ from kvstore.backends.cluster.nodes import Nodes
 from kvstore.backends.cluster.stream_opener import SILENCE_S, as_read_failure
 from kvstore.backends.cluster.transport.messages import NodeResponse
 from kvstore.backends.differences import Differences, KnownKeys, size_of
-from kvstore.backends.scheduling import timers
+from kvstore.backends.scheduling import pauses, timers
 from kvstore.cluster.model.key_digests import BUCKETS, HASH_BITS, bucket_digests, folded, pack, unpack
 from kvstore.errors import KvstoreError
 from kvstore.values import Entry
@@ -83,8 +84,9 @@ async def _ask(send: Send, body: CompareBody) -> Comparison | None:
 async def send_comparison(nodes: Nodes, endpoint: str, prefix: str, body: CompareBody) -> Comparison:
     """Raise KvstoreError in an outage. Any other refusal, as by an older node or a proxy, declines the comparison."""
     target = f"{WATCH_COMPARE}?prefix={quote(prefix, safe='')}"
+    post = partial(_post, nodes, endpoint, target, msgspec.json.encode(body))
     try:
-        while (response := await _post(nodes, endpoint, target, msgspec.json.encode(body))).status >= 400:
+        while (response := await pauses.repeat_if_paused(post)).status >= 400:
             error = error_of_fields(response.status, problem_fields_of(response), response.headers, True)
             if is_rate_limited(error):
                 await timers.sleep(retry_after_s(error))

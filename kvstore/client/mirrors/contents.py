@@ -14,7 +14,7 @@ from kvstore.errors import TooLarge
 from kvstore.values import ANY_JSON, Decoded, decode_json
 
 BYTES_MAX = 16 << 20
-"""The default limit on the size of a mirror. Every process of an application loads that much after a failover."""
+"""The default limit on the size of a mirror. Every process of an application loads that much when it starts."""
 BYTES_PER_KEY = 400
 """The memory that a key takes in a mirror and its watch, apart from its name and its value."""
 
