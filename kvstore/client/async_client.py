@@ -501,7 +501,8 @@ class AsyncClient(AsyncHistory, AsyncBatches, AsyncPrefixes):
             self._is_open = False
             self._opening = asyncio.Lock()
             self._loop.start_queued()
-            self._resume_mirrors()
+            for resume in list(self._loop.resume_functions):
+                resume()
         if not self._is_open:
             async with self._opening:
                 if not self._is_open:
@@ -509,13 +510,6 @@ class AsyncClient(AsyncHistory, AsyncBatches, AsyncPrefixes):
                     await self._store.open()
                     self._is_open = True
         return self._store
-
-    def _resume_mirrors(self) -> None:
-        """Move the mirrors that have `on_change` to the running loop, because the application may never read them."""
-        for client in self._with_namespaces():
-            for watch in _alive(client._watches):
-                if isinstance(watch, Follower) and watch.has_callback and watch.is_ready:
-                    watch.start()
 
     def _new_observer(self, name: str) -> AsyncObserver:
         observer = AsyncObserver(self._open_store, name, self._loop)

@@ -42,6 +42,8 @@ class ClientLoop:
         self._pid = os.getpid()
         self._queued: deque[Work[None]] = deque()
         self.cleanups = cleanups or Cleanups()
+        self.resume_functions: set[Callable[[], None]] = set()
+        """The client calls these on each new loop, for mirrors that the application may neither keep nor read."""
 
     def is_bound_to(self, loop: asyncio.AbstractEventLoop | None) -> bool:
         return loop is self._loop

@@ -98,6 +98,10 @@ class Relay:
     def fail_after_write(self, response: bytes = CUT, *, then: bytes | None = None, skip: int = 0) -> None:
         self.fail_after(is_write, response, then=then, skip=skip)
 
+    def fail_all(self, response: bytes) -> None:
+        """Answer every request with `response`, and forward none."""
+        self._outage_response = response
+
     def heal(self) -> None:
         """End all faults except the delays."""
         self.failures_left: float = 0

@@ -244,6 +244,8 @@ class Follower:
             self._persistence.note_changes(self.values if self.is_confirmed else ())
             if self._changes is not None and self._reports_initial_keys:
                 self._changes.add((key, None, self.values[key]) for key in sorted(self.values))
+            if self.has_callback:
+                self._client_loop.resume_functions.add(self.start)
             forks.register(self)
 
     async def _wait_until_ready(self) -> None:
@@ -304,6 +306,7 @@ class Follower:
         self.readable_until_s = -inf
         if self._changes is not None:
             self._changes.close()
+        self._client_loop.resume_functions.discard(self.start)
         forks.unregister(self)
         self._persistence.close()
         self._cancel_tasks()

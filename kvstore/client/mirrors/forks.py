@@ -30,7 +30,6 @@ class Forkable(Protocol):
 
 _mirrors: weakref.WeakKeyDictionary[Forkable, None] = weakref.WeakKeyDictionary()
 _resume_functions: dict[Forkable, Callable[[], None]] = {}
-"""This keeps a mirror alive until it is closed, because the application need not keep one that has `on_change`."""
 
 
 def register(mirror: Forkable) -> None:

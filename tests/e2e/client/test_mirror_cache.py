@@ -1,0 +1,149 @@
+"""Mirrors that start from their cache file, or must not, while a real store is unavailable or slow."""
+
+from __future__ import annotations
+
+import socket
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack
+from math import inf
+from pathlib import Path
+
+import pytest
+
+import kvstore
+from tests.e2e.client.test_mirror_faults import connect, token_command
+from tests.support.cluster_harness import ClusterHarness, wait_until
+from tests.support.etcd import EtcdCluster
+from tests.support.mirrors import texts
+from tests.support.relay import Relay, http_error
+from tests.support.tokens import ROOT_TOKEN
+
+pytestmark = pytest.mark.extended
+
+START_S_MAX = 3.5
+"""Two seconds, and a margin for a busy machine."""
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterHarness]:
+    directory = tmp_path_factory.mktemp("cluster")
+    (directory / "root").write_text(ROOT_TOKEN)
+    with ClusterHarness(directory, flags=["--root-token-file", str(directory / "root")]) as cluster:
+        yield cluster
+
+
+@pytest.fixture(scope="module", params=["cluster", "etcd"])
+def address(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
+    if request.param == "cluster":
+        yield request.getfixturevalue("cluster").url("n1")
+    else:
+        with EtcdCluster(tmp_path_factory.mktemp("etcd"), 1) as etcd:
+            yield etcd.address
+
+
+@pytest.fixture
+def path(tmp_path: Path) -> Path:
+    return tmp_path / "cache"
+
+
+def save_and_change(address: str | list[str], path: Path, token: str = ROOT_TOKEN) -> None:
+    with connect(address) as db, connect(address, token) as client:
+        db.put("app/key", "saved")
+        client.mirror("app/", cache_file=path).close()
+        db.put("app/key", "new")
+
+
+def start_in_outage(client: kvstore.Client, path: Path) -> kvstore.Mirror:
+    began_s = time.monotonic()
+    mirror = client.mirror("app/", cache_file=path)
+    assert (texts(mirror), mirror.age) == ({"app/key": "saved"}, inf)
+    assert time.monotonic() - began_s < START_S_MAX
+    return mirror
+
+
+@pytest.mark.parametrize("fault", ["hung", 502, 503])
+def test_mirror_starts_behind_a_failing_proxy_and_catches_up(address: str, path: Path, fault: str | int) -> None:
+    with Relay(address) as relay:
+        save_and_change(relay.address, path)
+        if fault == "hung":
+            relay.is_open.clear()
+        else:
+            relay.fail_all(http_error(fault, "<html>No server is available.</html>"))
+        with connect(relay.address, routing=True, follow_members=fault == "hung") as client:
+            mirror = start_in_outage(client, path)
+            relay.heal()
+            wait_until(lambda: texts(mirror) == {"app/key": "new"}, "the mirror to catch up")
+
+
+@pytest.mark.parametrize("fault", ["refused", "dropped"])
+def test_mirror_starts_if_it_cannot_connect(address: str, path: Path, fault: str) -> None:
+    with Relay(address) as relay:
+        save_and_change(relay.address, path)
+    with ExitStack() as stack, connect(relay.address) as client:
+        if fault == "dropped":  # The kernel ignores connection attempts while the backlog is full.
+            target = "127.0.0.1", int(relay.address.rpartition(":")[2])
+            stack.enter_context(socket.create_server(target, backlog=0))
+            stack.enter_context(socket.create_connection(target))
+        start_in_outage(client, path)
+
+
+def test_slow_store_is_not_an_outage(address: str, path: Path) -> None:
+    with Relay(address) as relay:
+        save_and_change(relay.address, path)
+        relay.delay_s = 0.65
+        with connect(relay.address) as client:
+            assert texts(client.mirror("app/", cache_file=path)) == {"app/key": "new"}
+
+
+def test_mirror_uses_the_file_only_without_a_quorum(cluster: ClusterHarness, path: Path) -> None:
+    save_and_change(cluster.endpoints, path)
+    saved = path.read_bytes()
+    with ExitStack() as stack:
+        cluster.pause("n1")
+        stack.callback(cluster.resume, "n1")
+        with connect(cluster.endpoints) as client:
+            assert texts(client.mirror("app/", cache_file=path)) == {"app/key": "new"}
+        path.write_bytes(saved)
+        cluster.pause("n2")
+        stack.callback(cluster.resume, "n2")
+        with connect(cluster.endpoints[::-1]) as client:
+            start_in_outage(client, path)
+
+
+def test_file_is_not_used_with_a_rejected_token(cluster: ClusterHarness, path: Path) -> None:
+    def is_withdrawn() -> bool:
+        try:
+            mirror.get("app/key")
+        except kvstore.NotAllowed:
+            return True
+        return False
+
+    token, calls = token_command(cluster, "create", "app", "--allow=read:app/"), []
+    with Relay(cluster.url("n1")) as relay, connect(relay.address, token) as client:
+        save_and_change(relay.address, path, token)
+        assert token.encode() not in path.read_bytes()
+        token_command(cluster, "revoke", "app")
+        relay.fail_all(http_error(503))
+        mirror = start_in_outage(client, path)
+        relay.heal()
+        wait_until(is_withdrawn, "the mirror to learn of the revocation")
+        with pytest.raises(kvstore.NotAllowed):
+            client.mirror("app/", cache_file=path, initial=True, on_change=lambda *change: calls.append(change))
+    assert not calls
+
+
+def test_file_of_another_source_is_ignored(cluster: ClusterHarness, path: Path, caplog) -> None:
+    with Relay(cluster.url("n1")) as relay, Relay(cluster.url("n1")) as other:
+        save_and_change(relay.address, path)
+    for address, token, namespace, prefix in (
+        (other.address, ROOT_TOKEN, "", "app/"),
+        (relay.address, "another-token", "", "app/"),
+        (relay.address, ROOT_TOKEN, "", "app/k"),
+        (relay.address, ROOT_TOKEN, "app/", ""),
+        (relay.address, ROOT_TOKEN, "tenant/", "app/"),
+    ):
+        caplog.clear()
+        with connect(address, token, timeout=0.2) as client, pytest.raises(kvstore.NoNodeReachable):
+            (client.namespace(namespace) if namespace else client).mirror(prefix, cache_file=path)
+        assert "belongs to another address, prefix or token" in caplog.text

@@ -1,0 +1,98 @@
+"""Mirrors that are created before a fork, by hand and in real servers."""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import closing, contextmanager, suppress
+from http.client import HTTPConnection
+from pathlib import Path
+
+import psutil
+import pytest
+
+import kvstore
+from tests.e2e.client.test_host_programs import HOSTED, process_tree
+from tests.support.cluster_harness import ClusterHarness, clean_environment, wait_until
+from tests.support.ports import PortBlock
+from tests.support.relay import Relay
+from tests.support.tiers import quick_first
+
+UWSGI = "pyuwsgi --http-socket 127.0.0.1:{port} --processes=2 --module=flag_worker --need-app"
+GUNICORN = "gunicorn --bind=127.0.0.1:{port} --workers=2 --no-control-socket --preload flag_worker"
+SERVERS = {
+    "uWSGI": f"{UWSGI} --master",
+    "uWSGI with fork hooks": f"{UWSGI} --master --threads=2 --py-call-uwsgi-fork-hooks",
+    **{f"gunicorn {kind}": f"{GUNICORN} --worker-class={kind}" for kind in ("sync", "gthread", "gevent")},
+}
+OTHER_HOSTS = {
+    "uWSGI without master": UWSGI,
+    "Celery": "celery --app=flag_worker worker --pool=prefork --concurrency=2 --without-mingle",
+    "multiprocessing": "python -m flag_worker",
+}
+SITUATIONS = ["killed_worker", "unfinished_call", "another_program", "cache_file", "async_on_change"]
+
+
+@pytest.mark.parametrize("situation", quick_first(3, SITUATIONS))
+def test_child_of_a_fork(situation: str, tmp_path: Path) -> None:
+    command = [sys.executable, Path(__file__).with_name("forking_process.py"), situation]
+    result = subprocess.run(
+        command, cwd=tmp_path, env=clean_environment(), capture_output=True, timeout=120, check=False
+    )
+    assert (result.returncode, b"Traceback" in result.stderr) == (0, False), result.stderr.decode()
+
+
+@pytest.fixture(scope="module")
+def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
+    with ClusterHarness(tmp_path_factory.mktemp("node"), 1) as cluster:
+        yield cluster.url("n1")
+
+
+@contextmanager
+def running(command: str, address: str, directory: Path) -> Iterator[psutil.Process]:
+    program, *arguments = command.split()
+    environment = clean_environment(KVSTORE_ENDPOINTS=address, PYTHONPATH=str(HOSTED))
+    with process_tree(
+        [str(Path(sys.executable).with_name(program)), *arguments], cwd=directory, env=environment
+    ) as host:
+        yield psutil.Process(host.pid)
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("name", SERVERS | OTHER_HOSTS)
+def test_idle_workers_get_changes_and_their_successors_do_not_go_back(
+    name: str, node: str, ports: PortBlock, tmp_path: Path
+) -> None:
+    def workers() -> set[int]:
+        return {each.pid for each in host.children()} | ({host.pid} if "without master" in name else set())
+
+    def calls(pid: int) -> list[str]:
+        return path.read_text().split() if (path := tmp_path / f"calls-{pid}").exists() else []
+
+    def visit() -> list[str]:
+        with suppress(OSError), closing(HTTPConnection("127.0.0.1", ports.base, timeout=60)) as connection:
+            connection.request("GET", "/")
+            return connection.getresponse().read().decode().split()
+        return []
+
+    with kvstore.connect(node, timeout=60) as db, Relay(node) as relay:
+        db.put("app/flag", "on")
+        with running((SERVERS | OTHER_HOSTS)[name].format(port=ports.base), relay.address, tmp_path) as host:
+            wait_until(lambda: len(workers()) == 2 and any(tmp_path.glob("calls-*")), "the workers to start")
+            db.put("app/flag", "off")
+            wait_until(lambda: all("off" in calls(pid) for pid in workers()), "on_change in each worker")
+            assert (tmp_path / "hook-was-called").exists() == ("uWSGI" in name)
+            if name in SERVERS:
+                wait_until(lambda: visit() == ["off"], "the new flag")
+                relay.is_open.clear()
+                for pid in (killed := workers()):
+                    os.kill(pid, signal.SIGKILL)
+                wait_until(lambda: len(workers() - killed) == 2, "new workers")
+                assert visit() == ["off"]
+                relay.heal()
+                db.put("app/flag", "last")
+                wait_until(lambda: all("last" in calls(pid) for pid in workers()), "on_change in each new worker")
+                assert not any("on" in calls(pid) for pid in workers())
