@@ -289,6 +289,7 @@ class AsyncClient(AsyncHistory, AsyncBatches, AsyncPrefixes):
                 calls it on the event loop, and also accepts a coroutine function.
             max_bytes: The limit on the size of all keys and values, plus 400 bytes for each key. The default is 16 MiB.
             initial: If True, `on_change` is first called for each key that already exists, with None as the old value.
+                Loading the mirror waits up to a second for these calls.
             cache_file: The path of a file in which the mirror saves its state. If the store is unavailable, the mirror
                 starts from that file within about two seconds, and catches up later. Processes can share the file.
             atomic: Show all the changes of a transaction at once. By default they arrive one key at a time. Use

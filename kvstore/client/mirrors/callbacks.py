@@ -18,6 +18,9 @@ OnChange = Callable[[str, MirroredValue | None, MirroredValue | None], object]
 
 BACKLOG_MAX = 1_000
 """Once more changes than this wait for a slow function, those of the same key are merged, which bounds their memory."""
+FIRST_CALLS_WAIT_S = 1.0
+"""How long a start waits for the first calls, so that their effects precede the first request. A call may block."""
+FIRST_CALLS_POLL_S = 0.002
 _FAILED = "the on_change function of a mirror failed for the key %r"
 log = logging.getLogger("kvstore.client")
 
@@ -30,8 +33,13 @@ class ChangeQueue:
         self._changes: deque[Change] = deque()
         self._merge_above = BACKLOG_MAX
         self._added = asyncio.Event()
+        self._is_calling = False
         self.is_forking = False
         """True if the function itself made the last fork. Its call then continues in the child."""
+
+    @property
+    def is_idle(self) -> bool:
+        return not (self._changes or self._is_calling)
 
     def add(self, changes: Iterable[Change]) -> None:
         self._changes += changes
@@ -66,7 +74,8 @@ class ChangeQueue:
         task = asyncio.current_task()
         assert task is not None
         while self._on_change is not None and not task.cancelling():
-            if self._changes:
+            self._is_calling = bool(self._changes)
+            if self._is_calling:
                 with suppress(asyncio.CancelledError):  # The function may have awaited another task that was cancelled.
                     await self._call(self._changes.popleft())
                 await asyncio.sleep(0)

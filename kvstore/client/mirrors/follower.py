@@ -31,7 +31,7 @@ from kvstore.client.client_loop import ClientLoop
 from kvstore.client.mirrors import forks
 from kvstore.client.mirrors.atomic_subscription import AtomicSubscription
 from kvstore.client.mirrors.cache_file import CacheLocation
-from kvstore.client.mirrors.callbacks import ChangeQueue, OnChange
+from kvstore.client.mirrors.callbacks import FIRST_CALLS_POLL_S, FIRST_CALLS_WAIT_S, ChangeQueue, OnChange
 from kvstore.client.mirrors.contents import Change, MirroredValue
 from kvstore.client.mirrors.fallbacks import Fallbacks
 from kvstore.client.mirrors.persistence import Persistence
@@ -104,6 +104,10 @@ class Follower:
     @property
     def has_callback(self) -> bool:
         return self._changes is not None
+
+    @property
+    def has_pending_calls(self) -> bool:
+        return self._changes is not None and not self.is_closed and not (self.is_running and self._changes.is_idle)
 
     @property
     def is_confirmed(self) -> bool:
@@ -226,6 +230,10 @@ class Follower:
                 cancel_from_anywhere(probe)
         if cache is not None and self.is_confirmed:
             await cache.save_now(self._persistence.state)
+        if self._reports_initial_keys and not is_uwsgi_master():
+            deadline_s = self.now_s() + FIRST_CALLS_WAIT_S
+            while self.has_pending_calls and self.now_s() < deadline_s:
+                await timers.sleep(FIRST_CALLS_POLL_S)
 
     async def _use_saved_state_in_outage(self) -> None:
         await wait_for_outage(self._open_store, self.settings.prefix)
@@ -249,7 +257,7 @@ class Follower:
             forks.register(self)
 
     async def _wait_until_ready(self) -> None:
-        """The timeout applies to each page of the listing, and then to the first check."""
+        """Apply the timeout to each page of the listing, and then to the first check."""
         timeout_s = wait_s = self.settings.timeout_s
         while not (await self.wait_until_current(wait_s) or self.is_ready or self.is_closed):
             listed_s = inf if self._subscription is None else self._subscription.listed_s

@@ -13,7 +13,7 @@ from typing import Any, Protocol
 
 from kvstore.backends.scheduling.threads import is_uwsgi_master
 from kvstore.client.mirrors import callbacks
-from kvstore.storage.unpatched import NativeRLock, unpatched
+from kvstore.storage.unpatched import NativeRLock, monotonic, unpatched
 
 RESUME_AFTER_S = 1.0
 """A child that has neither called exec() nor exited after this time counts as a worker."""
@@ -24,6 +24,9 @@ _SPAWNING_MODULES = frozenset({"subprocess", "gevent.subprocess"})
 
 class Forkable(Protocol):
     readable_until_s: float
+
+    @property
+    def has_pending_calls(self) -> bool: ...
 
     def prepare_for_fork(self, *, is_in_on_change: bool = False) -> None: ...
 
@@ -96,6 +99,12 @@ def _resume() -> None:
             resume()
 
 
+def _wait_for_calls() -> None:
+    deadline_s = monotonic() + callbacks.FIRST_CALLS_WAIT_S
+    while any(mirror.has_pending_calls for mirror in list(_resume_functions)) and monotonic() < deadline_s:
+        unpatched("time", "sleep")(callbacks.FIRST_CALLS_POLL_S)
+
+
 class _UwsgiHook:
     """The `post_fork_hook` of uWSGI, which forks without Python's hooks. It also calls the application's hook."""
 
@@ -114,9 +123,14 @@ class _UwsgiHook:
     def __call__(self) -> None:
         self._has_run = True
         _check_at_next_read()
-        _resume()
-        if self._next_hook is not None:
-            self._next_hook()
+        if self._uwsgi.worker_id() == 0:  # The hook of a mule may never return.
+            _resume()
+        try:
+            if self._next_hook is not None:  # It may open the connections that on_change uses.
+                self._next_hook()
+        finally:
+            _resume()
+            _wait_for_calls()
 
     def __del__(self) -> None:
         """Wrap a hook that has replaced this one. uWSGI has only one, and importing uwsgidecorators overwrites it."""

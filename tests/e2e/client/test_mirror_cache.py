@@ -19,7 +19,7 @@ from tests.support.mirrors import texts
 from tests.support.relay import Relay, http_error
 from tests.support.tokens import ROOT_TOKEN
 
-pytestmark = pytest.mark.extended
+pytestmark = [pytest.mark.extended, pytest.mark.alone]
 
 START_S_MAX = 3.5
 """Two seconds, and a margin for a busy machine."""
@@ -91,7 +91,7 @@ def test_mirror_starts_if_it_cannot_connect(address: str, path: Path, fault: str
 def test_slow_store_is_not_an_outage(address: str, path: Path) -> None:
     with Relay(address) as relay:
         save_and_change(relay.address, path)
-        relay.delay_s = 0.65
+        relay.delay_s = 0.2 if address.startswith("etcd") else 0.65  # Either load then takes about two seconds.
         with connect(relay.address) as client:
             assert texts(client.mirror("app/", cache_file=path)) == {"app/key": "new"}
 

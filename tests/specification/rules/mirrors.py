@@ -17,7 +17,7 @@ from typing import Any
 import kvstore
 from kvstore.backends.file import transaction_runner
 from kvstore.backends.scheduling import waits
-from kvstore.client.mirrors import callbacks
+from kvstore.client.mirrors import cache_writer, callbacks
 from kvstore.storage.shared_file import schema
 from tests.specification.comparison import require
 from tests.specification.machine import step
@@ -74,6 +74,7 @@ class MirrorRules(WriteRules):
             self.environment.replace(transaction_runner, "waits", slower)
             inline = SimpleNamespace(submit=partial(self.environment.loop.run_in_executor, None))
             self.environment.replace(callbacks, "WorkerThread", lambda _: inline)
+            self.environment.replace(cache_writer, "WorkerThread", lambda _: inline)
         super().begin()
         self.store.wait_s_max = min(self.store.wait_s_max, WAIT_S_MAX)
 
@@ -227,6 +228,32 @@ class MirrorRules(WriteRules):
         self.succeed(client.close)
         self._require_closed(bounded.mirror)
 
+    @step("Client.mirror", when=lambda self: isinstance(self.store, File | Cluster | Etcd), weight=0.4)
+    def start_mirrors_in_outage(self) -> None:
+        """A mirror starts with the state that the last one saved, which satisfies no bound."""
+        prefix, path = self.dice.prefix(), self.environment.new_path()
+        if not self.model.may_any("read", prefix):
+            return
+        at_site = {"endpoints": self.store.site_endpoint, "routing": False} if self.store.can_cut_off else {}
+        client = self.new_client(**at_site)
+        each = self._open(client, prefix, None, cache_file=path, initial=True)
+        self.run_alone(self.plain_operation("put", "put", "delete", key=self._key_of(each)))
+        self._sync(each)
+        self._close(each)
+        self.run_alone(self.plain_operation("put", "delete", key=self._key_of(each)))
+        each.calls, each.reported = deque(), {}
+        options = {"cache_file": path, "initial": True, "on_change": lambda *change: each.calls.append(change)}
+        with self._outage():
+            each.mirror = self._load(client, prefix, **options)
+            bounded = self._load(client, prefix, cache_file=path, max_staleness="1h")
+            for mirror in (each.mirror, bounded):
+                require(not isinstance(mirror, Exception), "a mirror did not start from its cache file", mirror)
+            self._read(each, is_healthy=False)
+            self.compare("a bounded read of a saved state", Refused("Unavailable"), self.call(bounded.get, "a"))
+        for opened in (each, *self.mirrors):
+            self._sync(opened)
+        self.succeed(client.close)
+
     @contextmanager
     def _outage(self) -> Iterator[None]:
         store = self.store
@@ -286,7 +313,8 @@ class MirrorRules(WriteRules):
             return None
         opened = Mirrored(mirror, bound_s or inf, view, MirrorView(self.model, prefix), calls, {}, seen)
         loaded.append(mirror)
-        opened.reported = self._fresh_state(opened, self.model.now)
+        state = self._fresh_state(opened, self.model.now)
+        opened.reported = {} if options.get("initial") else state
         return opened
 
     def _close(self, each: Mirrored) -> None:
