@@ -117,7 +117,8 @@ class CacheFile:
         with file:
             with suppress(DamagedLog, ForeignLog):
                 self.saved.read(file.fileno())
-                if self._has_saved and self.saved.changes_to_save(values, stamp) is None:
+                # The first comparison covers every key, so it must not happen under the lock.
+                if self.saved.changes_to_save(values, stamp) is None and self._has_saved:
                     return True
             with _try_lock(file.fileno()) as is_locked:
                 if not (is_locked and os.path.samestat(os.fstat(file.fileno()), self._path.stat())):

@@ -42,7 +42,7 @@ class SavedState:
         for key in self.changed_here.union(self._changed_elsewhere):
             own, saved = values.get(key), self.log.values.get(key)
             is_current = key not in self._changed_elsewhere or stamp.current_at_s > self._changed_elsewhere[key]
-            if own == saved:
+            if own is saved or own == saved:
                 if own is not None and saved is not None and own is not saved:
                     restore_earlier_values(own, earlier_values(saved))
                     if _newest_first(own) > _newest_first(saved):  # The process that saved it had skipped a version.

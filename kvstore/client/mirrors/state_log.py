@@ -107,8 +107,11 @@ class StateLog:
         changed = set()
         for record, _ in records:
             for key, value, version, predecessors in record.puts:
-                values[key] = MirroredValue(key, value, version)
-                restore_earlier_values(values[key], predecessors)
+                found = earlier.get(key)
+                if not found or (found.version, found.value, earlier_values(found)) != (version, value, predecessors):
+                    found = MirroredValue(key, value, version)
+                    restore_earlier_values(found, predecessors)
+                values[key] = found
                 changed.add(key)
             for key in record.deletes:
                 values.pop(key, None)

@@ -68,7 +68,7 @@ def unfinished_call():
     in_child(wait_for_call)
 
 
-def killed_worker():
+def killed_worker(**options):
     async def serve(text):
         await mirror
         await async_client.txn([kvstore.Delete("key"), kvstore.Put("new", text)])
@@ -76,11 +76,15 @@ def killed_worker():
             await asyncio.sleep(0)
         os.kill(os.getpid(), signal.SIGKILL)
 
-    mirror = asyncio.run(async_client.mirror().begin())
+    mirror = asyncio.run(async_client.mirror(**options).begin())
     for number in range(8):
         text = str(number) * 40_000  # The shared log is compacted several times.
         in_child(lambda text=text: asyncio.run(serve(text)), -signal.SIGKILL)
         assert_child_starts_with(mirror, {"new": text})
+
+
+def killed_atomic_worker():
+    killed_worker(atomic=True, cache_file="cache")
 
 
 def cache_file():

@@ -33,7 +33,14 @@ OTHER_HOSTS = {
     "Celery": "celery --app=flag_worker worker --pool=prefork --concurrency=2 --without-mingle",
     "multiprocessing": "python -m flag_worker",
 }
-SITUATIONS = ["killed_worker", "unfinished_call", "another_program", "cache_file", "async_on_change"]
+SITUATIONS = [
+    "killed_worker",
+    "unfinished_call",
+    "another_program",
+    "cache_file",
+    "async_on_change",
+    "killed_atomic_worker",
+]
 
 
 @pytest.mark.parametrize("situation", quick_first(3, SITUATIONS))
