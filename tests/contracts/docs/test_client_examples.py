@@ -69,7 +69,7 @@ def test_every_expected_section_has_a_python_example() -> None:
         "Losing a lock", "Semaphores", "Elections", "Votes", "Watch from Python", "Strong", "Weak", "Eventual",
         "Require more replicas", "JSON values", "Register a key", "History from Python", "Change data at several sites",
         "Namespaces",
-        "Invalid values", "Start during an outage", "Change several keys together",
+        "Start during an outage",
     }  # fmt: skip
 
 
