@@ -47,7 +47,7 @@ class PrefixScan:
         services = self.requester.services
         after: bytes | None = AFTER_INTERNAL_KEYS
         if not all(services.can_serve(node_id, RANGE_PROTOCOL) for node_id in self.node_ids):
-            await self._read_pages(after, END_OF_KEYS, KeyRange(b"", END_OF_KEYS))
+            await self._read_pages(after, END_OF_KEYS, None)
             return
         while after is not None:
             after = await self._scan_block(after)
@@ -68,15 +68,15 @@ class PrefixScan:
             await asyncio.gather(*(self._read_page(Scan(key, None, 1, values=False), [key]) for key in unsettled))
         return last
 
-    async def _read_pages(self, after: bytes | None, last: bytes, wanted: Container[bytes]) -> None:
+    async def _read_pages(self, after: bytes | None, last: bytes, wanted: Container[bytes] | None) -> None:
         while after is not None and after < last:
             after = await self._read_page(Scan(self.prefix, after, PAGE_KEYS, values=False), wanted)
 
-    async def _read_page(self, scan: Scan, wanted: Container[bytes]) -> bytes | None:
+    async def _read_page(self, scan: Scan, wanted: Container[bytes] | None) -> bytes | None:
         pages = await self._ask(scan, ScanReply)
         entries = {node_id: {entry.key: entry for entry in page.entries} for node_id, page in pages.items()}
         keys, last = merged_keys(pages)
-        for key in filter(wanted.__contains__, keys):
+        for key in keys if wanted is None else filter(wanted.__contains__, keys):
             self.on_unsettled(key, entries)
         return last
 
