@@ -140,6 +140,8 @@ class Freshness(Protocol):
     interval_s: float
     """The longest time between the starts of two checks."""
     wants_intents: bool
+    listed_version: str
+    """The highest version among the values that the reader's listing has brought."""
     check_now: Callable[[], None]
     """The reader calls this function to have a check sooner. The backend may replace it."""
 

@@ -26,6 +26,7 @@ from kvstore.backends.events import Confirm, Freshness
 from kvstore.backends.scheduling import pauses, timers
 from kvstore.backends.scheduling.tasks import cancel_from_anywhere, ignore_error, start_background_task
 from kvstore.errors import ReadFailed
+from kvstore.storage.ballot import version_text
 from kvstore.storage.unpatched import boot_time
 
 PENDING_CHECKS_MAX = 100
@@ -119,8 +120,11 @@ class CheckedChanges:
 
     def _confirm_passed_checks(self) -> None:
         checks, self._checks = self._checks, []
+        # A summary has no trace of a key that was created, listed by the reader, and deleted again.
+        is_past_listing = version_text(self._revision) >= self._freshness.listed_version
         for summary, confirm in checks:
-            if self._revision >= summary.revision or (self._revision >= summary.newest and self._keys == summary.keys):
+            has_same_keys = is_past_listing and self._revision >= summary.newest and self._keys == summary.keys
+            if self._revision >= summary.revision or has_same_keys:
                 confirm()
             elif len(self._checks) < PENDING_CHECKS_MAX:
                 self._checks.append((summary, confirm))

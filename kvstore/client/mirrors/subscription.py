@@ -68,6 +68,7 @@ class Subscription:
         self._contents = Contents(settings.prefix, settings.bytes_max)
         self.interval_s = min(INTERVAL_SHARE * settings.bound_s, INTERVAL_S_MAX)
         self.check_now: Callable[[], None] = lambda: None
+        self.listed_version = ""
         self.has_begun = False
         self.listed_s = inf
         """When the listing finished, or infinity before that and after the end of the watch."""
@@ -86,7 +87,10 @@ class Subscription:
                 self.has_begun = True
                 if batch.is_reset:
                     raise Unavailable("The watch may have missed changes.")
-                await self._apply(batch, is_listing=self.listed_s == inf)
+                if is_listing := self.listed_s == inf:
+                    versions = (event.version for event in batch.events if event.kind == "put")
+                    self.listed_version = max([self.listed_version, *versions])
+                await self._apply(batch, is_listing=is_listing)
                 if batch.is_current:
                     self.listed_s = subscriber.now_s()
         except TooLarge:

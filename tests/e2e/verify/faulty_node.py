@@ -83,7 +83,7 @@ class FaultyNode:
         if "progress" in request.query and self._bug == "no-mirrors":
             problem = {"code": "bad-parameter", "parameter": "progress", "detail": "Unknown parameter."}
             return web.json_response({"type": f"{PROBLEM_TYPE_PREFIX}bad-parameter", **problem}, status=400)
-        if request.path == WATCH_PROGRESS and self._bug == "frozen-mirror":
+        if request.path == WATCH_PROGRESS and self._bug in ("frozen-mirror", "torn-mirror"):
             return web.json_response({"events": [0] * len(json.loads(body)["watches"])})
         if request.path == "/v1/watch":
             return await self._stream(request)
@@ -176,7 +176,7 @@ class FaultyNode:
             headers = {
                 name: response.headers[name] for name in ("Content-Type", "KV-Watch") if name in response.headers
             }
-            if self._injects("torn-mirror"):  # The proxy promises notices of intents, but has not asked for any.
+            if self._bug == "torn-mirror":  # The proxy promises notices of intents, but has not asked for any.
                 headers["KV-Watch-Intents"] = "true"
             forwarded = web.StreamResponse(status=response.status, headers=headers)
             await forwarded.prepare(request)
@@ -185,8 +185,8 @@ class FaultyNode:
                 if b"data:" not in block:
                     await forwarded.write(block)
                 elif not (self._injects("lost-event") or self._injects("frozen-mirror")):
-                    if self._bug == "torn-mirror":
-                        await asyncio.sleep(0.01)  # A check can then begin between the events of a transaction.
+                    if self._injects("torn-mirror"):
+                        await asyncio.sleep(0.1)  # Checks then end between the events of a transaction.
                     key = json.loads(block.partition(b"data:")[2].partition(b"\n")[0]).get("key")
                     previous = previous_events.get(key, b"")  # Repeating an event of another key would be harmless.
                     await forwarded.write(block + previous * bool(key and previous and self._injects("late-event")))
