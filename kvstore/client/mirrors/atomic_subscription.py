@@ -118,7 +118,7 @@ class AtomicSubscription(Subscription):
 
     def _is_stalled(self) -> bool:
         if self._boundaries == "unknown" and self._held.released < 0:  # The application may be waiting to start.
-            return self._fruitless_checks > 1
+            return self._fruitless_checks > 0
         needed = STALLED_CHECKS if self._boundaries == "intents" else 1
         return self._fruitless_checks >= needed and self._subscriber.now_s() >= self._listing_due_s
 

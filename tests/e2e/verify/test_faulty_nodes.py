@@ -46,6 +46,8 @@ def verify(url: str, directory: Path, workload: str, time: str = "4s", *options:
 async def findings_for(node: ClusterHarness, bug: str, workload: str, directory: Path) -> Sequence[Finding]:
     """Run a workload until the bug has been injected often enough, however long that takes, and check its history."""
     injections = 4 if bug in {"two-holders", "no-compare"} else INJECTIONS  # Their chances are slow to come.
+    if bug == "torn-mirror":  # The first events only repeat what the mirrors have listed.
+        injections *= 10
 
     async def run_steps(workload: Workload, worker: WorkloadClient) -> None:
         while faulty.injections < injections:
