@@ -9,13 +9,14 @@ from math import inf
 from typing import Any, Protocol, TypeVar, overload
 
 from kvstore.client.mirrors.contents import MirroredValue
-from kvstore.client.mirrors.fallbacks import INVALID, decode_setting
+from kvstore.client.mirrors.fallbacks import INVALID, decode_setting, earlier_values, restore_earlier_values
 from kvstore.client.mirrors.follower import Follower
 from kvstore.errors import TooLarge, Unavailable
 from kvstore.values import ANY_JSON, Decoded
 from kvstore.values.json_types import TYPE_CLASSES, is_type, require_decodable, type_and_default
 
 Default = TypeVar("Default")
+_PickledValues = list[tuple[str, bytes, str, list[tuple[str, bytes]]]]
 
 OPTIONAL_RELOAD_S = 1.0
 """How long a read waits for a mirror to load again after a fork, if it could also return the parent's state."""
@@ -189,6 +190,16 @@ class MirrorSnapshot(_Lookups):
 
     def __repr__(self) -> str:
         return f"<MirrorSnapshot of {len(self)} keys>"
+
+    def __getstate__(self) -> _PickledValues:
+        """Include the earlier values that setting() needs, which a copy of a single value leaves out."""
+        return [(each.key, each.value, each.version, earlier_values(each)) for each in self._values().values()]
+
+    def __setstate__(self, state: _PickledValues) -> None:
+        self._follower = _FixedState({})
+        for key, value, version, earlier in state:
+            found = self._follower.values[key] = MirroredValue(key, value, version)
+            restore_earlier_values(found, earlier)
 
 
 class MirrorReads(_Lookups):

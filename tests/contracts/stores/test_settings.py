@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import pickle
 from dataclasses import dataclass
 from pathlib import Path
@@ -126,3 +127,14 @@ def test_unread_valid_value_reaches_the_next_mirror(db: Client, key: str, atomic
     with db.mirror(key, atomic=atomic, cache_file=tmp_path / "cache") as mirror:
         mirror.sync()
         assert mirror.setting(key, 0) == mirror.snapshot().setting(key, 0) == 2
+
+
+def test_copied_snapshot_has_the_same_settings(db: Client, key: str) -> None:
+    with db.mirror(key) as mirror:
+        empty = mirror.snapshot()
+        for text in ("5", "five"):
+            mirror.sync(db.put(key, text))
+        for snapshot, expected in ((empty, 0), (mirror.snapshot(), 5)):
+            for copied in (copy.deepcopy(snapshot), pickle.loads(pickle.dumps(snapshot))):
+                assert copied == snapshot
+                assert copied.setting(key, 0) == expected
