@@ -22,8 +22,8 @@ from kvstore.cluster.model.requests import ListOk, ListRequest
 from kvstore.cluster.runtime.tasks import poll_until, set_result_once
 from kvstore.cluster.watching.events import CountingSubscriber, WatchedIntent, WatchEvent, WatchUnavailable
 from kvstore.cluster.watching.feed import NO_QUORUM
-from kvstore.cluster.watching.peer_requests import READ_TIMEOUT_S, UNAVAILABLE_AFTER_S, WatchRequester
-from kvstore.cluster.watching.prefix_scan import PAGE_KEYS
+from kvstore.cluster.watching.peer_requests import READ_TIMEOUT_S, WatchRequester
+from kvstore.cluster.watching.prefix_scan import PAGE_KEYS, TIMEOUT_S
 from kvstore.cluster.watching.progress import OnProgress
 from kvstore.storage.ballot import version_text
 from kvstore.storage.live_row import LiveRow
@@ -241,7 +241,7 @@ class PrefixCaches:
     async def _load(self, cache: PrefixCache, keys: KeyRange) -> None:
         needed = self._requester.services.topology().majority
         request = ListRequest(
-            cache.scope.prefix, None, PAGE_KEYS, True, Level.STRONG, needed, UNAVAILABLE_AFTER_S, keys.start, keys.end
+            cache.scope.prefix, None, PAGE_KEYS, True, Level.STRONG, needed, TIMEOUT_S, keys.start, keys.end
         )
         rows: list[LiveRow] = []
         while cache.end_reason is None:

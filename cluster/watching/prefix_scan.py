@@ -19,7 +19,7 @@ from kvstore.cluster.model.keys import AFTER_INTERNAL_KEYS
 from kvstore.cluster.protocol.messages.ranges import RangeReply, ReadRange
 from kvstore.cluster.protocol.messages.replication import PeerResult, Scan, ScanReply
 from kvstore.cluster.protocol.versions import RANGE_PROTOCOL
-from kvstore.cluster.watching.peer_requests import READS_AT_ONCE, UNAVAILABLE_AFTER_S, WatchRequester
+from kvstore.cluster.watching.peer_requests import READS_AT_ONCE, WatchRequester
 from kvstore.storage.engine import ScanEntry
 from kvstore.storage.keyspace import partition_of
 from kvstore.storage.ranges import END_OF_KEYS, KeyRange, RangeBlock, RangeQuery
@@ -28,6 +28,8 @@ BLOCK_KEYS = 12_000
 """The size of a block of ballots. Each costs a round trip, and blocks the event loop for some milliseconds."""
 PAGE_KEYS = 4_000
 """The size of a page of records, which takes about as long."""
+TIMEOUT_S = 20.0
+"""A scan that times out on busy members only starts again. The event feed notices sooner if they are unreachable."""
 
 Reply = TypeVar("Reply")
 
@@ -89,7 +91,7 @@ class PrefixScan:
         results = await broadcast(
             self.requester.services.context.transport,
             dict.fromkeys(self.node_ids, request),
-            UNAVAILABLE_AFTER_S,
+            TIMEOUT_S,
             is_enough=lambda results: self.is_enough(*replies_among(results)),
             stragglers_s=self.straggler_s,
         )

@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import partial
+from math import inf
 
 import msgspec
 
@@ -22,6 +23,10 @@ from kvstore.errors import KvstoreError, ReadFailed, TooLarge
 
 TIMEOUT_S = 2.0
 """A stream is given up if none of its requests succeeds for this long. A cluster routes around a lost node sooner."""
+HEARTBEAT_S = 2.5
+"""Within this time, a working node sends something on each stream, and one that is cut off refuses a request."""
+SLOW_TIMEOUT_S = 10.0
+"""Replaces TIMEOUT_S while responses are late but the stream is alive. Leaving a busy node only adds to the load."""
 REQUESTS_PER_STREAM_MAX = 3
 """Requests overlap, so that a slow one does not delay the next. The limit protects a node that hangs."""
 PENDING_CHECKS_MAX = 100
@@ -45,8 +50,12 @@ class CheckedStream:
     unanswered_since_s: float | None = None
     checks: list[tuple[int, Confirm]] = field(default_factory=list)
     """The answered checks, each with the number of events that must be applied first."""
+    now_s: Callable[[], float] = lambda: -inf
+    received_s: float = -inf
+    """When the last events or the last heartbeat arrived."""
 
     def note_applied(self, events: int) -> None:
+        self.received_s = self.now_s()
         self.applied_events += events
         checks, self.checks = self.checks, []
         for needed, confirm in checks:
@@ -76,6 +85,7 @@ class ProgressRequests:
         if (group := self._groups.get(key)) is None:
             group = self._groups[key] = _StreamGroup(self._nodes, endpoint, stream.freshness.interval_s)
         group.streams[stream] = None
+        stream.now_s = group.now_s
         stream.freshness.check_now = partial(group.check_soon, stream)
         group.check_soon(stream)
         try:
@@ -98,6 +108,11 @@ class _StreamGroup:
         self._due: dict[CheckedStream, None] = {}
         self._tasks: set[asyncio.Task[None]] = set()
         self._timer = timers.call_later(interval_s, self._check_all)
+        self._timeout_s = HEARTBEAT_S
+        """The timeout of a request. It grows with the time that the last one took."""
+
+    def now_s(self) -> float:
+        return self._nodes.now_s() - pauses.paused_s()
 
     def stop(self) -> None:
         if not self._loop.is_closed():
@@ -126,7 +141,7 @@ class _StreamGroup:
             task.add_done_callback(self._tasks.discard)
 
     async def _check(self, streams: list[CheckedStream]) -> None:
-        began_s = self._nodes.now_s() - pauses.paused_s()
+        began_s = self.now_s()
         for stream in streams:
             if stream.unanswered_since_s is None:
                 stream.unanswered_since_s = began_s
@@ -135,10 +150,14 @@ class _StreamGroup:
             while unanswered:
                 unanswered = await self._request(unanswered)
         except KvstoreError as error:
-            limit_s = self._nodes.now_s() - pauses.paused_s() - TIMEOUT_S
+            now_s = self.now_s()
+            has_no_response = isinstance(error.__cause__, KvstoreError)
             for stream in unanswered:
+                is_slow = has_no_response and stream.received_s > now_s - HEARTBEAT_S
+                limit_s = now_s - (SLOW_TIMEOUT_S if is_slow else TIMEOUT_S)
                 if stream.unanswered_since_s is not None and stream.unanswered_since_s <= limit_s:
                     stream.abort(error)
+        self._timeout_s = min(max(HEARTBEAT_S, 2 * (self.now_s() - began_s)), SLOW_TIMEOUT_S)
         for stream in streams:
             stream.requests -= 1
         if self._due:
@@ -163,7 +182,7 @@ class _StreamGroup:
         body = msgspec.json.encode({"watches": watch_ids})
         send = self._nodes.connections.send
         try:
-            response = await send(self._endpoint, "POST", WATCH_PROGRESS, TIMEOUT_S, headers=JSON, body=body)
+            response = await send(self._endpoint, "POST", WATCH_PROGRESS, self._timeout_s, headers=JSON, body=body)
         except KvstoreError as error:  # The request changes nothing, although it is a POST.
             raise ReadFailed(error.detail) from error
         if response.status >= 400:

@@ -9,7 +9,9 @@ import pytest
 
 import kvstore
 from kvstore.backends.cluster.stream_opener import SILENCE_S
+from kvstore.backends.cluster.watch_progress import HEARTBEAT_S
 from kvstore.cluster.watching.prefix_scan import PrefixScan
+from kvstore.cluster.watching.progress import ProgressRounds
 from tests.integration.kvstore.server.http.in_process_node import HttpNode
 from tests.integration.kvstore.server.http.test_expected_failures import send_twice
 
@@ -59,4 +61,16 @@ async def test_node_that_scans_for_long_does_not_count_as_silent(node: HttpNode,
     caplog.set_level("INFO", "kvstore.client")
     async with kvstore.connect_async(f"http://127.0.0.1:{node.port}") as client, client.mirror() as mirror:
         assert mirror["key"].text == "v"
+    assert "watch failed" not in caplog.text
+
+
+@pytest.mark.extended
+async def test_mirror_stays_at_a_node_whose_responses_are_late(node: HttpNode, monkeypatch, caplog) -> None:
+    def request_late(*arguments, request=ProgressRounds.request) -> None:
+        asyncio.get_running_loop().call_later(HEARTBEAT_S + 0.5, request, *arguments)
+
+    caplog.set_level("INFO", "kvstore.client")
+    async with kvstore.connect_async(f"http://127.0.0.1:{node.port}") as client, client.mirror() as mirror:
+        monkeypatch.setattr(ProgressRounds, "request", request_late)
+        await mirror.sync(timeout=30)
     assert "watch failed" not in caplog.text
