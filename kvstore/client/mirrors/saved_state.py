@@ -1,9 +1,10 @@
 """Decides which of a mirror's values are newer than those in a log that other processes write too.
 
-A value or a deletion replaces the saved one in three cases:
+A value or a deletion replaces the saved one in four cases:
 
 - Nobody else has saved the key since the mirror and the log last agreed on it.
 - Both have changed the key since then, and the mirror has the higher version.
+- Both states are atomic, and the mirror has a higher version of some key and a lower version of none.
 - The store has confirmed the mirror in a check that began after this process read the saved value.
 
 No rule compares the clocks of two processes, and the last one also holds after a restore has lowered the versions.
@@ -39,6 +40,7 @@ class SavedState:
         """Return the contents of the record to append, or None. An atomic mirror saves all its differences or none."""
         newer: dict[str, MirroredValue | None] = {}
         may_be_behind = False
+        is_ahead = stamp.is_atomic and self.log.stamp.is_atomic and self._is_ahead(values)
         for key in self.changed_here.union(self._changed_elsewhere):
             own, saved = values.get(key), self.log.values.get(key)
             is_current = key not in self._changed_elsewhere or stamp.current_at_s > self._changed_elsewhere[key]
@@ -52,7 +54,7 @@ class SavedState:
                 # The mirror may still have to receive a key that another process has seen come and go.
                 if own is not None or is_current or key in self.changed_here:
                     self._forget(key)
-            elif is_current or (key in self.changed_here and own and saved and own.version > saved.version):
+            elif is_current or is_ahead or (key in self.changed_here and own and saved and own.version > saved.version):
                 if own is not None and saved is not None and key in self._changed_elsewhere:
                     _add_skipped_versions(own, saved)
                 newer[key] = own
@@ -83,6 +85,16 @@ class SavedState:
                 return False
         pairs = [(values[key].version, each.version) for key, each in self.log.values.items() if key in values]
         return any(own < other for own, other in pairs) and not any(own > other for own, other in pairs)
+
+    def _is_ahead(self, values: Mapping[str, MirroredValue]) -> bool:
+        """Compare the keys that both states have, because a deleted key has no version."""
+        has_higher_version = False
+        for key in self.changed_here.union(self._changed_elsewhere):
+            if (own := values.get(key)) and (saved := self.log.values.get(key)):
+                if own.version < saved.version:
+                    return False
+                has_higher_version |= own.version > saved.version and key in self.changed_here
+        return has_higher_version
 
     def _forget(self, key: str) -> None:
         self.changed_here.discard(key)

@@ -79,6 +79,17 @@ def test_atomic_state_is_saved_and_used_only_as_a_whole(path: Path) -> None:
     assert (Worker(path).state, Worker(path, is_atomic=True).state) == ({"a": 3, "b": 1}, None)
 
 
+def test_atomic_worker_that_skipped_a_state_saves_the_next_one(path: Path) -> None:
+    ahead, behind = Worker(path, is_atomic=True), Worker(path, is_atomic=True)
+    for worker in (ahead, behind):
+        worker.save(a=1)
+    behind.save(a=2, brief=2)
+    ahead.save(a=4)
+    assert Worker(path).state == {"a": 4}
+    behind.save(a=3, brief=3)
+    assert Worker(path).state == {"a": 4}
+
+
 def test_concurrent_writers_never_take_the_file_back(path: Path, caplog) -> None:
     def work(worker: Worker) -> None:
         last = 0
