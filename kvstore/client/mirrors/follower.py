@@ -67,6 +67,7 @@ class Follower:
         cache: CacheLocation | None = None,
     ) -> None:
         self._reports_initial_keys = initial
+        self._owes_initial_calls = self._reports_initial_keys
         self._open_store = open_store
         self.settings = settings
         self._changes = None if on_change is None else ChangeQueue(on_change)
@@ -182,7 +183,7 @@ class Follower:
             self.random.seed()  # The workers of a server must not all retry at the same moments.
             changes = self._replace_values(self._persistence.newest_after_fork())
             if self._changes is not None and self.is_ready:
-                self._changes.add_after_fork(changes)
+                self._changes.add_after_fork(() if self._owes_initial_calls else changes)
             self._pid = os.getpid()
 
         if self._pid != os.getpid():
@@ -250,11 +251,17 @@ class Follower:
         with forks.GUARD:
             self.has_loaded = self.is_ready = True
             self._persistence.note_changes(self.values if self.is_confirmed else ())
-            if self._changes is not None and self._reports_initial_keys:
-                self._changes.add((key, None, self.values[key]) for key in sorted(self.values))
+            if self.is_confirmed or self.settings.bound_s == inf:  # A saved state satisfies no bound.
+                self._queue_initial_calls()
             if self.has_callback:
                 self._client_loop.resume_functions.add(self.start)
             forks.register(self)
+
+    def _queue_initial_calls(self) -> None:
+        if self._changes is not None and self._owes_initial_calls:
+            with forks.GUARD:
+                self._owes_initial_calls = False
+                self._changes.add((key, None, self.values[key]) for key in sorted(self.values))
 
     async def _wait_until_ready(self) -> None:
         """Apply the timeout to each page of the listing, and then to the first check."""
@@ -387,6 +394,7 @@ class Follower:
         self.is_starting = False
         if not self.is_ready:
             self._become_ready()
+        self._queue_initial_calls()
         self._persistence.note_check()
         self._allow_reads(self.current_at_s)
         _wake(waiters, is_current=True)
@@ -397,7 +405,7 @@ class Follower:
         self._persistence.note_changes([key for key, _, _ in changes])
         if self._persistence.has_unshared_changes:
             self.readable_until_s = -inf
-        if (queue := self._changes) is not None:
+        if (queue := self._changes) is not None and not self._owes_initial_calls:
             queue.add(changes)
 
 

@@ -14,7 +14,9 @@ PROBE_TIMEOUT_S = 1.5
 
 def is_outage(error: Exception) -> bool:
     """Return False if the store has rejected the mirror, or the client has a bug."""
-    return isinstance(error, KvstoreError) and not isinstance(error, NotAllowed | BadRequest)
+    if isinstance(error, BadRequest):
+        return error.code == "status-404"  # A proxy without backends may send 404.
+    return isinstance(error, KvstoreError) and not isinstance(error, NotAllowed)
 
 
 async def wait_for_outage(open_store: StoreOpener, prefix: str) -> None:

@@ -62,7 +62,7 @@ def start_in_outage(client: kvstore.Client, path: Path) -> kvstore.Mirror:
     return mirror
 
 
-@pytest.mark.parametrize("fault", ["hung", 502, 503])
+@pytest.mark.parametrize("fault", ["hung", 404, 502, 503])
 def test_mirror_starts_behind_a_failing_proxy_and_catches_up(address: str, path: Path, fault: str | int) -> None:
     with Relay(address) as relay:
         save_and_change(relay.address, path)
@@ -147,3 +147,17 @@ def test_file_of_another_source_is_ignored(cluster: ClusterHarness, path: Path, 
         with connect(address, token, timeout=0.2) as client, pytest.raises(kvstore.NoNodeReachable):
             (client.namespace(namespace) if namespace else client).mirror(prefix, cache_file=path)
         assert "belongs to another address, prefix or token" in caplog.text
+
+
+def test_initial_calls_of_a_bounded_mirror_wait_for_the_store(address: str, path: Path) -> None:
+    calls = []
+    with Relay(address) as relay:
+        save_and_change(relay.address, path)
+        relay.fail_all(http_error(503, "<html>No server is available.</html>"))
+        with connect(relay.address) as client:
+            mirror = client.mirror(
+                "app/", cache_file=path, max_staleness=10, initial=True, on_change=lambda *call: calls.append(call)
+            )
+            relay.heal()
+            wait_until(lambda: calls, "the initial call")
+            assert calls == [("app/key", None, mirror["app/key"])]
