@@ -126,7 +126,8 @@ class MirrorRules(WriteRules):
         self.settle(quiet_s=1)
         before = self.succeed(each.mirror.snapshot)
         expected = dict(before)
-        self.run_within_step("transaction")
+        keys = self.dice.some(KEYS, 2, 4)
+        self.run_transaction([self.plain_operation("put", "put", "delete", key=key) for key in keys])
         state = self._sync(each)
         self.compare("an earlier snapshot", expected, dict(before))
         if self.environment.is_virtual:
