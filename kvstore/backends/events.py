@@ -144,6 +144,14 @@ class Freshness(Protocol):
     """The highest version among the values that the reader's listing has brought."""
     check_now: Callable[[], None]
     """The reader calls this function to have a check sooner. The backend may replace it."""
+    witness: object
+    """Identifies the store's history. The backend may set it as it confirms a check, and gets it back in KnownKeys."""
+    versions: Callable[[], dict[str, str]]
+    """Returns the version of each key that the reader has received. The keys lack the prefix."""
+
+    @property
+    def size_bytes(self) -> int:
+        """The approximate memory that the reader's keys and values take."""
 
     def begin_check(self) -> Confirm:
         """Return a function to call once the reader has applied every strong write that is acknowledged by now."""

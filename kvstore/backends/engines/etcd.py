@@ -6,6 +6,7 @@ import asyncio
 import io
 import math
 import os
+import secrets
 from collections.abc import AsyncGenerator, Coroutine, Iterator, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, contextmanager, suppress
 from typing import Any, TypeVar
@@ -295,6 +296,11 @@ class Etcd:
         """Create a lease. etcd grants whole seconds, and at least one and a half times its election timeout."""
         response = await self._call("lease/grant", {"TTL": math.ceil(ttl_s)})
         return Lease(int(response["ID"]), int(response["TTL"]))
+
+    async def random_lease(self, ttl_s: int) -> int:
+        lease = 1 + secrets.randbits(62)
+        await self._call("lease/grant", {"TTL": ttl_s, "ID": str(lease)})
+        return lease
 
     async def renew(self, lease: int) -> bool:
         """Renew a lease by sending a single request on etcd's keep-alive stream."""

@@ -100,7 +100,7 @@ class EngineStore(LocalStore):
         """Create the engine object on the running event loop. Nothing is sent until the first call."""
         self._engine = self._engine_factory(self._address)
         self._leases = LeaseCache()
-        self._mirrors = watch.SharedByMirrors(RevisionFeed(self._engine), set())
+        self._revision_feed = RevisionFeed(self._engine)
         self._layout_version = LayoutVersion()
         self._loop = asyncio.get_running_loop()
         self._key_locks: WeakValueDictionary[bytes, asyncio.Lock] = WeakValueDictionary()
@@ -173,7 +173,7 @@ class EngineStore(LocalStore):
         """Stream the changes to the keys with a prefix, including the changes that other programs make."""
         encoded_prefix, _ = local_ops.validate_page_bounds(prefix, None)
         call = self._call(None, is_read=True)
-        return watch.changes(call, encoded_prefix, after, with_values, freshness, self._mirrors)
+        return watch.changes(call, encoded_prefix, after, with_values, freshness, self._revision_feed)
 
     def copy_state(self, prefix: str, timeout_s: float) -> EngineCopyState:
         return EngineCopyState(partial(self._call, timeout_s), prefix)

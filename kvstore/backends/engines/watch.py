@@ -9,25 +9,24 @@ from __future__ import annotations
 
 import re
 from collections.abc import AsyncGenerator
-from contextlib import AsyncExitStack, aclosing, suppress
+from contextlib import aclosing, suppress
 from dataclasses import replace
 from itertools import groupby
-from typing import NamedTuple
 
 from kvstore.api.failures.outages import OUTAGES
 from kvstore.backends.differences import Differences, KnownKeys
 from kvstore.backends.engines import layout
-from kvstore.backends.engines.audit import Audit
 from kvstore.backends.engines.calls import BACKOFF, EngineCall, map_concurrently
-from kvstore.backends.engines.comparison import Comparison, RangeQueries
+from kvstore.backends.engines.comparison import Comparison
 from kvstore.backends.engines.engine import Change, Compacted
 from kvstore.backends.engines.expiry import ExpiryTracker
+from kvstore.backends.engines.key_ranges import ComparingEngine, PrefixAtRevision
 from kvstore.backends.engines.restore_detection import PrefixFingerprint, read_fingerprint, with_previous_values
 from kvstore.backends.engines.revision_feed import RevisionFeed
 from kvstore.backends.engines.watch_progress import CheckedChanges
+from kvstore.backends.engines.witness import Witness, WitnessKeeper
 from kvstore.backends.events import Event, EventBatch, Freshness
 from kvstore.backends.scheduling import pauses, timers
-from kvstore.backends.scheduling.tasks import cancel_from_anywhere, ignore_error, start_background_task
 from kvstore.storage.ballot import version_text
 
 _EVENT_ID = re.compile(
@@ -42,23 +41,17 @@ class _HistoryLost(Exception):
     """Raised when the engine's history differs from the history that the watch has followed, as after a restore."""
 
 
-class SharedByMirrors(NamedTuple):
-    feed: RevisionFeed
-    restored_prefixes: set[bytes]
-    """An audit adds a prefix whose copy it has found to be wrong. The next comparison removes it, and lists instead."""
-
-
 async def changes(
     call: EngineCall,
     prefix: bytes,
     after: str | None,
     with_values: bool,
     freshness: Freshness | None,
-    shared: SharedByMirrors,
+    feed: RevisionFeed,
 ) -> AsyncGenerator[EventBatch]:
     """Stream the changes to the keys with a prefix, as Store.changes() specifies."""
     call = replace(call, clock=pauses.running_clock())
-    cursor = _Cursor(call, prefix, with_values) if freshness is None else _MirrorCursor(call, prefix, freshness, shared)
+    cursor = _Cursor(call, prefix, with_values) if freshness is None else _MirrorCursor(call, prefix, freshness, feed)
     yield EventBatch((), is_reset=not await cursor.start(after), compare=cursor.compare, boundaries="batches")
     reset: EventBatch | None = None
     has_failed = False
@@ -189,51 +182,37 @@ class _Cursor:
 class _MirrorCursor(_Cursor):
     """A mirror starts a new watch after any failure, so it needs no fingerprint, and its event ids cannot resume."""
 
-    def __init__(self, call: EngineCall, prefix: bytes, freshness: Freshness, shared: SharedByMirrors) -> None:
+    def __init__(self, call: EngineCall, prefix: bytes, freshness: Freshness, feed: RevisionFeed) -> None:
         super().__init__(call, prefix, with_values=True)
         self._freshness = freshness
-        self._shared = shared
-        self._audit: Audit | None = None
+        self._feed = feed
+        self._witnesses: WitnessKeeper | None = None
 
     async def start(self, after: str | None) -> bool:
         self.revision = await _current_revision(self._call)
         self._expiries = ExpiryTracker(self._call, self._prefix, self.revision)
         self._fingerprint = PrefixFingerprint(self.revision)
+        if isinstance(engine := self._call.engine, ComparingEngine):
+            origin = PrefixAtRevision(self._call, engine, self._prefix, self.revision)
+            self._witnesses = WitnessKeeper(origin, self._freshness)
         return not after
 
     async def compare(self, known: KnownKeys) -> Differences | None:
-        if self._prefix in self._shared.restored_prefixes or not isinstance(engine := self._call.engine, RangeQueries):
-            self._shared.restored_prefixes.discard(self._prefix)
+        if (witnesses := self._witnesses) is None or not isinstance(known.witness, Witness):
             return None
-        comparison = Comparison(self._call, engine, self._prefix, self.revision, known)
+        witnesses.current = known.witness
+        comparison = Comparison(witnesses.origin, known, known.witness)
         if (differences := await comparison.run()) is not None:
             self._expiries.start_from(comparison.metadata.values())
-            self._audit = comparison.audit()
+            witnesses.keys = comparison.keys
         return differences
 
-    async def open_stream(self) -> AsyncGenerator[list[Change]]:
-        checked = CheckedChanges(self._call, self._prefix, self.revision, self._freshness, self._shared.feed)
-        async with AsyncExitStack() as stack:
-            if self._audit is not None:
-                auditing = start_background_task(self._audit.run(), "kvstore mirror")
-                auditing.add_done_callback(ignore_error)
-                stack.callback(cancel_from_anywhere, auditing)
-            async for batch in await stack.enter_async_context(aclosing(checked.stream())):
-                if self._audit is not None and self._audit.has_found_difference:
-                    self._shared.restored_prefixes.add(self._prefix)
-                    raise _HistoryLost
-                yield batch
-
-    async def advance(self, batch: list[Change]) -> list[Event]:
-        return self._audited(await super().advance(batch))
-
-    async def overdue(self) -> list[Event]:
-        return self._audited(await super().overdue())
-
-    def _audited(self, events: list[Event]) -> list[Event]:
-        if self._audit is not None:
-            self._audit.note_events(events)
-        return events
+    def open_stream(self) -> AsyncGenerator[list[Change]]:
+        checked = CheckedChanges(self._call, self._prefix, self.revision, self._freshness, self._feed)
+        if self._witnesses is None:
+            return checked.stream()
+        checked.begin_check = self._witnesses.begin_check
+        return self._witnesses.follow(checked.stream())
 
 
 async def _current_revision(call: EngineCall) -> int:

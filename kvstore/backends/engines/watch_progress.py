@@ -46,6 +46,7 @@ class CheckedChanges:
         self._range = layout.key_range(prefix)
         self._feed = feed
         self._freshness = freshness
+        self.begin_check = freshness.begin_check
         self._clock = pauses.running_clock()
         self._revision = after
         """The reader has applied all changes of the range up to this revision."""
@@ -87,7 +88,7 @@ class CheckedChanges:
         while True:
             self._is_due.clear()
             next_s = now_s() + self._freshness.interval_s
-            confirm = self._freshness.begin_check()
+            confirm = self.begin_check()
             checked = revision
             seen = max(self._revision, checked)
             self._call.reset_deadline()

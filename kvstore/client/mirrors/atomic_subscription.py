@@ -47,6 +47,10 @@ class AtomicSubscription(Subscription):
         """Where the latest check began."""
         self._is_pausing = False
 
+    @property
+    def size_bytes(self) -> int:
+        return super().size_bytes + self._held.merged_bytes
+
     async def _apply(self, batch: EventBatch, *, is_listing: bool) -> None:
         held, bytes_max = self._held, self._subscriber.settings.bytes_max
         if batch.boundaries != "unknown":

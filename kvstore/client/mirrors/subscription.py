@@ -41,6 +41,8 @@ class Subscriber(Protocol):
 
     settings: MirrorSettings
     values: dict[str, MirroredValue]
+    witness: object
+    """Comes from the watch that has published `values`. It is None for a saved or inherited state."""
     revision: object | None
     """Is None while `values` is changed in place, and a new object afterwards."""
     fallbacks: Fallbacks
@@ -69,11 +71,17 @@ class Subscription:
         self.interval_s = min(INTERVAL_SHARE * settings.bound_s, INTERVAL_S_MAX)
         self.check_now: Callable[[], None] = lambda: None
         self.listed_version = ""
+        self.witness: object = None
+        self.versions: Callable[[], dict[str, str]] = dict
         self.has_begun = False
         self.listed_s = inf
         """When the listing finished, or infinity before that and after the end of the watch."""
         self._has_published = False
         self._has_ended = False
+
+    @property
+    def size_bytes(self) -> int:
+        return self._contents.size_bytes
 
     async def run(self) -> None:
         """Load the prefix and apply its changes, until the watch fails or the prefix must be loaded again."""
@@ -81,7 +89,9 @@ class Subscription:
         prefix = subscriber.settings.prefix
         no_outage = Outage(prefix, limit_s=0)
         keys = WatchedKeys(self._open_store, prefix, no_outage, values=True, is_one_key=False, snapshot=False)
-        batches = keys.batches(None, initial=True, freshness=self, known=contents.start_from(subscriber.values))
+        self.versions = keys.versions_by_suffix
+        known = contents.start_from(subscriber.values, subscriber.witness)
+        batches = keys.batches(None, initial=True, freshness=self, known=known)
         try:
             async for batch in batches:
                 self.has_begun = True
@@ -135,6 +145,8 @@ class Subscription:
         if contents.values is not subscriber.values:
             changes = contents.take_over_from(subscriber.values) if subscriber.has_loaded else []
             subscriber.fallbacks.record(changes)
+            subscriber.witness = None
             subscriber.values = contents.values
             self._has_published = True
             subscriber.report(changes)
+        subscriber.witness = self.witness

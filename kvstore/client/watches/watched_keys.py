@@ -110,6 +110,10 @@ class WatchedKeys:
             self.outage.cancel_warning()
             await changes.aclose()
 
+    def versions_by_suffix(self) -> dict[str, str]:
+        versions = {key: known.version for key, known in self._unchanged.items()} | self._present
+        return {key.removeprefix(self._prefix): version for key, version in versions.items()}
+
     async def _initial_state(self, store: Store) -> AsyncIterator[EventBatch]:
         """Yield the existing keys. Each page is held back until it is known whether more keys follow."""
         previous: list[Event] = []

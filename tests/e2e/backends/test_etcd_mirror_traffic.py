@@ -4,15 +4,16 @@ from __future__ import annotations
 
 import random
 import shutil
+from base64 import b64encode
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import pytest
 
 import kvstore
 from kvstore import Delete, Put
-from kvstore.backends.engines import audit, revision_feed
+from kvstore.backends.engines import revision_feed, witness
 from tests.support.cluster_harness import wait_until
 from tests.support.etcd import EtcdCluster, put_with_long_lease, to_base64
 from tests.support.mirrors import texts
@@ -36,9 +37,14 @@ def compact(etcd: EtcdCluster, db: kvstore.Client) -> None:
 
 
 @contextmanager
-def relayed_mirror(etcd: EtcdCluster, namespace: str = "") -> Iterator[tuple[Relay, kvstore.Mirror]]:
+def relayed_mirror(
+    etcd: EtcdCluster, namespace: str = "", atomic: bool = False
+) -> Iterator[tuple[Relay, kvstore.Mirror]]:
     with Relay(etcd.address) as relay, kvstore.connect(relay.address, timeout=30) as client:
-        yield relay, client.namespace(namespace).mirror() if namespace else client.mirror("app/")
+        yield (
+            relay,
+            client.namespace(namespace).mirror(atomic=atomic) if namespace else client.mirror("app/", atomic=atomic),
+        )
 
 
 @contextmanager
@@ -52,29 +58,22 @@ def disconnected(relay: Relay, mirror: kvstore.Mirror) -> Iterator[None]:
     mirror.sync()
 
 
-@contextmanager
-def mirror_after_restore(
-    directory: Path, lost: list, later: list, compacts: bool
-) -> Iterator[tuple[kvstore.Client, kvstore.Mirror]]:
-    """Let a mirror see the `lost` writes. While it is disconnected, restore etcd and make the `later` writes."""
-    with EtcdCluster(directory, 1) as etcd, kvstore.connect(etcd.address, timeout=30) as db:
-        fill(db, 500)
-        etcd.kill(0)
-        shutil.copytree(directory / "m0", directory / "backup")
-        etcd.start(0)
-        for write in lost:
-            db.txn([write])
-        with relayed_mirror(etcd) as (relay, mirror):
-            with disconnected(relay, mirror):
-                etcd.kill(0)
-                shutil.rmtree(directory / "m0")
-                (directory / "backup").rename(directory / "m0")
-                etcd.start(0)
-                for write in later:
-                    db.txn([write])
-                if compacts:
-                    compact(etcd, db)
-            yield db, mirror
+def wait_for_expiry_scan(relay: Relay, last_key: str) -> None:
+    """A mirror reads all metadata again after its listing, and would retry that for its whole timeout."""
+    metadata_key = to_base64(f"__kvstore/note/{last_key}").encode()
+    wait_until(lambda: relay.from_server.count(metadata_key) > 1, "the scan of expiry times")
+
+
+def back_up(etcd: EtcdCluster, directory: Path) -> None:
+    etcd.pause(0)
+    shutil.copytree(directory / "m0", directory / "backup", ignore=shutil.ignore_patterns("*.tmp"))
+    etcd.resume(0)
+
+
+def leases(etcd: EtcdCluster) -> set[str]:
+    """Return the leases that have the TTL of a witness."""
+    ids = [lease["ID"] for lease in etcd.call("lease/leases").get("leases", ())]
+    return {each for each in ids if etcd.call("lease/timetolive", ID=each).get("grantedTTL") == str(witness.TTL_S)}
 
 
 def test_write_does_not_make_etcd_read_the_prefix(etcd: EtcdCluster, db: kvstore.Client) -> None:
@@ -104,10 +103,13 @@ def test_mirror_stops_receiving_heavy_writes_to_other_keys(etcd: EtcdCluster, db
 @pytest.mark.parametrize(
     "event", ["compaction", *(pytest.param(each, marks=pytest.mark.extended) for each in ("nothing", "restart"))]
 )
-def test_reconnecting_transfers_only_changes(etcd: EtcdCluster, db: kvstore.Client, event: str) -> None:
+@pytest.mark.parametrize("atomic", [False, pytest.param(True, marks=pytest.mark.extended)])
+def test_reconnecting_transfers_only_changes(etcd: EtcdCluster, db: kvstore.Client, event: str, atomic: bool) -> None:
     fill(db)
-    with relayed_mirror(etcd) as (relay, mirror):
+    with relayed_mirror(etcd, atomic=atomic) as (relay, mirror):
         load_bytes = len(relay.from_server)
+        wait_for_expiry_scan(relay, KEYS[-1])
+        mirror.sync(db.put(KEYS[0], "earlier"))
         with disconnected(relay, mirror):
             db.txn([Put(KEYS[7], "new"), Delete(KEYS[8]), Put(KEYS[8] + "x", "added"), Delete(KEYS[-1])])
             if event == "compaction":
@@ -139,42 +141,71 @@ def test_reconnecting_finds_random_changes_in_a_namespace(etcd: EtcdCluster, db:
 
 
 @pytest.mark.extended
-def test_key_with_the_name_of_the_namespace_hides_no_deletion(etcd: EtcdCluster, db: kvstore.Client) -> None:
+@pytest.mark.parametrize("atomic", [False, True])
+def test_hidden_keys_hide_no_deletion(etcd: EtcdCluster, db: kvstore.Client, atomic: bool) -> None:
     db.put("app/", "")
     fill(db, 300)
-    with relayed_mirror(etcd, "app/") as (relay, mirror):
-        with disconnected(relay, mirror):
-            db.delete(KEYS[1])
-            compact(etcd, db)
-        assert len(mirror) == 299
-
-
-SAME_WRITES = [Put(key, "same") for key in KEYS[100:200]]
-
-
-@pytest.mark.parametrize(
-    ("lost", "later", "compacts"),
-    [
-        pytest.param([Put(KEYS[1], "lost")], [Put(KEYS[1], "new")], True, id="same-version"),
-        pytest.param([Put(KEYS[1], "lost")], [], False, id="lower-revision", marks=pytest.mark.extended),
-        pytest.param([Delete(KEYS[1])], [Delete(KEYS[2])], False, id="same-count", marks=pytest.mark.extended),
-        pytest.param(
-            [Put(KEYS[1], "lost")],
-            [Put(KEYS[2], "new"), Put(KEYS[1], "new")],
-            True,
-            id="overwritten",
-            marks=pytest.mark.extended,
-        ),
-    ],
-)
-def test_reconnecting_notices_a_restore(tmp_path: Path, lost: list, later: list, compacts: bool) -> None:
-    with mirror_after_restore(tmp_path, lost, later, compacts) as (db, mirror):
-        assert texts(mirror) == stored(db)
+    etcd.call("kv/put", key=b64encode(KEYS[100].encode() + b"\xff").decode())
+    put_with_long_lease(etcd, KEYS[200] + "x")
+    with relayed_mirror(etcd, "app/", atomic) as (relay, mirror):
+        for offset in (0, 1):
+            mirror.sync(db.put(KEYS[50], str(offset)))
+            with disconnected(relay, mirror):
+                db.txn([Delete(key) for key in KEYS[offset:300:100]])
+                compact(etcd, db)
+            assert {"app/", *(f"app/{key}" for key in texts(mirror))} == stored(db).keys()
 
 
 @pytest.mark.extended
-def test_audit_notices_a_restore_whose_newest_writes_were_repeated(tmp_path: Path, monkeypatch) -> None:
-    monkeypatch.setattr(audit, "DELAY_S", (0, 0))
-    lost, later = ([Put(KEYS[1], value), *SAME_WRITES] for value in ("lost", "new"))
-    with mirror_after_restore(tmp_path, lost, later, compacts=False) as (_, mirror):
-        wait_until(lambda: mirror[KEYS[1]].text == "new", "the audit")
+def test_growing_mirror_gets_a_lease_and_replaces_it(etcd: EtcdCluster, db: kvstore.Client) -> None:
+    others = leases(etcd)
+    with relayed_mirror(etcd) as (relay, mirror):
+        assert leases(etcd) <= others
+        fill(db, 100)
+        wait_until(lambda: leases(etcd) - others, "the first lease")
+        first = leases(etcd) - others
+        fill(db, 600)
+        wait_until(lambda: not first & leases(etcd), "the first lease to be revoked")
+        with disconnected(relay, mirror):
+            db.txn([Delete(KEYS[1]), Put(KEYS[2], "new")])
+        assert texts(mirror) == stored(db)
+        wait_until(lambda: len(leases(etcd) - others) == 1, "one lease to remain")
+
+
+SAME_WRITES = [Put(key, "same") for key in KEYS[100:130]]
+LOST_AND_LATER_WRITES = {
+    "repeated-writes": (
+        [Put(KEYS[1], "lost"), Delete(KEYS[300]), *SAME_WRITES],
+        [Put(KEYS[1], "new"), Delete(KEYS[301]), *SAME_WRITES],
+    ),
+    "lower-revision": ([Put(KEYS[1], "lost"), Put("app/lost", ""), Delete(KEYS[2])], []),
+}
+
+
+@pytest.mark.parametrize("writes", ["repeated-writes", pytest.param("lower-revision", marks=pytest.mark.extended)])
+@pytest.mark.parametrize("backup_has_leases", [False, pytest.param(True, marks=pytest.mark.extended)])
+def test_sync_is_exact_after_a_restore(tmp_path: Path, writes: str, backup_has_leases: bool) -> None:
+    lost, later = LOST_AND_LATER_WRITES[writes]
+    with EtcdCluster(tmp_path, 1) as etcd, kvstore.connect(etcd.address, timeout=30) as db, ExitStack() as stack:
+        fill(db, 500)
+        if not backup_has_leases:
+            back_up(etcd, tmp_path)
+        mirrors = [stack.enter_context(relayed_mirror(etcd, atomic=atomic)) for atomic in (False, True)]
+        if backup_has_leases:
+            back_up(etcd, tmp_path)
+        for write in lost:
+            db.txn([write])
+        with ExitStack() as outage:
+            for relay, mirror in mirrors:
+                mirror.sync()
+                outage.enter_context(disconnected(relay, mirror))
+            etcd.kill(0)
+            shutil.rmtree(tmp_path / "m0")
+            (tmp_path / "backup").rename(tmp_path / "m0")
+            etcd.start(0)
+            for write in later:
+                db.txn([write])
+            compact(etcd, db)
+            assert len(leases(etcd)) == (2 if backup_has_leases else 0)
+        for _, mirror in mirrors:
+            assert texts(mirror) == stored(db)

@@ -1,0 +1,86 @@
+"""Counts and lists the keys of a prefix at one revision, range by range and without their values."""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass, replace
+from functools import partial
+from itertools import pairwise
+from typing import Any, Protocol, TypeVar, runtime_checkable
+
+from kvstore.api.limits import LIST_LIMIT_MAX
+from kvstore.backends.engines import layout
+from kvstore.backends.engines.calls import EngineCall, map_concurrently
+from kvstore.backends.engines.engine import Cell, Found
+from kvstore.backends.engines.reads import Span
+
+T = TypeVar("T")
+
+RANGE_KEYS = 1_024
+"""etcd loads all values of a range to filter it, so a prefix is examined in ranges of this many keys."""
+
+
+@runtime_checkable
+class ComparingEngine(Protocol):
+    """The optional methods of an engine that let a mirror reconnect without a listing. All are linearizable."""
+
+    async def written_since(self, first: bytes, end: bytes, limit: int, *, at: int, since: int) -> Found:
+        """Scan the keys whose revision is at least `since`, without their values."""
+
+    async def count_ranges(self, spans: Sequence[Span], *, at: int) -> list[int]: ...
+
+    async def has_leases(self, first: bytes, end: bytes) -> bool: ...
+
+    async def random_lease(self, ttl_s: int) -> int:
+        """Grant a lease with a random id, which a restored engine will not issue again."""
+
+
+@dataclass
+class PrefixAtRevision:
+    call: EngineCall
+    engine: ComparingEngine
+    prefix: bytes
+    revision: int
+
+    def ranges(self, keys: list[bytes]) -> list[Span]:
+        spans = layout.unreserved_ranges(*layout.key_range(self.prefix))
+        return [part for span in spans for part in split(span, keys, RANGE_KEYS)]
+
+    async def all_keys(self, subset: list[bytes]) -> set[bytes]:
+        """Return every stored key, including invalid and expired ones, given a sorted subset of them."""
+        keys = set(subset)
+
+        async def complete(span: Span) -> None:
+            if await self.count([span]) != [len(within(span, subset))]:
+                keys.update(await self.scan(span))
+
+        await map_concurrently(complete, self.ranges(subset))
+        return keys
+
+    async def count(self, spans: list[Span]) -> list[int]:
+        return await self.request(self.engine.count_ranges, spans, at=self.revision)
+
+    async def scan(self, span: Span, *, since: int = 0) -> dict[bytes, Cell]:
+        """List the keys whose revision is at least `since`, without their values."""
+        scan_all = partial(self.call.engine.scan, with_values=False)
+        scan = partial(self.engine.written_since, since=since) if since else scan_all
+        cells: dict[bytes, Cell] = {}
+        start: bytes | None = span[0]
+        while start is not None:
+            found = await self.request(scan, start, span[1], LIST_LIMIT_MAX, at=self.revision)
+            cells.update((cell.key, cell) for cell in found.cells)
+            start = found.next
+        return cells
+
+    async def request(self, read: Callable[..., Awaitable[T]], *arguments: Any, **keywords: Any) -> T:
+        """Make one request, with the call's full timeout."""
+        return await replace(self.call).retry_at_revision(read, *arguments, **keywords)
+
+
+def within(span: Span, keys: list[bytes]) -> list[bytes]:
+    return keys[bisect_left(keys, span[0]) : bisect_left(keys, span[1])]
+
+
+def split(span: Span, keys: list[bytes], keys_per_part: int) -> list[Span]:
+    return list(pairwise([span[0], *within(span, keys)[keys_per_part::keys_per_part], span[1]]))
