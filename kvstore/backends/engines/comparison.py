@@ -54,8 +54,8 @@ class Comparison:
             await self._require_witness()
             await map_concurrently(self._compare_range, self._stored.ranges(self._witnessed))
             differences = await self._differences()
-            await self._require_witness()  # The retries of a request can outlast a restore.
-            return differences
+            await self._require_witness()
+            return None if self._stored.was_interrupted else differences
         return None
 
     async def _require_witness(self) -> None:

@@ -79,6 +79,7 @@ class Etcd:
         self._choosing = asyncio.Lock()
         self._token: str | None = None
         self.replicas = 0
+        self.outages = 0
         self.clock_offset_ms = 0
         self.cluster_id = ""
         self._revision = 0
@@ -365,6 +366,7 @@ class Etcd:
             self._token = self._token or None
             raise LoginEnded(denied.detail) from None
         except (errors.Unavailable, errors.OutcomeUnknown):  # The next clause handles the remaining outage.
+            self.outages += 1
             self._fail_over_from(member)
             raise
         except errors.NoNodeReachable as fault:
@@ -378,6 +380,7 @@ class Etcd:
 
     def _lose_connection(self, member: str, token: str | None) -> None:
         """Fail over, and log in again. An etcd that is back in an earlier state never responds to a later login."""
+        self.outages += 1
         self._fail_over_from(member)
         if token and self._token == token:
             self._token = None

@@ -25,6 +25,9 @@ RANGE_KEYS = 1_024
 class ComparingEngine(Protocol):
     """The optional methods of an engine that let a mirror reconnect without a listing. All are linearizable."""
 
+    outages: int
+    """The number of requests that have lost their connection or found the server unavailable."""
+
     async def written_since(self, first: bytes, end: bytes, limit: int, *, at: int, since: int) -> Found:
         """Scan the keys whose revision is at least `since`, without their values."""
 
@@ -42,6 +45,14 @@ class PrefixAtRevision:
     engine: ComparingEngine
     prefix: bytes
     revision: int
+
+    def __post_init__(self) -> None:
+        self._outages = self.engine.outages
+
+    @property
+    def was_interrupted(self) -> bool:
+        """True after an outage. Retries can outlast a restore, so the responses may come from two histories."""
+        return self.engine.outages != self._outages
 
     def ranges(self, keys: list[bytes]) -> list[Span]:
         spans = layout.unreserved_ranges(*layout.key_range(self.prefix))

@@ -80,6 +80,8 @@ class WitnessKeeper:
                     self.keys = await origin.all_keys(sorted(origin.prefix + suffix.encode() for suffix in older))
                 if self._is_due():
                     await self._grant()
+        if origin.was_interrupted:
+            self.keys = self._unconfirmed = None
 
     def _note_applied(self, changes: list[Change]) -> None:
         if self.keys is None:
