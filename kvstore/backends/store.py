@@ -11,7 +11,7 @@ includes self-renewing lock objects, value comparison, iteration over listings, 
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
-from typing import TYPE_CHECKING, Any, Protocol, runtime_checkable
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, runtime_checkable
 
 from msgspec import Struct, UnsetType
 
@@ -130,6 +130,13 @@ class PrefetchingStore(Protocol):
     def page_reader(self, options: CallOptions) -> PageReader: ...
 
 
+class StoreIdentity(NamedTuple):
+    address: tuple[str, ...]
+    """Texts that are equal for two stores that hold the same keys."""
+    token: str = ""
+    """The secret, or the path of its file. It decides which of the keys the client may read."""
+
+
 class Store(Protocol):
     """The operations that the client needs from a backend.
 
@@ -146,8 +153,7 @@ class Store(Protocol):
     timeout_s: float
     """The timeout of calls that do not specify one."""
 
-    def identity(self) -> tuple[str, ...]:
-        """Return texts that are equal for two stores that show the same keys. They can include a secret."""
+    def identity(self) -> StoreIdentity: ...
 
     async def open(self) -> None:
         """Prepare the store for use on the running event loop. The client calls open() before any other method.

@@ -35,7 +35,7 @@ from kvstore.backends.credentials import NO_CREDENTIALS, Credentials
 from kvstore.backends.events import EventBatch, Freshness
 from kvstore.backends.scheduling import waits
 from kvstore.backends.scheduling.cleanups import Cleanups
-from kvstore.backends.store import TIMEOUT_S, BatchResults, CallOptions, LeaderReport, PageCount
+from kvstore.backends.store import TIMEOUT_S, BatchResults, CallOptions, LeaderReport, PageCount, StoreIdentity
 from kvstore.cluster.model.locks.outcomes import BreakResult
 from kvstore.errors import (
     BadRequest,
@@ -128,9 +128,9 @@ class HttpStore:
             constructor = partial(constructor, follow_members=True, known_members=follower.known)
         return constructor, (self._endpoints, self._credentials)
 
-    def identity(self) -> tuple[str, ...]:
-        # The path of a token file stays the same when the token is rotated.
-        return *sorted(set(self._endpoints)), self._credentials.token_file or self._credentials.token
+    def identity(self) -> StoreIdentity:
+        credentials = self._credentials
+        return StoreIdentity(tuple(sorted(set(self._endpoints))), credentials.token_file or credentials.token)
 
     async def open(self) -> None:
         """Prepare the store for use on the running event loop. Nothing is sent before the first call."""

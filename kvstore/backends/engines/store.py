@@ -48,7 +48,7 @@ from kvstore.backends.local_store import LocalStore
 from kvstore.backends.orphaned_locks import ACQUIRE_UNKNOWN, RELEASE_UNKNOWN, advising, try_release
 from kvstore.backends.scheduling import timers
 from kvstore.backends.scheduling.tasks import wait_until_ended
-from kvstore.backends.store import BatchResults, CallOptions, LeaderReport, PageCount
+from kvstore.backends.store import BatchResults, CallOptions, LeaderReport, PageCount, StoreIdentity
 from kvstore.backends.version_filter import VersionFilter
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.locks.outcomes import BreakResult
@@ -92,9 +92,10 @@ class EngineStore(LocalStore):
         """Pickle only the constructor arguments, so that another process opens its own connections."""
         return EngineStore, self._constructor_arguments
 
-    def identity(self) -> tuple[str, ...]:
+    def identity(self) -> StoreIdentity:
         address = self._address
-        return address.name, *sorted({f"{host}:{port}" for host, port in address.members}), address.user
+        members = sorted({f"{host}:{port}" for host, port in address.members})
+        return StoreIdentity((address.name, *members, address.user))
 
     async def open(self) -> None:
         """Create the engine object on the running event loop. Nothing is sent until the first call."""

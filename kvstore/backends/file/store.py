@@ -44,7 +44,7 @@ from kvstore.backends.local_ops import BatchItem, ValidatedOp
 from kvstore.backends.local_store import LocalStore
 from kvstore.backends.scheduling import waits
 from kvstore.backends.scheduling.threads import may_wait_for_threads
-from kvstore.backends.store import TIMEOUT_S, BatchResults, CallOptions, LeaderReport, PageCount
+from kvstore.backends.store import TIMEOUT_S, BatchResults, CallOptions, LeaderReport, PageCount, StoreIdentity
 from kvstore.backends.version_filter import VersionFilter
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.history import Author
@@ -109,8 +109,8 @@ class FileStore(LocalStore):
         """Pickle only the absolute path and the timeout, so that another process opens the file for itself."""
         return partial(FileStore, timeout_s=self.timeout_s), (self._file.path,)
 
-    def identity(self) -> tuple[str, ...]:
-        return (f"file:{os.path.realpath(self._file.path)}",)
+    def identity(self) -> StoreIdentity:
+        return StoreIdentity((f"file:{os.path.realpath(self._file.path)}",))
 
     async def open(self) -> None:
         """Open or create the file now, so that an unusable file is reported before the first operation."""

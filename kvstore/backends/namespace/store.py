@@ -29,6 +29,7 @@ from kvstore.backends.store import (
     PageCount,
     PrefetchingStore,
     Store,
+    StoreIdentity,
 )
 from kvstore.cluster.model.locks.outcomes import BreakResult
 from kvstore.errors import BadRequest, KvstoreError, Unsupported
@@ -64,8 +65,9 @@ class NamespacedStore:
         """Give each copy a backend of its own, even if several namespaces are in one pickle."""
         return NamespacedStore, (copy.copy(self._store), self.namespace)
 
-    def identity(self) -> tuple[str, ...]:
-        return *self._store.identity(), self.namespace
+    def identity(self) -> StoreIdentity:
+        address, token = self._store.identity()
+        return StoreIdentity((*address, self.namespace), token)
 
     async def open(self) -> None:
         await self._store.open()

@@ -8,10 +8,12 @@ import os
 import stat
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
+from math import inf
 from pathlib import Path
 from typing import IO, NamedTuple
 
 import msgspec
+from msgspec.structs import replace
 
 from kvstore.api.settings.platforms import IS_POSIX
 from kvstore.backends.store import Store
@@ -36,7 +38,8 @@ log = logging.getLogger("kvstore.client")
 class CacheLocation(NamedTuple):
     path: Path
     source: bytes
-    """A digest of the store's identity and the prefix."""
+    """A digest of the store's address and the prefix."""
+    token_digest: bytes = b""
 
 
 def cache_location(cache_file: str | os.PathLike[str], store: Store, prefix: str) -> CacheLocation:
@@ -46,11 +49,15 @@ def cache_location(cache_file: str | os.PathLike[str], store: Store, prefix: str
     if not IS_POSIX:
         raise Unsupported("Unsupported cache_file: it needs the file locks of a Unix system.", feature="cache_file")
     name, identity = os.path.expanduser(os.fsdecode(cache_file)), store.identity()
-    if not name or "\0" in name or f"file:{os.path.realpath(name)}" in identity:
+    if not name or "\0" in name or f"file:{os.path.realpath(name)}" in identity.address:
         detail = "Invalid cache_file: it must be the path of a file that only mirrors use."
         raise BadRequest(detail, code="bad-parameter", parameter="cache_file")
-    parts = [part.encode(errors="surrogatepass") for part in (*identity, prefix)]
-    return CacheLocation(Path(name).absolute(), hashlib.sha256(msgspec.msgpack.encode(parts)).digest())
+    source = *identity.address, prefix
+    return CacheLocation(Path(name).absolute(), _digest(*source), _digest(*source, identity.token))
+
+
+def _digest(*parts: str) -> bytes:
+    return hashlib.sha256(msgspec.msgpack.encode([part.encode(errors="surrogatepass") for part in parts])).digest()
 
 
 class CacheFile:
@@ -64,6 +71,7 @@ class CacheFile:
         now_s: Callable[[], float],
     ) -> None:
         self._path = location.path
+        self._token_digest = location.token_digest
         self._settings = settings
         self.saved = SavedState(StateLog(location.source, values.copy()), now_s)
         self._has_saved = False
@@ -91,9 +99,18 @@ class CacheFile:
         log.warning("Ignoring the cache file %s of the mirror of %r: %s", self._path, self._settings.prefix, reason)
         return None
 
+    def load_if_newer(self, values: dict[str, MirroredValue], stamp: Stamp) -> dict[str, MirroredValue] | None:
+        """Return a saved state that may replace `values` without asking the store which keys the token may read."""
+        if (saved := self.load()) is None or saved == values:
+            return None
+        has_same_access = self.saved.log.stamp.token_digest == self._token_digest or saved.keys() == values.keys()
+        return saved if has_same_access and self.saved.is_newer_than(values, stamp) else None
+
     def save(self, values: dict[str, MirroredValue], changed: Iterable[str], stamp: Stamp) -> None:
         """Save what is newer in `values`, which the caller must not change afterwards."""
         self.saved.changed_here.update(changed)
+        if stamp.current_at_s > -inf:  # An unconfirmed state may have come from another token.
+            stamp = replace(stamp, token_digest=self._token_digest)
         deadline_s = monotonic() + LOCK_WAIT_S
         try:
             while not self._try_to_save(values, stamp):
@@ -159,6 +176,9 @@ class CacheFile:
         if saved.log.needs_compaction and self.is_failing:  # The file must not grow while compactions fail.
             self._rewrite()
         elif (changes := saved.changes_to_save(values, stamp)) is not None:
+            is_other_token = saved.log.stamp.token_digest != stamp.token_digest
+            if is_other_token and saved.log.values.keys() - values.keys() - changes.keys():
+                stamp = replace(stamp, token_digest=b"")
             saved.append(descriptor, changes, stamp)
             output_files.sync_content(file)
             saved.log.mark_synced(descriptor)

@@ -94,8 +94,7 @@ class Persistence:
         if self._location is not None:  # The parent's thread may have been using its objects during the fork.
             file = CacheFile(self._location, mirror.settings, values, mirror.now_s)
             self.cache = CacheWriter(file)
-            if (saved := file.load()) not in (None, values) and file.saved.is_newer_than(values, self.state()[1]):
-                assert saved is not None
+            if (saved := file.load_if_newer(values, self.state()[1])) is not None:
                 if shared is not None:
                     shared.note_changes(values.keys() | saved.keys())
                     self.has_unshared_changes = True

@@ -48,6 +48,8 @@ class Stamp(msgspec.Struct, frozen=True):
     clock_id: str = ""
     current_at_s: float = -inf
     changed_at_s: float = -inf
+    token_digest: bytes = b""
+    """Identifies a token that may read every key in the log. It is empty if no such token is known."""
 
 
 class _Record(msgspec.Struct):
@@ -129,7 +131,7 @@ class StateLog:
             raise DamagedLog("it is damaged, or has an unknown format")
         header = _Header(*_HEADER.unpack_from(data))
         if header.source != self._header.source:
-            raise ForeignLog("it belongs to another address, prefix or token")
+            raise ForeignLog("it belongs to another address or prefix")
         return header
 
     def begin_empty(self, descriptor: int) -> None:

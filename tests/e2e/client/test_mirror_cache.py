@@ -133,20 +133,39 @@ def test_file_is_not_used_with_a_rejected_token(cluster: ClusterHarness, path: P
     assert not calls
 
 
+def test_file_survives_a_rotated_secret(cluster: ClusterHarness, path: Path) -> None:
+    with Relay(cluster.url("n1")) as relay:
+        save_and_change(relay.address, path, token_command(cluster, "create", "rotated", "--allow=read:app/"))
+    with connect(relay.address, token_command(cluster, "rotate", "rotated")) as client:
+        start_in_outage(client, path)
+
+
+@pytest.mark.parametrize("atomic", [False, True])
+def test_narrower_token_sees_only_its_own_keys(cluster: ClusterHarness, path: Path, atomic: bool) -> None:
+    token, keys = token_command(cluster, "create", f"narrow{atomic:d}", "--allow=read:team/public/"), []
+    with connect(cluster.endpoints) as db, connect(cluster.endpoints, token) as client:
+        db.txn([kvstore.Put("team/public/key", "1"), *(kvstore.Put(f"team/secret{n}", "1") for n in range(30))])
+        db.mirror("team/", cache_file=path, atomic=atomic).close()
+        mirror = client.mirror(
+            "team/", cache_file=path, atomic=atomic, initial=True, on_change=lambda key, *_: keys.append(key)
+        )
+        wait_until(lambda: keys, "the initial call")
+        assert list(mirror) == keys == ["team/public/key"]
+
+
 def test_file_of_another_source_is_ignored(cluster: ClusterHarness, path: Path, caplog) -> None:
     with Relay(cluster.url("n1")) as relay, Relay(cluster.url("n1")) as other:
         save_and_change(relay.address, path)
-    for address, token, namespace, prefix in (
-        (other.address, ROOT_TOKEN, "", "app/"),
-        (relay.address, "another-token", "", "app/"),
-        (relay.address, ROOT_TOKEN, "", "app/k"),
-        (relay.address, ROOT_TOKEN, "app/", ""),
-        (relay.address, ROOT_TOKEN, "tenant/", "app/"),
+    for address, namespace, prefix in (
+        (other.address, "", "app/"),
+        (relay.address, "", "app/k"),
+        (relay.address, "app/", ""),
+        (relay.address, "tenant/", "app/"),
     ):
         caplog.clear()
-        with connect(address, token, timeout=0.2) as client, pytest.raises(kvstore.NoNodeReachable):
+        with connect(address, timeout=0.2) as client, pytest.raises(kvstore.NoNodeReachable):
             (client.namespace(namespace) if namespace else client).mirror(prefix, cache_file=path)
-        assert "belongs to another address, prefix or token" in caplog.text
+        assert "belongs to another address or prefix" in caplog.text
 
 
 def test_initial_calls_of_a_bounded_mirror_wait_for_the_store(address: str, path: Path) -> None:

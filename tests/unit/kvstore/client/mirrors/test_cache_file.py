@@ -23,11 +23,13 @@ from kvstore.storage import output_files
 class Worker:
     """Saves states that map keys to versions. Each worker has its own clock, as after a reboot."""
 
-    def __init__(self, path: Path, *, is_atomic: bool = False, value: bytes = b"v", bytes_max: int = 1 << 30) -> None:
+    def __init__(
+        self, path: Path, *, is_atomic: bool = False, value: bytes = b"v", bytes_max: int = 1 << 30, token: bytes = b""
+    ) -> None:
         self._now_s = itertools.count(random.randrange(10**6)).__next__
         self._is_atomic, self._value = is_atomic, value
         settings = MirrorSettings("", inf, bytes_max, 5, is_atomic)
-        self._file = CacheFile(CacheLocation(path, bytes(32)), settings, {}, self._now_s)
+        self._file = CacheFile(CacheLocation(path, bytes(32), token), settings, {}, self._now_s)
         loaded = self._file.load()
         self.state = loaded and {key: int(found.version) for key, found in loaded.items()}
         self.confirm()
@@ -88,6 +90,23 @@ def test_atomic_worker_that_skipped_a_state_saves_the_next_one(path: Path) -> No
     assert Worker(path).state == {"a": 4}
     behind.save(a=3, brief=3)
     assert Worker(path).state == {"a": 4}
+
+
+def test_forked_worker_takes_no_keys_from_another_token(path: Path) -> None:
+    def keys_after_fork() -> set[str]:
+        inherited = {"a": MirroredValue("a", b"v", f"{1:016}")}
+        file = CacheFile(CacheLocation(path, bytes(32), b"narrow"), MirrorSettings("", inf, 9999, 5), inherited, float)
+        return set(file.load_if_newer(inherited, Stamp()) or inherited)
+
+    narrow = Worker(path, token=b"narrow")
+    narrow.save(a=1)
+    Worker(path, token=b"wide").save(a=2, secret=2)
+    assert keys_after_fork() == {"a"}
+    narrow.save(a=3)
+    assert keys_after_fork() == {"a"}
+    narrow.confirm()
+    narrow.save(a=3, b=4)
+    assert keys_after_fork() == {"a", "b"}
 
 
 def test_concurrent_writers_never_take_the_file_back(path: Path, caplog) -> None:
