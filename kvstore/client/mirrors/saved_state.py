@@ -4,10 +4,10 @@ A value or a deletion replaces the saved one in four cases:
 
 - Nobody else has saved the key since the mirror and the log last agreed on it.
 - Both have changed the key since then, and the mirror has the higher version.
-- Both states are atomic, and the mirror has a higher version of some key and a lower version of none.
+- Both states are atomic, and their times or their versions show that the mirror's is the later one.
 - The store has confirmed the mirror in a check that began after this process read the saved value.
 
-No rule compares the clocks of two processes, and the last one also holds after a restore has lowered the versions.
+Only times from the same monotonic clock are compared. The last rule also holds after a restore has lowered versions.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ class SavedState:
         """Return the contents of the record to append, or None. An atomic mirror saves all its differences or none."""
         newer: dict[str, MirroredValue | None] = {}
         may_be_behind = False
-        is_ahead = stamp.is_atomic and self.log.stamp.is_atomic and self._is_ahead(values)
+        is_ahead = stamp.is_atomic and self.log.stamp.is_atomic and self._is_ahead(values, stamp)
         for key in self.changed_here.union(self._changed_elsewhere):
             own, saved = values.get(key), self.log.values.get(key)
             is_current = key not in self._changed_elsewhere or stamp.current_at_s > self._changed_elsewhere[key]
@@ -86,15 +86,22 @@ class SavedState:
         pairs = [(values[key].version, each.version) for key, each in self.log.values.items() if key in values]
         return any(own < other for own, other in pairs) and not any(own > other for own, other in pairs)
 
-    def _is_ahead(self, values: Mapping[str, MirroredValue]) -> bool:
-        """Compare the keys that both states have, because a deleted key has no version."""
-        has_higher_version = False
+    def _is_ahead(self, values: Mapping[str, MirroredValue], stamp: Stamp) -> bool:
+        other = self.log.stamp
+        if stamp.clock_id and stamp.clock_id == other.clock_id and stamp.current_at_s > other.changed_at_s:
+            return True
+        highest_update = highest_missing = ""
         for key in self.changed_here.union(self._changed_elsewhere):
-            if (own := values.get(key)) and (saved := self.log.values.get(key)):
-                if own.version < saved.version:
-                    return False
-                has_higher_version |= own.version > saved.version and key in self.changed_here
-        return has_higher_version
+            if (saved := self.log.values.get(key)) is None:
+                continue
+            if (own := values.get(key)) is None:
+                highest_missing = max(highest_missing, saved.version)
+            elif own.version < saved.version:
+                return False
+            elif own.version > saved.version and key in self.changed_here:
+                highest_update = max(highest_update, own.version)
+        # Separate writes arrive in any order, so a missing key with a higher version may still be on its way.
+        return highest_update > highest_missing
 
     def _forget(self, key: str) -> None:
         self.changed_here.discard(key)

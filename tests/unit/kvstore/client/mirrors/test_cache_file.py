@@ -92,6 +92,29 @@ def test_atomic_worker_that_skipped_a_state_saves_the_next_one(path: Path) -> No
     assert Worker(path).state == {"a": 4}
 
 
+def test_atomic_worker_keeps_a_key_that_it_has_yet_to_receive(path: Path) -> None:
+    first, second = Worker(path, is_atomic=True), Worker(path, is_atomic=True)
+    for worker in (first, second):
+        worker.save(a=1)
+    first.save(a=1, added=3)
+    second.save(a=2)
+    assert "added" in Worker(path).state
+    second.save(a=2, added=3)
+    assert Worker(path).state == {"a": 2, "added": 3}
+
+
+@pytest.mark.parametrize(
+    ("clock_id", "current_at_s", "kept"), [("boot", 3, "second"), ("boot", 1, "first"), ("other", 3, "first")]
+)
+def test_atomic_states_without_a_common_key_are_ordered_by_a_shared_clock(
+    path: Path, clock_id: str, current_at_s: float, kept: str
+) -> None:
+    for key, stamp in (("first", Stamp(True, "boot", 1, 2)), ("second", Stamp(True, clock_id, current_at_s, 4))):
+        file = CacheFile(CacheLocation(path, bytes(32)), MirrorSettings("", inf, 9999, 5, True), {}, lambda: 5)
+        file.save({key: MirroredValue(key, b"v", "1")}, [key], stamp)
+    assert Worker(path).state == {kept: 1}
+
+
 def test_forked_worker_takes_no_keys_from_another_token(path: Path) -> None:
     def keys_after_fork() -> set[str]:
         inherited = {"a": MirroredValue("a", b"v", f"{1:016}")}
