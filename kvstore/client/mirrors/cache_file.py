@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from kvstore.api.settings.platforms import IS_POSIX
 from kvstore.backends.store import Store
 from kvstore.client.mirrors.contents import BYTES_PER_KEY, MirroredValue
-from kvstore.client.mirrors.saved_state import SavedState
+from kvstore.client.mirrors.saved_state import Deletions, SavedState
 from kvstore.client.mirrors.state_log import DamagedLog, ForeignLog, Stamp, StateLog
 from kvstore.client.mirrors.subscription import MirrorSettings
 from kvstore.errors import BadRequest, Unsupported
@@ -106,9 +106,11 @@ class CacheFile:
         has_same_access = self.saved.log.stamp.token_digest == self._token_digest or saved.keys() == values.keys()
         return saved if has_same_access and self.saved.is_newer_than(values, stamp) else None
 
-    def save(self, values: dict[str, MirroredValue], changed: Iterable[str], stamp: Stamp) -> None:
+    def save(
+        self, values: dict[str, MirroredValue], changed: Iterable[str], stamp: Stamp, deletions: Deletions = ()
+    ) -> None:
         """Save what is newer in `values`, which the caller must not change afterwards."""
-        self.saved.changed_here.update(changed)
+        self.saved.note_changes(changed, deletions)
         if stamp.current_at_s > -inf:  # An unconfirmed state may have come from another token.
             stamp = replace(stamp, token_digest=self._token_digest)
         deadline_s = monotonic() + LOCK_WAIT_S
@@ -121,7 +123,7 @@ class CacheFile:
             if not self.is_failing:
                 log.warning("Cannot write the cache file %s: %s. The mirror keeps running.", self._path, error)
             self.is_failing = True
-            self.saved.changed_here &= values.keys() | self.saved.log.values.keys()
+            self.saved.discard_changes_except(values.keys() | self.saved.log.values.keys())
         else:
             self._has_saved, self.is_failing = True, False
 

@@ -11,6 +11,7 @@ from kvstore.backends.scheduling import timers
 from kvstore.backends.scheduling.threads import WorkerThread
 from kvstore.client.mirrors.cache_file import CacheFile
 from kvstore.client.mirrors.contents import MirroredValue
+from kvstore.client.mirrors.saved_state import Deletions
 from kvstore.client.mirrors.state_log import Stamp
 
 PAUSE_S = 0.02
@@ -29,6 +30,7 @@ class CacheWriter:
     def __init__(self, file: CacheFile) -> None:
         self._file = file
         self._changed: set[str] = set()
+        self._deleted_versions: dict[str, str] = {}
         self._is_due = asyncio.Event()
         self._has_state = False
 
@@ -41,8 +43,9 @@ class CacheWriter:
         await timers.wait([loading], DISK_WAIT_S)
         return loading.result() if loading.done() else None
 
-    def save_soon(self, changed: Iterable[str] = ()) -> None:
+    def save_soon(self, changed: Iterable[str] = (), deletions: Deletions = ()) -> None:
         self._changed.update(changed)
+        self._deleted_versions.update(deletions)
         self._has_state = True
         self._is_due.set()
 
@@ -50,7 +53,9 @@ class CacheWriter:
         """Save, and wait for that. The save goes on after the timeout or a cancellation."""
         values, stamp = read_state()
         changed, self._changed = self._changed, set()
-        await timers.wait([self._thread.submit(partial(self._file.save, values.copy(), changed, stamp))], timeout_s)
+        deleted, self._deleted_versions = self._deleted_versions, {}
+        save = partial(self._file.save, values.copy(), changed, stamp, deleted.items())
+        await timers.wait([self._thread.submit(save)], timeout_s)
 
     async def run(self, read_state: ReadState) -> None:
         """Save until the task is cancelled, and then once more. It may be started again on another event loop."""

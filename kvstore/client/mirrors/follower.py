@@ -404,7 +404,8 @@ class Follower:
     def report(self, changes: list[Change]) -> None:
         if not (changes and self.is_ready):
             return
-        self._persistence.note_changes([key for key, _, _ in changes])
+        deletions = [(key, old.version) for key, old, new in changes if old is not None and new is None]
+        self._persistence.note_changes([key for key, _, _ in changes], deletions)
         if self._persistence.has_unshared_changes:
             self.readable_until_s = -inf
         if (queue := self._changes) is not None and not self._owes_initial_calls:

@@ -12,6 +12,7 @@ from kvstore.client.mirrors.cache_file import CacheFile, CacheLocation
 from kvstore.client.mirrors.cache_writer import CacheWriter
 from kvstore.client.mirrors.contents import MirroredValue
 from kvstore.client.mirrors.forks import GUARD
+from kvstore.client.mirrors.saved_state import Deletions
 from kvstore.client.mirrors.shared_state import SharedState
 from kvstore.client.mirrors.state_log import Stamp, clock_id
 from kvstore.client.mirrors.subscription import MirrorSettings
@@ -44,13 +45,13 @@ class Persistence:
         mirror = self._mirror
         return mirror.values, Stamp(mirror.settings.is_atomic, clock_id(), mirror.current_at_s, self._changed_at_s)
 
-    def note_changes(self, keys: Collection[str]) -> None:
+    def note_changes(self, keys: Collection[str], deletions: Deletions = ()) -> None:
         """Save changes soon. The caller holds GUARD, and runs on the mirror's event loop."""
         self._changed_at_s = self._mirror.now_s()
         if (cache := self.cache) is not None:
-            cache.save_soon(keys)
+            cache.save_soon(keys, deletions)
         if (shared := self._shared) is not None:
-            shared.note_changes(keys)
+            shared.note_changes(keys, deletions)
             self.has_unshared_changes = True
             if not self._is_sharing_scheduled:
                 self._is_sharing_scheduled = True

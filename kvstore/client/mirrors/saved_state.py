@@ -3,7 +3,7 @@
 A value or a deletion replaces the saved one in four cases:
 
 - Nobody else has saved the key since the mirror and the log last agreed on it.
-- Both have changed the key since then, and the mirror has the higher version.
+- Both have changed the key since then, and the mirror has a higher version or has seen the saved one deleted.
 - Both states are atomic, and their times or their versions show that the mirror's is the later one.
 - The store has confirmed the mirror in a check that began after this process read the saved value.
 
@@ -12,11 +12,14 @@ Only times from the same monotonic clock are compared. The last rule also holds 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 
 from kvstore.client.mirrors.contents import MirroredValue
 from kvstore.client.mirrors.fallbacks import earlier_values, restore_earlier_values
 from kvstore.client.mirrors.state_log import Stamp, StateLog
+
+Deletions = Collection[tuple[str, str]]
+"""Keys that a mirror has seen deleted, each with the last version that it had."""
 
 
 class SavedState:
@@ -24,8 +27,19 @@ class SavedState:
         self.log = log
         self._now_s = now_s
         self.changed_here: set[str] = set()
+        self._deleted_versions: dict[str, str] = {}
         self._changed_elsewhere: dict[str, float] = {}
         """The keys that other processes have saved, each with the time at which this one read it."""
+
+    def note_changes(self, keys: Iterable[str], deletions: Deletions) -> None:
+        self.changed_here.update(keys)
+        self._deleted_versions.update(deletions)
+
+    def discard_changes_except(self, keys: Iterable[str]) -> None:
+        """Bound the memory while the log cannot be written."""
+        for key in self.changed_here.difference(keys):
+            self.changed_here.remove(key)
+            self._deleted_versions.pop(key, None)
 
     def read(self, descriptor: int) -> None:
         generation = self.log.generation
@@ -54,7 +68,7 @@ class SavedState:
                 # The mirror may still have to receive a key that another process has seen come and go.
                 if own is not None or is_current or key in self.changed_here:
                     self._forget(key)
-            elif is_current or is_ahead or (key in self.changed_here and own and saved and own.version > saved.version):
+            elif is_current or is_ahead or (saved and self._has_replaced(saved, own)):
                 if own is not None and saved is not None and key in self._changed_elsewhere:
                     _add_skipped_versions(own, saved)
                 newer[key] = own
@@ -73,6 +87,7 @@ class SavedState:
         """Take the mirror's state as that of a log which is about to be rewritten."""
         self.log.values, self.log.stamp = values, stamp
         self.changed_here.clear()
+        self._deleted_versions.clear()
         self._changed_elsewhere.clear()
 
     def is_newer_than(self, values: Mapping[str, MirroredValue], stamp: Stamp) -> bool:
@@ -85,6 +100,11 @@ class SavedState:
                 return False
         pairs = [(values[key].version, each.version) for key, each in self.log.values.items() if key in values]
         return any(own < other for own, other in pairs) and not any(own > other for own, other in pairs)
+
+    def _has_replaced(self, saved: MirroredValue, own: MirroredValue | None) -> bool:
+        if own is None:
+            return self._deleted_versions.get(saved.key, "") >= saved.version
+        return saved.key in self.changed_here and own.version > saved.version
 
     def _is_ahead(self, values: Mapping[str, MirroredValue], stamp: Stamp) -> bool:
         other = self.log.stamp
@@ -105,6 +125,7 @@ class SavedState:
 
     def _forget(self, key: str) -> None:
         self.changed_here.discard(key)
+        self._deleted_versions.pop(key, None)
         self._changed_elsewhere.pop(key, None)
 
 

@@ -13,7 +13,7 @@ from contextlib import suppress
 
 from kvstore.api.settings.platforms import IS_POSIX
 from kvstore.client.mirrors.contents import MirroredValue
-from kvstore.client.mirrors.saved_state import SavedState
+from kvstore.client.mirrors.saved_state import Deletions, SavedState
 from kvstore.client.mirrors.state_log import DamagedLog, Stamp, StateLog
 
 if IS_POSIX:
@@ -35,14 +35,14 @@ class SharedState:
     def is_open(self) -> bool:
         return _is_open(self._descriptor, self._status)
 
-    def note_changes(self, keys: Iterable[str]) -> None:
-        self._saved.changed_here.update(keys)
+    def note_changes(self, keys: Iterable[str], deletions: Deletions = ()) -> None:
+        self._saved.note_changes(keys, deletions)
 
     def save(self, values: dict[str, MirroredValue], stamp: Stamp) -> bool:
         """Return False if another process holds the lock. After any other failure, the next save tries again."""
         saved, descriptor = self._saved, self._descriptor
         if not self.is_open:
-            saved.changed_here.clear()
+            saved.discard_changes_except(())
             return True
         with suppress(OSError, DamagedLog):
             saved.read(descriptor)

@@ -39,9 +39,10 @@ class Worker:
 
     def save(self, **state: int) -> None:
         changed = {key for key, _ in state.items() ^ (self.state or {}).items()}
+        deletions = [(key, f"{self.state[key]:016}") for key in changed - state.keys()]
         self.state = state
         values = {key: MirroredValue(key, self._value, f"{version:016}") for key, version in state.items()}
-        self._file.save(values, changed, Stamp(self._is_atomic, "", self._current_at_s))
+        self._file.save(values, changed, Stamp(self._is_atomic, "", self._current_at_s), deletions)
 
 
 @pytest.fixture
@@ -60,6 +61,18 @@ def test_worker_that_is_behind_changes_nothing(path: Path) -> None:
         assert Worker(path).state == ahead.state
     behind.save(a=4)
     assert Worker(path).state == {"a": 4}
+
+
+@pytest.mark.parametrize("is_atomic", [False, True])
+@pytest.mark.parametrize(("saved_version", "expected"), [(1, {}), (2, {}), (3, {"brief": 3})])
+def test_deletion_replaces_only_the_versions_before_it(
+    path: Path, is_atomic: bool, saved_version: int, expected: dict[str, int]
+) -> None:
+    worker = Worker(path, is_atomic=is_atomic)
+    worker.state = {"brief": 2}
+    Worker(path, is_atomic=is_atomic).save(brief=saved_version)
+    worker.save()
+    assert Worker(path).state == expected
 
 
 def test_restored_state_replaces_higher_versions(path: Path) -> None:
