@@ -14,26 +14,28 @@ from typing import Any
 from urllib.parse import urlencode
 
 import pytest
-from playwright.sync_api import Browser, Locator, Page, expect, sync_playwright
+from playwright.sync_api import Browser, Page, expect
 
 from tests.support.cluster_harness import ClusterHarness, wait_until
+from tests.support.console import (
+    AS_ROOT,
+    MARKUP,
+    call_as_root,
+    card,
+    click,
+    create_token,
+    follow,
+    launch_browser,
+    open_console,
+    sign_in,
+)
 from tests.support.cut_off_site import FAULTS, cut_off_n1, sites_with_offline_token
 from tests.support.faulty_links import ProxiedCluster
-from tests.support.headless_browser import require_chromium
 from tests.support.http_client import Client, HttpResponse, kv_path, until_ok
 from tests.support.tokens import ROOT_TOKEN
 
-expect.set_options(timeout=40_000)
-
-AS_ROOT = {"Authorization": f"Bearer {ROOT_TOKEN}", "Content-Type": "application/json"}
-MARKUP = '<img src=x onerror="alert(1)">'
 ODD_KEY = f"app/../{MARKUP}?#%+&" + "long" * 30
 VALUES = {ODD_KEY: MARKUP.encode(), "app/binary": b"\xff\x00\x01", "app/large": "€".encode() * 300_000, "secret": b"s"}
-
-
-def call_as_root(cluster: ClusterHarness, method: str, path: str, body: Any = None) -> HttpResponse:
-    with closing(Client(cluster.http_address("n1"))) as client:
-        return client.call(method, path, json.dumps(body).encode() if isinstance(body, dict) else body, AS_ROOT)
 
 
 def put(cluster: ProxiedCluster, key: str, value: bytes, w: str = "all") -> None:
@@ -54,43 +56,14 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ProxiedCluster
 
 @pytest.fixture(scope="module")
 def browser() -> Iterator[Browser]:
-    chromium = require_chromium()
-    with sync_playwright() as playwright:
-        yield playwright.chromium.launch(executable_path=chromium, args=["--no-proxy-server", "--disable-gpu"])
+    with launch_browser() as launched:
+        yield launched
 
 
 @pytest.fixture
 def page(browser: Browser, cluster: ProxiedCluster) -> Iterator[Page]:
-    """Open the console at the width of a phone. Fail on script errors, CSP violations and requests to other hosts."""
-    errors: list[object] = []
-    with browser.new_context(viewport={"width": 360, "height": 740}, base_url=cluster.url("n1")) as context:
-        page = context.new_page()
-        page.on("pageerror", lambda error: errors.append(error.message))
-        page.on(
-            "console",
-            lambda message: "Failed to load" in message.text or message.type != "error" or errors.append(message),
-        )
-        page.on("request", lambda request: request.url.startswith(cluster.url("n1", "/")) or errors.append(request.url))
-        page.goto("/ui")
-        yield page
-    assert errors == []
-
-
-def sign_in(page: Page, token: str = ROOT_TOKEN) -> None:
-    expect(page.get_by_label("Token")).to_be_focused()
-    page.keyboard.insert_text(token)
-    page.keyboard.press("Enter")
-
-
-def card(page: Page, title: str) -> Locator:
-    return page.locator("section").filter(has=page.get_by_role("heading", name=title))
-
-
-def follow(page: Page, name: str) -> None:
-    """Assert that the current page fits the phone's width, and then follow a link by keyboard."""
-    expect(page.get_by_label("Token", exact=True)).to_be_hidden()  # The end of a sign-in moves the focus.
-    assert page.evaluate("document.documentElement.scrollWidth <= innerWidth")
-    page.get_by_role("link", name=name, exact=True).press("Enter")
+    with open_console(browser, cluster.url("n1")) as opened:
+        yield opened
 
 
 def test_limited_token_sees_only_its_keys_as_escaped_text_until_it_is_revoked(
@@ -157,10 +130,6 @@ def test_overview_names_a_token_that_needs_renewal(page: Page, cluster: ProxiedC
 def open_key(page: Page, key: str) -> None:
     page.goto("/ui#key?" + urlencode({"key": key}))
     expect(page.get_by_role("heading", name=key, exact=True)).to_be_visible()
-
-
-def click(page: Page, name: str) -> None:
-    page.get_by_role("button", name=name, exact=True).press("Enter")
 
 
 def save(page: Page, result: str = "Saved.") -> None:
@@ -271,10 +240,6 @@ def test_conflict_keeps_the_stored_value_and_the_text_of_the_user(page: Page, cl
     page.goto("/ui#new?prefix=edit/shared")
     click(page, "Save")
     expect(card(page, "Conflict: the key already exists").locator("pre")).to_have_text("4")
-
-
-def create_token(cluster: ProxiedCluster, name: str, *allow: str, **fields: str) -> str:
-    return str(call_as_root(cluster, "POST", "/v1/tokens", {"name": name, "allow": allow, **fields}).json()["token"])
 
 
 @pytest.mark.extended

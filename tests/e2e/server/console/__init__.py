@@ -1,0 +1,1 @@
+"""Browser tests of the tasks that an operator does in the web console."""
