@@ -22,11 +22,18 @@ export function cancelReads() {
   pageReads = new AbortController();
 }
 
-/** A failed request. The status is 0 if the node did not respond. */
+/** A failed request. The status is 0 if the node did not respond, and `fields` is its error document. */
 export class Problem extends Error {
-  constructor(status, detail) {
+  constructor(status, detail, fields = {}) {
     super(detail);
     this.status = status;
+    this.fields = fields;
+  }
+
+  /** True if a change may have been applied. A proxy's error has no `outcome`, and may follow a forwarded request. */
+  get isUnknown() {
+    const { outcome } = this.fields;
+    return outcome ? outcome === "unknown" : this.status < 400 || this.status === 408 || this.status >= 499;
   }
 }
 
@@ -72,15 +79,24 @@ export const readProblem = (response) => response.json().catch(() => ({ detail: 
 export const get = async (path, query, cancel) => readJson(await send("GET", path, query, undefined, cancel));
 
 /** Send a POST request with a JSON body, and return the JSON body of the response. Throws Problem if it fails. */
-export const post = async (path, query, body, cancel) =>
-  readJson(await send("POST", path, query, new Blob([JSON.stringify(body)], { type: "application/json" }), cancel));
+export const post = async (path, query, body, cancel) => readJson(await send("POST", path, query, json(body), cancel));
 
 /** Send a DELETE request and return the JSON body. Throws Problem if the request fails. */
-export const remove = async (path, query) => readJson(await send("DELETE", path, query));
+export const remove = (path, query) => write("DELETE", path, query);
+
+/** Send a change with an optional JSON body, and return the JSON body of the response. Throws Problem if it fails. */
+export const write = async (method, path, query, body) => readJson(await send(method, path, query, body && json(body)));
+
+const json = (body) => new Blob([JSON.stringify(body)], { type: "application/json" });
 
 async function readJson(response) {
-  if (!response.ok) throw new Problem(response.status, (await readProblem(response)).detail);
-  return response.json();
+  if (!response.ok) {
+    const fields = (await readProblem(response)) ?? {};
+    throw new Problem(response.status, fields.detail ?? `HTTP ${response.status}.`, fields);
+  }
+  return response.json().catch(() => {
+    throw new Problem(0, `Connection failed: the response from ${location.host} is incomplete.`);
+  });
 }
 
 /** Return false if the caller certainly lacks a permission for a key. The node makes the exact check. */
@@ -88,6 +104,7 @@ export const may = (caller, permission, key) =>
   permittedPrefixes(caller, permission).some((prefix) => key.startsWith(prefix));
 
 export const isAdmin = (caller) => may(caller, "admin", "");
+export const administersAny = (caller) => permittedPrefixes(caller, "admin").length > 0;
 
 /** Return the key prefixes for which the caller, as described by /v1/whoami, has a permission. */
 export function permittedPrefixes(caller, permission) {

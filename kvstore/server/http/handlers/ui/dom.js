@@ -43,14 +43,21 @@ export function form(submit, ...children) {
   return h("form", { onsubmit }, children);
 }
 
-export function table(columns, rows, kind = "") {
+/** Give an element an identity among its siblings, by which a live region finds it again after a refresh. */
+export function keyed(key, element) {
+  if (key !== undefined) element.dataset.key = key;
+  return element;
+}
+
+/** Create a table. In a live region, rows with buttons need `keys`, or the focus could end up on another row's. */
+export function table(columns, rows, kind = "", keys = []) {
   const cell = (content, index) => {
     const element = h("td", {}, content);
     element.dataset.label = columns[index];
     return element;
   };
   const head = h("thead", {}, h("tr", {}, columns.map((name) => h("th", { scope: "col" }, name))));
-  const body = h("tbody", {}, rows.map((cells) => h("tr", {}, cells.map(cell))));
+  const body = h("tbody", {}, rows.map((cells, index) => keyed(keys[index], h("tr", {}, cells.map(cell)))));
   return h("div", { className: `table ${kind}` }, h("table", {}, head, body));
 }
 

@@ -1,7 +1,7 @@
 // Regions of a page that refresh themselves periodically.
 
 import { sleep } from "./api.js";
-import { card, h, note, p } from "./dom.js";
+import { card, h, keyed, note, p } from "./dom.js";
 
 const REFRESH_MS = 2_000;
 
@@ -9,40 +9,63 @@ const isPaused = () => document.hidden || document.getElementById("paused").chec
 
 /**
  * Create a region that shows the result of draw() and redraws it until the region is removed from the page.
- * The content may contain links but no event listeners, because its nodes are cloned and reused.
+ * Its nodes are reused, so `onclick` is the only event handler that they may have. `refresh()` redraws it at once.
  */
 export function live(subject, draw) {
   const region = h("div", {}, note(`${subject}: loading…`));
-  refresh(region, subject, draw);
+  let started = 0;
+  let shown = 0;
+  let isDenied = false;
+  const describeFailure = (problem) => {
+    isDenied = problem.status === 403;
+    if (isDenied) return [card("", `${subject}: permission denied`, note(problem.message))];
+    const last = region.querySelector(":scope > [data-key]");
+    last?.classList.add("stale");
+    return [card("bad", `${subject}: unavailable`, p(problem.message)), last].filter(Boolean);
+  };
+  region.refresh = async () => {
+    const turn = ++started;
+    try {
+      const content = keyed("content", h("div", { className: "" }, await draw()));
+      if (turn > shown) patchKeepingFocus(region, [content]);
+    } catch (problem) {
+      if (turn > shown) patchKeepingFocus(region, describeFailure(problem));
+    }
+    shown = Math.max(shown, turn);
+  };
+  const poll = async () => {
+    do {
+      await region.refresh();
+      do await sleep(REFRESH_MS);
+      while (isPaused() && region.isConnected);
+    } while (region.isConnected && !isDenied);
+  };
+  poll();
   return region;
 }
 
-async function refresh(region, subject, draw) {
-  let last = null;
-  do {
-    try {
-      const drawn = h("div", {}, await draw());
-      last = Object.assign(drawn.cloneNode(true), { className: "stale" });
-      patch(region, [drawn]);
-    } catch (problem) {
-      if (problem.status === 403) {
-        return patch(region, [card("", `${subject}: permission denied`, note(problem.message))]);
-      }
-      const warning = card("bad", `${subject}: unavailable`, p(problem.message));
-      patch(region, last ? [warning, last.cloneNode(true)] : [warning]);
-    }
-    do await sleep(REFRESH_MS);
-    while (isPaused() && region.isConnected);
-  } while (region.isConnected);
+function patchKeepingFocus(region, children) {
+  const focused = document.activeElement;
+  patch(region, children);
+  if (focused === document.activeElement) return;
+  (focused.isConnected ? focused : document.querySelector("h1")).focus({ preventScroll: true });
 }
+
+const keyOf = (node) => node?.dataset?.key;
 
 /** Update the children of an element, replacing only changed nodes so that focus, selection and scrolling are kept. */
 function patch(parent, children) {
+  const byKey = new Map([...parent.childNodes].map((node) => [keyOf(node), node]));
   children.forEach((fresh, index) => {
-    const old = parent.childNodes[index];
-    if (!old) return parent.append(fresh);
-    const isSameKind = old instanceof HTMLElement && old.nodeName === fresh.nodeName;
-    if (isSameKind && old.className !== fresh.className) old.className = fresh.className;
+    const current = parent.childNodes[index] ?? null;
+    const old = keyOf(fresh) === undefined ? current : byKey.get(keyOf(fresh));
+    if (!old || keyOf(old) !== keyOf(fresh)) return parent.insertBefore(fresh, current);
+    if (old !== current) parent.insertBefore(old, current);
+    if (old === fresh) return;
+    if (old instanceof HTMLElement && old.nodeName === fresh.nodeName) {
+      if (old.className !== fresh.className) old.className = fresh.className;
+      old.onclick = fresh.onclick;
+    }
     if (old.cloneNode().isEqualNode(fresh.cloneNode())) patch(old, [...fresh.childNodes]);
     else old.replaceWith(fresh);
   });

@@ -2,6 +2,7 @@
 
 import { cancelReads, get, token } from "./api.js";
 import { deleteFolderPage } from "./delete-folder.js";
+import { closeDialogs } from "./dialog.js";
 import { card, code, field, form, h, input, note, p } from "./dom.js";
 import { drafts } from "./editor.js";
 import { historyPage } from "./history.js";
@@ -16,7 +17,10 @@ import { replicasPage } from "./replicas.js";
 import { requestsPage } from "./requests.js";
 import { usagePage } from "./usage.js";
 
-/** The pages by name. Each `draw` function receives the URL fragment's parameters and the response of /v1/whoami. */
+/**
+ * The pages by name. Each `draw` function receives the URL fragment's parameters and the response of /v1/whoami.
+ * A page with `isOffered` has a tab only for the callers that this function accepts.
+ */
 const PAGES = {
   overview: { title: "Overview", draw: overviewPage },
   requests: { title: "Requests", draw: requestsPage },
@@ -44,6 +48,7 @@ function show(title, ...content) {
   const controls = () => [...main.querySelectorAll("form :is(input, button)")];
   const before = main.querySelector("h1")?.textContent;
   const focusIndex = before === title ? controls().indexOf(document.activeElement) : -1;
+  closeDialogs();
   document.title = `${title} · kvstore console`;
   signOut.hidden = !token.get();
   main.replaceChildren(h("h1", { tabIndex: -1 }, title), h("div", {}, content));
@@ -84,6 +89,7 @@ async function start() {
     const identity = await get("/v1/whoami");
     const cluster = await get("/v1/cluster");
     caller = identity;
+    for (const link of tabs) link.hidden = PAGES[link.hash.slice(1)].isOffered?.(caller) === false;
     const signedInAs = identity.name ? `, signed in as ${identity.name}` : "";
     connectionInfo.textContent = `cluster ${cluster.cluster_name}, node ${cluster.node}${signedInAs}`;
     showPage();
