@@ -370,7 +370,9 @@ ERROR_CLASS_BY_CODE: dict[str, type[KvstoreError]] = {
     **dict.fromkeys(("unauthenticated", "too-many-attempts"), NotAllowed),
     "token-exists": Exists,
     "rate-limited": Overloaded,
-    **dict.fromkeys(("change-refused", "promoted", "restore-refused", "snapshot-gone"), ConditionFailed),
+    **dict.fromkeys(
+        ("change-refused", "history-loss", "promoted", "restore-refused", "snapshot-gone"), ConditionFailed
+    ),
     "idempotency-key-reused": BadRequest,
     **dict.fromkeys(("slow-body", "not-yet-supported", "restore-unfinished"), Unavailable),
 }

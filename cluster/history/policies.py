@@ -17,6 +17,7 @@ from kvstore.cluster.coordination.coordinator import Coordinator
 from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.link.transport import broadcast
 from kvstore.cluster.locks.replicated_register import ReplicatedRegisters
+from kvstore.cluster.model.history_loss import HistoryLoss, history_loss
 from kvstore.cluster.model.locks.register import NotChanged
 from kvstore.cluster.model.policies import NO_POLICY, POLICIES_KEY, POLICIES_MAX, PolicyChange, PolicyTable
 from kvstore.cluster.protocol.messages.policies import AdoptPolicies, PoliciesAdopted
@@ -43,6 +44,14 @@ class TooManyPolicies(Exception):
 
 class NeedsAllMembers(Exception):
     """The change was not stored, because it does more than raise or remove a quota."""
+
+
+class LossNotAccepted(Exception):
+    """The change was not stored, because it would lose history in a way that the caller has not accepted."""
+
+    def __init__(self, loss: HistoryLoss) -> None:
+        super().__init__(loss)
+        self.loss = loss
 
 
 class CleanupRequests:
@@ -158,19 +167,34 @@ class Policies:
             respond(token, PoliciesAdopted(self._services.topology().epoch))
 
     async def change(
-        self, prefix: bytes, change: PolicyChange, timeout_s: float, *, is_member_down: bool = False
+        self,
+        prefix: bytes,
+        change: PolicyChange,
+        timeout_s: float,
+        *,
+        is_member_down: bool = False,
+        accept_loss: str | None = None,
     ) -> tuple[PolicyTable, PolicyTable]:
         """Change a prefix's policy atomically, and return the tables before and after. Announce the change afterwards.
 
-        Raises RegisterError, TooManyPolicies or NeedsAllMembers.
+        If `accept_loss` is given, the change may cause only the HistoryLoss with that id.
+        Raises RegisterError, TooManyPolicies, NeedsAllMembers or LossNotAccepted.
         """
         now_ms = self._services.context.ballots.now_ms()
         before: PolicyTable | None = None
+
+        def unaccepted_loss(table: PolicyTable) -> HistoryLoss | None:
+            if accept_loss is None:
+                return None
+            loss = history_loss(table, table.with_policy(prefix, change, now_ms), prefix)
+            return loss if loss and loss.id != accept_loss else None
 
         def apply(value: bytes | None, _: int) -> bytes | None:
             nonlocal before
             table = PolicyTable.decode(value)
             if is_member_down and not table.only_relaxes_quota(prefix, change, now_ms):
+                return None
+            if unaccepted_loss(table):
                 return None
             changed = table.with_policy(prefix, change, now_ms)
             is_needed = changed.by_prefix != table.by_prefix and len(changed.by_prefix) <= POLICIES_MAX
@@ -182,6 +206,8 @@ class Policies:
         is_stored = stored.with_policy(prefix, change, now_ms).by_prefix == stored.by_prefix
         if is_member_down and not (is_stored and (before or stored).only_relaxes_quota(prefix, change, now_ms)):
             raise NeedsAllMembers
+        if loss := unaccepted_loss(stored):
+            raise LossNotAccepted(loss)
         if not is_stored:
             raise TooManyPolicies
         self.cleanup.add(prefixes=[prefix])

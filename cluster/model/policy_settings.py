@@ -1,4 +1,4 @@
-"""The table of policy settings, from which validation, inheritance, HTTP bodies, flags and conversions are derived.
+"""The table of policy settings, which drives validation, inheritance, HTTP bodies, flags and the console's form.
 
 A new setting needs a row here, and a field in the structs and client methods that are written out.
 tests/contracts/test_policy_settings.py names any that lacks it.

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from kvstore.api.bodies.policy_json import settings_json
+from kvstore.cluster.model.history_loss import HistoryLoss
 from kvstore.cluster.model.policies import NO_POLICY, Policy, PolicyTable, PolicyUpdate
 from kvstore.cluster.model.policy_settings import KEEP_VERSIONS_MAX, QUOTA_SETTINGS, SETTINGS
 
@@ -20,6 +21,28 @@ def policy_warnings(before: PolicyTable, after: PolicyTable, prefix: bytes, chan
         *_removed_quotas(before, prefix, change),
         *_hidden_by_longer_prefixes(after, prefix, given),
     ]
+
+
+def loss_warning(loss: HistoryLoss) -> str:
+    if not loss.new.keep_versions:
+        return (
+            "This turns history off, so values that are written from now on cannot be restored. "
+            "The recorded history stays until you erase it."
+        )
+    earlier = (
+        f"It now keeps {_retention(loss.old)}"
+        if loss.old.keep_versions
+        else "The limits also apply to the history that earlier policies have recorded"
+    )
+    return (
+        f"This permanently discards the history beyond the new limits. Each key will keep {_retention(loss.new)}. "
+        f"{earlier}."
+    )
+
+
+def _retention(policy: Policy) -> str:
+    age = f"for up to {_text(policy, 'keep_for')}" if policy.keep_for_ms else "without a time limit"
+    return f"{policy.keep_versions:,} {'version' if policy.keep_versions == 1 else 'versions'} {age}"
 
 
 def _removed_quotas(before: PolicyTable, prefix: bytes, change: Policy | PolicyUpdate) -> Iterator[str]:

@@ -13,12 +13,13 @@ from kvstore.api.bodies.policy_json import settings_json
 from kvstore.api.failures.error_mapping import rfc3339
 from kvstore.api.paths import value_fields
 from kvstore.api.rules import validation
-from kvstore.api.rules.policy_warnings import policy_warnings
+from kvstore.api.rules.policy_warnings import loss_warning, policy_warnings
 from kvstore.api.rules.validation import invalid_parameter
-from kvstore.cluster.history.policies import NeedsAllMembers, TooManyPolicies
+from kvstore.cluster.history.policies import LossNotAccepted, NeedsAllMembers, TooManyPolicies
 from kvstore.cluster.history.service import HistoryService
 from kvstore.cluster.model.gaps import Gap
 from kvstore.cluster.model.history import Entry
+from kvstore.cluster.model.history_loss import HistoryLoss, loss_on_removal
 from kvstore.cluster.model.locks.register import MayBeChanged
 from kvstore.cluster.model.policies import (
     NO_POLICY,
@@ -73,7 +74,16 @@ async def list_policies(context: RequestContext) -> Response:
         table = PolicyTable.decode(await context.service.cluster.register(POLICIES_KEY).read(context.params.timeout_s))
     ranges = context.caller.permissions.permitted_ranges
     visible = [item for item in table.by_prefix.items() if ranges(Permission.ADMIN, item[0]) == [NameRange(item[0])]]
-    return json_response({"policies": await _describe_with_usage(context, dict(visible))})
+    policies = await _describe_with_usage(context, dict(visible))
+    if not context.params.details:
+        return json_response({"policies": policies})
+    losses = [
+        {"prefix": prefix.decode(), **_describe_loss(loss)}
+        for prefix, _ in visible
+        if (loss := loss_on_removal(table, prefix))
+    ]
+    settings = [*map(_describe_setting, SETTINGS)]
+    return json_response({"policies": policies, "settings": settings, "losses_on_removal": losses})
 
 
 async def set_policy(context: RequestContext) -> Response:
@@ -103,17 +113,19 @@ async def _store_policy(context: RequestContext, change: Policy | PolicyUpdate) 
     before, after, missing = await _change_policy(context, change)
     (described,) = await _describe_with_usage(context, {prefix: after.by_prefix.get(prefix, NO_POLICY)})
     warnings = policy_warnings(before, after, prefix, change)
+    return json_response(described | _warnings_field(missing, *warnings))
+
+
+def _warnings_field(missing: tuple[str, ...], *warnings: str) -> dict[str, Any]:
     if missing:
-        warnings.append(
-            f"The earlier quota may apply on {', '.join(missing)} until a majority is reachable from there."
-        )
-    return json_response(described | ({"warnings": warnings} if warnings else {}))
+        warnings += (f"The earlier quota may apply on {', '.join(missing)} until a majority is reachable from there.",)
+    return {"warnings": warnings} if warnings else {}
 
 
 async def remove_policy(context: RequestContext) -> Response:
     await context.read_body(0)
-    before, *_ = await _change_policy(context, None)
-    return json_response({"removed": context.params.prefix.encode() in before.by_prefix})
+    before, _, missing = await _change_policy(context, None)
+    return json_response({"removed": context.params.prefix.encode() in before.by_prefix} | _warnings_field(missing))
 
 
 async def _change_policy(
@@ -137,7 +149,13 @@ async def _change_policy(
             detail = f"an older release is running on {', '.join(older)}. Nothing was changed. Upgrade all nodes first."
             raise Problem("not-yet-supported", f"Not supported yet: {detail}")
         try:
-            before, after = await policies.change(prefix, change, timeout_s / 2, is_member_down=bool(down))
+            before, after = await policies.change(
+                prefix, change, timeout_s / 2, is_member_down=bool(down), accept_loss=context.params.accept_loss
+            )
+        except LossNotAccepted as error:
+            detail = "Confirmation required: the change discards history or turns it off. Nothing was changed."
+            advice = f"To go ahead, repeat the request with accept_loss={error.loss.id}."
+            raise Problem("history-loss", f"{detail} {advice}", **_describe_loss(error.loss)) from None
         except NeedsAllMembers:
             detail = (
                 f"every member must confirm a policy, but {', '.join(down)} cannot be reached. Nothing was changed. "
@@ -237,6 +255,15 @@ def _errors(verb: str) -> Iterator[None]:
 def _no_history() -> Problem:
     detail = "Not found: no history is kept here. Turn it on with `kvstore policy set PREFIX --keep-versions 20`."
     return Problem("not-found", detail, outcome="none")
+
+
+def _describe_setting(setting: PolicySetting) -> dict[str, Any]:
+    fields = {name: getattr(setting, name) for name in ("name", "unit", "minimum", "maximum", "description")}
+    return fields | {"usage_field": f"{setting.name.removesuffix('_max')}_used" if setting.is_quota else None}
+
+
+def _describe_loss(loss: HistoryLoss) -> dict[str, Any]:
+    return {"loss_id": loss.id, "warning": loss_warning(loss)}
 
 
 def _describe_policy(prefix: bytes, policy: Policy) -> dict[str, Any]:

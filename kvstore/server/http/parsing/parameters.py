@@ -119,6 +119,8 @@ class QueryParams(msgspec.Struct, frozen=True, gc=False):
     retry_after_ms: int | None = None
     """The time since the first attempt of a weak or eventual change began, or None if the request is that attempt."""
     retry_at: str = ""
+    accept_loss: str | None = None
+    """The id of the only loss of history that a policy change may cause, or None to allow any."""
 
     def at_strong_level(self, majority: int) -> QueryParams:
         """Return a copy of the parameters with the strong consistency level and quorums of at least a majority."""
@@ -251,8 +253,8 @@ def query_parsers(level: Level) -> Mapping[str, QueryParser]:
         "observer": QueryParser("an observer", ("heartbeat", "timeout"), level),
         "snapshot": QueryParser("a request to drop a snapshot", ("saved",), level),
         "locks": QueryParser("a list of locks", (*page, "details", "timeout"), level, limit=LIST_LIMIT_MAX),
-        "policy": QueryParser("a policy", ("prefix", "timeout"), level, required="prefix"),
-        "policies": QueryParser("a list of policies", ("timeout",), level),
+        "policy": QueryParser("a policy", ("prefix", "accept_loss", "timeout"), level, required="prefix"),
+        "policies": QueryParser("a list of policies", ("details", "timeout"), level),
         "history": QueryParser("a history", ("limit", "before", "version", "timeout"), level),
         "erase": QueryParser("a request to erase a history", ("timeout",), level),
         "rollback": QueryParser("a rollback plan", ("prefix", "at", "after", "timeout"), level, required="at"),
@@ -371,7 +373,7 @@ _PARSERS: dict[str, Callable[[str], Any]] = {
     "w": _replica_count,
     "timeout": parse_timeout,
     "ttl": parse_ttl,
-    **dict.fromkeys(("prefix", "after", "start", "end", "delimiter", "cursor", "retry_at"), str),
+    **dict.fromkeys(("prefix", "after", "start", "end", "delimiter", "cursor", "retry_at", "accept_loss"), str),
     "depth": _depth,
     "limit": lambda text: validation.limit(_non_negative_integer("limit", text)),
     **{name: partial(_boolean, name) for name in ("values", "reverse", "versions", "different", "details")},

@@ -99,9 +99,14 @@ async function readJson(response) {
   });
 }
 
-/** Return false if the caller certainly lacks a permission for a key. The node makes the exact check. */
+/** Return true if the caller has a permission for a key or a lock name. */
 export const may = (caller, permission, key) =>
-  permittedPrefixes(caller, permission).some((prefix) => key.startsWith(prefix));
+  permittedPrefixes(caller, permission).includes(key) ||
+  coveredPrefixes(caller, permission).some((prefix) => key.startsWith(prefix));
+
+/** Return the prefixes under which a permission covers every key. One for `app` covers `app/`, but not `apple`. */
+export const coveredPrefixes = (caller, permission) =>
+  permittedPrefixes(caller, permission).map((prefix) => prefix.replace(/[\p{L}\p{N}\p{M}]$/u, "$&/"));
 
 export const isAdmin = (caller) => may(caller, "admin", "");
 export const administersAny = (caller) => permittedPrefixes(caller, "admin").length > 0;

@@ -6,7 +6,7 @@ import { count, number } from "./format.js";
 
 const NAMES_MAX = 8;
 
-const isReachable = ({ state }) => state !== "down" && state !== "suspect";
+export const isReachable = ({ state }) => state !== "down" && state !== "suspect";
 
 /** Return true if a member cannot take part in a strong write, because it is unreachable or unhealthy. */
 const isUnavailable = (member) =>

@@ -1,6 +1,6 @@
 // The console's entry point. It signs the user in and shows the page that the URL fragment names.
 
-import { cancelReads, get, token } from "./api.js";
+import { administersAny, cancelReads, get, token } from "./api.js";
 import { deleteFolderPage } from "./delete-folder.js";
 import { closeDialogs } from "./dialog.js";
 import { card, code, field, form, h, input, note, p } from "./dom.js";
@@ -12,6 +12,7 @@ import { levelsPage } from "./levels.js";
 import { locksPage } from "./locks.js";
 import { overviewPage } from "./overview.js";
 import { placementPage } from "./placement.js";
+import { policiesPage } from "./policies.js";
 import { referencePage } from "./reference.js";
 import { replicasPage } from "./replicas.js";
 import { requestsPage } from "./requests.js";
@@ -31,6 +32,7 @@ const PAGES = {
   "delete-folder": { title: "Delete a folder", draw: deleteFolderPage, tab: "keys" },
   replicas: { title: "Replicas of a key", draw: replicasPage, tab: "keys" },
   locks: { title: "Locks", draw: locksPage },
+  policies: { title: "Policies", draw: policiesPage, isOffered: administersAny },
   usage: { title: "Usage", draw: usagePage },
   placement: { title: "Key placement", draw: placementPage },
   levels: { title: "Try consistency levels", draw: levelsPage },
