@@ -176,7 +176,8 @@ def kvstore(context: click.Context, endpoints: str, output: str | None) -> None:
       9  a check found a violation
     """
     options = context.ensure_object(CliOptions)
-    if options.file is not None and context.invoked_subcommand not in COMMANDS_WITH_FILE_SUPPORT:
+    # `status` prints the problems of a file before it raises the same error.
+    if options.file is not None and context.invoked_subcommand not in (*COMMANDS_WITH_FILE_SUPPORT, "status"):
         raise click.UsageError(
             f"`kvstore {context.invoked_subcommand}` does not work on an embedded store; omit --file"
         )

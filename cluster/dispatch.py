@@ -11,6 +11,7 @@ from kvstore.cluster.coordination.reading.row_sizes import serve_row_sizes
 from kvstore.cluster.link.relay_handler import RelayHandler
 from kvstore.cluster.model.keys import TOKENS_KEY
 from kvstore.cluster.model.policies import POLICIES_KEY
+from kvstore.cluster.model.problems import MemberReport
 from kvstore.cluster.model.stats import StatsSample
 from kvstore.cluster.protocol.messages.heartbeats import Heartbeat
 from kvstore.cluster.protocol.messages.locks import LockPeerRequest
@@ -90,6 +91,7 @@ class RequestDispatcher:
         self._sizes = node.sizes
         self.collect_stats: Callable[[bool], Awaitable[StatsSample]] | None = None
         """Returns this node's statistics for a peer, with its recent traffic if the argument is True."""
+        self.report_problems: Callable[[], MemberReport | None] = lambda: None
         relays = RelayHandler(
             node.node_id,
             node.relays,
@@ -192,7 +194,8 @@ class RequestDispatcher:
         if self.collect_stats is None:
             respond(token, Unhealthy("this node does not collect statistics"))
         else:
-            respond(token, StatsReply(await self.collect_stats(request.with_traffic)))
+            sample = await self.collect_stats(request.with_traffic)
+            respond(token, StatsReply(sample, self.report_problems() if request.with_report else None))
 
     async def _scan(self, scan: Scan | ReadRange, respond: Respond, token: int) -> None:
         allows_unverified = isinstance(scan, ReadRange) and scan.allows_unverified

@@ -18,7 +18,7 @@ import click
 
 from kvstore.api.paths import TOKENS, WHOAMI
 from kvstore.api.settings.durations import duration_text, parse_seconds
-from kvstore.cli.common.admin.token_expiry import expiry_warnings, in_whole_seconds, shortening_warnings
+from kvstore.cli.common.admin.token_expiry import expiry_warnings, shortening_warnings
 from kvstore.cli.common.connect import with_nodes
 from kvstore.cli.common.errors import CommandFailed, ExitCode
 from kvstore.cli.common.global_options import CliOptions
@@ -37,6 +37,7 @@ from kvstore.cli.common.terminal.output import escape_unprintable, note, show_fi
 from kvstore.errors import KvstoreError, NotApplied, OutcomeUnknown, Unsupported
 from kvstore.server.auth.permissions import PermissionGrant
 from kvstore.server.auth.rates import parse_rate, rate_text
+from kvstore.server.problems.tokens import in_whole_seconds
 from kvstore.storage.output_files import NotSynced, create_private, sync_content, sync_file
 from kvstore.tools.errors import describe_error
 

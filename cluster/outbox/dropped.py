@@ -6,6 +6,7 @@ import structlog
 
 from kvstore.cluster.model.keys import escape_key
 from kvstore.cluster.model.outbox import WaitingChange
+from kvstore.cluster.model.problems import DroppedKey
 
 TOO_LATE = "ttl-expired"
 SHORT_LIVED_MS = 2_000
@@ -14,6 +15,10 @@ the end of any busy window of a rate limit.
 """
 LINES_PER_S_MAX = 100
 """A partition can leave a hundred thousand changes to drop, which would flood the log."""
+RECENT_MS = 600_000
+"""The list of problems shows a dropped change for as long as the alert KvstoreChangesDropped does."""
+RECENT_KEYS_MAX = 256
+"""This many of the longest keys still fit into a small message."""
 log = structlog.get_logger()
 
 
@@ -25,10 +30,24 @@ class DroppedChanges:
         """How many of them expired during an ordinary delivery."""
         self._second = 0
         self._lines = 0
+        self._recent: dict[bytes, DroppedKey] = {}
+
+    def recent(self, now_ms: int) -> list[DroppedKey]:
+        """Return the keys that have lost changes lately, oldest first. Short-lived changes do not count."""
+        return [drop for drop in self._recent.values() if abs(now_ms - drop.dropped_ms) < RECENT_MS]
+
+    def _remember(self, change: WaitingChange, reason: str, now_ms: int) -> None:
+        previous = self._recent.pop(change.key, None)
+        earlier = previous.requests if previous and now_ms - previous.dropped_ms < RECENT_MS else 0
+        self._recent[change.key] = DroppedKey(change.key, earlier + change.requests, reason, now_ms)
+        if len(self._recent) > RECENT_KEYS_MAX:
+            del self._recent[next(iter(self._recent))]
 
     def add(self, change: WaitingChange, reason: str, now_ms: int) -> None:
         self.count += change.requests
         is_short_lived = reason == TOO_LATE and now_ms - change.created_ms < SHORT_LIVED_MS
+        if not is_short_lived:
+            self._remember(change, reason, now_ms)
         if is_short_lived:
             self.short_lived += change.requests
         elif now_ms // 1000 != self._second:

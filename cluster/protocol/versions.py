@@ -56,4 +56,6 @@ OBSERVER_PROTOCOL = 19
 """The protocol version from which nodes report new leaders to the nodes that have observers of an election."""
 MERGING_PROTOCOL = 20
 """The protocol version from which recovering replicas serve each other in a forced recovery. It adds no message."""
+PROBLEMS_PROTOCOL = 20
+"""The protocol version from which nodes can send a report of their problems with their statistics."""
 LATEST_PROTOCOL = MERGING_PROTOCOL

@@ -69,7 +69,10 @@ class QuotaGuard:
             return verdict
         if _fails_anyway(operations, found):
             return Charge()
-        return await self._check_earlier_attempt(request, deadline_s) or verdict
+        if earlier := await self._check_earlier_attempt(request, deadline_s):
+            return earlier
+        self.ledger.note_refusal(verdict)
+        return verdict
 
     async def _check_earlier_attempt(self, request: TransactionRequest, deadline_s: float) -> Charge | Refusal | None:
         """Admit a retry that will only get the stored result of an earlier attempt. Return None if there was none."""

@@ -47,6 +47,8 @@ WAIT_SHARE = 0.4
 """The fraction of its timeout that a request may wait for an exchange."""
 RUNNING_WAIT_S = 1.0
 """Before a refusal, an admitted write gets this long to finish, because an exchange during it may count it twice."""
+REFUSAL_SHOWN_S = 300.0
+"""How long a refused write can make its quota count as full, so that an application that has given up is noticed."""
 FIRST_COUNT_WAIT_S = 5.0
 """How long after a start or a new quota writes wait for the first count. After that, what has been counted decides."""
 
@@ -83,6 +85,9 @@ class _Account:
     refusals: int = 0
     """The number of refusals since the last regular exchange."""
     wants_exchange: bool = False
+    last_refusal: OverQuota | None = None
+    """The next write that this node admits clears it."""
+    full_until_s: float = 0.0
 
     @property
     def known(self) -> Usage:
@@ -150,6 +155,22 @@ class QuotaLedger:
         if self.quotas:
             await self._after_exchange(dict.fromkeys(self.quotas, NOTHING), timeout_s)
         return self.usage()
+
+    def note_refusal(self, refusal: OverQuota) -> None:
+        """Remember a refused write. A single one that exceeds the whole quota does not show that the quota is full."""
+        if account := self._accounts.get(refusal.prefix):
+            is_full = refusal.growth <= refusal.limit or account.last_refusal is not None
+            account.last_refusal = refusal
+            account.full_until_s = self._now_s() + REFUSAL_SHOWN_S if is_full else 0.0
+
+    def refused_writes(self) -> list[tuple[bytes, str, int]]:
+        """Return MemberReport.refused_writes. The room includes the stranded writes, which no other member knows."""
+        found: list[tuple[bytes, str, int]] = []
+        for prefix, account in self._accounts.items():
+            if (refusal := account.last_refusal) and self._now_s() < account.full_until_s:
+                stranded = account.stranded.keys if refusal.unit == "keys" else account.stranded.size
+                found.append((prefix, refusal.unit, refusal.growth + stranded))
+        return found
 
     def handle(self, request: ReadQuotaUsage, respond: Respond, token: int) -> None:
         respond(token, replace(self._tallies.report(request.prefixes), policies_version=self._policies.version))
@@ -232,6 +253,7 @@ class QuotaLedger:
             if growth[prefix] != NOTHING:
                 account.charges[charge] = growth[prefix]
                 account.charged += growth[prefix]
+                account.last_refusal = None
         return charge
 
     def _accounts_of(self, prefixes: Iterable[bytes]) -> dict[bytes, _Account]:

@@ -41,8 +41,6 @@ class ConvergenceOverview(msgspec.Struct, frozen=True):
     """Seconds since the last anti-entropy round that reached all peers, or None before the first such round."""
     quarantined: int = 0
     """The number of corrupt records that the node has not repaired yet."""
-    purge_held_back_by: tuple[str, ...] = ()
-    """The reasons why the node cannot purge its old tombstones, as text for the operator."""
 
 
 class ClusterOverview(msgspec.Struct, frozen=True):

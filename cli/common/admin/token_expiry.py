@@ -2,19 +2,18 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterator, Mapping, Sequence
 from datetime import datetime
 from typing import TYPE_CHECKING, Any
 
 from kvstore.api.paths import TOKENS, WHOAMI
 from kvstore.errors import KvstoreError
+from kvstore.server.problems.kinds import as_text
+from kvstore.server.problems.tokens import expiry_problems, in_whole_seconds
 
 if TYPE_CHECKING:
     from kvstore.backends.cluster.nodes import Nodes
 
-WARNINGS_MAX = 10
-"""More warnings than this would push the rest of a command's output off the screen."""
 TIMEOUT_S = 2.0
 """Listing the tokens needs a quorum, and `kvstore status` must stay quick in a cluster that has none."""
 
@@ -31,16 +30,7 @@ async def fetch_visible_tokens(nodes: Nodes, address: str) -> list[dict[str, Any
 
 
 def expiry_warnings(tokens: Sequence[Mapping[str, Any]]) -> Iterator[str]:
-    due = sorted((token for token in tokens if token.get("needs_renewal")), key=lambda token: token["expires_at"])
-    for token in due[:WARNINGS_MAX]:
-        name = token["name"]
-        problem, verb = ("expired", "expired") if token.get("expired") else ("expiring", "expires")
-        yield (
-            f"Token {problem}: {name} {verb} at {in_whole_seconds(token['expires_at'])}. Run "
-            f"`kvstore token extend {name} --expires DURATION`, or rotate or revoke the token."
-        )
-    if len(due) > WARNINGS_MAX:
-        yield f"{len(due)} tokens need renewal in all. `kvstore token list` shows when each expires."
+    return map(as_text, expiry_problems(tokens))
 
 
 def shortening_warnings(before: Mapping[str, Any], after: Mapping[str, Any]) -> Iterator[str]:
@@ -60,7 +50,3 @@ def shortening_warnings(before: Mapping[str, Any], after: Mapping[str, Any]) -> 
     elif old_grace and is_sooner(new_grace, old_grace):
         times = in_whole_seconds(f"{new_grace} instead of {old_grace}")
         yield f"Grace period shortened: the old secrets of {name} now end at {times}. {advice} --grace DURATION`."
-
-
-def in_whole_seconds(time: str) -> str:
-    return re.sub(r"\.\d+", "", time)

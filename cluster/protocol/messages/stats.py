@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
+from kvstore.cluster.model.problems import MemberReport
 from kvstore.cluster.model.stats import StatsSample
 
 
@@ -11,6 +12,7 @@ class StatsReply(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=85)
     """The reply to StatsRequest: the recent statistics of the replying node."""
 
     sample: StatsSample
+    report: MemberReport | None = None
 
 
 class StatsRequest(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=85):
@@ -18,3 +20,5 @@ class StatsRequest(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=8
 
     with_traffic: bool = False
     """Whether to include the traffic of the last 15 minutes. An older node ignores this field."""
+    with_report: bool = False
+    """Whether to include the report of the member's problems. An older node ignores this field."""

@@ -52,6 +52,7 @@ class AuditLog:
         self._is_failing = False
         self._has_partial_line = False
         self._failed_lines = 0
+        self._logged_drops = 0
         self._wait_budget_s = WAIT_S_MAX
         self._waited_until_s = time.monotonic()
         self._warned_s = float("-inf")
@@ -62,6 +63,11 @@ class AuditLog:
     def lost_lines(self) -> int:
         """The number of audit entries that could not be written."""
         return self._failed_lines + self._queue.dropped_lines
+
+    @property
+    def is_losing_lines(self) -> bool:
+        """True if the last write failed, or if the file has not caught up since entries were dropped."""
+        return self._is_failing or self._queue.dropped_lines > self._logged_drops
 
     def write(self, lines: Sequence[Mapping[str, object]]) -> None:
         """Append entries to the audit log, one line each, and wait for that unless the file is behind."""
@@ -111,6 +117,7 @@ class AuditLog:
                 )
         self._is_failing = bool(remaining)
         if dropped_after:
+            self._logged_drops += dropped_after
             log.error("audit log entries were lost because the file was too slow", lines=dropped_after)
 
     def _open(self) -> int:

@@ -118,6 +118,14 @@ class PermissionSet:
             any(own.contains(name_range) for own in self._ranges[Permission.ADMIN]) for name_range in grant.ranges
         )
 
+    def first_unmanaged(self, grants: tuple[PermissionGrant, ...]) -> PermissionGrant | None:
+        """Return the first permission of a token that this set may not grant or revoke, or None if there is none.
+
+        Managing an access token that has no permissions, such as one for monitoring, requires `admin` for all keys.
+        """
+        needed = grants or (PermissionGrant(Permission.ADMIN, ""),)
+        return next((grant for grant in needed if not self.can_administer(grant)), None)
+
 
 def _ends_in_a_word(prefix: str) -> bool:
     """Return True if the last character of the prefix is a letter, a digit, or a combining mark such as an accent."""

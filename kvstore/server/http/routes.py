@@ -232,7 +232,7 @@ def _add_cluster_routes(routes: _Routes) -> None:
     """Add the routes that show the state of the cluster, repair it or change its membership."""
     add = partial(routes.add, kind=NODE, check=_accepts_json)
     # Clients learn the members from these two routes, and a client at its rate limit must be able to fail over.
-    add("GET", paths.CLUSTER, status.overview, ANY_TOKEN, is_rate_limited=False)
+    add("GET", paths.CLUSTER, status.overview, ANY_TOKEN, parser="cluster", is_rate_limited=False)
     add("GET", f"{paths.CLUSTER}/homes", status.preference_lists, ANY_TOKEN, is_rate_limited=False)
     add("GET", f"{paths.CLUSTER}/partitions", status.placement, READ_KEY, parser="placement")
     add("POST", "/v1/repair", status.repair, ADMIN, parser="repair")

@@ -37,6 +37,7 @@ from kvstore.server.http.slow_requests import RequestTracer
 from kvstore.server.member.cluster_operations import ClusterOperations
 from kvstore.server.member.cluster_view import ClusterView
 from kvstore.server.metrics import Metrics
+from kvstore.server.problems.collector import ProblemCollector
 
 if TYPE_CHECKING:
     from kvstore.server.tls.port import PortTls
@@ -103,7 +104,8 @@ class HttpServer:
             requests_max, connections, sockets_max(), bodies, lag, lambda: self._listener.opened
         )
         audit = AuditLog(config.audit_log) if config.audit_log else None
-        access = rates = None
+        tasks = Tasks()
+        access = rates = keyring = None
         if config.root_token_file is not None:
             keyring = Keyring(config.root_token_file, cluster.token_store, wall_ms)
             rates = RateLimiter(keyring, lambda: self._listener.opened)
@@ -122,9 +124,10 @@ class HttpServer:
             access=access,
             rates=rates,
             audit=audit,
-            tasks=Tasks(),
+            tasks=tasks,
             budget=ValueBudget(cluster, view, config.value_bytes_max, wall_ms),
             change_ids=ChangeIds(str(config.advertised_http)),
+            problems=ProblemCollector(cluster, keyring, tasks, wall_ms),
         )
         own_hosts = [config.http.host, *(member.host for member in config.members)]
         guard = RequestGuard(

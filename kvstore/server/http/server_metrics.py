@@ -102,7 +102,7 @@ def _register_token_renewal_metrics(service: HttpService) -> None:
         return by_token(lambda expiry: int(expiry.needs_renewal))
 
     def old_secret_uses() -> ValuesByLabel:
-        return {} if access is None else {(str(name),): count for name, count in access.old_secret_uses().items()}
+        return {} if access is None else {(str(name),): count for name, count in access.old_secrets.counts().items()}
 
     help_text = "The Unix time at which an access token expires"
     service.metrics.gauge("kvstore_token_expiry_timestamp_seconds", help_text, expiry_times, ("token",))

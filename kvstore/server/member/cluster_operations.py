@@ -15,10 +15,12 @@ from kvstore.cluster.history.service import HistoryService
 from kvstore.cluster.model.history import Author
 from kvstore.cluster.model.locks.register import NotChanged, Register
 from kvstore.cluster.model.outbox import ChangeRequest
-from kvstore.cluster.model.policies import POLICIES_KEY
+from kvstore.cluster.model.policies import POLICIES_KEY, Policy
+from kvstore.cluster.model.problems import MemberReport
 from kvstore.cluster.model.requests import ListRequest, ReadRequest, ReplicasUnavailable, WriteRequest
 from kvstore.cluster.node import ClusterNode, version_of
 from kvstore.cluster.protocol.messages.repair import PartitionRepaired
+from kvstore.cluster.protocol.messages.stats import StatsRequest
 from kvstore.cluster.runtime.tasks import await_callback
 from kvstore.cluster.snapshots.errors import TooFewReplicas
 from kvstore.cluster.transactions.outcomes import TransactionRequest
@@ -152,6 +154,9 @@ class ClusterOperations:
         self.register(POLICIES_KEY)
         return self._cluster.history
 
+    def quotas(self) -> Mapping[bytes, Policy]:
+        return self._cluster.quotas.quotas
+
     def has_history_under(self, prefix: bytes) -> bool:
         return self._cluster.policies.table.has_history_under(prefix)
 
@@ -185,8 +190,15 @@ class ClusterOperations:
 
     async def stats(self, *, with_traffic: bool = False) -> StatsReport:
         """Collect recent statistics from all members, and report which members are slow."""
+        return (await self._collect_stats(StatsRequest(with_traffic)))[0]
+
+    async def member_reports(self) -> tuple[StatsReport, dict[str, MemberReport]]:
+        """Collect the statistics, and each member's report of its problems by member name."""
+        return await self._collect_stats(StatsRequest(with_report=True))
+
+    async def _collect_stats(self, request: StatsRequest) -> tuple[StatsReport, dict[str, MemberReport]]:
         members = self._state.topology().members
-        return await collect_cluster_stats(self._config.name, members, self._cluster.context, with_traffic)
+        return await collect_cluster_stats(self._config.name, members, self._cluster.context, request)
 
     async def repair(self, partition: int, timeout_s: float) -> PartitionRepaired | str:
         """Repair the replicas of a partition. Return the result, or the reason why the repair could not run."""

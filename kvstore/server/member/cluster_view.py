@@ -263,10 +263,10 @@ class ClusterView:
         if not missing and self._cluster.first_balance.is_pending:
             reasons.append("the new cluster is arranging its replicas in groups")
         if not self._cluster.is_majority_visible():
-            reasons.append(self._no_majority_reason())
+            reasons.append(self.no_majority_reason())
         return reasons
 
-    def _no_majority_reason(self) -> str:
+    def no_majority_reason(self) -> str:
         if not self._cluster.is_majority_reachable():
             return "quorum unavailable: this node cannot reach a majority of the replicas of any partition"
         causes = self.describe_unhealthy()

@@ -43,6 +43,7 @@ from kvstore.server.node.database import NodeDatabase
 from kvstore.server.node.encryption import start_tls
 from kvstore.server.node.metrics import NodeParts, register_node_metrics
 from kvstore.server.node.prerequisites import ListenAddresses
+from kvstore.server.node.problem_report import report_problems
 from kvstore.server.stats.disk_timing import CommitTimer
 from kvstore.server.stats.node_stats import NodeStats
 from kvstore.server.stats.stored_data import StoredData
@@ -229,7 +230,9 @@ class Node:
         cluster.sickness_monitor.on_sample = stats.record_loop_lag
         stored = StoredData(cluster)
         cluster.tasks.spawn(stored.run(), "count the stored data")
-        register_node_metrics(self._metrics, NodeParts(cluster, self._view, stats, stored, tls))
+        parts = NodeParts(cluster, self._view, stats, stored, tls)
+        cluster.dispatcher.report_problems = lambda: report_problems(parts, self._http.service)
+        register_node_metrics(self._metrics, parts)
 
     async def _connect_to_peers(self, topology: Topology) -> None:
         """Open the peer port and start the cluster components. A restarting member then waits briefly to be ready."""

@@ -8,6 +8,7 @@ from kvstore.api.bodies.stats_report import MemberStats, StatsReport, StatsStatu
 from kvstore.cluster.coordination.driver import ProtocolContext
 from kvstore.cluster.link.transport import broadcast
 from kvstore.cluster.membership.topology import Member
+from kvstore.cluster.model.problems import MemberReport
 from kvstore.cluster.model.stats import StatsSample
 from kvstore.cluster.protocol.messages.replication import NoReply
 from kvstore.cluster.protocol.messages.stats import StatsReply, StatsRequest
@@ -19,15 +20,15 @@ REPLY_TIMEOUT_S = 1.5
 
 
 async def collect_cluster_stats(
-    node: str, members: Sequence[Member], context: ProtocolContext, with_traffic: bool
-) -> StatsReport:
-    """Ask every member for its statistics, and return a report that also names the slow members.
+    node: str, members: Sequence[Member], context: ProtocolContext, request: StatsRequest
+) -> tuple[StatsReport, dict[str, MemberReport]]:
+    """Ask every member for its statistics, and return them with the slow members and any reports of problems.
 
     `node` is the name of this node. The call takes at most REPLY_TIMEOUT_S.
     """
     protocols = context.peer_health.protocols
     supported = [member.node_id for member in members if protocols.get(member.node_id, 0) >= SNAPSHOT_PROTOCOL]
-    results = await broadcast(context.transport, dict.fromkeys(supported, StatsRequest(with_traffic)), REPLY_TIMEOUT_S)
+    results = await broadcast(context.transport, dict.fromkeys(supported, request), REPLY_TIMEOUT_S)
 
     def state_of(node_id: int) -> tuple[StatsStatus, StatsSample | None]:
         match results.get(node_id):
@@ -42,4 +43,6 @@ async def collect_cluster_stats(
                 return "changing", None
 
     member_stats = [MemberStats(member.name, member.zone, *state_of(member.node_id)) for member in members]
-    return StatsReport(node, member_stats, find_slow_members(member_stats))
+    replies = {member.name: results.get(member.node_id) for member in members}
+    reports = {name: reply.report for name, reply in replies.items() if isinstance(reply, StatsReply) and reply.report}
+    return StatsReport(node, member_stats, find_slow_members(member_stats)), reports

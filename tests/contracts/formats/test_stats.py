@@ -5,6 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from kvstore.cluster.link.frames import ReplyFrame, RequestFrame, decode_replies, decode_requests
+from kvstore.cluster.model.problems import DroppedKey, MemberReport, StoreProblem
 from kvstore.cluster.model.stats import LatencyStats, StatsSample, TrafficInterval, TrafficStats
 from kvstore.cluster.protocol.messages.stats import StatsReply, StatsRequest
 
@@ -35,3 +36,23 @@ def test_pinned_history_formats_are_decoded_and_older_nodes_ignore_the_new_field
     assert msgspec.msgpack.decode(request, type=OlderRequest) == OlderRequest()
     interval = bytes.fromhex("940a0301920102")
     assert msgspec.msgpack.decode(interval, type=TrafficInterval) == TrafficInterval(10, 3, 1, [1, 2])
+
+
+def test_pinned_report_of_protocol_20_is_decoded() -> None:
+    assert msgspec.msgpack.decode(bytes.fromhex("9355c2c3"), type=StatsRequest) == StatsRequest(with_report=True)
+    report = bytes.fromhex(
+        "86a870726f626c656d739188a46b696e64a16ba87365766572697479a4696e666fa57469746c65a174a56361757365a163a661637469"
+        "6f6ea161a66d656d626572a26e31a6707265666978a2702fa5746f6b656ea3617070ae726566757365645f7772697465739193c40270"
+        "2fa46b65797301b16f6c645f7365637265745f616765735f7381a361707002a764726f707065649184a36b6579c4016ba87265717565"
+        "73747303a6726561736f6ea172aa64726f707065645f6d7304ae6c6173745f6261636b75705f6d7305ae72657175697265735f746f6b"
+        "656ec3"
+    )
+    reply = bytes.fromhex("9355") + msgspec.msgpack.encode(SAMPLE) + report
+    assert msgspec.msgpack.decode(reply, type=StatsReply).report == MemberReport(
+        [StoreProblem("k", "info", "t", "c", "a", "n1", "p/", "app")],
+        [(b"p/", "keys", 1)],
+        {"app": 2},
+        [DroppedKey(b"k", 3, "r", 4)],
+        5,
+        True,
+    )

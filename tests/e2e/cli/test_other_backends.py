@@ -43,6 +43,13 @@ def test_cluster_only_command_is_rejected_with_an_alternative(cli: Cli) -> None:
     assert "`kvstore health`" in result.err
 
 
+def test_status_says_whether_the_store_is_promoted(cli: Cli) -> None:
+    assert cli("incr", "creates-the-file").code == ExitCode.DONE
+    for command in ("promote", "demote"):
+        assert cli(command, ",".join(cli.endpoints)).code == ExitCode.DONE
+        assert ("Store promoted" in cli("status").err) == (command == "promote")
+
+
 def test_read_commands_do_not_create_the_file(tmp_path: Path) -> None:
     cli = Cli([f"file:{tmp_path}/typo.db"], {"KVSTORE_TOKEN_FILE": f"{tmp_path}/not-needed"})
     assert cli("--file", f"{tmp_path}/typo.db", "count").out == b"0\n"

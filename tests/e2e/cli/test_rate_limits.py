@@ -110,7 +110,9 @@ def test_health_and_status_ignore_the_rate_limit(nodes: ClusterHarness) -> None:
     token = new_token(nodes, 1)
     overdraw(nodes, token, 500)
     cli = cli_with(token, *nodes.endpoints)
-    assert [(result.code, result.err) for result in (cli("health"), cli("status"))] == [(0, "")] * 2
+    health, status = cli("health"), cli("status")
+    assert (health.code, health.err, status.code) == (0, "", 0)
+    assert (status.json()["unanswered"], status.json()["promoted"]) == ([], False)
 
 
 @pytest.mark.extended

@@ -113,20 +113,6 @@ def test_limited_token_sees_only_its_keys_as_escaped_text_until_it_is_revoked(
     expect(page.get_by_label("Token")).to_be_visible()
 
 
-@pytest.mark.extended
-def test_overview_names_a_token_that_needs_renewal(page: Page, cluster: ProxiedCluster) -> None:
-    create_token(cluster, "ageing", expires="90d")
-
-    def two_months_later(route) -> None:
-        tokens = route.fetch().json()["tokens"]
-        route.fulfill(json={"tokens": [token | {"needs_renewal": token["name"] == "ageing"} for token in tokens]})
-
-    page.route(re.compile("/v1/tokens"), two_months_later)
-    sign_in(page)
-    expect(card(page, "1 token to renew")).to_contain_text("ageing expires at")
-    page.unroute_all(behavior="wait")
-
-
 def open_key(page: Page, key: str) -> None:
     page.goto("/ui#key?" + urlencode({"key": key}))
     expect(page.get_by_role("heading", name=key, exact=True)).to_be_visible()
@@ -521,7 +507,7 @@ def test_overview_shows_a_slow_node_a_stuck_lock_and_a_stale_replica(page: Page,
             "price is out of date on n3"
         )  # Viewing does not repair.
         page.get_by_role("link", name="price").focus()
-        expect(card(page, "n2 is slow")).to_contain_text("slow link")
+        expect(card(page, "Slow member")).to_contain_text("n2 has a slow link")
         expect(card(page, "1 lock may be stuck")).to_contain_text(f"nightly has been held by {MARKUP}")
         expect(page.get_by_role("link", name="price")).to_be_focused()
         follow(page, "nightly")
@@ -601,7 +587,7 @@ def test_overview_names_a_sick_member_and_the_cause(browser: Browser, tmp_path: 
         page = context.new_page()
         page.goto(nodes.url("n1", "/ui"))
         nodes.disks["n2"].hang()
-        expect(card(page, "n2 is sick")).to_contain_text("n2: hung disk")
+        expect(card(page, "Sick member")).to_contain_text("n2 is sick and has stepped aside as primary (hung disk")
         nodes.disks["n2"].heal()
 
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+
 from tests.specification.machine import step
 from tests.specification.model.keys import Operation
 from tests.specification.model.state import Policy
@@ -48,6 +50,19 @@ class QuotaRules(WriteRules):
     def list_quotas(self) -> None:
         prefixes = sorted({*self.model.state.policies, *(prefix for prefix, _ in self.model.quotas)})
         self.check(lambda: [*map(self.model.described_quota, prefixes)], self.client.policies)
+        if self.store.address.startswith("file:") and not self.store.namespace:
+            self._check_status()
+
+    def _check_status(self) -> None:
+        """In a cluster, the list also depends on which node has refused a write, which the model does not know."""
+        expected = sorted(
+            ("full" if used >= limit else "nearly full", repr(prefix), unit)
+            for (prefix, unit), limit in self.model.quotas.items()
+            if 5 * (used := self.model.quota_usage(prefix, unit)) >= 4 * limit
+        )
+        errors = self.command("status", code=2).errors
+        shown = re.findall(r"Quota ([a-z ]+): the prefix (.*) uses \S+ of \S+ (\w+)", errors)
+        self.compare("the quotas in `kvstore status`", expected, sorted(shown))
 
     @step(when=has_history, weight=0.5, has_caller=False)
     def erase_under_quota(self) -> None:

@@ -22,6 +22,7 @@ from kvstore.api.paths import CONSOLE, LIVE
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.requests import FencingToken
 from kvstore.server.auth.keyring import ROOT, Caller, Keyring
+from kvstore.server.auth.old_secrets import OldSecretUses
 from kvstore.server.auth.permissions import NameRange, Permission, PermissionGrant
 from kvstore.server.auth.tokens import SECRET
 from kvstore.server.config.node_config import NodeConfig
@@ -168,7 +169,7 @@ class AccessControl:
         self._open_scopes = [Scope.ANYBODY, *(scope for scope, setting in settings.items() if setting == "open")]
         self.failures = dict.fromkeys(("missing", "wrong", "expired", "unconfirmed", "forbidden"), 0)
         """The number of rejected requests for each `reason` label of the metric kvstore_auth_failures."""
-        self._old_secret_uses: dict[str | None, int] = {}
+        self.old_secrets = OldSecretUses(keyring, wall_ms)
         self.headers_by_watch: dict[str, str] = {}
         """The Authorization header that keeps each watch with progress requests open. A watch removes its own entry."""
 
@@ -274,9 +275,7 @@ class AccessControl:
                 explanation = f"{subject} {caller.name} expired at {rfc3339(caller.expires_ms)}"
                 raise self._invalid_token(context, "expired", explanation)
             if caller.has_old_secret:
-                if caller.name not in self._old_secret_uses:
-                    self._old_secret_uses = {**self.old_secret_uses(), caller.name: 0}
-                self._old_secret_uses[caller.name] += 1
+                self.old_secrets.record(caller.name, secret_from_authorization(header))
         return caller
 
     def pass_secret_to_watches(self, context: AuthContext, watch_ids: list[str]) -> None:
@@ -287,12 +286,6 @@ class AccessControl:
                 owner = self.keyring.find(secret_from_authorization(used))
                 if owner is not None and owner.name == context.caller.name:
                     self.headers_by_watch[watch_id] = header
-
-    def old_secret_uses(self) -> dict[str | None, int]:
-        """Return how often this node has accepted an old secret, for each token that is in a grace period."""
-        now_ms = self._wall_ms()
-        names = [token.current.name for token in self.keyring.tokens if token.without_ended_secrets(now_ms).old]
-        return {name: self._old_secret_uses.get(name, 0) for name in names}
 
     def _needs_no_majority(self, context: AuthContext, route: ProtectedRoute) -> bool:
         """Return True if an offline token is enough for this request."""

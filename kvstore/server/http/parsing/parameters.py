@@ -95,6 +95,7 @@ class QueryParams(msgspec.Struct, frozen=True, gc=False):
     versions: bool = False
     different: bool = False
     details: bool = False
+    problems: bool = False
     partition: int = 0
     key: bytes = b""
     at_least: int = 0
@@ -241,6 +242,7 @@ def query_parsers(level: Level) -> Mapping[str, QueryParser]:
             (*page, "start", "end", "reverse", "delimiter", "values", "snapshot", "consistency", "r", "timeout"),
             level,
         ),
+        "cluster": QueryParser("the cluster overview", ("problems",), level),
         "placement": QueryParser("a placement lookup", ("key", "versions", "timeout"), level, required="key"),
         "replicas": QueryParser("a comparison of replicas", (*page, "different", "timeout"), level),
         "values": QueryParser("a comparison of values", ("key", "timeout"), level, required="key"),
@@ -376,7 +378,7 @@ _PARSERS: dict[str, Callable[[str], Any]] = {
     **dict.fromkeys(("prefix", "after", "start", "end", "delimiter", "cursor", "retry_at", "accept_loss"), str),
     "depth": _depth,
     "limit": lambda text: validation.limit(_non_negative_integer("limit", text)),
-    **{name: partial(_boolean, name) for name in ("values", "reverse", "versions", "different", "details")},
+    **{name: partial(_boolean, name) for name in ("values", "reverse", "versions", "different", "details", "problems")},
     **{name: partial(_boolean, name) for name in ("keep-ttl", "all", "saved", "heartbeat", "progress", "release")},
     **{name: partial(_version, name) for name in ("at-least", "newer-than", "before", "version")},
     **{name: partial(_time_ms, name) for name in ("at", "since")},

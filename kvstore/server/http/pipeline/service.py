@@ -20,6 +20,7 @@ from kvstore.server.http.pipeline.change_ids import ChangeIds
 from kvstore.server.member.cluster_operations import ClusterOperations, await_outcome
 from kvstore.server.member.cluster_view import ClusterView
 from kvstore.server.metrics import Metrics
+from kvstore.server.problems.collector import ProblemCollector
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,6 +47,7 @@ class HttpService:
     tasks: Tasks
     budget: ValueBudget
     change_ids: ChangeIds
+    problems: ProblemCollector
 
     async def read_strongly(self, key: bytes, timeout_s: float) -> object:
         """Read a key from a majority of its replicas. Return a ReadOk, or else the failure."""

@@ -2,33 +2,33 @@
 
 from __future__ import annotations
 
-from typing import Any
-
-from kvstore.cli.commands.status import describe_sync, mixed_version_warnings, purge_warnings
-from kvstore.cli.common.admin.client import NodeStatus
-from kvstore.cli.common.admin.overview import ClusterOverview, ConvergenceOverview, MemberOverview
+from kvstore.cli.commands.status.command import describe_sync
+from kvstore.cli.common.admin.overview import ConvergenceOverview
+from kvstore.server.problems.kinds import as_text
+from kvstore.server.problems.members import cluster_problems, local_problems
 from tests.unit.cli.overviews import overview_json
 
 
-def status(name: str, **fields: Any) -> NodeStatus:
-    return NodeStatus(f"http://{name}", ClusterOverview.from_json(overview_json(name, **fields)))
-
-
 def test_purge_warning_names_the_members_that_block_the_purge() -> None:
-    held_back = status("n1", convergence={"purge_held_back_by": ["n3 is away", "n4 differs"]})
-    assert list(purge_warnings([held_back, status("n2", convergence={"purge_held_back_by": []})])) == [
-        "n1 cannot purge old tombstones: n3 is away; n4 differs"
-    ]
+    (problem,) = local_problems(overview_json("n1", convergence={"purge_held_back_by": ["n3 is away", "n4 differs"]}))
+    assert as_text(problem).splitlines()[0] == "n1 cannot purge old tombstones: n3 is away; n4 differs"
+
+
+def test_corrupt_records_are_counted() -> None:
+    (problem,) = local_problems(overview_json("n1", convergence={"quarantined": 2}))
+    assert problem.cause.startswith("Corrupt records: n1 has 2 ")
 
 
 def test_node_without_convergence_data_causes_no_warning() -> None:
-    assert list(purge_warnings([status("n2")])) == []
+    assert list(local_problems(overview_json("n2"))) == []
 
 
 def test_mixed_version_warning_names_the_members_to_upgrade() -> None:
-    members = [MemberOverview(f"n{i}", i, "alive", protocol=protocol) for i, protocol in enumerate((5, None, 4), 1)]
-    assert "but not n3 (4);" in next(mixed_version_warnings(members))
-    assert list(mixed_version_warnings(members[:2])) == []
+    overview = overview_json("n1")
+    overview["members"][0]["protocol"] = 5
+    assert list(cluster_problems(overview)) == []
+    overview["members"][2]["protocol"] = 4
+    assert "but not n3 (4);" in next(cluster_problems(overview)).cause
 
 
 def test_partitions_that_were_never_compared_are_not_shown_as_out_of_sync() -> None:

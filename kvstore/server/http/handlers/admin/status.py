@@ -9,16 +9,19 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from msgspec import to_builtins
 from msgspec.structs import asdict
 
 from kvstore.server.http.access.authorization import TOKENS_UNCONFIRMED
 from kvstore.server.http.access.identification import identity_header
 from kvstore.server.http.pipeline.context import RequestContext
+from kvstore.server.http.pipeline.service import HttpService
 from kvstore.server.http.responses.problems import Problem
 from kvstore.server.http.responses.response import Response, json_response
 from kvstore.server.member.cluster_operations import Unreachable
 from kvstore.server.member.cluster_view import ClusterView
 from kvstore.server.metrics import CONTENT_TYPE
+from kvstore.server.problems.listing import list_problems
 from kvstore.server.stats.recent_traffic import cluster_traffic
 from kvstore.storage.ballot import version_text
 from kvstore.storage.keyspace import partition_of
@@ -62,29 +65,40 @@ async def metrics(context: RequestContext) -> Response:
 
 
 async def overview(context: RequestContext) -> Response:
-    """Handle GET /v1/cluster: respond with the members and the partition placement as this node knows them."""
-    view = context.service.view
+    """Handle GET /v1/cluster, which asks other members only with problems=true."""
+    service = context.service
+    if not context.params.problems:
+        return json_response(describe_cluster(service))
+    context.exclude_from_latency()  # Waiting for a hung member does not show that this node is overloaded.
+    facts = await service.problems.collect()
+    fields = to_builtins(describe_cluster(service))
+    problems = list_problems(fields, facts, context.caller, service.wall_ms())
     return json_response(
-        {
-            "cluster_name": view.cluster_name,
-            "cluster_id": view.topology.cluster_id,
-            "node": view.node_name,
-            "epoch": view.topology.epoch,
-            "n": view.topology.n,
-            "partitions": view.topology.partitions,
-            "members": list(view.members),
-            "broken_links": view.broken_links,
-            "candidates": [
-                {"name": node.name, "peer": node.peer, "zone": node.zone}
-                for node in context.service.cluster.admin.candidates()
-            ],
-            "placement": view.topology.placement,
-            "moving": view.topology.moving_partitions,
-            "authentication": context.service.access is not None,
-            "restore_unfinished": view.restore_status.is_unfinished,
-            "convergence": view.convergence,
-        }
+        fields | {"problems": problems, "promoted": facts.is_promoted, "reported_by": [*facts.reports]}
     )
+
+
+def describe_cluster(service: HttpService) -> dict[str, Any]:
+    """Return the members and the partition placement as this node knows them."""
+    view = service.view
+    return {
+        "cluster_name": view.cluster_name,
+        "cluster_id": view.topology.cluster_id,
+        "node": view.node_name,
+        "epoch": view.topology.epoch,
+        "n": view.topology.n,
+        "partitions": view.topology.partitions,
+        "members": list(view.members),
+        "broken_links": view.broken_links,
+        "candidates": [
+            {"name": node.name, "peer": node.peer, "zone": node.zone} for node in service.cluster.admin.candidates()
+        ],
+        "placement": view.topology.placement,
+        "moving": view.topology.moving_partitions,
+        "authentication": service.access is not None,
+        "restore_unfinished": view.restore_status.is_unfinished,
+        "convergence": view.convergence,
+    }
 
 
 async def stats(context: RequestContext) -> Response:

@@ -143,7 +143,7 @@ async def create(context: RequestContext) -> Response:
     rate_per_s = None if new.rate is None else parse_field("rate", parse_rate, new.rate)
     audited_rate = {"rate": new.rate} if rate_per_s else {}
     context.audit_entries = [{"name": name, "allow": list(map(str, grants)), **audited_offline, **audited_rate}]
-    if access is not None and (unmanaged := _first_unmanaged_grant(caller, grants)) is not None:
+    if access is not None and (unmanaged := caller.permissions.first_unmanaged(grants)) is not None:
         raise access.permission_denied(caller, PermissionGrant(Permission.ADMIN, unmanaged.prefix))
     if access is not None and (excess := _beyond_own_limits(caller, offline_ms, rate_per_s)):
         raise _cannot_grant(context, excess, "No token was created")
@@ -340,15 +340,7 @@ def _require_rate_support(context: RequestContext) -> None:
 
 
 def _manages(caller: Caller, token: Token) -> bool:
-    return _first_unmanaged_grant(caller, token.current.grants) is None
-
-
-def _first_unmanaged_grant(caller: Caller, grants: tuple[PermissionGrant, ...]) -> PermissionGrant | None:
-    """Return the first permission that the caller may not grant or revoke, or None if there is no such permission.
-
-    Managing an access token that has no permissions, such as one for monitoring, requires `admin` for all keys.
-    """
-    return next((grant for grant in grants or (_ADMIN_OF_ALL,) if not caller.permissions.can_administer(grant)), None)
+    return caller.permissions.first_unmanaged(token.current.grants) is None
 
 
 def _validate_name(name: str) -> str:

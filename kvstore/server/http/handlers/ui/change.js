@@ -24,7 +24,7 @@ export async function latestChange(caller) {
 }
 
 /** Name the nodes that are waiting to join, each with the command that admits it. */
-export const waitingToJoin = (candidates) =>
+const waitingToJoin = (candidates) =>
   candidates.map(({ name }) => p(`${name} is waiting to join: `, code(`kvstore cluster join ${name}`)));
 
 async function summaryCard() {

@@ -2,9 +2,9 @@
 
 import { get } from "./api.js";
 import { availability } from "./availability.js";
-import { waitingToJoin } from "./change.js";
 import { badge, bar, card, h, link, note, p, table } from "./dom.js";
 import { count, duration, millis, number, percent, size } from "./format.js";
+import { fetchProblems } from "./problems.js";
 
 const CAUSES = {
   process: "slow process",
@@ -54,27 +54,19 @@ export function timeBars(times) {
   return (ms) => (ms == null ? "–" : [millis(ms), bar(ms / scale)]);
 }
 
+/** Sum up which nodes the list of problems concerns, and how many more may fail. */
 export async function memberFindings() {
-  const cluster = await fetchCluster();
-  const { members, node, convergence, broken_links: brokenLinks } = cluster;
+  const [cluster, problems] = await Promise.all([fetchCluster(), fetchProblems()]);
   const { tone, text } = await availability(cluster);
-  const unhealthy = members.filter(problemOf);
   const more = p(link("requests", {}, "Show latencies and round trips"));
-  const links = [...new Set(brokenLinks.map(({ description }) => description))].map((sentence) => p(`${sentence}.`));
-  if (!unhealthy.length && convergence.unfit.length) {
-    return card("warn", `${node} is not ready`, note(convergence.unfit[0]));
-  }
-  if (!unhealthy.length && links.length) return card("warn", count(links.length, "broken link"), links, more);
-  if (!unhealthy.length) {
-    return card(tone, "All nodes are healthy", p(`${count(members.length, "member")} up.`), text, more);
-  }
-  const explain = ({ name, state, slow, unfit }) => [
-    slow.map((finding) => [p(finding.detail), note(finding.advice)]),
-    unfit.map((reason) => p(`${name}: ${reason}.`)),
-    !slow.length && ["down", "suspect"].includes(state) && p(`${node} receives no heartbeats from ${name}.`),
-  ];
-  const title = unhealthy.map((member) => `${member.name} is ${problemOf(member)}`).join(", ");
-  return card(tone === "warn" ? "warn" : "bad", title, links, text, unhealthy.map(explain), more);
+  const states = cluster.members.flatMap((member) => {
+    if (problemOf(member)) return `${member.name} is ${problemOf(member)}`;
+    return problems.some((problem) => problem.member === member.name) ? `${member.name} needs attention` : [];
+  });
+  if (states.length) return card(tone === "bad" ? "bad" : "warn", states.join(", "), text, more);
+  const summary = [p(`${count(cluster.members.length, "member")} up.`), text, more];
+  if (problems.every(({ severity }) => severity === "info")) return card(tone, "All nodes are healthy", summary);
+  return card(tone === "good" ? "" : tone, "All nodes are up", summary);
 }
 
 /** Show a member's version and uptime, which older releases do not report. */
@@ -82,7 +74,7 @@ const release = (figures) =>
   figures?.version && note(h("small", {}, `version ${figures.version}, up for ${duration(figures.uptime_s)}`));
 
 export async function memberTable() {
-  const { members, candidates, node, n, convergence } = await fetchCluster();
+  const { members, node, n, convergence } = await fetchCluster();
   const timesOf = ({ name, figures }) => {
     const trips = members.flatMap((other) => other.figures?.round_trips[name]?.now_ms ?? []);
     return figures ? [figures.commit?.now_ms, trips.length ? Math.min(...trips) : null] : [null, null];
@@ -104,7 +96,6 @@ export async function memberTable() {
   return [
     table(columns, members.map(row)),
     note(`Each key is stored on ${count(n, "node")}. Round trips are measured from the nearest other member.`),
-    waitingToJoin(candidates),
     convergence.hints > 0 && p(`${node} stores ${count(convergence.hints, "hint")} for unreachable replicas.`),
   ];
 }

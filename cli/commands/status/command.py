@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+import asyncio
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
@@ -10,18 +11,17 @@ import click
 import msgspec
 
 from kvstore.api.paths import PROGRESS
+from kvstore.cli.commands.status.problems import ProblemList, fetch_problems, print_problems, read_store_problems
 from kvstore.cli.common.admin.client import AdminClient, DiscoveredNodes, NodeStatus, all_failed_error
 from kvstore.cli.common.admin.membership_progress import describe_change, is_in_progress
-from kvstore.cli.common.admin.overview import ClusterOverview, ConvergenceOverview, MemberOverview
-from kvstore.cli.common.admin.token_expiry import expiry_warnings, fetch_visible_tokens
-from kvstore.cli.common.connect import with_nodes
+from kvstore.cli.common.admin.overview import ClusterOverview, ConvergenceOverview
+from kvstore.cli.common.connect import with_nodes, with_store
 from kvstore.cli.common.global_options import CliOptions
 from kvstore.cli.common.options import common_options
 from kvstore.cli.common.terminal.output import Row, note, show_rows
-from kvstore.cluster.membership.machines import shared_machine_warnings
-from kvstore.cluster.model.placement import replica_set
 from kvstore.cluster.rebalancing.outcomes import ChangeProgress
 from kvstore.errors import KvstoreError
+from kvstore.server.problems.kinds import as_text
 
 if TYPE_CHECKING:
     from kvstore.backends.cluster.nodes import Nodes
@@ -39,22 +39,27 @@ _CLUSTER_FIELDS = ("cluster_name", "cluster_id", "epoch", "n", "partitions", "mo
 def status_command(options: CliOptions) -> None:
     """Show the members of the cluster and their state.
 
-    Each member is queried directly. Warnings go to stderr. They report unreachable nodes, sick members, broken links,
-    nodes that are waiting to join, a membership change in progress, mixed versions, nodes that do not require a token
-    while others do, replicas that share a machine, tokens that need renewal, and tombstones that cannot be purged.
+    Each member is queried directly. Problems, such as a member that is down, a failing disk or a full quota, go to
+    stderr with their cause and the next step. They do not change the exit code.
+
+    A file or etcd has no members. There, the command prints only the problems of quotas and a promotion, and exits
+    with code 2.
     """
-    discovered, change, tokens = with_nodes(options, _fetch_status)
+    if options.file is not None or options.kind != "cluster":
+        _print_store_problems(options)
+    if options.file is not None:
+        raise click.UsageError("`kvstore status` does not work on an embedded store; omit --file")
+    discovered, change, found = with_nodes(options, _fetch_status)
     statuses = discovered.statuses
     newest = max(statuses, key=_recency).overview
     members = {status.overview.node: status for status in statuses if status.overview.is_member_according_to(newest)}
     candidates = {node["name"]: node for status in members.values() for node in status.overview.candidates}
-    for warning in (*_warnings(discovered, newest, candidates), *expiry_warnings(tokens)):
+    for warning in _endpoint_warnings(discovered, newest, candidates):
         note(warning)
+    print_problems(found.problems)
     # A node knows only the links of the members that it reaches, so the longest list is the most complete one.
     reports: list[list[dict[str, Any]]] = [status.overview.raw.get("broken_links", []) for status in members.values()]
     links = max([[], *reports], key=len)
-    for description in dict.fromkeys(link["description"] for link in links):
-        note(description)
     if change is not None:
         note(describe_change(change))
     rows = [_row(member, members.get(member["name"])) for member in newest.raw["members"] if newest.epoch]
@@ -69,22 +74,41 @@ def status_command(options: CliOptions) -> None:
         broken_links=links,
         candidates=list(candidates.values()),
         change=msgspec.to_builtins(change),
+        problems=msgspec.to_builtins(found.problems),
+        promoted=found.promoted,
     )
 
 
-async def _fetch_status(nodes: Nodes) -> tuple[DiscoveredNodes, ChangeProgress | None, list[dict[str, Any]]]:
-    """Query all members, and fetch any membership change and the tokens. Raises KvstoreError if none responds."""
+def _print_store_problems(options: CliOptions) -> None:
+    try:
+        for problem in () if options.targets_cluster else with_store(options, read_store_problems):
+            note(as_text(problem))
+    except KvstoreError as error:
+        note(f"Cannot read the problems of the store: {error}")
+
+
+async def _fetch_status(nodes: Nodes) -> tuple[DiscoveredNodes, ChangeProgress | None, ProblemList]:
+    """Query all members, and fetch any membership change and the problems. Raises KvstoreError if none responds."""
     discovered = await AdminClient(nodes).discover()
     if not discovered.statuses:
         raise all_failed_error(discovered.failures)
     newest = max(discovered.statuses, key=_recency)
-    ready = [each for each in discovered.statuses if each.not_ready_reason is None and each.overview.authentication]
-    tokens = await fetch_visible_tokens(nodes, max(ready, key=_protocol_of).address) if ready else []
+    members = {
+        each.overview.node: each
+        for each in discovered.statuses
+        if each.overview.is_member_according_to(newest.overview)
+    }
+    problems = fetch_problems(nodes, discovered, [*members.values()] or [newest])
+    change, found = await asyncio.gather(_fetch_change(nodes, newest), problems)
+    return discovered, change, found
+
+
+async def _fetch_change(nodes: Nodes, newest: NodeStatus) -> ChangeProgress | None:
     if newest.overview.epoch > 1:
         with suppress(KvstoreError):
             change = msgspec.convert(await nodes.get_json(PROGRESS, only=newest.address), ChangeProgress)
-            return discovered, change if is_in_progress(change) else None, tokens
-    return discovered, None, tokens
+            return change if is_in_progress(change) else None
+    return None
 
 
 def _recency(status: NodeStatus) -> tuple[int, bool, bool]:
@@ -97,76 +121,16 @@ def _recency(status: NodeStatus) -> tuple[int, bool, bool]:
     return overview.epoch, overview.is_member, overview.supports_membership_changes
 
 
-def _protocol_of(status: NodeStatus) -> int:
-    return next((member.protocol or 0 for member in status.overview.members if member.name == status.overview.node), 0)
-
-
-def _warnings(discovered: DiscoveredNodes, newest: ClusterOverview, candidates: Mapping[str, Row]) -> Iterator[str]:
-    """Yield the warnings that `status` prints on stderr. `candidates` has the nodes that wait to join, by name."""
+def _endpoint_warnings(
+    discovered: DiscoveredNodes, newest: ClusterOverview, candidates: Mapping[str, Row]
+) -> Iterator[str]:
+    """Yield what only this client can know about its endpoints. `candidates` has the nodes that wait to join."""
     for failure in discovered.failures:
         problem = "denied access" if failure.is_permission_denied else "is unreachable"
         yield f"{failure.address} {problem}: {failure.reason}"
-    yield from _sickness_warnings(discovered.statuses)
-    yield from purge_warnings(discovered.statuses)
-    for name, node in candidates.items():
-        yield f"{name} ({node['peer']}) is waiting to join the cluster. To admit it, run: kvstore cluster join {name}"
     for status in discovered.statuses:
         if status.overview.node not in candidates and not status.overview.is_member_according_to(newest):
             yield f"{status.overview.node} ({status.address}) is not a member; ready: {status.readiness}"
-    yield from mixed_version_warnings(newest.members)
-    yield from _mixed_auth_warnings(discovered)
-    yield from _machine_warnings(newest)
-
-
-def _sickness_warnings(statuses: Sequence[NodeStatus]) -> Iterator[str]:
-    """Yield a warning for each member that any node reports as sick, because the member itself may not respond."""
-    members = (member for status in statuses for member in status.overview.raw["members"])
-    sick = {member["name"]: member["sickness"]["description"] for member in members if member.get("sickness")}
-    for name, description in sick.items():
-        yield f"{name} is sick and has stepped aside as primary ({description})"
-
-
-def _machine_warnings(overview: ClusterOverview) -> list[str]:
-    members = overview.raw["members"]
-    if not (placement := overview.raw.get("placement")):  # The cluster still has the placement of its founding.
-        zones = {member["name"]: member.get("zone", "") for member in members}
-        node_ids = {member.name: member.node_id for member in overview.members}
-        partitions = range(overview.raw.get("partitions", 0))
-        sets = (replica_set(number, zones, overview.replica_count) for number in partitions)
-        placement = [[node_ids[name] for name in names] for names in sets]
-    peers = {member["slot"]: member["peer"] for member in members if "peer" in member}
-    return shared_machine_warnings(peers, placement)
-
-
-def purge_warnings(statuses: Sequence[NodeStatus]) -> Iterator[str]:
-    """Yield a warning for each node that reports why it cannot purge its old tombstones."""
-    convergence_by_node = {status.overview.node: status.overview.convergence for status in statuses}
-    for node, convergence in convergence_by_node.items():
-        if convergence is not None and convergence.purge_held_back_by:
-            yield f"{node} cannot purge old tombstones: {'; '.join(convergence.purge_held_back_by)}"
-
-
-def mixed_version_warnings(members: Sequence[MemberOverview]) -> Iterator[str]:
-    """Yield a warning that names the members that still need an upgrade, if there are any."""
-    protocols = {member.name: member.protocol for member in members if member.protocol}
-    newest = max(protocols.values(), default=0)
-    if older := ", ".join(f"{name} ({protocol})" for name, protocol in protocols.items() if protocol < newest):
-        yield (
-            f"Mixed versions: some members support peer protocol {newest}, but not {older}; "
-            "upgrade those members before you change the membership"
-        )
-
-
-def _mixed_auth_warnings(discovered: DiscoveredNodes) -> Iterator[str]:
-    """Yield a warning if some nodes require an access token and others do not."""
-    open_nodes = {status.overview.node for status in discovered.statuses if not status.overview.authentication}
-    some_require_token = any(status.overview.authentication for status in discovered.statuses)
-    some_denied_access = any(failure.is_permission_denied for failure in discovered.failures)
-    if open_nodes and (some_require_token or some_denied_access):
-        yield (
-            "Authentication is enabled on only some nodes, so anybody can access all keys through "
-            f"{', '.join(sorted(open_nodes))}. Start every node with --root-token-file."
-        )
 
 
 def _row(member: Mapping[str, Any], status: NodeStatus | None) -> dict[str, Any]:

@@ -1,0 +1,119 @@
+"""Fetches the list of problems from a node. For older nodes, a file or etcd, it builds the part that a client can."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+
+from kvstore.api.paths import CLUSTER, COPY_MARKS, POLICIES
+from kvstore.cli.common.admin.client import DiscoveredNodes, NodeStatus
+from kvstore.cli.common.admin.token_expiry import TIMEOUT_S, fetch_visible_tokens
+from kvstore.cli.common.terminal.output import note
+from kvstore.cluster.model.problems import StoreProblem
+from kvstore.cluster.protocol.versions import PROBLEMS_PROTOCOL
+from kvstore.errors import KvstoreError, Unsupported
+from kvstore.server.problems.kinds import STORE_PROMOTED, Kind, as_text, by_severity
+from kvstore.server.problems.members import cluster_problems, local_problems, mixed_authentication
+from kvstore.server.problems.quotas import quota_problems, quotas_of
+from kvstore.server.problems.tokens import expiry_problems
+
+if TYPE_CHECKING:
+    from kvstore.backends.cluster.nodes import Nodes
+    from kvstore.backends.store import Store
+
+LIST_TIMEOUT_S = 5.0
+"""A node waits up to two seconds for a hung member."""
+LINES_PER_KIND_MAX = 20
+"""Hundreds of quotas or tokens would push the other problems off the screen."""
+
+
+class ProblemList(msgspec.Struct):
+    problems: list[StoreProblem]
+    promoted: bool | None = None
+    reported_by: list[str] = []
+
+
+def print_problems(problems: Iterable[StoreProblem]) -> None:
+    counts: Counter[str] = Counter()
+    for problem in problems:
+        counts[problem.title] += problem.prefix is not None or problem.token is not None
+        if counts[problem.title] <= LINES_PER_KIND_MAX:
+            note(as_text(problem))
+    for title, count in counts.items():
+        if count > LINES_PER_KIND_MAX:
+            note(f"{title}: {count - LINES_PER_KIND_MAX} more. `kvstore status -o json` lists them all.")
+
+
+async def fetch_problems(nodes: Nodes, discovered: DiscoveredNodes, members: Sequence[NodeStatus]) -> ProblemList:
+    """Ask the best informed of `members` for the list, and then those members that did not report to it."""
+    best = max(members, key=_preference)
+    found = await _fetch_list(nodes, best) or await _build_list(nodes, best)
+    others = [each for each in members if each is not best and each.overview.node not in found.reported_by]
+    for status, own in zip(others, await asyncio.gather(*(_fetch_list(nodes, each) for each in others)), strict=True):
+        found.problems += local_problems(status.overview.raw)
+        if own is not None:
+            # A cut-off member has an outdated view of everything that the members share.
+            is_current = own.promoted is not None and not found.reported_by
+            found.problems += [each for each in own.problems if is_current or _is_local(each, status.overview.node)]
+    open_nodes = {status.overview.node for status in discovered.statuses if not status.overview.authentication}
+    requires_token = any(status.overview.authentication for status in discovered.statuses)
+    if open_nodes and (requires_token or any(failure.is_permission_denied for failure in discovered.failures)):
+        found.problems.append(mixed_authentication(open_nodes))
+    return ProblemList(by_severity(found.problems), found.promoted)
+
+
+def _is_local(problem: StoreProblem, node: str) -> bool:
+    return problem.member == node or problem.kind == Kind.OLD_SECRET_IN_USE.label
+
+
+def _preference(status: NodeStatus) -> tuple[int, ...]:
+    overview = status.overview
+    links = overview.raw.get("broken_links", ())
+    return overview.epoch, status.not_ready_reason is None, overview.authentication, _protocol_of(status), len(links)
+
+
+def _protocol_of(status: NodeStatus) -> int:
+    return next((member.protocol or 0 for member in status.overview.members if member.name == status.overview.node), 0)
+
+
+async def _fetch_list(nodes: Nodes, status: NodeStatus) -> ProblemList | None:
+    if _protocol_of(status) >= PROBLEMS_PROTOCOL:
+        with suppress(KvstoreError, msgspec.ValidationError):  # A proxy may have chosen an older node this time.
+            body = await nodes.get_json(CLUSTER, {"problems": "true"}, only=status.address, timeout_s=LIST_TIMEOUT_S)
+            return msgspec.convert(body, ProblemList)
+    return None
+
+
+async def _build_list(nodes: Nodes, status: NodeStatus) -> ProblemList:
+    async def get(path: str, field: str) -> Any:
+        with suppress(KvstoreError):  # The node is too old for the route, or the token lacks the permission.
+            return (await nodes.get_json(path, only=status.address, timeout_s=TIMEOUT_S)).get(field)
+
+    problems = [*cluster_problems(status.overview.raw), *local_problems(status.overview.raw)]
+    if _protocol_of(status) >= PROBLEMS_PROTOCOL:
+        problems.append(Kind.LIST_INCOMPLETE.problem(f"{status.address} did not return its list of problems."))
+    if status.not_ready_reason is not None:
+        return ProblemList(problems)
+    tokens, policies, promotion = await asyncio.gather(
+        fetch_visible_tokens(nodes, status.address), get(POLICIES, "policies"), get(COPY_MARKS, "promotion")
+    )
+    is_promoted = promotion["is_promoted"] if promotion else None
+    problems += [*expiry_problems(tokens), *quota_problems(quotas_of(policies or ()))]
+    return ProblemList([*problems, STORE_PROMOTED] if is_promoted else problems, is_promoted)
+
+
+async def read_store_problems(store: Store) -> list[StoreProblem]:
+    """Return the problems of a file or an engine."""
+    from kvstore.backends.history import history_store_of  # noqa: PLC0415 - `kvstore --help` must not load the client
+
+    promotion = (await store.copy_state("", TIMEOUT_S).lineage()).promotion
+    problems = [STORE_PROMOTED] if promotion and promotion.is_promoted else []
+    with suppress(Unsupported):  # An engine has no quotas.
+        policies = await history_store_of(store, TIMEOUT_S).policies()
+        problems += quota_problems(quotas_of(msgspec.to_builtins(policies)))
+    return by_severity(problems)

@@ -1,0 +1,42 @@
+"""The problems that `kvstore status` and the console list, and what each member contributes to that list.
+
+These structs are encoded with their field names, between nodes and in JSON, so the names must not change.
+"""
+
+from __future__ import annotations
+
+from msgspec import Struct
+
+
+class StoreProblem(Struct, frozen=True, omit_defaults=True):
+    kind: str
+    severity: str
+    title: str
+    cause: str
+    action: str
+    member: str | None = None
+    prefix: str | None = None
+    token: str | None = None
+
+
+class DroppedKey(Struct, frozen=True):
+    """The weak increments and appends of one key that a member has dropped, with the last reason and time."""
+
+    key: bytes
+    requests: int
+    reason: str
+    dropped_ms: int
+
+
+class MemberReport(Struct, frozen=True):
+    """What only one member knows. The node that collects the reports filters keys, prefixes and tokens by caller."""
+
+    problems: list[StoreProblem] = []
+    """The problems that any caller may see."""
+    refused_writes: list[tuple[bytes, str, int]] = []
+    """The prefix, the unit and the room that was needed, for each quota that has refused its latest write."""
+    old_secret_ages_s: dict[str, int] = {}
+    """The time since the last use of an old secret that still works, by token name."""
+    dropped: list[DroppedKey] = []
+    last_backup_ms: int = 0
+    requires_token: bool = False

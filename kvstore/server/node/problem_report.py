@@ -1,0 +1,90 @@
+"""Reports this node's own problems to the member that collects them. The report needs no disk access."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from msgspec import to_builtins
+
+from kvstore.cluster.membership.health import HealthFlag
+from kvstore.cluster.model.problems import MemberReport, StoreProblem
+from kvstore.server.http.handlers.admin.status import describe_cluster
+from kvstore.server.http.pipeline.service import HttpService
+from kvstore.server.node.metrics import NodeParts
+from kvstore.server.problems.kinds import Kind
+from kvstore.server.problems.members import local_problems, not_ready
+from kvstore.storage.disk_usage import mebibytes
+
+FREE_BYTES_MIN = 1 << 30
+"""The threshold of the alert KvstoreDiskFills."""
+CERTIFICATE_NOTICE_S = 30 * 86_400
+"""The threshold of the alert KvstoreCertificateExpires."""
+_KINDS_BY_FLAG = {
+    HealthFlag.STUCK: Kind.WRITES_STUCK,
+    HealthFlag.READ_ONLY: Kind.DISK_FULL,  # It comes second, so it wins if both flags have the same reason.
+    HealthFlag.RECOVERING: Kind.DATA_LOST,
+    HealthFlag.BAD_CLOCK: Kind.CLOCK_SKEW,
+}
+
+
+def report_problems(node: NodeParts, http: HttpService) -> MemberReport:
+    cluster = node.cluster
+    return MemberReport(
+        problems=[
+            *_readiness_problems(node),
+            *_disk_problems(node),
+            *local_problems(to_builtins(describe_cluster(http))),
+            *_delivery_problems(node),
+            *_security_problems(node, http),
+        ],
+        refused_writes=cluster.quotas.refused_writes(),
+        old_secret_ages_s=http.access.old_secrets.ages_s() if http.access else {},
+        dropped=cluster.outbox.delivery.dropped.recent(cluster.ballots.now_ms()),
+        last_backup_ms=cluster.preimages.saved_ms,
+        requires_token=http.access is not None,
+    )
+
+
+def _readiness_problems(node: NodeParts) -> Iterator[StoreProblem]:
+    health = node.cluster.health
+    kinds = {health.reason_for(flag): kind for flag, kind in _KINDS_BY_FLAG.items()}
+    if node.cluster.state_loss.startup_check.log_doubt:
+        kinds[health.reason_for(HealthFlag.UNVERIFIED)] = Kind.LOG_IN_DOUBT
+    kinds[node.view.no_majority_reason()] = Kind.NO_QUORUM
+    for reason in node.view.not_ready_reasons():
+        yield not_ready(node.view.node_name, reason, kinds.get(reason, Kind.MEMBER_NOT_READY))
+
+
+def _disk_problems(node: NodeParts) -> Iterator[StoreProblem]:
+    name, disk = node.view.node_name, node.cluster.disk_monitor
+    if error := node.cluster.state_loss.scrubber.disk_error:
+        yield Kind.DISK_READS_FAIL.problem(f"Disk reads fail on {name}. {error}", member=name)
+    if disk.usage.set_aside:
+        cause = f"{name} has set a corrupt database aside."
+        yield Kind.FILES_SET_ASIDE.problem(cause, f"Test its disk. {disk.usage.describe_set_aside()}.", member=name)
+    if 0 < disk.free_bytes < FREE_BYTES_MIN and not disk.is_read_only:
+        cause = f"Disk nearly full: {name} has {mebibytes(disk.free_bytes)} free."
+        yield Kind.DISK_NEARLY_FULL.problem(cause, member=name)
+
+
+def _delivery_problems(node: NodeParts) -> Iterator[StoreProblem]:
+    name, cluster = node.view.node_name, node.cluster
+    if (
+        count := cluster.undelivered_writes().waiting
+        if node.view.not_ready_reasons()
+        else cluster.hints.only_copy_count
+    ):
+        cause = f"Unreplicated writes: {name} may hold the only copy of {count:,} of its weak writes."
+        yield Kind.UNREPLICATED_WRITES.problem(cause, member=name)
+    if cluster.outbox.is_full():
+        yield Kind.OUTBOX_FULL.problem(f"Outbox full: {name} rejects weak increments and appends.", member=name)
+
+
+def _security_problems(node: NodeParts, http: HttpService) -> Iterator[StoreProblem]:
+    name = node.view.node_name
+    for port, tls in node.tls.items():
+        if tls.expires.timestamp() - http.wall_ms() / 1000 < CERTIFICATE_NOTICE_S:
+            cause = f"The certificate of the {port} port of {name}, or its CA, is valid only until {tls.expires}."
+            yield Kind.CERTIFICATE_EXPIRING.problem(cause, member=name)
+    if http.audit is not None and http.audit.is_losing_lines:
+        yield Kind.AUDIT_LOG_FAILS.problem(f"Audit log entries lost: {name} cannot write its audit log.", member=name)

@@ -1,0 +1,84 @@
+"""Finds the problems that a response to `GET /v1/cluster` shows. The response may come from any release."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Mapping
+from typing import Any
+
+from kvstore.cluster.membership.machines import shared_machine_warnings
+from kvstore.cluster.model.placement import replica_set
+from kvstore.cluster.model.problems import StoreProblem
+from kvstore.server.problems.kinds import Kind
+
+Overview = Mapping[str, Any]
+
+
+def cluster_problems(overview: Overview, reported: Collection[str] = ()) -> Iterator[StoreProblem]:
+    """Yield the problems that every member can see. The members in `reported` have described their own health."""
+    for member in overview["members"]:
+        name = member["name"]
+        if member["state"] in ("down", "suspect"):
+            state = "down" if member["state"] == "down" else "unresponsive"
+            yield Kind.MEMBER_DOWN.problem(f"{name} is {state}: its heartbeats do not arrive.", member=name)
+        if name not in reported:
+            sickness = (member.get("sickness") or {}).get("description")
+            yield from (not_ready(name, reason) for reason in member.get("unfit", ()) if reason != sickness)
+    for link in overview.get("broken_links", ()):
+        yield Kind.LINK_BROKEN.problem(link["description"])
+    if moving := overview.get("moving"):
+        yield Kind.REBALANCING.problem(f"Rebalancing: {len(moving)} of {overview['partitions']} partitions are moving.")
+    yield from _mixed_versions(overview)
+    yield from _shared_machines(overview)
+
+
+def local_problems(overview: Overview) -> Iterator[StoreProblem]:
+    """Yield the problems that possibly only the responding node knows."""
+    node, convergence = overview["node"], overview.get("convergence") or {}
+    for member in overview["members"]:
+        if sickness := member.get("sickness"):
+            cause = f"{member['name']} is sick and has stepped aside as primary ({sickness['description']})"
+            yield Kind.MEMBER_SICK.problem(cause, member=member["name"])
+    if count := convergence.get("quarantined"):
+        cause = f"Corrupt records: {node} has {count:,} that it has not yet restored from other replicas."
+        yield Kind.CORRUPT_RECORDS.problem(cause, member=node)
+    if reasons := convergence.get("purge_held_back_by"):
+        yield Kind.PURGE_BLOCKED.problem(f"{node} cannot purge old tombstones: {'; '.join(reasons)}", member=node)
+    for candidate in overview.get("candidates", ()):
+        yield Kind.WAITING_TO_JOIN.problem(
+            f"{candidate['name']} ({candidate['peer']}) is waiting to join the cluster.",
+            f"To admit it, run: kvstore cluster join {candidate['name']}",
+        )
+
+
+def not_ready(name: str, reason: str, kind: Kind = Kind.MEMBER_NOT_READY) -> StoreProblem:
+    return kind.problem(f"{name} is not ready: {reason.rstrip('.')}.", member=name)
+
+
+def mixed_authentication(open_nodes: Collection[str]) -> StoreProblem:
+    return Kind.MIXED_AUTHENTICATION.problem(
+        "Authentication is enabled on only some nodes, so anybody can access all keys through "
+        f"{', '.join(sorted(open_nodes))}."
+    )
+
+
+def _mixed_versions(overview: Overview) -> Iterator[StoreProblem]:
+    protocols = {member["name"]: member["protocol"] for member in overview["members"] if member.get("protocol")}
+    newest = max(protocols.values(), default=0)
+    if older := ", ".join(f"{name} ({protocol})" for name, protocol in protocols.items() if protocol < newest):
+        yield Kind.MIXED_VERSIONS.problem(
+            f"Mixed versions: some members support peer protocol {newest}, but not {older}; "
+            "upgrade those members before you change the membership"
+        )
+
+
+def _shared_machines(overview: Overview) -> Iterator[StoreProblem]:
+    members = overview["members"]
+    if not (placement := overview.get("placement")):  # The cluster still has the placement of its founding.
+        zones = {member["name"]: member.get("zone", "") for member in members}
+        node_ids = {member["name"]: member["slot"] for member in members}
+        sets = (replica_set(number, zones, overview["n"]) for number in range(overview.get("partitions", 0)))
+        placement = [[node_ids[name] for name in names] for names in sets]
+    peers = {member["slot"]: member["peer"] for member in members if "peer" in member}
+    for warning in shared_machine_warnings(peers, placement):
+        cause, _, action = warning.partition(". ")
+        yield Kind.SHARED_MACHINE.problem(f"{cause}.", action)
