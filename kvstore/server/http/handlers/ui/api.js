@@ -22,6 +22,11 @@ export function cancelReads() {
   pageReads = new AbortController();
 }
 
+let signOutDelay = Promise.resolve();
+
+/** Keep a rejected token from signing the user out until a promise resolves, as that would erase a new secret. */
+export const postponeSignOut = (until) => (signOutDelay = Promise.allSettled([signOutDelay, until]).then(() => {}));
+
 /** A failed request. The status is 0 if the node did not respond, and `fields` is its error document. */
 export class Problem extends Error {
   constructor(status, detail, fields = {}) {
@@ -57,7 +62,7 @@ export async function send(method, path, query = {}, body = undefined, cancel = 
     throw new Problem(0, `Connection failed: no response from ${location.host}. Try the console on another node.`);
   });
   if (response.status !== 401) return response;
-  if (secret === token.get()) dispatchEvent(new Event("unauthenticated"));
+  signOutDelay.then(() => secret === token.get() && dispatchEvent(new Event("unauthenticated")));
   throw new Problem(401, "Authentication required: sign in with a valid token.");
 }
 
@@ -87,14 +92,18 @@ export const remove = (path, query) => write("DELETE", path, query);
 /** Send a change with an optional JSON body, and return the JSON body of the response. Throws Problem if it fails. */
 export const write = async (method, path, query, body) => readJson(await send(method, path, query, body && json(body)));
 
-const json = (body) => new Blob([JSON.stringify(body)], { type: "application/json" });
+/** A string is taken as JSON that is already encoded. */
+const json = (body) => new Blob([typeof body === "string" ? body : JSON.stringify(body)], { type: "application/json" });
 
-async function readJson(response) {
+/** Parse JSON. A fencing token that may be too large for a JavaScript number becomes a string. */
+const parseJson = (text) => JSON.parse(text.replace(/"fence":\s*(\d{16,})/g, '"fence":"$1"'));
+
+export async function readJson(response) {
   if (!response.ok) {
     const fields = (await readProblem(response)) ?? {};
     throw new Problem(response.status, fields.detail ?? `HTTP ${response.status}.`, fields);
   }
-  return response.json().catch(() => {
+  return response.text().then(parseJson).catch(() => {
     throw new Problem(0, `Connection failed: the response from ${location.host} is incomplete.`);
   });
 }

@@ -22,6 +22,8 @@ export function openDialog(title, ...body) {
   return dialog;
 }
 
+export const whenClosed = (dialog) => new Promise((resolve) => dialog.addEventListener("close", resolve));
+
 export function closeDialogs() {
   for (const dialog of document.querySelectorAll("dialog")) dialog.close();
 }
@@ -32,7 +34,7 @@ export function confirmAction(title, actionLabel, ...body) {
   const cancel = Object.assign(button("Cancel", () => dialog.close()), { autofocus: true });
   const dialog = openDialog(title, question, row(button(actionLabel, () => dialog.close("yes"), "danger"), cancel));
   Object.assign(dialog, { role: "alertdialog", ariaDescription: question.textContent });
-  return new Promise((resolve) => dialog.addEventListener("close", () => resolve(dialog.returnValue === "yes")));
+  return whenClosed(dialog).then(() => dialog.returnValue === "yes");
 }
 
 /** Describe a failed change. `title` is used only if the change was certainly not applied. */

@@ -4,10 +4,13 @@ export const number = (value) => value.toLocaleString("en", { maximumFractionDig
 export const count = (value, noun) => `${number(value)} ${noun}${value === 1 ? "" : "s"}`;
 export const percent = (share) => `${Math.round(share * 100)}%`;
 export const timestamp = (rfc3339) => rfc3339.replace("T", " ").replace("Z", " UTC");
+export const wholeSeconds = (rfc3339) => timestamp(rfc3339.replace(/\.\d+/, ""));
 export const millis = (ms) => (ms < 1000 ? `${number(ms)} ms` : `${number(ms / 1000)} s`);
 
+const UNIT_MS = { ms: 1, s: 1000, m: 60_000, h: 3_600_000, d: 86_400_000 };
+
 /** Convert a duration in the API's format, such as "1500ms" or "600s", to seconds. */
-export const parseSeconds = (text) => parseInt(text, 10) / (text.endsWith("ms") ? 1000 : 1);
+export const parseSeconds = (text) => (parseInt(text, 10) * UNIT_MS[text.replace(/^\d+/, "")]) / 1000;
 
 export function duration(seconds) {
   const minutes = Math.floor(seconds / 60);

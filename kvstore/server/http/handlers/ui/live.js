@@ -17,8 +17,8 @@ export function live(subject, draw) {
   let shown = 0;
   let isDenied = false;
   const describeFailure = (problem) => {
-    isDenied = problem.status === 403;
-    if (isDenied) return [card("", `${subject}: permission denied`, note(problem.message))];
+    isDenied = problem.status === 401 || problem.status === 403;
+    if (problem.status === 403) return [card("", `${subject}: permission denied`, note(problem.message))];
     const last = region.querySelector(":scope > [data-key]");
     last?.classList.add("stale");
     return [card("bad", `${subject}: unavailable`, p(problem.message)), last].filter(Boolean);

@@ -1,7 +1,8 @@
 // The locks page and the overview's lock card. They show the holders and waiters of each lock.
 
-import { get, timeout } from "./api.js";
-import { badge, card, field, form, h, input, link, literal, note, p, pageUrl, table } from "./dom.js";
+import { get, may, permittedPrefixes, timeout } from "./api.js";
+import { breakButton, holderLookup } from "./break-lock.js";
+import { badge, card, field, form, h, input, keyed, link, literal, note, p, pageUrl, table } from "./dom.js";
 import { count, duration, number, parseSeconds } from "./format.js";
 import { live } from "./live.js";
 
@@ -69,15 +70,29 @@ function finding({ name, holders: [holder], waiting: [first], waiters }) {
   );
 }
 
-export function locksPage({ prefix = "" }) {
+export function locksPage({ prefix = "" }, caller) {
   const text = input({ type: "search", value: prefix });
   const search = () => (location.hash = pageUrl("locks", { prefix: text.value }));
+  const result = h("div", {});
+  const showResult = (element) => {
+    result.replaceChildren(Object.assign(element, { tabIndex: -1 }));
+    element.focus();
+    list.refresh();
+  };
+  const drawLock = (lock) => keyed(lock.name, lockCard(lock, may(caller, "admin", lock.name), showResult));
   const draw = async () => {
     const { locks, summary } = await fetchHeldLocks(prefix);
     const truncated = locks.length > SHOWN_MAX && ` Showing the ${SHOWN_MAX} with the longest waits or hold times.`;
-    return [note(summary, truncated), locks.slice(0, SHOWN_MAX).map(lockCard)];
+    return [note(summary, truncated), locks.slice(0, SHOWN_MAX).map(drawLock)];
   };
-  return [form(search, field("Lock name prefix", text), h("button", {}, "Search")), live("Locks", draw)];
+  const list = live("Locks", draw);
+  const mayBreakUnlisted = permittedPrefixes(caller, "admin").some((granted) => !may(caller, "lock", granted));
+  return [
+    form(search, field("Lock name prefix", text), h("button", {}, "Search")),
+    mayBreakUnlisted && holderLookup(showResult),
+    result,
+    list,
+  ];
 }
 
 /** Format the time left on a lease. Nodes add a margin for clock drift, so the value is capped at the lease length. */
@@ -86,13 +101,15 @@ function leaseLeft({ lease, expires_in }) {
   return `${expires_in === null ? "?" : duration(Math.min(expires_in, leaseSeconds))} of ${duration(leaseSeconds)}`;
 }
 
-function lockCard(lock) {
+function lockCard(lock, mayBreak, showResult) {
+  const columns = ["Holder", "Held for", "Lease left", "Renewed", "Fencing token", ...(mayBreak ? ["Action"] : [])];
   const holderRow = (holder) => [
     literal(holder.owner),
     duration(holder.held_for),
     leaseLeft(holder),
     holder.renewals ? count(holder.renewals, "time") : "never",
     literal(String(holder.fence)),
+    ...(mayBreak ? [breakButton(lock, holder, showResult)] : []),
   ];
   const waiterRow = ({ owner, waited, node }, index) => [[`${index + 1}. `, literal(owner)], duration(waited), node];
   const unnamed = lock.waiters - lock.waiting.length;
@@ -100,7 +117,7 @@ function lockCard(lock) {
     isStuck(lock) ? "bad" : "",
     [literal(lock.name), " ", isStuck(lock) && badge("bad", "may be stuck")],
     lock.permits > 1 && p(`${lock.holders.length} of ${lock.permits} permits are taken.`),
-    table(["Holder", "Held for", "Lease left", "Renewed", "Fencing token"], lock.holders.map(holderRow)),
+    table(columns, lock.holders.map(holderRow), "", lock.holders.map((holder) => holder.fence)),
     lock.waiting.length > 0 && table(["Waiter", "Time waited", "Node"], lock.waiting.map(waiterRow)),
     areWaitersUnknown(lock) && note("Timeout: the node that manages this lock did not report its waiters."),
     unnamed > 0 && note(`${count(unnamed, "waiter")} not shown.`),

@@ -16,6 +16,7 @@ import { policiesPage } from "./policies.js";
 import { referencePage } from "./reference.js";
 import { replicasPage } from "./replicas.js";
 import { requestsPage } from "./requests.js";
+import { tokensPage } from "./token-list.js";
 import { usagePage } from "./usage.js";
 
 /**
@@ -33,6 +34,7 @@ const PAGES = {
   replicas: { title: "Replicas of a key", draw: replicasPage, tab: "keys" },
   locks: { title: "Locks", draw: locksPage },
   policies: { title: "Policies", draw: policiesPage, isOffered: administersAny },
+  tokens: { title: "Tokens", draw: tokensPage, isOffered: administersAny },
   usage: { title: "Usage", draw: usagePage },
   placement: { title: "Key placement", draw: placementPage },
   levels: { title: "Try consistency levels", draw: levelsPage },
