@@ -103,6 +103,7 @@ class ClusterOperations:
         self._not_serving = _NotServing(state)
         self.admin = cluster.admin
         self.quota_usage = cluster.quotas.current_usage
+        self.last_quota_usage = cluster.quotas.usage
         self.token_store = NodeTokenStore(state, cluster)
         self.majority_time_ms = cluster.clock_monitor.majority_time_ms
         self.limit_append = cluster.router.enforcer.limit_append

@@ -21,6 +21,8 @@ from kvstore.server.stats.collector import REPLY_TIMEOUT_S
 
 INTERVAL_S = 0.25
 """The shortest time between two collections. It bounds their cost, because no rate limit applies to the route."""
+RECOUNTED_QUOTAS_MAX = 16
+"""Adding up more quotas takes too long, so the list then uses the figures that the node refreshes every second."""
 WAITERS_MAX = 16
 """Further callers get the previous result, so that they cannot use up the node's limit on requests in flight."""
 
@@ -66,7 +68,7 @@ class ProblemCollector:
         self._next, self._next_start_s = None, now_s() + INTERVAL_S
         (stats, reports), usage, (tokens, are_current), is_promoted = await asyncio.gather(
             self._cluster.member_reports(),
-            self._cluster.quota_usage(REPLY_TIMEOUT_S),
+            self._read_usage(),
             self._read_tokens(),
             self._read_promotion(),
         )
@@ -83,6 +85,10 @@ class ProblemCollector:
                 if limit:
                     states.append(QuotaState(prefix.decode(), unit, used, limit, largest.get((prefix, unit), 0)))
         return states
+
+    async def _read_usage(self) -> Mapping[bytes, Usage]:
+        usage = self._cluster.last_quota_usage()
+        return usage if len(usage) > RECOUNTED_QUOTAS_MAX else await self._cluster.quota_usage(REPLY_TIMEOUT_S)
 
     async def _read_tokens(self) -> tuple[Sequence[Token], bool]:
         if self._keyring is None:

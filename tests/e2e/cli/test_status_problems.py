@@ -9,7 +9,6 @@ from typing import Any
 import pytest
 
 import kvstore
-from kvstore.cluster.model.policies import POLICIES_MAX
 from tests.e2e.cluster.mixed_cluster import MixedCluster, unpack_release
 from tests.support.cli_runner import Cli
 from tests.support.cluster_harness import ClusterHarness, wait_until
@@ -105,17 +104,6 @@ def test_disk_faults_are_listed_until_they_are_mended(cluster: ClusterHarness) -
     for file in cluster.data("n2").glob("*.damaged-*"):
         file.unlink()
     wait_until(lambda: not listed(n1), "the problems to go away", interval_s=0.5)
-
-
-@pytest.mark.extended
-def test_all_quotas_are_listed_but_only_some_are_printed(cluster: ClusterHarness) -> None:
-    prefixes = [f"{number}/{'x' * 900}/" for number in range(POLICIES_MAX)]
-    with kvstore.connect(cluster.endpoints, token=ROOT_TOKEN, timeout=30) as db:
-        db.put_many(dict.fromkeys(prefixes, "v"))
-        for prefix in prefixes:
-            db.set_policy(prefix, keys_max=1)
-    wait_for(at(cluster, "n1"), *(f"quota-full {prefix}" for prefix in prefixes))
-    assert "Quota full: 236 more." in at(cluster, "n2")("status").err
 
 
 @pytest.mark.extended

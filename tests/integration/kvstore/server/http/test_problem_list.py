@@ -1,6 +1,6 @@
 """Tests the problems of GET /v1/cluster?problems=true that need control over a node's clock or storage."""
 
-# ruff: noqa: ASYNC110 - a node has no event for the end of a scrub
+# ruff: noqa: ASYNC110 - a node has no event for the end of a scrub or a count
 
 from __future__ import annotations
 
@@ -8,9 +8,13 @@ import asyncio
 from pathlib import Path
 from unittest.mock import patch
 
+import pytest
+
+from kvstore.cluster.model.policies import POLICIES_KEY, POLICIES_MAX, Policy, PolicyTable
 from kvstore.storage.sqlite.open_files import read_failure
 from tests.integration.kvstore.server.http.in_process_node import HttpNode, StartNode
 from tests.integration.kvstore.server.http.test_token_renewal import call, create, go_to_day, node
+from tests.support.cli_runner import Cli
 from tests.support.tokens import ROOT_TOKEN
 
 __all__ = ["node"]
@@ -57,3 +61,18 @@ async def test_audit_log_on_a_full_disk_is_listed(start_node: StartNode) -> None
     node = await start_node(audit_log=Path("/dev/full"))
     await node.request("PUT", "/v1/kv/k", data=b"v")
     assert "audit-log-fails" in await kinds(node)
+
+
+@pytest.mark.extended
+async def test_all_quotas_are_listed_but_only_some_are_printed(node: HttpNode) -> None:
+    table = PolicyTable({b"%d/%b" % (number, b"x" * 1_000): Policy(keys_max=1) for number in range(POLICIES_MAX)})
+    for prefix in table.by_prefix:
+        await node.store(prefix, b"v")
+    await node.store(POLICIES_KEY, table.encode())  # Setting the quotas one by one takes much longer.
+    assert await node.cluster.policies.refresh()
+    async with asyncio.timeout(60):
+        while sum(usage.keys for usage in node.cluster.quotas.usage().values()) < POLICIES_MAX:
+            await asyncio.sleep(0.1)
+    status = await asyncio.to_thread(Cli([f"http://127.0.0.1:{node.port}"]), "status", KVSTORE_TOKEN=ROOT_TOKEN)
+    assert sum(each["kind"] == "quota-full" for each in status.json()["problems"]) == POLICIES_MAX
+    assert "Quota full: 236 more." in status.err
