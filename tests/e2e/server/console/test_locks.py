@@ -120,3 +120,13 @@ def test_large_fencing_token_keeps_all_its_digits(page: Page, cluster: ClusterHa
     expect(card(page, "The lock has changed hands")).to_contain_text(f"(fencing token {large}) no longer holds")
     assert b'{"fences":[%d]}' % large in relay.from_clients
     page.unroute_all(behavior="wait")
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize(("permission", "is_offered"), [("read", False), ("lock", True), ("admin", True)])
+def test_tab_is_offered_only_to_tokens_that_can_use_it(
+    page: Page, cluster: ClusterHarness, permission: str, is_offered: bool
+) -> None:
+    sign_in(page, create_token(cluster, f"tab-{permission}", f"{permission}:team/"))
+    expect(page.get_by_role("heading", name="Overview")).to_be_visible()
+    assert page.get_by_role("link", name="Locks", exact=True).is_visible() == is_offered

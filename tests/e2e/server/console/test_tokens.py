@@ -252,3 +252,24 @@ def test_token_is_created_while_access_control_is_off(browser: Browser, tmp_path
         expect(page.get_by_text("Access control is off")).to_be_visible()
         submit(page, "New token", name="early")
         assert shown_secret(page).startswith("kvs_")
+
+
+@pytest.mark.extended
+def test_outcome_stays_unknown_after_a_refused_retry(page: Page, relay: Relay, name: str) -> None:
+    open_tokens(page)
+    relay.fail_after_write(http_error(504))
+    submit(page, "New token", name=name)
+    expect(page.get_by_role("alert")).to_contain_text("Outcome unknown")
+    click(page, "Create token")
+    expect(page.get_by_role("alert")).to_contain_text("already exists")
+    assert re.match("Outcome unknown.*secret is lost", page.get_by_role("alert").inner_text(), re.DOTALL)
+
+
+@pytest.mark.extended
+def test_search_lists_the_token_with_the_exact_name_first(page: Page, cluster: ClusterHarness) -> None:
+    create_token(cluster, "shop", "read:shop/")
+    create_token(cluster, "cart", "read:shop/", expires="1h")
+    page.goto("/ui#tokens?name=shop")
+    sign_in(page)
+    expect(page.locator("tbody tr")).to_have_count(2)
+    assert page.locator("tbody tr").first.inner_text().split()[0] == "shop"

@@ -2,7 +2,7 @@
 
 import { postponeSignOut, token } from "./api.js";
 import { failureCard, openDialog, whenClosed } from "./dialog.js";
-import { button, form, h, note, row } from "./dom.js";
+import { button, form, h, note, p, row } from "./dom.js";
 
 /**
  * Resolve to the result of `report`, or to undefined if the dialog is closed without a successful change.
@@ -18,6 +18,7 @@ export async function changeDialog({ title, body, action, isDestructive = false,
   const dialog = openDialog(title, fields);
   let isSending = false;
   let attempt;
+  let unknown = null; // A refused retry does not show whether an earlier attempt was applied.
 
   function submit() {
     if (isSending) return;
@@ -36,7 +37,10 @@ export async function changeDialog({ title, body, action, isDestructive = false,
       if (session === token.get()) return report(response);
     } catch (problem) {
       isSending = false;
-      if (session === token.get()) await showFailure(failureCard(`${action} failed`, problem, ifUnknown));
+      if (problem.isUnknown) unknown = problem;
+      const failure = failureCard(`${action} failed`, unknown ?? problem, ifUnknown);
+      if (unknown && unknown !== problem) failure.append(p(`A later attempt failed. ${problem.message}`));
+      if (session === token.get()) await showFailure(failure);
     }
   }
 

@@ -1,6 +1,6 @@
 // The locks page and the overview's lock card. They show the holders and waiters of each lock.
 
-import { get, may, permittedPrefixes, timeout } from "./api.js";
+import { administersAny, get, may, permittedPrefixes, timeout } from "./api.js";
 import { breakButton, holderLookup } from "./break-lock.js";
 import { badge, card, field, form, h, input, keyed, link, literal, note, p, pageUrl, table } from "./dom.js";
 import { count, duration, number, parseSeconds } from "./format.js";
@@ -69,6 +69,8 @@ function finding({ name, holders: [holder], waiting: [first], waiters }) {
     waiters > 0 && [" Waiting: ", waiterNames, "."],
   );
 }
+
+export const mayUseLocksPage = (caller) => permittedPrefixes(caller, "lock").length > 0 || administersAny(caller);
 
 export function locksPage({ prefix = "" }, caller) {
   const text = input({ type: "search", value: prefix });

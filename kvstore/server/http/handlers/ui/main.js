@@ -9,7 +9,7 @@ import { historyPage } from "./history.js";
 import { keyPage, newKeyPage } from "./key.js";
 import { keysPage } from "./keys.js";
 import { levelsPage } from "./levels.js";
-import { locksPage } from "./locks.js";
+import { locksPage, mayUseLocksPage } from "./locks.js";
 import { overviewPage } from "./overview.js";
 import { placementPage } from "./placement.js";
 import { policiesPage } from "./policies.js";
@@ -32,7 +32,7 @@ const PAGES = {
   history: { title: "History of a key", draw: historyPage, tab: "keys" },
   "delete-folder": { title: "Delete a folder", draw: deleteFolderPage, tab: "keys" },
   replicas: { title: "Replicas of a key", draw: replicasPage, tab: "keys" },
-  locks: { title: "Locks", draw: locksPage },
+  locks: { title: "Locks", draw: locksPage, isOffered: mayUseLocksPage },
   policies: { title: "Policies", draw: policiesPage, isOffered: administersAny },
   tokens: { title: "Tokens", draw: tokensPage, isOffered: administersAny },
   usage: { title: "Usage", draw: usagePage },

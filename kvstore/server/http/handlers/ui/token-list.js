@@ -47,7 +47,8 @@ export function tokensPage({ name = "" }, signedIn) {
     isCallerCurrent = true;
     const tokens = await fetchTokens();
     const matches = (text) => text.toLowerCase().includes(searchText.toLowerCase());
-    const found = tokens.filter((token) => [token.name, ...token.allow].some(matches)).sort(byUrgency);
+    const found = tokens.filter((token) => [token.name, ...token.allow].some(matches));
+    found.sort((a, b) => (b.name === searchText) - (a.name === searchText) || byUrgency(a, b));
     const pages = Math.ceil(found.length / PAGE_SIZE);
     const index = Math.max(0, Math.min(pageIndex, pages - 1));
     const shown = found.slice(index * PAGE_SIZE, (index + 1) * PAGE_SIZE);
