@@ -12,7 +12,7 @@ PIP := $(BIN)/python -m pip --disable-pip-version-check
   bench bench-calls bench-cpu bench-cli bench-embedded bench-levels bench-cases bench-locks bench-bulk bench-scale \
   bench-queue bench-interference bench-dead bench-consul bench-vault bench-sites bench-limits bench-optimisations \
   bench-contention bench-throughput bench-sick bench-floods bench-mirrors overload loadtest convergence soak campaign \
-  clean
+  bench-work clean
 
 run: $(VENV)/.runs
 	@exec $(BIN)/kvstore dev
@@ -98,6 +98,12 @@ bench: $(VENV)/.develops
 CALLS ?=
 bench-calls: $(VENV)/.develops
 	@$(BIN)/python -m loadtests calls $(CALLS)
+
+# Counts the bytecodes, messages, commits, tasks and thread switches of each call. BASE=COMMIT compares the working tree
+# with that commit by function. CALLS selects calls, and can add options such as --instructions.
+BASE ?=
+bench-work: $(VENV)/.develops
+	@$(BIN)/python -m loadtests work $(BASE:%=--base %) $(CALLS)
 
 # Compares the client's processor time per get with that of a bare aiohttp request.
 bench-cpu: $(VENV)/.develops

@@ -12,6 +12,7 @@ COMMANDS = {
     "locust": ("locust_run:main", "Run a Locust load test and check its thresholds."),
     "cases": ("bench.__main__:main", "Compare requests over plain HTTP with etcd."),
     "calls": ("bench.client:calls_command", "Compare the Python client's call rates with etcd."),
+    "work": ("bench.work.command:main", "Count the work of each call, or compare two commits."),
     "cpu": ("bench.client:cpu_command", "Measure the Python client's processor time per get."),
     "contention": ("bench.contention:main", "Measure calls that compete for the same keys."),
     "edits": ("edits:main", "Measure the cost of idempotency keys."),

@@ -427,6 +427,9 @@ class MemoryEngine:
         """Report that the database takes all the used space."""
         return DiskUsage(self.directory.bytes_total - self.directory.bytes_free)
 
+    async def verify_files(self) -> None:
+        """Do nothing, because there are no files."""
+
     def log_bytes(self) -> int:
         """Return 0, because there is no write-ahead log."""
         return 0

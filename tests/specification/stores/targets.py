@@ -145,6 +145,7 @@ class Cluster(Target):
     is_cluster = True
     can_cut_off = True
     size = replicas = 3
+    partitions: int | None = PARTITIONS
     version_lag_s = sizes.VERSION_LAG_S
     wait_s_max = 10.0
     token = ROOT_TOKEN
@@ -162,7 +163,9 @@ class Cluster(Target):
         for index in range(self.size):
             flags = {"name": f"n{index}", "data": str(environment.new_path()), "members": members}
             flags |= {"http": f"{HOST}:{base + index}", "peer": f"{HOST}:{base + 50 + index}"}
-            flags |= {"replicas": str(self.replicas), "partitions": str(PARTITIONS)}
+            flags |= {"replicas": str(self.replicas)}
+            if self.partitions is not None:
+                flags["partitions"] = str(self.partitions)
             config = load_config(flags | {"root_token_file": self._token_file()}, {})
             self._configs.append(replace(config, drain_timeout_s=0.3))  # All nodes stop together.
         self._nodes: list[node.Node] = []

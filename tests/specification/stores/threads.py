@@ -41,8 +41,8 @@ def thread_replacements(loop: asyncio.AbstractEventLoop) -> list[tuple[Any, str,
     return [
         (transaction_runner, "WorkerThread", lambda _: SimpleNamespace(submit=partial(loop.run_in_executor, None))),
         (workers, "Thread", lambda target, name, daemon: SimpleNamespace(start=target)),
-        (engine, "WorkerThread", lambda _: _WriterThread(loop)),
-        (read_connection, "aiosqlite", SimpleNamespace(connect=_ReadConnection.connect)),
+        (engine, "WorkerThread", lambda _: WriterThread(loop)),
+        (read_connection, "aiosqlite", SimpleNamespace(connect=ReadConnection.connect)),
         (background_loop, "_processes", {}),
         (background_loop, "NativeEventLoop", lambda: shared_loop),
         (background_loop, "start_thread", lambda *_: None),
@@ -87,7 +87,7 @@ def _wait_for_sockets(
     return ready
 
 
-class _WriterThread:
+class WriterThread:
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
         self._jobs: deque[tuple] = deque()
@@ -109,14 +109,14 @@ class _WriterThread:
         _deliver(future, on_done, outcome)
 
 
-class _ReadConnection:
+class ReadConnection:
     """Has the methods of an aiosqlite connection that a node uses."""
 
     def __init__(self, connection: sqlite3.Connection) -> None:
         self._connection = connection
 
     @classmethod
-    async def connect(cls, *arguments: Any, **options: Any) -> _ReadConnection:
+    async def connect(cls, *arguments: Any, **options: Any) -> ReadConnection:
         return cls(sqlite3.connect(*arguments, **options))
 
     text_factory = property(fset=lambda self, factory: setattr(self._connection, "text_factory", factory))
