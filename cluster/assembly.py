@@ -65,6 +65,7 @@ from kvstore.cluster.routing import RequestRouter
 from kvstore.cluster.runtime.ballot_clock import BallotClock
 from kvstore.cluster.runtime.clock import Clock
 from kvstore.cluster.runtime.tasks import Tasks
+from kvstore.cluster.runtime.ticks import TickScheduler
 from kvstore.cluster.runtime.traffic import TrafficMeter
 from kvstore.cluster.snapshots.listings import SnapshotListings
 from kvstore.cluster.snapshots.marks import RangeMarks
@@ -103,6 +104,8 @@ class NodeComponents(ABC):
     tasks: Tasks
     recorder: WaitRecorder = field(default_factory=WaitRecorder)
     """Collects the trace spans of the transport and the storage engine, if they record any."""
+    ticks: TickScheduler = field(default_factory=TickScheduler)
+    """The scheduler with which the transport sends its frames."""
     cpu_s: Callable[[], float] = lambda: 0.0
     """Returns the CPU time that the process has used."""
     directory_identity: str = ""
@@ -169,7 +172,9 @@ class NodeComponents(ABC):
 
     def _build_context(self) -> None:
         epoch = self.topology().epoch
-        self.context = ProtocolContext(self.transport, self.ballots, self.clock, self.random, self.peer_health, epoch)
+        self.context = ProtocolContext(
+            self.transport, self.ballots, self.clock, self.random, self.peer_health, epoch, self.ticks
+        )
         self.services = NodeServices(
             self.context,
             self.replica,

@@ -194,6 +194,8 @@ class Coordinator:
 
         Other nodes may still be able to take a write that this node rejects.
         """
+        if not self._health.flags:
+            return None
         is_stuck = bool(self._health.flags & HealthFlag.STUCK)
         reason_for = self._health.reason_for
         if (needs_disk_space or is_stuck) and (reason := reason_for(HealthFlag.READ_ONLY)) is not None:

@@ -36,6 +36,7 @@ from kvstore.cluster.protocol.steps import Backoff, Propose, Replies, SendReques
 from kvstore.cluster.runtime.ballot_clock import BallotClock
 from kvstore.cluster.runtime.clock import Clock
 from kvstore.cluster.runtime.tasks import call_safely
+from kvstore.cluster.runtime.ticks import TickScheduler
 
 DEADLINE_CHECK_S = 0.02
 """How often the deadlines of running requests are checked. This is also the precision of every timeout."""
@@ -135,6 +136,7 @@ class ProtocolContext:
     peer_health: PeerHealth
     epoch: int = 0
     """The epoch of the topology that this node currently uses."""
+    ticks: TickScheduler = field(default_factory=TickScheduler)
     submit: Submit = field(init=False, repr=False)
     """Sends a write to the primary of its key. It is set later, because the coordinator needs this context."""
 

@@ -12,13 +12,13 @@ never has to work out what went wrong.
 
 from __future__ import annotations
 
-import asyncio
-from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
+from math import inf
+from operator import attrgetter
 from typing import Generic, Protocol, TypeVar
 
 from kvstore.cluster.coordination.driver import HasDeadline, ProtocolContext
-from kvstore.cluster.membership.topology import ReplicaQuorum, Topology
+from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.protocol.disk_full import change_needs_disk_space
 from kvstore.cluster.protocol.messages.replication import (
     Accept,
@@ -58,7 +58,7 @@ class TickBatch(HasDeadline):
     started, so they can still go to another node or fail as not applied if the disk hangs.
     """
 
-    slow_after_s = float("-inf")
+    slow_after_s = -inf
 
     def __init__(
         self,
@@ -67,7 +67,6 @@ class TickBatch(HasDeadline):
         *,
         start: Callable[[list[PendingWrite], list[int], Topology], None],
         may_wait: Callable[[PendingWrite], bool],
-        in_any_order: bool = False,
     ) -> None:
         self.context = context
         self.topology = topology
@@ -75,15 +74,13 @@ class TickBatch(HasDeadline):
         """Is called for each group with its writes, the replicas that seem able to take them, and the topology."""
         self.may_wait = may_wait
         """Is called repeatedly for a write that waits for the disk. It returns False if it has ended that wait."""
-        self.in_any_order = in_any_order
-        """True to also group writes whose preference lists have the same nodes in a different order."""
         self._writes: list[PendingWrite] = []
         self._awaits_disk = False
 
     def add(self, write: PendingWrite) -> None:
         """Add a write that will start at the end of the current event loop iteration."""
         if not self._writes:
-            asyncio.get_running_loop().call_soon(self._flush)
+            self.context.ticks.add_batch(self._flush)
         self._writes.append(write)
 
     def _flush(self) -> None:
@@ -112,16 +109,10 @@ class TickBatch(HasDeadline):
         self._writes = []
         topology = self.topology()
         writable = self.context.peer_health.writable
-        groups: dict[ReplicaQuorum, list[PendingWrite]] = defaultdict(list)
         if topology.is_changed:  # The replication factor may have been lowered since the writes were submitted.
             for write in writes:
                 write.batch.needed = min(write.batch.needed, topology.n)
-        keys = [write.key for write in writes]
-        for voters, write in zip(topology.quorum_of_each(keys), writes, strict=True):
-            groups[voters].append(write)
-        if self.in_any_order and len(groups) > 1:
-            groups = _merge_groups(groups)
-        for (node_ids, _), group in groups.items():
+        for (node_ids, _), group in topology.group_by_quorum(writes).items():
             alive = writable(node_ids)
             including_full = alive if len(alive) == len(node_ids) else writable(node_ids, needs_space=False)
             if len(including_full) == len(alive):
@@ -134,16 +125,6 @@ class TickBatch(HasDeadline):
                 ]
                 if matching:
                     call_safely(self.start, matching, targets, topology)
-
-
-def _merge_groups(groups: dict[ReplicaQuorum, list[PendingWrite]]) -> dict[ReplicaQuorum, list[PendingWrite]]:
-    """Merge groups of writes that have the same replicas in a different order. The first group's order is kept."""
-    first_of: dict[object, ReplicaQuorum] = {}
-    merged: dict[ReplicaQuorum, list[PendingWrite]] = {}
-    for voters, writes in groups.items():
-        first = first_of.setdefault((frozenset(voters[0]), voters[1]), voters)
-        merged.setdefault(first, []).extend(writes)
-    return merged
 
 
 class RoundOwner(Protocol):
@@ -166,6 +147,9 @@ class Round(HasDeadline, Generic[OwnerType]):
     """True if a write that is retried on its own can finish without slow replicas. In that case, the batch stops
     waiting for slow replicas soon after any replica has failed.
     """
+    deadline_of = attrgetter("deadline_s")
+    """Returns the time at which a write stops waiting for the replicas."""
+    _fall_back_at_s = inf
 
     def __init__(
         self,
@@ -196,11 +180,11 @@ class Round(HasDeadline, Generic[OwnerType]):
         """The replicas that have replied and granted every write except those that they listed as skipped."""
         self._skipped_by: dict[int, list[int]] = {}
         """The replicas that refused or skipped each write, by the write's index in the batch."""
-        self._outstanding = set(targets)
-        self._fall_back_at_s = float("inf")
+        self._possible = set(targets)
+        """The replicas that have granted the batch or still may."""
         self.epoch = topology.epoch
         self.count_votes = topology.votes_of(writes[0].key)
-        self.deadline_s = min([batch.replica_deadline_s for batch in {write.batch for write in writes}])
+        self.deadline_s = min(map(self.deadline_of, writes))
 
     # -- implemented by subclasses -----------------------------------------------------------------------------------
 
@@ -226,34 +210,35 @@ class Round(HasDeadline, Generic[OwnerType]):
     def _send(self) -> None:
         if self._undecided:
             request = self.context.for_epoch(self.epoch, self.request)
-            for node_id in reversed(self.targets):  # The primary is last, so its commit does not delay the messages.
+            for node_id in reversed(self.targets):
                 self.context.transport.send(node_id, request, self._on_reply)
 
     def _on_reply(self, node_id: int, reply: PeerResult) -> None:
         if not self._undecided:
             return
-        self._outstanding.discard(node_id)
         if type(reply) is AcceptedMany or type(reply) is PromisedMany:
             self._granted_by.append(node_id)
             for position in reply.skipped:
                 self._skipped_by.setdefault(position, []).append(node_id)
-            if type(reply) is AcceptedMany:
+            if type(reply) is AcceptedMany and reply.unpromised:
                 self.unpromised.update(reply.unpromised)
-        elif type(reply) is NoReply:
-            self.unreachable.append(node_id)
+        else:
+            self._possible.discard(node_id)
+            if type(reply) is NoReply:
+                self.unreachable.append(node_id)
         self._tally()
         if not self._undecided:
             self._finish()
             return
-        if self._fall_back_at_s == float("inf") and (self._skipped_by or self._is_hedging):
+        if self._fall_back_at_s == inf and (self._skipped_by or self._is_hedging):
             distance_s = 0.0 if self.hedges else self.context.peer_health.distances.longest_s(self.targets)
             self._fall_back_at_s = self.context.clock.monotonic_s() + FALLBACK_DELAY_S + distance_s
-        lacks_replica = len(self._granted_by) + len(self._outstanding) < self.topology.n
-        self.slow_after_s = float("-inf") if lacks_replica else self._fall_back_at_s
+        lacks_replica = len(self._possible) < self.topology.n
+        self.slow_after_s = -inf if lacks_replica else self._fall_back_at_s
 
     @property
     def _is_hedging(self) -> bool:
-        return self.hedges and len(self._granted_by) + len(self._outstanding) < len(self.targets)
+        return self.hedges and len(self._possible) < len(self.targets)
 
     def _tally(self) -> None:
         """Continue the writes that have reached a quorum, and retry separately those that can no longer reach one."""
@@ -275,7 +260,7 @@ class Round(HasDeadline, Generic[OwnerType]):
                 if count(node_ids := self.granted_by(position)) >= quorum:
                     del self._undecided[position]
                     call_safely(self.on_granted, [position], node_ids)
-        possible = self._outstanding.union(self._granted_by)
+        possible = self._possible
         if skipped_by or count(possible) < quorum:
             failed = [
                 position
@@ -302,11 +287,11 @@ class Round(HasDeadline, Generic[OwnerType]):
     def expire(self, now_s: float) -> None:
         """Time out the writes whose deadline has passed, and keep the round open for the others."""
         for position in list(self._undecided):
-            if self.writes[position].batch.replica_deadline_s <= now_s:
+            if self.deadline_of(self.writes[position]) <= now_s:
                 del self._undecided[position]
                 call_safely(self.on_timeout, position)
         if self._undecided:
-            self.deadline_s = min([self.writes[position].batch.replica_deadline_s for position in self._undecided])
+            self.deadline_s = min([self.deadline_of(self.writes[position]) for position in self._undecided])
         else:
             self._finish()
 
@@ -316,12 +301,12 @@ class Round(HasDeadline, Generic[OwnerType]):
         Retry all writes if only sick or dead replicas are awaited, and a healthy one that was left out is back.
         """
         if self.context.clock.monotonic_s() >= self._fall_back_at_s:
-            self._fall_back_at_s = float("inf")
+            self._fall_back_at_s = inf
             self._fall_back_all(
                 [position for position in self._undecided if self._is_hedging or position in self._skipped_by]
             )
-        elif self.context.are_all_sick_or_down(self._outstanding):
-            absent = set(self.topology.replicas_of(self.writes[0].key)).difference(self._granted_by, self._outstanding)
+        elif self.context.are_all_sick_or_down(self._possible.difference(self._granted_by)):
+            absent = set(self.topology.replicas_of(self.writes[0].key)) - self._possible
             if self.context.is_any_healthy(absent):
                 self._fall_back_all(list(self._undecided))
         if not self._undecided:

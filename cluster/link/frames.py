@@ -1,6 +1,6 @@
 """The wire format between two nodes. A frame is a four-byte big-endian length followed by a msgpack payload.
 
-All messages that are queued in one event loop iteration are sent as one frame, with one encode and one write. A request
+All messages that are queued in one event loop iteration are sent as one frame, with a single write. A request
 frame carries the sender's topology epoch, and the send time on the sender's monotonic clock. From the send time, the
 receiver works out how long the frame waited in a socket buffer. This matters because a process that was paused wakes up
 to a queue of old requests.
@@ -11,35 +11,14 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from struct import Struct
-from typing import Any, Generic, TypeVar, assert_never, cast
+from typing import Any, cast
 
 import msgspec
 
 from kvstore.cluster.link.handshake import HandshakeRejected, encode_handshake
 from kvstore.cluster.link.tls import TlsLayer
-from kvstore.cluster.model.changes import Merge, PutChange, ReadBack
-from kvstore.cluster.model.intents import AllowExpiry, CommitOrAbort, ResolveIntent, WriteIntent
-from kvstore.cluster.model.operations import AtomicOperation, OperationResult
-from kvstore.cluster.protocol.limits import SCAN_VALUE_BYTES_MAX
-from kvstore.cluster.protocol.messages.rebalancing import FetchStatesReply
-from kvstore.cluster.protocol.messages.relays import Relay, RelayedReply
-from kvstore.cluster.protocol.messages.replication import (
-    Accept,
-    DigestRead,
-    Forward,
-    ForwardMany,
-    ForwardReply,
-    PeerReply,
-    PeerRequest,
-    PrepareMany,
-    Promised,
-    ReadBackResult,
-    RecordReply,
-    ScanReply,
-    UnderEpoch,
-    WrongEpoch,
-)
-from kvstore.cluster.protocol.messages.snapshots import ReadSnapshotReply
+from kvstore.cluster.protocol.messages.replication import PeerReply, PeerRequest
+from kvstore.cluster.runtime.ticks import TickScheduler
 
 FRAME_BYTES_MAX = 64 * 1024 * 1024
 """The largest frame that a node accepts. A larger one closes the connection.
@@ -48,14 +27,12 @@ Frames are split at FRAME_BYTES_SOFT, so only a single message can make a frame 
 or a page of a scan.
 """
 FRAME_BYTES_SOFT = 4 * 1024 * 1024
-"""Queued messages are sent as a frame as soon as their estimated size exceeds this many bytes."""
+"""Queued messages are sent as a frame as soon as their size exceeds this many bytes."""
 HANDSHAKE_FRAME_BYTES_MAX = 4096
 """The largest frame accepted during the handshake. It is small so that unauthenticated connections use little memory.
 """
 _LENGTH = Struct(">L")
 LENGTH_BYTES = _LENGTH.size
-MESSAGE_OVERHEAD_BYTES = 100
-"""The estimated size of an encoded message without its keys and values."""
 UNSENT_BYTES_MAX = 64 * 1024 * 1024
 """The most unsent bytes that a peer connection may buffer before the peer is treated as unreachable.
 
@@ -63,7 +40,8 @@ With asyncio's default of 64 KiB, every large value would make the peer look unr
 go to another node, which would compete with that peer for the same keys.
 """
 
-Message = TypeVar("Message")
+EncodedItems = list[tuple[int, Any]]
+"""The items of a frame that is being sent. Each message is already encoded, as a msgspec.Raw."""
 
 
 class RequestFrame(msgspec.Struct, frozen=True, array_like=True):
@@ -104,53 +82,6 @@ decode_requests = msgspec.msgpack.Decoder(RequestFrame).decode
 decode_replies = msgspec.msgpack.Decoder(ReplyFrame).decode
 decode_request: Callable[[bytes], PeerRequest] = msgspec.msgpack.Decoder(PeerRequest).decode
 decode_reply: Callable[[bytes], PeerReply] = msgspec.msgpack.Decoder(PeerReply).decode
-
-
-def estimate_size(message: PeerRequest | PeerReply) -> int:
-    """Return the approximate size of the encoded message in bytes."""
-    extra = _EXTRA_BYTES.get(type(message))
-    return MESSAGE_OVERHEAD_BYTES if extra is None else MESSAGE_OVERHEAD_BYTES + extra(message)
-
-
-def _value_bytes(message: Accept | RecordReply | Promised | ReadBackResult | Merge) -> int:
-    return len(message.record.value or b"") if message.record is not None else 0
-
-
-def _change_bytes(forward: Forward) -> int:
-    change = forward.change
-    if isinstance(change, PutChange):
-        return len(change.value or b"")
-    if isinstance(change, AtomicOperation | WriteIntent | CommitOrAbort):
-        return len(encode(change))
-    if isinstance(change, Merge):
-        return _value_bytes(change)
-    if isinstance(change, ReadBack | ResolveIntent | AllowExpiry):
-        return 0
-    assert_never(change)
-
-
-_EXTRA_BYTES: dict[type, Callable[[Any], int]] = {
-    Accept: _value_bytes,
-    DigestRead: lambda read: sum(map(len, read.keys)),
-    PrepareMany: lambda batch: sum(MESSAGE_OVERHEAD_BYTES + len(prepare.key) for prepare in batch.prepares),
-    Forward: _change_bytes,
-    ForwardMany: lambda batch: sum(
-        MESSAGE_OVERHEAD_BYTES + len(key) + len(put.value or b"") for key, put in batch.puts
-    ),
-    RecordReply: _value_bytes,
-    Promised: _value_bytes,
-    ForwardReply: lambda forwarded: estimate_size(forwarded.outcome) - MESSAGE_OVERHEAD_BYTES,
-    ReadBackResult: _value_bytes,
-    OperationResult: lambda edited: len(edited.returned_value.value) if edited.returned_value else 0,
-    ScanReply: lambda _: SCAN_VALUE_BYTES_MAX,
-    ReadSnapshotReply: lambda _: SCAN_VALUE_BYTES_MAX,
-    WrongEpoch: lambda reply: len(reply.topology),
-    UnderEpoch: lambda wrapper: estimate_size(wrapper.request),
-    FetchStatesReply: lambda fetched: len(fetched.states),
-    Relay: lambda relay: len(relay.request),
-    RelayedReply: lambda relayed: len(relayed.reply),
-}
-"""For each message type that can be large, a function that estimates its size beyond MESSAGE_OVERHEAD_BYTES."""
 
 
 class FramedConnection(asyncio.Protocol):
@@ -194,19 +125,19 @@ class FramedConnection(asyncio.Protocol):
     def _consume_frames(self, data: bytes | bytearray) -> int:
         """Process the complete frames at the start of `data`, and return the number of bytes consumed."""
         position = 0
-        while len(data) - position >= LENGTH_BYTES:
+        size = len(data)
+        while (start := position + LENGTH_BYTES) <= size:
             (length,) = _LENGTH.unpack_from(data, position)
             if length > self.frame_bytes_max:
                 raise PeerProtocolError(
                     f"Frame too large: a frame of {length} bytes was announced, and the limit is {self.frame_bytes_max}"
                 )
-            start = position + LENGTH_BYTES
-            if len(data) < start + length:
+            if size < start + length:
                 break
             position = start + length
             self.frame_received(data[start:position])
-            if self.transport is None or self.transport.is_closing():
-                return len(data)
+            if position == size or self.transport is None or self.transport.is_closing():
+                return size
         return position
 
     def frame_received(self, frame: bytes | bytearray) -> None:
@@ -241,20 +172,22 @@ class PeerProtocolError(Exception):
     """The other end of a peer connection violated the protocol or failed the handshake."""
 
 
-class Outbox(Generic[Message]):
+class Outbox:
     """Collects the numbered messages of one event loop iteration, so that they can be sent as one frame."""
 
-    def __init__(self, send: Callable[[list[tuple[int, Message]]], None]) -> None:
+    def __init__(self, ticks: TickScheduler, send: Callable[[EncodedItems], None]) -> None:
+        self._ticks = ticks
         self._send = send
-        self._items: list[tuple[int, Message]] = []
+        self._items: EncodedItems = []
         self._bytes = 0
 
-    def put(self, number: int, message: Message, size: int) -> None:
-        """Queue a message for the next frame. `size` is the estimated size of the message in bytes."""
+    def put(self, number: int, message: PeerRequest | PeerReply) -> None:
+        """Queue a message for the next frame. It is encoded at once, which is cheaper than estimating its size."""
+        encoded = encode(message)
         if not self._items:
-            asyncio.get_running_loop().call_soon(self.flush)
-        self._items.append((number, message))
-        self._bytes += size
+            self._ticks.add_frame(self.flush)
+        self._items.append((number, msgspec.Raw(encoded)))
+        self._bytes += len(encoded)
         if self._bytes > FRAME_BYTES_SOFT:
             self.flush()
 

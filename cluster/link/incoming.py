@@ -9,11 +9,13 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Sequence
 from functools import partial
+from math import inf
 
 import structlog
 
 from kvstore.cluster.link.frames import (
     FRAME_BYTES_MAX,
+    EncodedItems,
     FramedConnection,
     Outbox,
     PeerProtocolError,
@@ -21,7 +23,6 @@ from kvstore.cluster.link.frames import (
     add_length_prefix,
     decode_requests,
     encode,
-    estimate_size,
 )
 from kvstore.cluster.link.handshake import (
     ANY_NODE,
@@ -51,7 +52,6 @@ from kvstore.cluster.link.handshake import (
 from kvstore.cluster.link.local_node import LocalNode
 from kvstore.cluster.link.tls import TLS_FIRST_BYTES, TlsServerLayer
 from kvstore.cluster.membership.topology import Member, encode_topology
-from kvstore.cluster.protocol.messages.replication import PeerReply
 
 UNAUTHENTICATED_MAX = 128
 """The most connections that may be in the handshake at once.
@@ -66,8 +66,8 @@ LOG_LINES_PER_S = 2
 """The sustained rate of log lines about closed peer connections. It keeps a flood from filling the disk."""
 UNREAD_BYTES_MAX = 256 * 1024 * 1024
 """A peer is disconnected if it leaves more than this many bytes of replies unread, which bounds the memory for it."""
-DRIFT_PER_MILLION_MAX = 1_000
-"""The assumed limit on clock drift between two machines, in parts per million. Quartz clocks drift by about 50."""
+SLOWEST_CLOCK_RATE = 0.999
+"""The lowest assumed speed of a peer's clock relative to this node's. Quartz clocks drift twenty times less."""
 
 OnDecision = Callable[[str | None], None]
 """Finishes the handshake of an incoming connection. Takes the reason to reject the peer, or None to accept it."""
@@ -153,10 +153,9 @@ class _IncomingConnection(FramedConnection):
         self._nonce = b""
         self._peer = "?"
         self._heard_s = 0.0
-        self._fastest_ms: tuple[int, int] | None = None
-        """The smallest difference seen between a frame's send time and its arrival time, paired with that arrival time.
-        """
-        self._outbox: Outbox[PeerReply] = Outbox(self._send)
+        self._fastest_ms = inf
+        """The smallest difference seen between a frame's arrival time and its send time."""
+        self._outbox = Outbox(self._local.ticks, self._send)
         self._deadline: asyncio.TimerHandle | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -185,7 +184,7 @@ class _IncomingConnection(FramedConnection):
         self._heard_s = self._local.clock.monotonic_s()
         if requests.items:
             self._local.recorder.frames.append((self._peer, requests.items[0][0], self._heard_s))
-        self._local.dispatch(requests, self._peer, self._age_ms(requests.sent_ms), self.respond)
+        self._local.dispatch(requests, self._peer, self._age_ms(requests.sent_ms), self._outbox.put)
 
     def _age_ms(self, sent_ms: int) -> int:
         """Return how much longer this frame was in transit than the fastest frame on this connection.
@@ -194,12 +193,11 @@ class _IncomingConnection(FramedConnection):
         time and send time is that offset plus a short transit time. The estimate is allowed to rise slowly, because no
         two clocks run at exactly the same speed.
         """
-        now_ms = int(self._local.clock.monotonic_s() * 1000)
-        difference = now_ms - sent_ms
-        fastest, seen_ms = self._fastest_ms or (difference, now_ms)
-        drifted = fastest + (now_ms - seen_ms) * DRIFT_PER_MILLION_MAX // 1_000_000
-        self._fastest_ms = (difference, now_ms) if difference <= drifted else self._fastest_ms or (difference, now_ms)
-        return max(0, difference - drifted)
+        difference_ms = self._heard_s * 1000 * SLOWEST_CLOCK_RATE - sent_ms
+        if difference_ms <= self._fastest_ms:
+            self._fastest_ms = difference_ms
+            return 0
+        return int(difference_ms - self._fastest_ms)
 
     def _handle_handshake(self, frame: bytes | bytearray) -> None:
         message = decode_handshake(frame)
@@ -281,11 +279,7 @@ class _IncomingConnection(FramedConnection):
         else:
             self.fail(f"Timeout: nothing was received from the peer for {HALF_OPEN_S_MAX:.0f} s")
 
-    def respond(self, number: int, reply: PeerReply) -> None:
-        """Queue the reply to the request with this number."""
-        self._outbox.put(number, reply, estimate_size(reply))
-
-    def _send(self, items: list[tuple[int, PeerReply]]) -> None:
+    def _send(self, items: EncodedItems) -> None:
         local = self._local
         boot, commit_sequence = local.commit_position()
         self.send_frame(

@@ -21,6 +21,7 @@ from kvstore.cluster.protocol.messages.replication import (
 )
 from kvstore.cluster.runtime.clock import Clock
 from kvstore.cluster.runtime.tasks import call_safely
+from kvstore.cluster.runtime.ticks import TickScheduler
 
 OnRequest = Callable[[PeerRequest, int, Respond, int], None]
 """Handles a request from a peer.
@@ -80,6 +81,7 @@ class LocalNode:
     if it asks to be admitted.
     """
     recorder: WaitRecorder = field(default_factory=WaitRecorder)
+    ticks: TickScheduler = field(default_factory=TickScheduler)
 
     def receive_topology(self, topology: bytes) -> None:
         """Decode a topology that a peer has sent and pass it to the node. Most frames carry none, which is ignored."""

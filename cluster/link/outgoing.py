@@ -9,13 +9,11 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from typing import cast
 
 import structlog
-from msgspec import Raw
 
 from kvstore.cluster.link.dialler_handshake import DiallingConnection
-from kvstore.cluster.link.frames import Outbox, PeerProtocolError, RequestFrame, decode_replies, encode, estimate_size
+from kvstore.cluster.link.frames import EncodedItems, Outbox, PeerProtocolError, RequestFrame, decode_replies, encode
 from kvstore.cluster.link.handshake import (
     HANDSHAKE_TIMED_OUT,
     HANDSHAKE_TIMEOUT_S,
@@ -32,7 +30,6 @@ from kvstore.cluster.link.tls import TlsConnectionError, TlsLayer, connect
 from kvstore.cluster.membership.topology import Member, Topology, encode_topology
 from kvstore.cluster.protocol.messages.replication import (
     STREAMED_REPLIES,
-    AcceptMany,
     NoReply,
     PeerRequest,
     PeerResult,
@@ -258,11 +255,12 @@ class _OutgoingConnection(DiallingConnection):
         super().__init__(dialler._local.secret)
         loop = asyncio.get_running_loop()
         self._dialler = dialler
+        self._node_id = dialler.peer.node_id
         self._local = dialler._local
         self._only_identifies = only_identifies
         self._last_number = 0
         self._in_flight: dict[int, tuple[OnReply, RecordedWait | None]] = {}
-        self.outbox: Outbox[PeerRequest | Raw] = Outbox(self._send)
+        self.outbox = Outbox(self._local.ticks, self._send)
         self._sent_topology: Topology | None = None
         self.is_ready = False
         self._is_retired = False
@@ -303,14 +301,14 @@ class _OutgoingConnection(DiallingConnection):
         # Part of a frame also shows that the peer is alive. On a slow network the rest may take a while.
         if self.is_ready:
             self.heard_s = self._local.clock.monotonic_s()
-            self._dialler._on_heard(self._dialler.peer.node_id)
+            self._dialler._on_heard(self._node_id)
         super().data_received(data)
 
     def frame_received(self, frame: bytes | bytearray) -> None:
         if not self.is_ready:
             self.handle_handshake(frame)
             return
-        node_id = self._dialler.peer.node_id
+        node_id = self._node_id
         replies = decode_replies(frame)
         self._local.on_replies(node_id, replies.boot, replies.commit_sequence)
         for number, reply in replies.items:
@@ -337,25 +335,19 @@ class _OutgoingConnection(DiallingConnection):
         """Queue a request for the next frame. Return False if the connection is not ready or is overloaded."""
         if not self.is_ready or not self.is_writable or len(self._in_flight) >= IN_FLIGHT_MAX:
             return False
-        self._last_number += 1
-        number = self._last_number
+        self._last_number = number = self._last_number + 1
         local = self._local
-        wait = local.recorder.begin_request(request, self._dialler.peer.node_id, number, local.clock.monotonic_s())
+        wait = local.recorder.begin_request(request, self._node_id, number, local.clock.monotonic_s())
         self._in_flight[number] = on_reply, wait
-        if type(request) is AcceptMany:  # Encoding many accepts is faster than adding up their sizes.
-            encoded = Raw(encode(request))
-            self.outbox.put(number, encoded, len(encoded))
-        else:
-            self.outbox.put(number, request, estimate_size(request))
+        self.outbox.put(number, request)
         return True
 
-    def _send(self, items: list[tuple[int, PeerRequest | Raw]]) -> None:
+    def _send(self, items: EncodedItems) -> None:
         sent_ms = int(self._local.clock.monotonic_s() * 1000)
         topology = self._local.topology()
-        requests = cast("list[tuple[int, PeerRequest]]", items)  # A Raw item is a request that is already encoded.
         update = encode_topology(topology) if topology is not self._sent_topology and topology.is_changed else b""
         self._sent_topology = topology
-        self.send_frame(encode(RequestFrame(topology.epoch, topology.fingerprint, sent_ms, requests, update)))
+        self.send_frame(encode(RequestFrame(topology.epoch, topology.fingerprint, sent_ms, items, update)))
 
     def fail(self, reason: str) -> None:
         if not self.ready.done():
@@ -374,4 +366,4 @@ class _OutgoingConnection(DiallingConnection):
         for on_reply, wait in unanswered.values():
             if wait is not None:
                 self._local.recorder.end(wait, self._local.clock.monotonic_s())
-            loop.call_soon(on_reply, self._dialler.peer.node_id, REPLY_LOST)
+            loop.call_soon(on_reply, self._node_id, REPLY_LOST)

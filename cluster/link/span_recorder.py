@@ -11,6 +11,7 @@ from collections import deque
 from collections.abc import Callable, Iterable
 from itertools import takewhile
 from math import inf
+from operator import attrgetter
 from typing import Any
 
 import msgspec
@@ -56,19 +57,20 @@ def join_keys(keys: Iterable[bytes]) -> bytes:
     return joined if len(joined) <= KEYS_BYTES_MAX else ANY_KEY
 
 
+_key_of = attrgetter("key")
 _RECORDED_REQUESTS: dict[type, tuple[str, Callable[[Any], bytes]]] = {
-    messages.ReadRecord: ("read", lambda request: request.key),
+    messages.ReadRecord: ("read", _key_of),
     messages.DigestRead: ("compare versions", lambda batch: join_keys(batch.keys)),
-    messages.Prepare: ("prepare", lambda request: request.key),
-    messages.PrepareMany: ("prepare", lambda batch: join_keys([request.key for request in batch.prepares])),
-    messages.Accept: ("accept", lambda request: request.key),
-    messages.AcceptMany: ("accept", lambda batch: join_keys([request.key for request in batch.accepts])),
-    messages.Forward: (FORWARD, lambda request: request.key),
+    messages.Prepare: ("prepare", _key_of),
+    messages.PrepareMany: ("prepare", lambda batch: join_keys(map(_key_of, batch.prepares))),
+    messages.Accept: ("accept", _key_of),
+    messages.AcceptMany: ("accept", lambda batch: join_keys(map(_key_of, batch.accepts))),
+    messages.Forward: (FORWARD, _key_of),
     messages.ForwardMany: (FORWARD, lambda batch: join_keys([key for key, _ in batch.puts])),
     messages.Scan: ("list", lambda _: b""),
     ReadRange: ("list", lambda _: b""),
     LockAcquire: (FORWARD, lambda request: request.waiting.key),
-    LockStep: (FORWARD, lambda request: request.key),
+    LockStep: (FORWARD, _key_of),
 }
 """The types of peer request that clients wait for, each with its label in traces and a function to get its keys."""
 

@@ -245,7 +245,7 @@ class PeerHealth:
     @property
     def is_clock_right(self) -> bool:
         """Return True unless this node's own wall clock is known to be wrong."""
-        return not self._own.flags & HealthFlag.BAD_CLOCK
+        return not (self._own.flags and self._own.flags & HealthFlag.BAD_CLOCK)
 
     def readable(self, node_ids: Iterable[int]) -> list[int]:
         """Return the given nodes that can serve reads, in their original order but with penalised ones last."""

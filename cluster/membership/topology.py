@@ -7,11 +7,13 @@ epoch. The quorums of any two consecutive epochs intersect, so a topology change
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping
 from enum import StrEnum
 from functools import cached_property
 from hashlib import sha256
 from itertools import chain
+from typing import Protocol, TypeVar
 from zlib import crc32
 
 import msgspec
@@ -56,6 +58,14 @@ ReplicaQuorum = tuple[tuple[int, ...], VoteCounter]
 
 The ids are sorted, because the order of preference does not matter for voting.
 """
+
+
+class _HasKey(Protocol):
+    @property
+    def key(self) -> bytes: ...
+
+
+Keyed = TypeVar("Keyed", bound=_HasKey)
 
 
 class ChangePhase(StrEnum):
@@ -150,7 +160,7 @@ class Topology(msgspec.Struct, frozen=True, dict=True, omit_defaults=True):
     last_change: MembershipChange | None = msgspec.field(name="last_move", default=None)
     removed: tuple[RemovedMember, ...] = msgspec.field(name="former", default=())
 
-    @property
+    @cached_property
     def is_changed(self) -> bool:
         """Return True if the cluster's membership was ever changed. Protocol version 5 and schema version 5 are then
         required.
@@ -240,6 +250,10 @@ class Topology(msgspec.Struct, frozen=True, dict=True, omit_defaults=True):
         return tuple((tuple(sorted(node_ids)), votes) for node_ids, votes in pairs)
 
     @cached_property
+    def _has_one_quorum(self) -> bool:
+        return len(set(self._quorums)) == 1
+
+    @cached_property
     def fingerprint(self) -> int:
         """Return a 32-bit checksum that almost certainly differs between two different topologies of one epoch."""
         return crc32(encode_topology(self))
@@ -299,10 +313,15 @@ class Topology(msgspec.Struct, frozen=True, dict=True, omit_defaults=True):
         """
         return self.change is not None and self.change.phase in (ChangePhase.SWITCHED, ChangePhase.RETURNING)
 
-    def quorum_of_each(self, keys: Iterable[bytes]) -> list[ReplicaQuorum]:
-        """Return, for each key, its replica ids and the function that counts their votes."""
+    def group_by_quorum(self, items: list[Keyed]) -> dict[ReplicaQuorum, list[Keyed]]:
+        """Group items by the replicas of their keys, and keep their order within each group."""
         quorums = self._quorums
-        return [quorums[partition] for partition in slices_of(keys, self.partitions)]
+        if items and self._has_one_quorum:
+            return {quorums[0]: items}
+        groups: dict[ReplicaQuorum, list[Keyed]] = defaultdict(list)
+        for item, partition in zip(items, slices_of([item.key for item in items], self.partitions), strict=True):
+            groups[quorums[partition]].append(item)
+        return groups
 
 
 def intersects_every_majority(node_ids: Iterable[int], replicas: Collection[int]) -> bool:

@@ -136,8 +136,12 @@ class BallotClock:
 
         A ballot that is implausibly far in the future is ignored, because it would use up the range of ballots.
         """
-        if ballot < self.credible_max:
-            self._last = max(self._last, ballot >> NODE_ID_BITS)
+        if ballot >> NODE_ID_BITS > self._last and ballot < self.credible_max:
+            self._last = ballot >> NODE_ID_BITS
+
+    def absorb_time(self, unix_ms: int) -> None:
+        """Advance the clock past the first ballot that has this timestamp."""
+        self.absorb((unix_ms - EPOCH_MS) << BALLOT_MS_SHIFT)
 
     def horizon(self, ballot: int, allowed_offset_s: float) -> int:
         """Return the highest version that a write concurrent with `ballot` can have, given the allowed clock offset."""

@@ -22,7 +22,6 @@ from msgspec.structs import replace
 from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.link.transport import broadcast
 from kvstore.cluster.locks.replicated_register import ReplicatedRegisters
-from kvstore.cluster.membership.topology import ReplicaQuorum
 from kvstore.cluster.model.history import POLICY_AND_HISTORY_KEYS
 from kvstore.cluster.model.keys import REGISTER_PREFIX
 from kvstore.cluster.model.locks import state
@@ -260,10 +259,11 @@ class BackupRestorer:
         context = self._context
         transport = context.transport
         topology = self._services.topology()
-        quorums = topology.quorum_of_each([entry.key for entry in entries])
-        accepts_by_quorum: dict[ReplicaQuorum, list[Accept]] = defaultdict(list)
-        for entry, quorum, ballot in zip(entries, quorums, ballots[: len(entries)], strict=True):
-            accepts_by_quorum[quorum].append(Accept(entry.key, _restored_record(entry, ballot, fence), NONE))
+        accepts = [
+            Accept(entry.key, _restored_record(entry, ballot, fence), NONE)
+            for entry, ballot in zip(entries, ballots[: len(entries)], strict=True)
+        ]
+        accepts_by_quorum = topology.group_by_quorum(accepts)
         accepts_by_node: dict[int, list[Accept]] = defaultdict(list)
         for (node_ids, _), group in accepts_by_quorum.items():
             for node_id in node_ids:

@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from kvstore.cluster.model.changes import Compute
 from kvstore.cluster.protocol.messages.replication import Change
+from kvstore.cluster.protocol.prepared import PreparedBallot
 from kvstore.cluster.runtime.tasks import call_safely
 from kvstore.storage.ballot import NONE
 
@@ -73,9 +74,11 @@ class ChangeBatch(msgspec.Struct, eq=False):
         """The time at which this node stops waiting for replicas to accept the writes."""
         return min(self.deadline_s, self.hint_at_s)
 
-    def take_first_ballot(self) -> int:
+    def take_first_ballot(self) -> PreparedBallot | None:
+        if not self.first_ballot:
+            return None
         ballot, self.first_ballot = self.first_ballot, NONE
-        return ballot
+        return PreparedBallot(ballot, None)
 
     def pending(self, index: int = 0) -> PendingWrite:
         key, change = self.changes[index]

@@ -11,7 +11,6 @@ before it ended.
 
 from __future__ import annotations
 
-import asyncio
 from typing import Protocol
 
 from kvstore.cluster.coordination.driver import SLOW_REPLICA_S, HasDeadline, ProtocolContext
@@ -46,7 +45,7 @@ class DigestReads:
     def add(self, node_id: int, key: bytes, record: Record | None, read: PendingRead, epoch: int) -> None:
         """Ask a replica, at the end of this event loop iteration, whether it holds the same record for a key."""
         if not self._pending:
-            asyncio.get_running_loop().call_soon(self._flush)
+            self._context.ticks.add_batch(self._flush)
         digest_read = self._pending.get(node_id)
         if digest_read is None:
             digest_read = self._pending[node_id] = _DigestReadCall(self._context, epoch)
@@ -76,7 +75,7 @@ class _DigestReadCall(HasDeadline):
     def send(self, node_id: int) -> None:
         """Ask the replica for the ballot of each key's record, to compare with this node's records."""
         context = self._context
-        first_deadline_s = min(read.deadline_s for read, _ in self.reads)
+        first_deadline_s = min([read.deadline_s for read, _ in self.reads])
         wait_s = SLOW_REPLICA_S + context.peer_health.distances.round_trip_s(node_id)
         self.slow_after_s = min(context.clock.monotonic_s() + wait_s, first_deadline_s)
         context.deadlines.add(self)

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from functools import partial
+from operator import attrgetter
 
 from kvstore.cluster.coordination.rounds import Accepts, Round, TickBatch, split_accepts
 from kvstore.cluster.coordination.weak_writing.announcements import WeakWriteAnnouncer
@@ -118,6 +119,7 @@ class _WeakRound(Round[WeakWriteContext]):
 
     request: AcceptMany
     hedges = True
+    deadline_of = attrgetter("batch.replica_deadline_s")
 
     def begin(self) -> None:
         self._acknowledged: dict[int, Accept] = {}

@@ -254,4 +254,4 @@ def cas_change_in(change: Change | Compute) -> CasChange | None:
         change = change.operations[0]
     elif type(change) is not PutChange:
         return None
-    return change if change.condition.kind == ConditionKind.IF_VERSION and change.condition.version > NONE else None
+    return change if change.condition.version > NONE and change.condition.kind == ConditionKind.IF_VERSION else None

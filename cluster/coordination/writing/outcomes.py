@@ -27,21 +27,24 @@ def outcome_of(
 ) -> ChangeOutcome | ComputeResult:
     """Convert the result of a write's Paxos run to the outcome for the client. `names` are the replicas involved."""
     match change:
+        case WriteIntent() if not is_intent(result.record) and len(change.operations) == 1:
+            # cas_queue.py adds a queue ticket to a conflict.
+            outcome = change.operations[0].outcome(result.record, NONE, names)
+            return outcome if isinstance(outcome, Conflict) else ReadBackResult(result.record, names)
+        case Compute():
+            return ComputeResult(result.record, isinstance(result, Chosen))
+        case WriteIntent() | ResolveIntent() | CommitOrAbort() | AllowExpiry() | ReadBack():
+            return ReadBackResult(result.record, names)
         case PutChange() | Merge() if isinstance(result, Chosen):
             return WriteOk(result.record.version, len(names), names)
         case PutChange():
             return change.conflict(result.record, names)
+        case Merge():
+            return ReadBackResult(result.record, names)
         case AtomicOperation() if isinstance(result, Chosen):
             return change.outcome(result.base, result.record.version, names)
         case AtomicOperation():
             return change.outcome(result.record, NONE, names)
-        case Compute():
-            return ComputeResult(result.record, isinstance(result, Chosen))
-        case WriteIntent(operations=[operation]) if not is_intent(result.record):
-            outcome = operation.outcome(result.record, NONE, names)  # cas_queue.py adds a queue ticket to a conflict.
-            return outcome if isinstance(outcome, Conflict) else ReadBackResult(result.record, names)
-        case Merge() | ReadBack() | WriteIntent() | ResolveIntent() | CommitOrAbort() | AllowExpiry():
-            return ReadBackResult(result.record, names)
         case _:
             assert_never(change)
 

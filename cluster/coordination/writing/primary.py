@@ -52,7 +52,6 @@ from kvstore.cluster.model.changes import (
     PutChange,
     ReadBack,
     is_plain_put,
-    is_unconditional_put,
 )
 from kvstore.cluster.model.intents import ResolveIntent, WriteIntent, blocks_other_writes
 from kvstore.cluster.model.operations import AtomicOperation, OperationResult
@@ -97,9 +96,7 @@ class Primary:
         """The queue of waiting writes for each key that is being written. The value is None until a second write has to
         wait.
         """
-        self._tick_batch = TickBatch(
-            context, topology, start=self._propose, may_wait=self._may_wait_for_disk, in_any_order=True
-        )
+        self._tick_batch = TickBatch(context, topology, start=self._propose, may_wait=self._may_wait_for_disk)
         self._cas_queues = CasQueues(context, partial(self.submit, from_cas_queue=True))
         self.intent_waiters = IntentWaitQueues(context, self._requeue)
         self.rejected = 0
@@ -126,7 +123,7 @@ class Primary:
                 continue
             if is_new_single and not self._admit(write):
                 return
-            if is_new_single and not is_unconditional_put(change) and (cas_change := cas_change_in(change)):
+            if is_new_single and (cas_change := cas_change_in(change)):
                 self._cas_queues.submit(write, cas_change)
             elif key in queues:
                 self._enqueue(write)
@@ -221,8 +218,7 @@ class Primary:
                 self.finish(write, ReplicasUnavailable(write.batch.needed, available, topology.names(alive)))
                 continue
             prepared = take_prepared(key, max(expired_up_to, write.batch.above) if write.batch.above else expired_up_to)
-            if write.batch.first_ballot:
-                prepared = prepared or PreparedBallot(write.batch.take_first_ballot(), None)
+            prepared = prepared or write.batch.take_first_ballot()
             queue = self.queues[key]
             proposed = write
             accept = None
@@ -248,8 +244,9 @@ class Primary:
         self.send_accepts(accepts, alive, topology)
         # Unprepared accepts get their own message, because the replicas may have to load these keys from disk first.
         self.send_accepts(unprepared_accepts, alive, topology)
-        self._send_prepares(PrepareRound, prepares, alive, topology)
-        self._send_prepares(ComparingPrepareRound, comparing_prepares, alive, topology)
+        if prepares or comparing_prepares:
+            self._send_prepares(PrepareRound, prepares, alive, topology)
+            self._send_prepares(ComparingPrepareRound, comparing_prepares, alive, topology)
 
     def _send_prepares(
         self, kind: type[PrepareRound], prepares: Prepares, alive: list[int], topology: Topology
@@ -261,6 +258,8 @@ class Primary:
 
     def send_accepts(self, accepts: Accepts, targets: Sequence[int], topology: Topology) -> None:
         """Send Paxos accepts to the target replicas, batched into as few messages as possible."""
+        if not accepts:
+            return
         for request, chunk in split_accepts(accepts):
             call_safely(AcceptRound(self, targets, topology, topology.majority, request, chunk).begin)
 
@@ -290,8 +289,8 @@ class Primary:
         """Return the writes that can start now. The others wait for a change of primary, or for a locked key."""
         if self._hooks.may_propose is not None:
             writes = list(filter(self._hooks.may_propose, writes))
-        if self.intent_waiters.by_key:
-            return [write for write in writes if not self._wait_for_intent(write)]
+        if locked := self.intent_waiters.by_key:
+            return [write for write in writes if not (write.key in locked and self._wait_for_intent(write))]
         return writes
 
     def _wait_for_intent(self, write: PendingWrite) -> bool:
@@ -409,19 +408,19 @@ class Primary:
         if isinstance(result, Uncertain):
             self.finish(write, Unknown(batch.needed, len(names), names, result.version or None, result.is_id_reused))
             return
-        self._reject_conflicting(key, result.record, names)
-        self.intent_waiters.on_committed(key, change, result.record, is_new=isinstance(result, Chosen))
-        logged = retries.logged_outcome(result.record, retries.request_id_of(change), names)
-        may_be_blocked = isinstance(result, ChangeRejected) and not logged and not batch.is_coalesced
-        if may_be_blocked and self._wait_for_intent(write):
+        record = result.record
+        is_chosen = type(result) is Chosen
+        if (queue := self.queues[key]) is not None:
+            _reject_conflicting(queue, record, names)
+        self.intent_waiters.on_committed(key, change, record, is_new=is_chosen)
+        request = retries.request_id_of(change)
+        logged = None if request is None else retries.logged_outcome(record, request, names)
+        if not (is_chosen or logged or batch.is_coalesced) and self._wait_for_intent(write):
             return
-        # A failed condition needs only a majority. A read whose fencing token is stored on the key counts as applied.
-        has_stored_fence = isinstance(change, ReadBack) and change.has_reader_fence(result.record)
-        is_applied = isinstance(result, Chosen) or has_stored_fence or isinstance(logged, WriteOk | OperationResult)
         needs_more_replicas = topology.votes_of(key)(result.node_ids) < batch.needed
-        if needs_more_replicas and result.record is not None and (is_applied or isinstance(change, ResolveIntent)):
+        if needs_more_replicas and record is not None and (is_chosen or _counts_as_applied(change, record, logged)):
             self.release(key)
-            replicate_and_report(self.context, write, topology, result.record, result)
+            replicate_and_report(self.context, write, topology, record, result)
         else:
             self.finish(write, logged or outcome_of(change, result, names))
 
@@ -438,21 +437,26 @@ class Primary:
         self.release(write.key)
         write.report(outcome)
 
-    def _reject_conflicting(self, key: bytes, committed: Record | None, names: tuple[str, ...]) -> None:
-        """Reject the queued conditional puts whose conditions fail on the record that was just committed.
 
-        Only puts that were already queued when the record's proposal started can be rejected in this way.
-        """
-        queue = self.queues[key]
-        if queue is None or not queue.queued_before_proposal:
-            return
-        conflicting = pop_conflicting(queue.waiting, queue.queued_before_proposal, committed)
-        queue.served += len(conflicting)
-        for write in conflicting:
-            write.report(cast(PutChange, write.change).conflict(committed, names))
+def _reject_conflicting(queue: KeyQueue, committed: Record | None, names: tuple[str, ...]) -> None:
+    """Reject the queued conditional puts whose conditions fail on the record that was just committed.
+
+    Only puts that were already queued when the record's proposal started can be rejected in this way.
+    """
+    conflicting = pop_conflicting(queue.waiting, queue.queued_before_proposal, committed)
+    queue.served += len(conflicting)
+    for write in conflicting:
+        write.report(cast(PutChange, write.change).conflict(committed, names))
+
+
+def _counts_as_applied(change: Change | Compute, committed: Record, logged: retries.LoggedResult | None) -> bool:
+    """Return True if a change that wrote no new value needs its whole quorum. A failed condition needs a majority."""
+    if isinstance(change, ReadBack):
+        return change.has_reader_fence(committed)
+    return isinstance(change, ResolveIntent) or isinstance(logged, WriteOk | OperationResult)
 
 
 def _fences_of(change: Change | Compute) -> Sequence[FencingToken]:
-    if isinstance(change, (PutChange, AtomicOperation, ReadBack)):
+    if type(change) is PutChange or type(change) is AtomicOperation or type(change) is ReadBack:
         return () if change.fence is None else (change.fence,)
-    return [each.fence for each in change.operations if each.fence] if isinstance(change, WriteIntent) else ()
+    return [each.fence for each in change.operations if each.fence] if type(change) is WriteIntent else ()

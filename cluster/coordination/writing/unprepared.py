@@ -85,10 +85,10 @@ class UnpreparedPuts:
         if self.is_in_the_future(request.created_ms):
             return False
         if not is_unconditional_put(change):
-            ballots.absorb(ballot_of(request.created_ms, 0, 1))
+            ballots.absorb_time(request.created_ms)
             return True
         lead_ms = 0 if self.is_owner(key, request.created_ms, topology) else 2 * FRESH_MS
-        ballots.absorb(ballot_of(request.created_ms + lead_ms, 0, 1))
+        ballots.absorb_time(request.created_ms + lead_ms)
         attempts = self._attempts
         arrivals = self._arrivals
         stale_ms = unix_ms_of(ballots.highest) - FRESH_MS

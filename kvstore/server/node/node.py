@@ -218,6 +218,7 @@ class Node:
             purge_after_s=config.purge_after_s,
             move_bytes_per_s=config.move_bytes_per_s,
             switch_topology=self._switch_topology,
+            ticks=self._transport.local.ticks,
             recorder=self._recorder,
         )
 
@@ -268,6 +269,7 @@ class Node:
         """Let the transport call the cluster components directly, as soon as they may serve every request."""
         if self._state.membership.is_formed:
             self._transport.local.on_request = self._cluster.on_request
+            self._transport.local.commit_position = self._cluster.state_loss.commit_position
             self._transport.local.on_replies = self._cluster.state_loss.peers.note_commit_sequence
 
     def _serve_while_forming(self, request: PeerRequest, age_ms: int, respond: Respond, token: int) -> None:

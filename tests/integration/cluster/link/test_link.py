@@ -61,6 +61,7 @@ from kvstore.cluster.protocol.messages.replication import (
 )
 from kvstore.cluster.runtime.clock import SystemClock
 from kvstore.cluster.runtime.tasks import Tasks
+from kvstore.cluster.runtime.ticks import TickScheduler
 from kvstore.storage.record import Record
 
 SECRET = b"a secret that both of them know"
@@ -217,9 +218,9 @@ LARGE = Record(1, 1, True, bytes(5 << 20))
 async def test_large_requests_of_one_tick_are_split_into_frames_within_the_limit(message: PeerRequest) -> None:
     """An oversized frame would close the connection, again after every reconnect."""
     batches: list[list[tuple[int, PeerRequest]]] = []
-    outbox: Outbox[PeerRequest] = Outbox(batches.append)
+    outbox = Outbox(TickScheduler(), batches.append)
     for number in range(16):
-        outbox.put(number, message, frames.estimate_size(message))
+        outbox.put(number, message)
     await asyncio.sleep(0)
     assert sum(map(len, batches)) == 16
     for items in batches:
@@ -233,9 +234,9 @@ async def test_large_requests_of_one_tick_are_split_into_frames_within_the_limit
 )
 async def test_large_replies_of_one_tick_are_split_into_frames_within_the_limit(reply: PeerReply) -> None:
     batches: list[list[tuple[int, PeerReply]]] = []
-    outbox: Outbox[PeerReply] = Outbox(batches.append)
+    outbox = Outbox(TickScheduler(), batches.append)
     for number in range(16):
-        outbox.put(number, reply, frames.estimate_size(reply))
+        outbox.put(number, reply)
     await asyncio.sleep(0)
     assert max(len(items) for items in batches) * (5 << 20) <= FRAME_BYTES_SOFT + (5 << 20)
 
