@@ -20,34 +20,33 @@ from kvstore.storage.row_sizes import SizeBlock
 from kvstore.storage.scan_entry import ScanEntry as ScanEntry  # noqa: PLC0414 - the interface exports its types
 
 
-@dataclass(slots=True)
-class StorageBatch:
+class StorageBatch(msgspec.Struct, gc=False):
     """The changes that one storage transaction writes atomically."""
 
-    states: dict[bytes, ReplicaState] = field(default_factory=dict)
+    states: dict[bytes, ReplicaState] = msgspec.field(default_factory=dict)
     """The new state of each key, which replaces the stored state."""
-    displaced: dict[tuple[bytes, int], Record] = field(default_factory=dict)
+    displaced: dict[tuple[bytes, int], Record] = msgspec.field(default_factory=dict)
     """The overwritten weak writes to store until they are proposed again, by (key, version)."""
-    drop_displaced: set[tuple[bytes, int]] = field(default_factory=set)
+    drop_displaced: set[tuple[bytes, int]] = msgspec.field(default_factory=set)
     """The (key, version) of overwritten weak writes that no longer need to be kept. Never overlaps `displaced`."""
-    metadata: dict[str, bytes] = field(default_factory=dict)
+    metadata: dict[str, bytes] = msgspec.field(default_factory=dict)
     """Node metadata entries to write, such as the cluster id, the topology and the upper bound of the ballot clock."""
     metadata_writes: int = 0
     """How often `metadata` was set. Many requests can write one entry, and they make the batch worth a wait."""
-    drop_metadata: set[str] = field(default_factory=set)
+    drop_metadata: set[str] = msgspec.field(default_factory=set)
     """The names of the node metadata entries to delete. Never overlaps `metadata`."""
-    drop: set[bytes] = field(default_factory=set)
+    drop: set[bytes] = msgspec.field(default_factory=set)
     """Keys to delete completely, including their Paxos promises. None of them is also in `states`."""
-    leaves: dict[int, int] = field(default_factory=dict)
+    leaves: dict[int, int] = msgspec.field(default_factory=dict)
     """The new checksum of each hash tree leaf that changed, by leaf number (see cluster/replica/hash_trees.py)."""
     replaces_all_leaves: bool = False
     """If True, `leaves` replaces all stored hash tree leaves, and every leaf that it omits becomes empty."""
-    hints: dict[int, Hint] = field(default_factory=dict)
+    hints: dict[int, Hint] = msgspec.field(default_factory=dict)
     """The hints (writes kept for unreachable replicas) to store, by hint number.
 
     Numbers increase in order of arrival, and reusing a number replaces that hint.
     """
-    drop_hints: set[int] = field(default_factory=set)
+    drop_hints: set[int] = msgspec.field(default_factory=set)
     """The numbers of the hints (writes kept for unreachable replicas) to delete. Never overlaps `hints`."""
 
 

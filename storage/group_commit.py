@@ -29,7 +29,7 @@ GATHER_ROWS_MAX = 256
 QUIET_ROWS_MAX = 3
 """If recent transactions had at most this many rows, few clients are writing, so the next one starts without waiting.
 """
-_NO_BATCH = StorageBatch()
+_EMPTY_BATCH = StorageBatch()
 Result = TypeVar("Result")
 
 
@@ -58,7 +58,7 @@ class GroupCommit:
         self._commit_timer = commit_timer or nullcontext()
         """A context manager that is entered for the duration of each commit, to measure commit latency."""
         self._pending = StorageBatch()
-        self._in_flight = _NO_BATCH
+        self._in_flight = _EMPTY_BATCH
         self._callbacks: dict[int, list[Callable[[], None]]] = {}
         self._waiting: set[asyncio.Future[None]] = set()
         self._idle: asyncio.Future[None] | None = None
@@ -141,7 +141,7 @@ class GroupCommit:
     @property
     def ticket(self) -> int:
         """The number of the batch to wait for to be sure that all writes queued so far are durable."""
-        return self.open_batch if not _is_empty(self._pending) else self.open_batch - 1
+        return self.open_batch if self._pending != _EMPTY_BATCH else self.open_batch - 1
 
     def _schedule_commit(self) -> int:
         """Wake the commit task in the next event loop iteration, so that all writes of this iteration share a batch."""
@@ -235,19 +235,21 @@ class GroupCommit:
             await asyncio.wait([self._writer])
 
     async def _commit_batches(self) -> None:
+        loop = asyncio.get_running_loop()
         is_busy = False
         while True:
             if self._exclusive_jobs and not await self._run_exclusive_jobs():
                 return
-            if _is_empty(self._pending):
+            if self._pending == _EMPTY_BATCH:
                 if self._stopping:
                     self._reject_exclusive_jobs()
                     return
-                self._idle = asyncio.get_running_loop().create_future()
+                self._idle = loop.create_future()
                 await self._idle
                 continue
-            if is_busy or _writes(self._pending) > QUIET_ROWS_MAX:
-                await self._wait_for_more_rows()
+            rows = _writes(self._pending)
+            if is_busy or rows > QUIET_ROWS_MAX:
+                rows = await self._wait_for_more_rows(loop.time)
             self._in_flight, self._pending = self._pending, StorageBatch()
             ticket = self.open_batch
             self.open_batch = self.open_batch + 1
@@ -260,8 +262,8 @@ class GroupCommit:
             except Exception as failure:
                 self._fail(failure)
                 return
-            is_busy = _writes(self._in_flight) + _writes(self._pending) > QUIET_ROWS_MAX
-            self._in_flight = _NO_BATCH
+            is_busy = rows + _writes(self._pending) > QUIET_ROWS_MAX
+            self._in_flight = _EMPTY_BATCH
             self.committed = ticket
             for callback in self._callbacks.pop(ticket, ()):
                 self._run_callback(callback)
@@ -311,18 +313,18 @@ class GroupCommit:
                 self.blocked_by = None
                 return
 
-    async def _wait_for_more_rows(self) -> None:
-        """Delay the commit while more writes keep arriving, up to a size limit and a time limit.
+    async def _wait_for_more_rows(self, clock: Callable[[], float]) -> int:
+        """Delay the commit while more writes keep arriving, up to a size limit and a time limit. Return their number.
 
         The delay ends with the first event loop iteration that changes no further key or metadata. Other kinds of
         rows do not extend it, so a batch with only such rows waits for one iteration.
         """
-        clock = asyncio.get_running_loop().time
         deadline_s = clock() + GATHER_S_MAX
         before = -1
         while before < (rows := _writes(self._pending)) < GATHER_ROWS_MAX and clock() < deadline_s:
             before = rows
             await asyncio.sleep(0)
+        return rows
 
     def _fail(self, failure: BaseException) -> None:
         self._fail_waiters(failure)
@@ -354,7 +356,3 @@ def _size(batch: StorageBatch) -> int:
     rows = len(batch.states) + len(batch.displaced) + len(batch.drop_displaced) + len(batch.metadata)
     rows += len(batch.drop_metadata)
     return rows + len(batch.drop) + len(batch.hints) + len(batch.drop_hints) + batch.replaces_all_leaves
-
-
-def _is_empty(batch: StorageBatch) -> bool:
-    return not (batch.states or batch.leaves or _size(batch))

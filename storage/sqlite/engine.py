@@ -99,6 +99,7 @@ class SqliteEngine:
         self._reader_cache_bytes = page_cache_bytes_max // 2
         # Each transaction is a single call in this thread, so statements of different tasks never interleave.
         self._thread: WorkerThread | None = None
+        self._loop: asyncio.AbstractEventLoop
         self._reader: SqliteReader | None = None
         self.incarnation = ""
         self.commit_sequence = 0
@@ -117,8 +118,8 @@ class SqliteEngine:
             lambda: self._journal.all(),  # noqa: PLW0108 - open() replaces the journal
             self._between_commits,
         )
-        self._in_flight: asyncio.Future[None] | None = None
-        """A future that completes when the current transaction is committed or rolled back. None if there is none."""
+        self._is_committing = False
+        """True until the current transaction is committed or rolled back, even if its caller was cancelled."""
         self._write_turn = asyncio.Lock()
         """Makes writers take turns, so that the many transactions of a journal flush do not hold up other writes."""
         self._failure: BaseException | None = None
@@ -150,6 +151,7 @@ class SqliteEngine:
     async def open(self) -> None:
         """Start the writer thread, open the database, replay the state journal and open the read connections."""
         assert self._thread is None, "open() must be called only once"
+        self._loop = asyncio.get_running_loop()
         self._thread = WorkerThread("kvstore-writer")
         try:
             self._journal = self._flusher.journal = await self._in_thread(self._writer.open)
@@ -172,28 +174,35 @@ class SqliteEngine:
 
     async def write(self, batch: StorageBatch) -> None:
         """Commit a batch as one durable transaction, after any journal flush transaction that is in progress."""
-        self._usable_reader()
-        async with self._write_turn:
-            while self._in_flight is not None:  # The caller of this transaction was cancelled.
-                await asyncio.shield(self._in_flight)
+        await self._write_turn.acquire()
+        try:
+            if self._is_committing:
+                await self._wait_for_commit()
             self._usable_reader()
             await self._transact(batch)
+        finally:
+            self._write_turn.release()
+
+    async def _wait_for_commit(self) -> None:
+        """Wait for the transaction in progress, by queueing an empty job behind it in the writer thread."""
+        await self._in_thread(lambda: None)
 
     async def _transact(self, batch: StorageBatch) -> None:
         """Commit a batch in the writer thread. The caller must ensure that no other transaction is in progress."""
         plan = self._journal.plan(batch, self.commit_sequence + 1)
         statements = plan.statements if plan.is_entry_only else batch_statements(batch, plan, self._writer.shard)
         summary_changes = plan_changes(self._ranges.cache, plan) if self._ranges.cache.intervals else []
-
-        def commit() -> int:
-            if summary_changes:
-                read_old_rows(summary_changes, self._writer.fetch)
-            return self._writer.commit(statements, batch, plan)
-
-        self._in_flight = asyncio.get_running_loop().create_future()
+        commit = partial(self._writer.commit, statements, batch, plan)
+        if summary_changes:
+            commit = partial(self._read_old_rows_and_commit, summary_changes, commit)
+        self._is_committing = True
         assert self._thread is not None
         await self._thread.submit(commit, partial(self._on_commit_finished, batch, plan, summary_changes))
         await self.verify_files()
+
+    def _read_old_rows_and_commit(self, summary_changes: list[SummaryChange], commit: Callable[[], int]) -> int:
+        read_old_rows(summary_changes, self._writer.fetch)
+        return commit()
 
     async def verify_files(self) -> None:
         """Raise CommitFailed if the database or its log was removed or replaced, because commits are then not durable.
@@ -210,8 +219,8 @@ class SqliteEngine:
     @contextlib.asynccontextmanager
     async def _between_commits(self) -> AsyncIterator[None]:
         async with self._write_turn:
-            while self._in_flight is not None:
-                await asyncio.shield(self._in_flight)
+            if self._is_committing:
+                await self._wait_for_commit()
             yield
 
     async def load(self, keys: Sequence[bytes]) -> dict[bytes, ReplicaState | CorruptState]:
@@ -476,8 +485,8 @@ class SqliteEngine:
         if self._thread is None:
             return
         self._preparer.stop()
-        if self._in_flight is not None:
-            await self._in_flight
+        if self._is_committing:
+            await self._wait_for_commit()
         if self._reader is not None and self._failure is None:
             try:
                 with contextlib.suppress(RetryableWriteError):  # The next start replays the journal.
@@ -504,17 +513,11 @@ class SqliteEngine:
     def _on_commit_finished(
         self, batch: StorageBatch, plan: CommitPlan, summary_changes: list[SummaryChange], outcome: int | BaseException
     ) -> None:
-        self._record_failure(outcome)
-        if self._in_flight is not None:
-            self._in_flight.set_result(None)
-            self._in_flight = None
+        self._is_committing = False
         if isinstance(outcome, int):
             self.commit_sequence = outcome
-            for name, value in batch.metadata.items():
-                if not name.startswith(OUTBOX_METADATA):
-                    self.metadata[name] = value
-            for name in batch.drop_metadata:
-                self.metadata.pop(name, None)
+            if not plan.is_entry_only:
+                self._update_metadata(batch)
             self._journal.on_committed(plan)
             self._update_range_summaries(batch, plan, summary_changes)
             if plan.obsolete_up_to:
@@ -522,9 +525,18 @@ class SqliteEngine:
             if self._flusher.timer is None and not self._journal.is_empty:
                 self._flusher.start_idle_timer()
             elif plan.encoded:
-                self._flusher.last_entry_s = asyncio.get_running_loop().time()
+                self._flusher.last_entry_s = self._loop.time()
         elif isinstance(outcome, RetryableWriteError):
             self._journal.on_rolled_back(plan)
+        else:
+            self._record_failure(outcome)
+
+    def _update_metadata(self, batch: StorageBatch) -> None:
+        for name, value in batch.metadata.items():
+            if not name.startswith(OUTBOX_METADATA):
+                self.metadata[name] = value
+        for name in batch.drop_metadata:
+            self.metadata.pop(name, None)
 
     def _update_range_summaries(self, batch: StorageBatch, plan: CommitPlan, changes: list[SummaryChange]) -> None:
         """Pass a finished commit on to the range summaries, if any are cached or a key was deleted or given a TTL.

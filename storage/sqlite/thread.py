@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from contextlib import suppress
 from queue import SimpleQueue
 from threading import Thread
 from typing import Any, TypeVar
@@ -20,6 +19,7 @@ class WorkerThread:
     """
 
     def __init__(self, name: str) -> None:
+        self._loop = asyncio.get_running_loop()
         self._jobs: SimpleQueue[tuple[asyncio.Future[Any], Callable[[], Any], OnDone[Any] | None] | None] = (
             SimpleQueue()
         )
@@ -31,7 +31,7 @@ class WorkerThread:
         `on_done` is called on the event loop with that result or exception, before the future completes. Both `work`
         and `on_done` run even if the future is cancelled.
         """
-        future: asyncio.Future[T] = asyncio.get_running_loop().create_future()
+        future: asyncio.Future[T] = self._loop.create_future()
         self._jobs.put((future, work, on_done))
         return future
 
@@ -52,8 +52,10 @@ class WorkerThread:
             outcome = work()
         except BaseException as error:
             outcome = error
-        with suppress(RuntimeError):  # The event loop has been closed, so nothing waits for the result.
-            future.get_loop().call_soon_threadsafe(_deliver, future, on_done, outcome)
+        try:  # noqa: SIM105 - suppress() would keep the GIL from the event loop that has just been woken
+            self._loop.call_soon_threadsafe(_deliver, future, on_done, outcome)
+        except RuntimeError:  # The event loop has been closed, so nothing waits for the result.
+            pass
         return True
 
 

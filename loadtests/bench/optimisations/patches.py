@@ -11,8 +11,9 @@ from __future__ import annotations
 import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
-from dataclasses import replace
 from unittest.mock import patch
+
+from msgspec.structs import replace
 
 from kvstore.backends.cluster.pool.node_pool import NodePool
 from kvstore.backends.cluster.transport.pipeline import Pipeline

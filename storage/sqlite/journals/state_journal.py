@@ -258,28 +258,22 @@ class StateJournal:
         """
         if len(self._active) >= self._rows_max or self._bytes >= self._bytes_max:
             self._start_flush()
-        self._small_commits += 0 < len(batch.states) < ROWS_MIN and not self.is_write_blocked
-        prefers_journal = len(batch.states) >= ROWS_MIN or self._small_commits > SMALL_COMMITS_MAX
+        key_count = len(batch.states)
+        self._small_commits += 0 < key_count < ROWS_MIN and not self.is_write_blocked
+        prefers_journal = key_count >= ROWS_MIN or self._small_commits > SMALL_COMMITS_MAX
         journalled, direct = _split_states(batch.states, self._has, prefers_journal=prefers_journal)
-        superseded = [key for key in (*direct, *batch.drop) if self._has(key)] if direct or batch.drop else []
+        superseded = list(filter(self._has, (*direct, *batch.drop))) if direct or batch.drop else []
         leaves = b"" if batch.replaces_all_leaves else pack_leaf_changes(batch.leaves)
         encoded = _encode_entry(journalled, superseded, leaves)
         if encoded is None:
             journalled = {}
             direct = batch.states
-            superseded = [key for key in (*direct, *batch.drop) if self._has(key)]
+            superseded = list(filter(self._has, (*direct, *batch.drop)))
             encoded = _encode_entry(journalled, superseded, leaves) or b""
         rows = sorted(direct.items(), key=_key_of) if direct else []
         plan = CommitPlan(sequence, journalled, superseded, encoded, rows)
         if self._flush_boundary and not self.is_write_blocked:
-            step = self._flush_step(len(batch.states))
-            keys = self._flush_keys[self._flush_position : self._flush_position + step]
-            plan.flush_progress = len(keys)
-            flushing = self._flushing
-            plan.flushed = [(key, flushing[key]) for key in dict.fromkeys(keys) if key in flushing]
-            if self._flush_position + len(keys) == len(self._flush_keys):
-                plan.obsolete_up_to = self._flush_boundary
-                plan.clears_journal = self._flush_boundary == self.last and not encoded
+            self._plan_flush(plan, self._flush_step(key_count))
         if encoded:
             plan.slot = slot = self._slots.allocate(len(encoded))
             entry = pack_entry(sequence, encoded).ljust(slot.size, b"\0")
@@ -291,6 +285,16 @@ class StateJournal:
         elif encoded and not rows and not plan.flushed:
             plan.is_entry_only = batch == StorageBatch(batch.states, leaves=batch.leaves)
         return plan
+
+    def _plan_flush(self, plan: CommitPlan, step: int) -> None:
+        """Add the next `step` rows of the ongoing flush to the plan."""
+        keys = self._flush_keys[self._flush_position : self._flush_position + step]
+        plan.flush_progress = len(keys)
+        flushing = self._flushing
+        plan.flushed = [(key, flushing[key]) for key in dict.fromkeys(keys) if key in flushing]
+        if self._flush_position + len(keys) == len(self._flush_keys):
+            plan.obsolete_up_to = self._flush_boundary
+            plan.clears_journal = self._flush_boundary == self.last and not plan.encoded
 
     def _flush_step(self, new_states: int) -> int:
         """Return the number of older rows to flush in a transaction that writes `new_states` keys."""
@@ -372,9 +376,11 @@ def _are_small(states: Iterable[ReplicaState]) -> bool:
     return True
 
 
-def _encode_entry(journalled: Mapping[bytes, ReplicaState], superseded: Iterable[bytes], leaves: bytes) -> bytes | None:
+def _encode_entry(journalled: Mapping[bytes, ReplicaState], superseded: list[bytes], leaves: bytes) -> bytes | None:
     """Encode a journal entry. Return empty bytes if it has no keys, or None if the states must be written as rows."""
-    entry: JournalEntry = [*journalled.items(), *((key, None) for key in superseded)]
+    entry: JournalEntry = [*journalled.items()]
+    if superseded:
+        entry += [(key, None) for key in superseded]
     if not entry:
         return b""
     try:

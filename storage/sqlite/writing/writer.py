@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import os
 import sqlite3
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Sequence
+from contextlib import suppress
 from functools import partial
 from itertools import chain
 
@@ -17,13 +17,10 @@ from msgspec.structs import replace
 
 from kvstore.storage.disk_faults import wait_for_disk
 from kvstore.storage.engine import (
-    CommitFailed,
-    CommitHitCorruption,
     CorruptPages,
     DataDirectoryCorrupt,
     DataDirectoryUnusable,
     OutOfDiskSpace,
-    RepairFailed,
     RetryableWriteError,
     StorageBatch,
 )
@@ -42,6 +39,7 @@ from kvstore.storage.sqlite.rows import SqlRow
 from kvstore.storage.sqlite.schema import Statement
 from kvstore.storage.sqlite.scrub import repair_rows
 from kvstore.storage.sqlite.writing.checkpoints import Checkpointer
+from kvstore.storage.sqlite.writing.connection_guard import ConnectionGuard
 from kvstore.storage.sqlite.writing.in_place_promises import in_place_promise_statements
 from kvstore.storage.sqlite.writing.lost_commits import LostCommitCheck
 from kvstore.storage.sqlite.writing.reserve import DiskReserve
@@ -64,8 +62,7 @@ class SqliteWriter:
         self._directory = directory
         self._cache_bytes = cache_bytes
         self._is_only_copy = is_only_copy
-        self._connection: sqlite3.Connection | None = None
-        self._failure: BaseException | None = None
+        self._guard = ConnectionGuard(directory.database)
         self._reserve = DiskReserve(directory.path / RESERVE_NAME)
         self._checkpointer = Checkpointer(directory, self._reserve)
         self._count_file = CommitCountFile(directory.commit_count)
@@ -87,7 +84,7 @@ class SqliteWriter:
             self._prepare_directory()
             lost_commits = LostCommitCheck(self._directory, is_only_copy=self._is_only_copy)
             self._directory.ensure_database_file()
-            connection = self._connection = connect(self._directory.database)
+            connection = self._guard.connection = connect(self._directory.database)
             prepare_database(connection, self._directory.database, self._cache_bytes)
             self._directory.watch_files()
             self._directory.reserve_log_index(schema.LOG_INDEX_BYTES)
@@ -122,24 +119,16 @@ class SqliteWriter:
 
         Raises RetryableWriteError if nothing was changed in memory or on disk, and CommitFailed otherwise.
         """
-        with self._fail_on_error() as connection:
+        with self._guard as connection:
             sequence = self.commit_sequence + 1
             assert not plan.encoded or plan.number == sequence, "a journal entry is numbered with its commit sequence"
-            leaf_options = {"in_state_journal": bool(plan.encoded), "flush": bool(plan.obsolete_up_to)}
-
-            def execute() -> None:
-                # A journal entry contains its own commit sequence. If there is nothing else to write, one statement in
-                # autocommit mode is enough, and every statement saved is one less release of the GIL.
-                if plan.is_entry_only:
-                    connection.execute(*statements[0])
-                    return
-                leaf_statements = self.leaf_sums.statements(sequence, batch, **leaf_options)
-                count_commit = self._count_commit(sequence)
-                connection.execute("BEGIN IMMEDIATE")
-                for sql, parameters in chain(statements, leaf_statements, (count_commit,)):
-                    connection.execute(sql, parameters)
-                connection.execute("COMMIT")
-
+            # A journal entry contains its own commit sequence. If there is nothing else to write, one statement in
+            # autocommit mode is enough, and every statement saved is one less release of the GIL.
+            execute: Callable[[], object]
+            if plan.is_entry_only:
+                execute = partial(connection.execute, *statements[0])
+            else:
+                execute = partial(self._execute_all, connection, statements, batch, plan)
             try:
                 self._run_transaction(connection, execute)
             except OutOfDiskSpace:
@@ -148,20 +137,33 @@ class SqliteWriter:
                     raise
                 direct = [(key, state) for key, state in plan.direct if key not in in_place]
                 statements = [*batch_statements(batch, replace(plan, direct=direct), self.shard), *in_place.values()]
-                self._run_transaction(connection, execute)
+                self._run_transaction(connection, partial(self._execute_all, connection, statements, batch, plan))
             self._shard_position += len(plan.flushed) + len(plan.direct)
-            self.leaf_sums.on_committed(batch, **leaf_options)
+            self.leaf_sums.on_committed(batch, in_state_journal=bool(plan.encoded), flush=bool(plan.obsolete_up_to))
             self._note_commit()
             self._checkpointer.checkpoint_if_due(connection)
             return sequence
 
+    def _execute_all(
+        self, connection: sqlite3.Connection, statements: Sequence[Statement], batch: StorageBatch, plan: CommitPlan
+    ) -> None:
+        """Commit the statements together with the batch's hash tree leaves and the new commit count."""
+        sequence = self.commit_sequence + 1
+        leaf_statements = self.leaf_sums.statements(
+            sequence, batch, in_state_journal=bool(plan.encoded), flush=bool(plan.obsolete_up_to)
+        )
+        connection.execute("BEGIN IMMEDIATE")
+        for sql, parameters in chain(statements, leaf_statements, (self._count_commit(sequence),)):
+            connection.execute(sql, parameters)
+        connection.execute("COMMIT")
+
     def fetch(self, sql: str, parameters: Sequence[object]) -> list[SqlRow]:
         """Run a query between two transactions, and return its rows. Raises sqlite3.Error or CommitFailed."""
-        return self._usable_connection().execute(sql, parameters).fetchall()
+        return self._guard.usable_connection().execute(sql, parameters).fetchall()
 
     def compact(self, remaining: range | None, limit: int) -> range:
         """Move the next `limit` rows to the end of the table, as described in StorageEngine.compact."""
-        with self._fail_on_error() as connection:
+        with self._guard as connection:
             try:
                 (end,) = connection.execute(schema.LAST_ROW).fetchone()
                 remaining = range(end + 1) if remaining is None else remaining
@@ -182,7 +184,7 @@ class SqliteWriter:
 
     def reclaim(self, bytes_max: int, spare_share: float) -> int:
         """Return free pages to the file system, as described in StorageEngine.reclaim."""
-        with self._fail_on_error() as connection:
+        with self._guard as connection:
             page_bytes = read_pragma(connection, "page_size")
             pages_before = read_pragma(connection, "page_count")
             excess_pages = max(read_pragma(connection, "freelist_count") - int(spare_share * pages_before), 0)
@@ -201,7 +203,7 @@ class SqliteWriter:
 
     def repair_rows(self, rows: Sequence[int]) -> int:
         """Remove corrupt rows as described in StorageEngine.repair_rows, and return the database's commit count."""
-        with self._fail_on_error() as connection:
+        with self._guard as connection:
             wait_for_disk()
             with rollback_on_error(connection):
                 was_repaired = repair_rows(connection, rows, self._count_commit(self.commit_sequence + 1))
@@ -212,20 +214,20 @@ class SqliteWriter:
 
     def finish(self) -> None:
         """Copy the log into the database. `close` does that too, but ignores errors. Raises CommitFailed."""
-        with self._fail_on_error() as connection:
+        with self._guard as connection:
             self._checkpointer.checkpoint(connection)
             self._count_file.sync()
 
     def close(self) -> None:
         """Close the database and unlock the data directory. Safe to call twice, or after a failed commit."""
         try:
-            if self._connection is not None:
+            if self._guard.connection is not None:
                 wait_for_disk()
-                self._connection.close()  # SQLite runs a checkpoint when the last connection closes.
+                self._guard.connection.close()  # SQLite runs a checkpoint when the last connection closes.
                 self._directory.close_files()
                 self._reserve.refill()  # Take the space of the log and its index before another program does.
         finally:
-            self._connection = None
+            self._guard.connection = None
             self._count_file.close()
             self._reserve.close()
             self._directory.release()
@@ -300,27 +302,6 @@ class SqliteWriter:
         finally:
             if was_full:
                 self._checkpointer.refill_reserve()  # Take the unused space back before another program does.
-
-    @contextmanager
-    def _fail_on_error(self) -> Iterator[sqlite3.Connection]:
-        """Yield the write connection. An error that may have left a partial change makes all later writes fail."""
-        connection = self._usable_connection()
-        try:
-            yield connection
-        except (RetryableWriteError, RepairFailed):
-            raise
-        except BaseException as failure:
-            self._failure = failure
-            error_type = CommitHitCorruption if is_malformed(failure) else CommitFailed
-            raise error_type(
-                f"Commit failed in {self._directory.database}: {failure}. The write may or may not be on disk, and it "
-                "was not acknowledged. Check the disk. The node must restart and reload its state from disk."
-            ) from failure
-
-    def _usable_connection(self) -> sqlite3.Connection:
-        if self._connection is None or self._failure is not None:
-            raise CommitFailed(f"Write rejected because an earlier commit failed: {self._failure}")
-        return self._connection
 
 
 def _run_despite_corrupt_rows(connection: sqlite3.Connection, transaction: Callable[[], object]) -> None:

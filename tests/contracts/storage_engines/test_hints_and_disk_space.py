@@ -103,7 +103,7 @@ async def limit_database_size(engine: StorageEngine, pages: int) -> None:
         engine.directory.bytes_free = (pages - 1) * 4096
     else:
         assert isinstance(engine, SqliteEngine)
-        connection = engine._writer._connection
+        connection = engine._writer._guard.connection
         assert connection is not None
         await engine._in_thread(lambda: connection.execute(f"PRAGMA max_page_count = {pages}").fetchall())
 

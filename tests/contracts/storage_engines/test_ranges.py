@@ -206,7 +206,7 @@ async def test_first_summary_is_dropped_if_it_is_cached_during_a_transaction(dat
     changed = {KEYS[9]: Record(2, 2, False, b"new")}
     writing = asyncio.ensure_future(write(database, changed))
     await asyncio.sleep(0)
-    assert database._in_flight is not None
+    assert database._is_committing
     assert not database._ranges.cache.intervals
     await database.read_range(query)
     assert database._ranges.cache.intervals

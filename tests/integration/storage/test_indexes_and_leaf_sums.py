@@ -149,7 +149,7 @@ async def test_leaf_journal_flush_is_retried_after_a_full_disk(tmp_path: Path, m
     engine = await open_engine(tmp_path)
     for number in range(1, 4):
         await engine.write(StorageBatch(leaves=dict.fromkeys(expected, number)))
-    connection = engine._writer._connection
+    connection = engine._writer._guard.connection
     assert connection is not None
     await engine._in_thread(lambda: connection.execute("PRAGMA max_page_count = 1").fetchall())
     for _ in range(2):

@@ -550,7 +550,7 @@ async def simulate_crash(directory: Path, *, checkpointed: bool) -> WriteAheadLo
         await engine.write(numbered_batch(number))
 
     def read_files() -> dict[str, bytes]:
-        connection = engine._writer._connection
+        connection = engine._writer._guard.connection
         assert connection is not None
         if checkpointed:
             connection.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchall()

@@ -243,7 +243,7 @@ async def test_safety_pragmas_are_applied_to_every_connection(tmp_path: Path) ->
             await connection.fetch("DELETE FROM records")
 
     def writer_settings() -> dict[str, int | str]:
-        connection = engine._writer._connection
+        connection = engine._writer._guard.connection
         assert connection is not None
         names = ("journal_mode", "synchronous", "mmap_size", "cell_size_check", "trusted_schema", "cache_size")
         return {name: connection.execute(f"PRAGMA {name}").fetchone()[0] for name in names}

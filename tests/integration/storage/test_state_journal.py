@@ -567,7 +567,7 @@ async def test_delete_is_written_directly_if_the_journal_has_no_disk_space(tmp_p
     keys = [b"large-%d" % number for number in range(state_journal.SMALL_COMMITS_MAX + 5)]
     for key in keys:
         await engine.write(StorageBatch({key: ReplicaState(1, Record(1, 1, False, b"x" * 20_000))}))
-    connection = engine._writer._connection
+    connection = engine._writer._guard.connection
     await engine._in_thread(lambda: connection.execute("PRAGMA max_page_count = 1").fetchall())
     for key in keys:
         deletion = StorageBatch({key: ReplicaState(2, Record(2, 2, False, None))})
