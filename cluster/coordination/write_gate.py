@@ -90,7 +90,7 @@ class WriteGate:
         for hold in self.holds.values():
             hold.awaited.discard(running)
             if hold.reply is not None and not hold.awaited:
-                # A transaction starts to unlock its keys in a new task, just after it has returned its outcome.
+                # The callback of the finished write may start another, such as the retry of an unlock.
                 asyncio.get_running_loop().call_soon(self._reply_if_drained, hold)
 
     # -- holds -------------------------------------------------------------------------------------------------------

@@ -298,7 +298,7 @@ def blocks_other_writes(change: object) -> bool:
     return (
         change.holds_other_keys
         if isinstance(change, WriteIntent)
-        else isinstance(change, ResolveIntent | CommitOrAbort)
+        else isinstance(change, (ResolveIntent, CommitOrAbort))
     )
 
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Sequence
-from typing import Literal, NamedTuple, assert_never
+from typing import Literal, assert_never
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -151,7 +151,7 @@ class AtomicOperation(Struct, frozen=True, array_like=True, tag=4):
         return replace(evaluated.reason, replicas=replicas)
 
 
-class Evaluated(NamedTuple):
+class Evaluated(Struct, frozen=True):
     """The result of evaluating a list of operations that all succeeded."""
 
     record: Record
@@ -193,9 +193,10 @@ def with_lineage(record: Record, base: Record | None, operations: Sequence[Atomi
 
     `base` is the record that the operations were applied to.
     """
-    if not any(operation.reads for operation in operations):
-        return record
-    return record.derived_from(base, operations[0].now_ms, keeps_value=is_touch_only(operations))
+    for operation in operations:
+        if operation.reads:
+            return record.derived_from(base, operations[0].now_ms, keeps_value=is_touch_only(operations))
+    return record
 
 
 def is_touch_only(operations: Iterable[AtomicOperation]) -> bool:
@@ -211,8 +212,8 @@ def fits_request_log(value: bytes | None, content_type: str) -> bool:
 def size_after(action: Action | None, size: int) -> int:
     """Estimate the size of a value of `size` bytes after an action. A number is too short to count."""
     match action:
-        case SetAction(value):
-            return len(value or b"")
+        case SetAction():
+            return len(action.value or b"")
         case AppendAction(suffix, _, bytes_max):
             return min(size + len(suffix), bytes_max)
         case None | GetAction() | AddAction() | TouchAction():
@@ -222,15 +223,14 @@ def size_after(action: Action | None, size: int) -> int:
 
 def _check_conditions(operation: AtomicOperation, record: Record) -> Conflict | InvalidValue | None:
     fence = operation.fence
-    version = live_version(record)
     if fence is not None and (seen := highest_fence_seen(record, fence)) > fence.number:
-        return Conflict(version, 0, (), fence=seen)
+        return Conflict(live_version(record), 0, (), fence=seen)
     if not operation.condition.holds(record):
-        return Conflict(version, 0, ())
+        return Conflict(live_version(record), 0, ())
     if operation.equals not in (None, record.value):
-        return InvalidValue("value-mismatch", version)
+        return InvalidValue("value-mismatch", live_version(record))
     if fence is not None and exceeds_fence_limit(record, fence):
-        return Conflict(version, 0, (), too_many_fences=True)
+        return Conflict(live_version(record), 0, (), too_many_fences=True)
     return None
 
 
@@ -238,35 +238,30 @@ def _apply_action(operation: AtomicOperation, record: Record, version: int) -> R
     old = record.value
     new_expiry_ms = operation.ttl_ms and operation.now_ms + operation.ttl_ms
     kept_expiry_ms = new_expiry_ms if old is None else record.expires_at_ms
-
-    def written(value: bytes | None, content_type: str, expires_at_ms: int) -> Record:
-        return Record(version, version, False, value, content_type, expires_at_ms, record.fences)
-
-    match operation.action:
+    written: tuple[bytes | None, str, int]
+    match action := operation.action:
+        case SetAction():
+            if action.returns_old and operation.request_id and not fits_request_log(old, record.content_type):
+                return InvalidValue("too-large", record.version)
+            expiry_ms = kept_expiry_ms if action.keeps_ttl else new_expiry_ms
+            written = (None, "", 0) if action.value is None else (action.value, action.content_type, expiry_ms)
         case None | GetAction():
             return record
-        case SetAction(returns_old=True) if operation.request_id is not None and not fits_request_log(
-            old, record.content_type
-        ):
-            return InvalidValue("too-large", record.version)
-        case SetAction(None):
-            return written(None, "", 0)
-        case SetAction(value, content_type, keeps_ttl):
-            return written(value, content_type, kept_expiry_ms if keeps_ttl else new_expiry_ms)
-        case AddAction() as add:
-            total = _sum(add, record)
-            return (
-                written(total, record.content_type or COUNTER_TYPE, kept_expiry_ms)
-                if isinstance(total, bytes)
-                else total
-            )
-        case AppendAction(suffix, _, bytes_max) if len(old or b"") + len(suffix) > bytes_max:
-            return InvalidValue("too-large", live_version(record))
-        case AppendAction(suffix, content_type):
-            return written((old or b"") + suffix, record.content_type or content_type, kept_expiry_ms)
+        case AddAction():
+            if isinstance(total := _sum(action, record), InvalidValue):
+                return total
+            written = (total, record.content_type or COUNTER_TYPE, kept_expiry_ms)
+        case AppendAction(suffix, content_type, bytes_max):
+            if len(old or b"") + len(suffix) > bytes_max:
+                return InvalidValue("too-large", live_version(record))
+            written = ((old or b"") + suffix, record.content_type or content_type, kept_expiry_ms)
         case TouchAction():
-            return InvalidValue("not-found", None) if old is None else written(old, record.content_type, new_expiry_ms)
-    assert_never(operation.action)
+            if old is None:
+                return InvalidValue("not-found", None)
+            written = (old, record.content_type, new_expiry_ms)
+        case _:
+            assert_never(action)
+    return Record(version, version, False, *written, record.fences)
 
 
 def _sum(add: AddAction, record: Record) -> bytes | InvalidValue:
@@ -282,13 +277,15 @@ def _sum(add: AddAction, record: Record) -> bytes | InvalidValue:
 
 def _result(operation: AtomicOperation, before: Record, after: Record) -> OperationResult:
     returned_value: Record | None
-    match operation.action:
+    match action := operation.action:
+        case SetAction() if not action.returns_old:
+            returned_value = None
+        case GetAction() | SetAction():
+            returned_value = None if before.value is None else before.without_fences()
         case AddAction():
             returned_value = after.without_fences()
-        case GetAction() | SetAction(returns_old=True) if before.value is not None:
-            returned_value = before.without_fences()
-        case None | GetAction() | SetAction() | AppendAction() | TouchAction():
+        case None | AppendAction() | TouchAction():
             returned_value = None
         case _:
-            assert_never(operation.action)
+            assert_never(action)
     return OperationResult(after.version, len(after.value or b""), after.expires_at_ms, returned_value)

@@ -11,28 +11,23 @@ or after it, and two transactions with a common key have their times in the orde
 from __future__ import annotations
 
 from collections import defaultdict
-from typing import NamedTuple
 
+from msgspec import Struct
 from msgspec.structs import replace
 
 from kvstore.cluster.model.history import History, PreparedChange, Writes, history_key
 from kvstore.cluster.model.intents import BUSY, TxnAttempt, WriteIntent
-from kvstore.cluster.model.operations import (
-    AtomicOperation,
-    Evaluated,
-    OperationFailed,
-    SetAction,
-    evaluate,
-    is_touch_only,
-)
+from kvstore.cluster.model.operations import AtomicOperation, SetAction, is_touch_only
 from kvstore.cluster.model.requests import ALWAYS, Condition, ConditionKind
 from kvstore.cluster.protocol.messages.replication import ReadBackResult
 from kvstore.cluster.transactions.outcomes import Recording, TransactionRequest
 from kvstore.cluster.transactions.transaction import GROUP_BYTES_MAX, Check, Observe, Obstacle, Propose, Transaction
 from kvstore.storage.record import Record
 
+_READ_HEAD = Observe(waits=True, may_be_stale=True)
 
-class KeyChange(NamedTuple):
+
+class KeyChange(Struct, frozen=True):
     before: Record | None
     after: Record
     recording: Recording
@@ -51,21 +46,15 @@ class HistoryTransaction(Transaction):
         self._conditions: dict[bytes, Condition] = {}
         """For each head, the condition that it is still as it was read."""
 
-    def _evaluate(self, key: bytes, record: Record | None, version: int) -> OperationFailed | None:
-        if version and (recording := self._request.history) and key in recording.coverage:
-            evaluated = evaluate(self._operations_on(key), record, version)
-            assert isinstance(evaluated, Evaluated), "a key is locked only if all its operations succeed"
-            self._changes[key] = [
-                KeyChange(record, evaluated.record, recording, is_touch_only(self._operations_on(key)))
-            ]
-        return super()._evaluate(key, record, version)
+    def _on_evaluated(self, key: bytes, before: Record | None, after: Record) -> None:
+        if (recording := self._request.history) and key in recording.coverage:
+            self._changes[key] = [KeyChange(before, after, recording, is_touch_only(self._operations_on(key)))]
 
     async def _after_round(self, *, is_last: bool) -> Obstacle | None:
-        records = (record for first, *_ in self._changes.values() for record in (first.before, first.after) if record)
-        if not (is_last or sum(len(record.value or b"") for record in records) >= GROUP_BYTES_MAX):
+        if not is_last and self._changed_bytes() < GROUP_BYTES_MAX:
             return None
         changes, self._changes = self._changes, {}
-        reads = await self._propose([(history_key(key), Observe(waits=True)) for key in changes]) if changes else ()
+        reads = await self._propose([(history_key(key), _READ_HEAD) for key in changes]) if changes else ()
         writes: Writes = {}
         for (key, remaining), found in zip(changes.items(), reads, strict=True):
             if not isinstance(found, ReadBackResult):
@@ -81,6 +70,10 @@ class HistoryTransaction(Transaction):
                     self._prepared.append((prepared, change.recording, remaining[index + 1 :]))
                     break
         return await self._lock_internal_keys(writes | self._finish() if is_last else writes)
+
+    def _changed_bytes(self) -> int:
+        records = (record for first, *_ in self._changes.values() for record in (first.before, first.after) if record)
+        return sum(len(record.value or b"") for record in records)
 
     def _finish(self) -> Writes:
         time_ms = 0
@@ -109,17 +102,17 @@ class HistoryTransaction(Transaction):
     async def _lock_internal_keys(self, writes: Writes) -> Obstacle | None:
         self._sizes.update({name: len(value) for name, value in writes.items() if value is not None})
         for names in self._in_groups(writes) if writes else ():
-            operations = [
-                AtomicOperation(SetAction(writes[name]), self._conditions.get(name, ALWAYS)) for name in names
-            ]
-            locks = [WriteIntent(self.attempt, (operation,), holds_other_keys=True) for operation in operations]
-            outcomes = await self._propose(list(zip(names, locks, strict=True)))
+            outcomes = await self._propose([(name, self._internal_lock_step(name, writes[name])) for name in names])
             for name, outcome in zip(names, outcomes, strict=True):
                 self.intents[name] = self._version_in(outcome)
                 self._locked_bytes += self._sizes[name]
-            if not all(self.intents[name] for name in names):
+            if not all(map(self.intents.get, names)):
                 return next((outcome for outcome in outcomes if isinstance(outcome, Obstacle)), BUSY)
         return None
+
+    def _internal_lock_step(self, name: bytes, value: bytes | None) -> WriteIntent:
+        operation = AtomicOperation(SetAction(value), self._conditions.get(name, ALWAYS))
+        return WriteIntent(self.attempt, (operation,), holds_other_keys=True)
 
 
 def _prepare(key: bytes, change: KeyChange, head: bytes | None, writes: Writes) -> PreparedChange | None:

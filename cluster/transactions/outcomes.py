@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from hashlib import blake2b
-from typing import NamedTuple
 
 from msgspec import Struct
 
@@ -129,7 +128,7 @@ class TransactionRequest(Struct, frozen=True):
         return NoDiskSpace(RECORD_NEEDS_SPACE + advice if self.deleted_keys else reason)
 
 
-class PendingTransaction(NamedTuple):
+class PendingTransaction(Struct, frozen=True):
     """A transaction request, the internal key that stores its outcome, and its deadline."""
 
     request: TransactionRequest

@@ -33,7 +33,7 @@ from kvstore.cluster.model.requests import (
     Unknown,
     WriteOk,
 )
-from kvstore.cluster.protocol.messages.replication import ReadBackResult
+from kvstore.cluster.protocol.messages.replication import ChangeOutcome, ReadBackResult
 from kvstore.cluster.protocol.versions import (
     BATCH_PROTOCOL,
     FIRST_BALLOT_PROTOCOL,
@@ -171,7 +171,7 @@ class TransactionService:
         combined = self._with_new_record(batch.as_request(first.request.timeout_s), first.deadline_s)
         for member in members:
             member.request.record_keys.append(combined.record_key)
-        outcome = await self._run_with_retries(combined._replace(has_waited=True), batch)
+        outcome = await self._run_with_retries(replace(combined, has_waited=True), batch)
         positions = range(len(members))
         if isinstance(outcome, TxnCompleted):
             results = map(batch.results.get, positions)
@@ -190,7 +190,7 @@ class TransactionService:
         conflicts = 0
         unlocked_keys = request.read_only_keys()
         while self._now_s() < _lock_deadline_s(pending):
-            locked_keys = {key for key, _ in request.operations} - unlocked_keys
+            locked_keys = dict(request.operations).keys() - unlocked_keys
             strategy = self._strategies.choose(locked_keys, conflicts, is_batch=batch is not None)
             if strategy is LockStrategy.WITH_PRIORITY and not self._can_use_priority(request):
                 strategy = LockStrategy.IN_ORDER if conflicts else LockStrategy.AT_ONCE
@@ -205,7 +205,7 @@ class TransactionService:
                 runner.claim_first_ballot = partial(self._claim_first_ballot, batch.created_ms)
                 txn = BatchTransaction(batch, request, attempt, runner.propose, runner.check)
             check_locally = None if conflicts else partial(runner.check_locally, pending.record_key)
-            outcome = await self._run_attempt(txn, pending, strategy, unlocked_keys, check_locally)
+            outcome = await self._run_attempt(txn, runner, pending, strategy, unlocked_keys, check_locally)
             if isinstance(outcome, ReplicasUnavailable) and (conflicts or pending.has_waited):
                 is_late = self._now_s() >= _lock_deadline_s(pending)
                 return BUSY if is_late and self._services.are_all_members_up() else outcome
@@ -235,14 +235,15 @@ class TransactionService:
         self, pending: PendingTransaction, strategy: LockStrategy, *, is_first: bool
     ) -> tuple[TxnAttempt, StepRunner]:
         """Create an attempt, and make sure that the commit of a transaction's first attempt takes only one round."""
-        request, record_key, deadline_s, created_ms, _ = pending
+        request, record_key, created_ms = pending.request, pending.record_key, pending.created_ms
         context = self._context
         number = context.random.getrandbits(63) & ~1 | (strategy is LockStrategy.WITH_PRIORITY)
         began_ms = max(context.ballots.latest_ms(), created_ms)
-        runner = self._runner(deadline_s, created_ms)
+        runner = self._runner(pending.deadline_s, created_ms)
         runner.lock_deadline_s = _lock_deadline_s(pending)
         runner.needed = request.needed
         runner.above = request.above
+        runner.trusts_own_replica = is_first
         if is_first and (
             request.idempotency_key is not None or any(operation.writes for _, operation in request.operations)
         ):
@@ -255,6 +256,7 @@ class TransactionService:
     async def _run_attempt(
         self,
         txn: transaction.Transaction,
+        runner: StepRunner,
         pending: PendingTransaction,
         strategy: LockStrategy,
         unlocked_keys: Set[bytes] = frozenset(),
@@ -265,7 +267,7 @@ class TransactionService:
         self._running.add(txn.attempt.number)
         try:
             if txn.attempt.has_priority:
-                with self._strategies.mark_contested({key for key, _ in request.operations} - unlocked_keys):
+                with self._strategies.mark_contested(dict(request.operations).keys() - unlocked_keys):
                     return await self._run_with_priority(txn, _lock_deadline_s(pending), unlocked_keys)
             # A weak read at an older node does not look up outcomes, and would miss an acknowledged transaction.
             is_majority = request.needed <= self._services.topology().majority
@@ -276,16 +278,14 @@ class TransactionService:
                 check_locally=check_locally,
             )
         finally:
-            if txn.must_finish:
-                self._services.tasks.spawn(self._unlock_after_response(txn), "unlock the keys of a transaction")
+            if txn.late_unlocks:
+                runner.begin(txn.late_unlocks, partial(self._on_unlocked, txn))
             else:
                 self._on_attempt_ended(txn)
 
-    async def _unlock_after_response(self, txn: transaction.Transaction) -> None:
-        try:
-            await txn.finish()
-        finally:
-            self._on_attempt_ended(txn)
+    def _on_unlocked(self, txn: transaction.Transaction, outcomes: Sequence[ChangeOutcome]) -> None:
+        txn.finish(outcomes)
+        self._on_attempt_ended(txn)
 
     def _on_attempt_ended(self, txn: transaction.Transaction) -> None:
         self._running.discard(txn.attempt.number)
@@ -314,12 +314,12 @@ class TransactionService:
         """Choose the internal key that stores a transaction's outcome. All retries of the request get the same key."""
         if (idempotency_key := request.idempotency_key) is None:
             return self._with_new_record(request, deadline_s)
-        first_key = min(key for key, _ in request.operations)
+        first_key = min(dict(request.operations))
         record_key = idempotency_key.record_key(first_key, self._services.topology().partitions)
         return PendingTransaction(request, record_key, deadline_s, idempotency_key.created_ms)
 
     def _with_new_record(self, request: TransactionRequest, deadline_s: float) -> PendingTransaction:
-        first_key = min(key for key, _ in request.operations)
+        first_key = min(dict(request.operations))
         name = TXN_RECORD_PREFIX + self._context.random.randbytes(16).hex().encode()
         record_key = in_partition_of(first_key, name, self._services.topology().partitions)
         return PendingTransaction(request, record_key, deadline_s, self._context.ballots.latest_ms())
@@ -334,6 +334,8 @@ class TransactionService:
         """
         topology = self._services.topology()
         writable = self._context.peer_health.writable
+        if len(writable(members := tuple(topology.by_node_id))) == len(members):
+            return None
         for key, needed in [(record_key, topology.majority), *((key, request.needed) for key, _ in request.operations)]:
             alive = writable(node_ids := topology.replicas_of(key))
             if (reachable := topology.votes_of(key)(alive)) < min(needed, topology.n):
@@ -350,16 +352,14 @@ class TransactionService:
 
         These updates are collected and written in batches.
         """
-
-        async def propose_batch() -> None:
-            await asyncio.sleep(EXPIRY_BATCH_S)
-            steps = self._expiry_steps
-            self._expiry_steps = []
-            self._runner(0).submit_in_background(steps)
-
         if not self._expiry_steps:
-            self._services.tasks.spawn(propose_batch(), "let transaction records expire")
+            self._services.tasks.spawn(self._submit_expiry_steps(), "let transaction records expire")
         self._expiry_steps.append((attempt.record_key, AllowExpiry(attempt.number)))
+
+    async def _submit_expiry_steps(self) -> None:
+        await asyncio.sleep(EXPIRY_BATCH_S)
+        steps, self._expiry_steps = self._expiry_steps, []
+        self._runner(0).submit_in_background(steps)
 
 
 def _lock_deadline_s(pending: PendingTransaction) -> float:

@@ -29,7 +29,7 @@ from kvstore.cluster.protocol.versions import JOINT_CONFIRMATION_PROTOCOL
 from kvstore.cluster.runtime.tasks import set_result_once
 from kvstore.cluster.transactions.confirmation import IntentChecker
 from kvstore.cluster.transactions.transaction import Observe
-from kvstore.cluster.write_path.batch import ChangeBatch
+from kvstore.cluster.write_path.batch import ChangeBatch, OnOutcomes
 from kvstore.storage.ballot import NONE, ballot_of
 
 RESOLVE_TIMEOUT_S = 2.0
@@ -67,9 +67,11 @@ class StepRunner:
         """The number of replicas that must have each committed value."""
         self.above = NONE
         """The ballot that the intents, and so the new versions of the keys, must exceed."""
+        self.trusts_own_replica = False
+        """True for a first attempt. After a conflict, which a stale read can cause, all reads ask a majority."""
         self.first_ballot = NONE
         """The ballot under which the commit needs no prepare, or NONE (first_ballots.py)."""
-        self.claim_first_ballot: Callable[[bytes], int] = lambda _: NONE
+        self.claim_first_ballot: Callable[[bytes], int] | None = None
         """Returns the ballot under which the idempotency record of a batch's member needs no prepare, or NONE."""
 
     async def propose(self, steps: Steps) -> list[ChangeOutcome]:
@@ -78,20 +80,34 @@ class StepRunner:
         A commit or abort is retried until it is chosen or the deadline passes, because the transaction's outcome is
         unknown until then.
         """
-        outcomes = await self._begin(steps)
-        kind = type(steps[0][1])
-        while kind is CommitOrAbort and type(outcomes[0]) is not ReadBackResult:
-            if self._context.clock.monotonic_s() + RETRY_DELAY_S >= self._deadline_s:
-                break
+        while True:
+            finished: asyncio.Future[list[ChangeOutcome]] = asyncio.Future()
+            self.begin(steps, partial(set_result_once, finished))
+            outcomes = await finished
+            must_retry = type(outcomes[0]) is not ReadBackResult and type(steps[0][1]) is CommitOrAbort
+            if not must_retry or self._context.clock.monotonic_s() + RETRY_DELAY_S >= self._deadline_s:
+                return outcomes
             await asyncio.sleep(RETRY_DELAY_S)
-            outcomes = await self._begin(steps)
-        for step, outcome in zip(steps, outcomes, strict=True):
-            if type(outcome) is ReadBackResult:
-                if outcome.record is not None:
-                    self._context.ballots.absorb(outcome.record.ballot)
-            elif kind is ResolveIntent:
-                self.submit_in_background([step])
-        return outcomes
+
+    def begin(self, steps: Steps, on_finished: Callable[[list[ChangeOutcome]], None]) -> None:
+        """Start the steps of one phase. `on_finished` gets their outcomes in order, possibly before this returns."""
+        outcomes: list[ChangeOutcome] = [BUSY] * len(steps)
+        missing = len(steps)
+
+        def collect(reported: Sequence[tuple[int, ChangeOutcome]]) -> None:
+            nonlocal missing
+            for index, outcome in reported:
+                outcomes[index] = outcome
+                if type(outcome) is ReadBackResult:
+                    if outcome.record is not None:
+                        self._context.ballots.absorb(outcome.record.ballot)
+                elif type(steps[index][1]) is ResolveIntent:
+                    self.submit_in_background([steps[index]])
+            missing -= len(reported)
+            if not missing:
+                on_finished(outcomes)
+
+        self._submit(self._batch_of(steps, collect))
 
     def submit_in_background(self, steps: Steps) -> None:
         """Start cleanup steps with a deadline of their own, and ignore their outcomes."""
@@ -108,10 +124,10 @@ class StepRunner:
         """Return True if every key still holds the record in `held`. False means only that this is not certain."""
         if not await self._checker.are_in_place(held, self._deadline_s):
             return False
-        return not any(
-            self._may_have_purged() if outcome.record is None else is_expired(self._context, outcome.record)
-            for outcome in held.values()
-        )
+        for outcome in held.values():
+            if self._may_have_purged() if outcome.record is None else is_expired(self._context, outcome.record):
+                return False
+        return True
 
     def check_locally(self, record_key: bytes, held: Mapping[bytes, ReadBackResult]) -> Unconfirmed | None:
         """Do this node's part of `check` if the record's primary is distant and can do the rest. Else return None."""
@@ -137,30 +153,23 @@ class StepRunner:
         """
         return self._barriers.ended != self._ended_barriers
 
-    def _begin(self, steps: Steps) -> asyncio.Future[list[ChangeOutcome]]:
-        finished: asyncio.Future[list[ChangeOutcome]] = asyncio.get_running_loop().create_future()
-        by_index: dict[int, ChangeOutcome] = {}
-
-        def collect(outcomes: Sequence[tuple[int, ChangeOutcome]]) -> None:
-            by_index.update(outcomes)
-            if len(by_index) == len(steps):
-                set_result_once(finished, [by_index[index] for index in range(len(steps))])
-
-        batch = ChangeBatch(steps, self._majority, self._deadline_s, collect)  # type: ignore[arg-type]
+    def _batch_of(self, steps: Steps, on_outcomes: OnOutcomes) -> ChangeBatch:
+        """Return a batch with the quorum size, the lowest ballot and the deadline that the steps need."""
+        batch = ChangeBatch(steps, self._majority, self._deadline_s, on_outcomes)  # type: ignore[arg-type]
         for key, step in steps:
             if type(step) is ResolveIntent:
-                if step.committed:
-                    batch.needed = max(self.needed, self._majority)
-            elif key.startswith(TXN_RECORD_PREFIX):
+                if step.committed and self.needed > batch.needed:
+                    batch.needed = self.needed
+                continue
+            if key.startswith(TXN_RECORD_PREFIX):
                 batch.above = max(batch.above, self._record_floor)
-            elif type(step) is WriteIntent:
-                batch.above = max(batch.above, self.above)
-            if (type(step) is WriteIntent and step.operations) or (type(step) is Observe and step.waits):
-                batch.deadline_s = self.lock_deadline_s
-            elif type(step) is CommitOrAbort:
+            elif self.above > batch.above and type(step) is WriteIntent:
+                batch.above = self.above
+            if type(step) is CommitOrAbort:
                 batch.first_ballot, self.first_ballot = self.first_ballot, NONE
-        self._submit(batch)
-        return finished
+            elif (type(step) is WriteIntent and step.operations) or (type(step) is Observe and step.waits):
+                batch.deadline_s = self.lock_deadline_s
+        return batch
 
     def _submit(self, batch: ChangeBatch) -> None:
         steps: Steps = batch.changes  # type: ignore[assignment]
@@ -168,13 +177,21 @@ class StepRunner:
             self._coordinator.track(batch)  # The keys may be unlocked after the transaction has responded.
         for index, (key, step) in enumerate(steps):
             if type(step) is Observe:
-                timeout_s = batch.deadline_s - self._context.clock.monotonic_s()
-                request = ReadRequest(key, Level.STRONG, self._majority, timeout_s)
-                self._coordinator.reader.begin_read(request, partial(self._on_read, batch, index), waits=step.waits)
-            elif type(step) is WriteIntent and (ballot := self.claim_first_ballot(key)):
+                self._read(key, step, batch.deadline_s, partial(self._on_read, batch, index))
+            elif self.claim_first_ballot and type(step) is WriteIntent and (ballot := self.claim_first_ballot(key)):
                 self._coordinator.submit(replace(batch, first_ballot=ballot), (index,))
             else:
                 self._coordinator.submit(batch, (index,))
+
+    def _read(self, key: bytes, step: Observe, deadline_s: float, on_outcome: Callable[[ReadOutcome], None]) -> None:
+        services = self._services
+        if step.may_be_stale and self.trusts_own_replica and services.node_id in services.topology().replicas_of(key):
+            state = services.replica.peek_readable(key)
+            if state is not None and not needs_read_back(self._context, state.record):
+                on_outcome(ReadOk(state.record, 1, ()))
+                return
+        request = ReadRequest(key, Level.STRONG, self._majority, deadline_s - self._context.clock.monotonic_s())
+        self._coordinator.reader.begin_read(request, on_outcome, waits=step.waits)
 
     def _on_read(self, batch: ChangeBatch, index: int, found: ReadOutcome) -> None:
         outcome: object = BUSY if isinstance(found, TimedOut) else found

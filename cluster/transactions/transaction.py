@@ -34,7 +34,6 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence, Set
 from math import inf
-from typing import assert_never
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -59,7 +58,7 @@ from kvstore.cluster.model.operations import (
     OperationResult,
     evaluate,
 )
-from kvstore.cluster.model.requests import Conflict, NodeOverloaded, ReplicasUnavailable, Unknown, WriteOk
+from kvstore.cluster.model.requests import Conflict, NodeOverloaded, ReplicasUnavailable, Unknown
 from kvstore.cluster.protocol.messages.replication import ChangeOutcome, ReadBackResult
 from kvstore.cluster.runtime.workers import in_batches
 from kvstore.cluster.transactions.outcomes import TransactionRequest, TxnCompleted, TxnKeyReused
@@ -82,10 +81,13 @@ class Observe(Struct, frozen=True):
 
     waits: bool
     """True to wait for a transaction that is changing the key. Otherwise the outcome is BUSY in that case."""
+    may_be_stale: bool = False
+    """True if one replica is enough, because the attempt then locks the key on the condition that it is unchanged."""
 
 
 Obstacle = ReplicasUnavailable | NodeOverloaded
 """A reason why an attempt could not lock or read a key. Nothing was applied."""
+_Definite = TxnApplied | OperationFailed
 Propose = Callable[[Sequence[tuple[bytes, TransactionStep | Observe]]], Awaitable[Sequence[ChangeOutcome]]]
 """A function that runs one or more steps of a transaction (read, lock, commit or unlock) concurrently.
 
@@ -118,13 +120,17 @@ class Transaction:
         self._results: dict[int, OperationResult] = {}
         """The results of the operations on the locked keys, by the index of the operation."""
         self._returned_bytes = 0
-        self._deferred_outcome: TxnOutcome | None = None
-        self.must_finish = False
-        """True if run() returned before the transaction's keys were unlocked, so that the caller must call finish()."""
+        self._has_committed = False
+        self.late_unlocks: Sequence[tuple[bytes, ResolveIntent]] = ()
+        """The steps that run() has left for its caller to propose, so that the response need not wait for them."""
+        self._is_change = False
         self._indexes_by_key: dict[bytes, list[int]] = {}
         """For each key, the indexes of its operations in the transaction's list of operations."""
-        for index, (key, _) in enumerate(request.operations):
+        self._operations_by_key: dict[bytes, list[AtomicOperation]] = {}
+        for index, (key, operation) in enumerate(request.operations):
             self._indexes_by_key.setdefault(key, []).append(index)
+            self._operations_by_key.setdefault(key, []).append(operation)
+            self._is_change = self._is_change or operation.writes
         self.intents: dict[bytes, int | None] = {}
         """The version of the intent (provisional record) with which this transaction attempt has locked each key.
 
@@ -148,32 +154,30 @@ class Transaction:
 
         The `unlocked_keys`, a subset of request.read_only_keys(), are read instead of being locked.
 
-        With `may_unlock_later`, the method can return while keys are still locked. It then sets `must_finish`, and the
-        caller has to call finish().
+        With `may_unlock_later`, the method can return while keys are still locked. The caller must then propose
+        `late_unlocks`, and pass their outcomes to finish().
         """
         obstacle = self._request.rejection or await self._lock_all(in_order, unlocked_keys)
-        is_change = any(operation.writes for _, operation in self._request.operations)
         unconfirmed = None
         if obstacle is None:
-            if check_locally is not None and is_change and len(self._held) > 1:
+            if check_locally is not None and self._is_change and len(self._held) > 1:
                 unconfirmed = check_locally(self._held)
             if unconfirmed is None:
                 obstacle = await self.confirm()
         result = obstacle or TxnApplied([self._results[index] for index in range(len(self._results))])
-        if isinstance(result, TxnApplied | OperationFailed) and (
-            (is_change and obstacle is None) or self._request.idempotency_key is not None
+        if isinstance(result, _Definite) and (
+            (self._is_change and obstacle is None) or self._request.idempotency_key is not None
         ):
             return await self._decide(result, unconfirmed, may_unlock_later)
         if isinstance(result, TxnApplied) and may_unlock_later and self._is_small():
-            self.must_finish = bool(self.intents)
+            self.late_unlocks = _resolve_steps(self.attempt, self.intents, None)
         else:
             await self.unlock(None)
-        return TxnCompleted(result, self._replicas) if isinstance(result, TxnApplied | OperationFailed) else result
+        return TxnCompleted(result, self._replicas) if isinstance(result, _Definite) else result
 
-    async def finish(self) -> None:
-        """Unlock the transaction's keys after the response has been sent to the client."""
-        txn_outcome = self._deferred_outcome
-        self.may_expire_record = await self.unlock(txn_outcome) and txn_outcome is not None
+    def finish(self, outcomes: Sequence[ChangeOutcome]) -> None:
+        """Let the record of a commit expire if all the steps in `late_unlocks` have succeeded."""
+        self.may_expire_record = self._has_committed and set(map(type, outcomes)) == {ReadBackResult}
 
     def _is_small(self) -> bool:
         return self._locked_bytes <= LATE_UNLOCK_BYTES_MAX
@@ -181,7 +185,9 @@ class Transaction:
     def _in_groups(self, keys: Collection[bytes]) -> Iterable[list[bytes]]:
         """Split keys, in order, into groups whose values fit in memory together."""
         sizes = self._request.stored_sizes
-        return in_batches(keys, sizes.__getitem__, GROUP_BYTES_MAX) if sizes or not keys else [list(keys)]
+        if keys and sum(sizes.values()) < GROUP_BYTES_MAX:
+            return [list(keys)]
+        return in_batches(keys, sizes.__getitem__, GROUP_BYTES_MAX)
 
     async def _lock_all(self, in_order: bool, unlocked_keys: Set[bytes]) -> OperationFailed | Obstacle | None:
         """Lock or read every key of the transaction. Return None on success, or else why the attempt must stop."""
@@ -191,7 +197,7 @@ class Transaction:
         if in_order:
             rounds += [[key] for key in keys if key not in unlocked_keys]
         for round_keys in rounds:
-            locks = [key for key in round_keys if key not in unlocked_keys]
+            locks = set(round_keys) - unlocked_keys
             steps = [
                 (key, Observe(has_priority or not (locks or self.intents)))
                 if key in unlocked_keys
@@ -236,16 +242,9 @@ class Transaction:
         If an operation on the key fails, such as a comparison, the whole transaction fails, even if the other keys are
         not locked yet.
         """
-        if isinstance(outcome, NodeOverloaded):
-            return outcome  # The primary has not locked the key, and a needless unlock would only add to its load.
-        if isinstance(outcome, ReplicasUnavailable | Unknown | WriteOk | OperationResult | InvalidValue):
-            self.intents[key] = None
-            return outcome if isinstance(outcome, ReplicasUnavailable) else BUSY
-        self._replicas = outcome.replicas
-        if isinstance(outcome, Conflict):
-            return OperationFailed(self._indexes_by_key[key][0], outcome)
         if not isinstance(outcome, ReadBackResult):
-            assert_never(outcome)
+            return self._on_lock_failure(key, outcome)
+        self._replicas = outcome.replicas
         if (intent := intent_of(outcome.record)) is None:
             failed = self._evaluate(key, outcome.record, NONE)
             assert failed is not None, "a key is left unlocked only if one of its operations fails"
@@ -255,6 +254,15 @@ class Transaction:
         self.intents[key] = intent.version
         self._hold(key, outcome)
         return self._evaluate(key, intent.before, intent.version)
+
+    def _on_lock_failure(self, key: bytes, outcome: ChangeOutcome) -> OperationFailed | Obstacle:
+        if isinstance(outcome, NodeOverloaded):
+            return outcome  # The primary has not locked the key, and a needless unlock would only add to its load.
+        if isinstance(outcome, Conflict):
+            self._replicas = outcome.replicas
+            return OperationFailed(self._indexes_by_key[key][0], outcome)
+        self.intents[key] = None
+        return outcome if isinstance(outcome, ReplicasUnavailable) else BUSY
 
     def _hold(self, key: bytes, locked: ReadBackResult) -> None:
         """Remember the intent that the confirm phase must find at a key."""
@@ -273,7 +281,11 @@ class Transaction:
                 if self._returned_bytes > RETURNED_BYTES_MAX:
                     return OperationFailed(index, InvalidValue("too-large", result.returned_value.version))
             self._results[index] = result
+        self._on_evaluated(key, record, evaluated.record)
         return None
+
+    def _on_evaluated(self, key: bytes, before: Record | None, after: Record) -> None:
+        """Let a subclass keep the old and the new record of a key."""
 
     async def confirm(self) -> NodeOverloaded | None:
         """Check that no key has been written since it was locked or read. Return BUSY if one may have been."""
@@ -323,8 +335,8 @@ class Transaction:
         txn_outcome = txn_record_of(outcome.record).outcome
         is_ours = txn_outcome is not None and txn_outcome.number == proposed.number
         if is_ours and versions and may_unlock_later and self._is_small():
-            self._deferred_outcome = txn_outcome
-            self.must_finish = True
+            self._has_committed = True
+            self.late_unlocks = _resolve_steps(self.attempt, self.intents, txn_outcome)
             return TxnCompleted(result, self._replicas)
         is_unlocked = await self.unlock(txn_outcome)
         self.may_expire_record = is_ours and is_unlocked and bool(versions)
@@ -345,7 +357,7 @@ class Transaction:
         """
         replicas = None
         for keys in self._in_groups(self.intents):
-            steps = [(key, _resolve_step(self.attempt, key, txn_outcome)) for key in keys]
+            steps = _resolve_steps(self.attempt, keys, txn_outcome)
             copies = [found.replicas for found in await self._propose(steps) if isinstance(found, ReadBackResult)]
             if len(copies) < len(keys):
                 return False
@@ -354,8 +366,7 @@ class Transaction:
         return True
 
     def _operations_on(self, key: bytes) -> tuple[AtomicOperation, ...]:
-        operations = self._request.operations
-        return tuple([operations[index][1] for index in self._indexes_by_key[key]])
+        return tuple(self._operations_by_key[key])
 
 
 async def resolve(attempt: TxnAttempt, key: bytes, propose: Propose) -> bool:
@@ -366,7 +377,7 @@ async def resolve(attempt: TxnAttempt, key: bytes, propose: Propose) -> bool:
     (outcome,) = await propose([(attempt.record_key, CommitOrAbort(attempt))])
     if not isinstance(outcome, ReadBackResult) or is_intent(outcome.record):
         return False
-    (outcome,) = await propose([(key, _resolve_step(attempt, key, txn_record_of(outcome.record).outcome))])
+    (outcome,) = await propose(_resolve_steps(attempt, [key], txn_record_of(outcome.record).outcome))
     return isinstance(outcome, ReadBackResult)
 
 
@@ -375,5 +386,9 @@ def _state_of(record: Record | None) -> tuple[int, bool]:
     return (NONE, False) if record is None else (record.version, record.value is not None)
 
 
-def _resolve_step(attempt: TxnAttempt, key: bytes, txn_outcome: TxnOutcome | None) -> ResolveIntent:
-    return ResolveIntent(attempt, NONE if txn_outcome is None else txn_outcome.version_of(attempt, key))
+def _resolve_steps(
+    attempt: TxnAttempt, keys: Iterable[bytes], txn_outcome: TxnOutcome | None
+) -> list[tuple[bytes, ResolveIntent]]:
+    return [
+        (key, ResolveIntent(attempt, txn_outcome.version_of(attempt, key) if txn_outcome else NONE)) for key in keys
+    ]

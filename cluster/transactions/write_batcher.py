@@ -11,6 +11,8 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence, Set
 from typing import NamedTuple
 
+from msgspec.structs import replace
+
 from kvstore.cluster.coordination.writing.key_queue import RETRY_AFTER_S
 from kvstore.cluster.model.intents import BUSY
 from kvstore.cluster.model.requests import ConditionKind, NodeOverloaded
@@ -34,18 +36,21 @@ After that it is rejected as overloaded, because its deadline would leave the wh
 
 def can_be_batched(request: TransactionRequest, majority: int) -> bool:
     """Return True for a small transaction that writes, has no fencing token, and needs only a majority of replicas."""
-    operations = [operation for _, operation in request.operations]
+    operations = request.operations
     if request.rejection or request.above or request.needed > majority or request.timeout_s < TIMEOUT_S_MIN:
         return False
-    if len(operations) == 1 and operations[0].condition.kind == ConditionKind.IF_VERSION:
+    if len(operations) == 1 and operations[0][1].condition.kind == ConditionKind.IF_VERSION:
         return False  # The primary lets the writers of such a key take turns (cas_queue.py).
-    sent_bytes = sum(len(getattr(operation.action, "value", None) or b"") for operation in operations)
-    return (
-        len(operations) <= OPERATIONS_MAX
-        and max(sent_bytes, sum(request.stored_sizes.values())) <= VALUE_BYTES_MAX
-        and any(operation.writes for operation in operations)
-        and not any(operation.fence for operation in operations)
-    )
+    if len(operations) > OPERATIONS_MAX or sum(request.stored_sizes.values()) > VALUE_BYTES_MAX:
+        return False
+    sent_bytes = 0
+    writes = False
+    for _, operation in operations:
+        if operation.fence:
+            return False
+        sent_bytes += len(getattr(operation.action, "value", None) or b"")
+        writes = writes or operation.writes
+    return writes and sent_bytes <= VALUE_BYTES_MAX
 
 
 RunBatch = Callable[[Sequence[PendingTransaction]], Awaitable[Sequence[TransactionOutcome | None]]]
@@ -57,7 +62,7 @@ After None or BUSY, the transaction was not applied. None means that it must run
 
 class _Member(NamedTuple):
     pending: PendingTransaction
-    keys: frozenset[bytes]
+    keys: set[bytes]
     """The keys that it writes, including its record, so that two attempts of one request never share a batch."""
     outcome: asyncio.Future[TransactionOutcome | None]
 
@@ -76,10 +81,10 @@ class WriteBatcher:
     async def submit(self, pending: PendingTransaction) -> TransactionOutcome | None:
         """Run a transaction in the next batch for its keys. Return None if it was not applied and must run alone."""
         request = pending.request
-        keys = frozenset([pending.record_key, *(key for key, operation in request.operations if operation.writes)])
+        keys = {key for key, operation in request.operations if operation.writes} | {pending.record_key}
         until_s = pending.deadline_s - (1 - WAITING_SHARE) * request.timeout_s
         while not (keys.isdisjoint(self._running_keys) and self._waiting_keys.keys().isdisjoint(keys)):
-            pending = pending._replace(has_waited=True)
+            pending = replace(pending, has_waited=True)
             outcome = await self._wait_for_batch(pending, keys, until_s)
             if outcome != BUSY or self._now_s() >= until_s:
                 return outcome
@@ -90,7 +95,7 @@ class WriteBatcher:
             self._release(keys)
 
     async def _wait_for_batch(
-        self, pending: PendingTransaction, keys: frozenset[bytes], until_s: float
+        self, pending: PendingTransaction, keys: set[bytes], until_s: float
     ) -> TransactionOutcome | None:
         loop = asyncio.get_running_loop()
         member = _Member(pending, keys, loop.create_future())

@@ -163,8 +163,11 @@ class IntentWaitQueues:
 
     def wake_next(self, queue: IntentWaitQueue) -> None:
         """Wake the writes that wait for a key that is now unlocked, up to and including the next transaction."""
-        now_s = self.context.clock.monotonic_s()
         queue.holder = None
+        if not queue.waiting:
+            self._remove(queue)
+            return
+        now_s = self.context.clock.monotonic_s()
         queue.slow_after_s = now_s + INTENT_CHECK_INTERVAL_S
         if len(queue.waiting) >= LONG_QUEUE:
             queue.defer_expiring(now_s + HOLD_TIMES_LEFT_MIN * (now_s - queue.held_since_s))
@@ -172,10 +175,12 @@ class IntentWaitQueues:
         while queue.waiting and not (woken and type(woken[-1].change) is WriteIntent):
             woken.append(queue.waiting.popleft())
         if not queue.waiting:
-            del self.by_key[queue.key]
-            self.context.deadlines.discard(queue)
-        if woken:
-            self._requeue(queue.key, woken)
+            self._remove(queue)
+        self._requeue(queue.key, woken)
+
+    def _remove(self, queue: IntentWaitQueue) -> None:
+        del self.by_key[queue.key]
+        self.context.deadlines.discard(queue)
 
 
 def _is_first_intent(write: PendingWrite) -> bool:

@@ -12,9 +12,9 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from enum import Enum, auto
 from hashlib import blake2b
-from typing import NamedTuple, assert_never
+from typing import assert_never
 
-from msgspec import UNSET, msgpack
+from msgspec import UNSET, Struct, msgpack
 
 from kvstore import values
 from kvstore.api.idempotency import legacy
@@ -115,7 +115,7 @@ class FingerprintMatch(Enum):
     """
 
 
-class Fingerprints(NamedTuple):
+class Fingerprints(Struct, frozen=True):
     """The hashes of one request, in the current format and in that of older releases, used to detect a retry."""
 
     versioned: bytes

@@ -189,7 +189,7 @@ def _edit_array(edit: AtomicOperation, value_limit: int) -> tuple[object, ...]:
 
 def _action(action: Action, value_limit: int) -> tuple[str, int, dict[str, object]]:
     """Return the class name, msgpack tag and fields with which an older release encoded an operation, such as a put."""
-    if not isinstance(action, GetAction | SetAction | AddAction | AppendAction | TouchAction):
+    if not isinstance(action, (SetAction, GetAction, AddAction, AppendAction, TouchAction)):
         # That release never ran this operation, so any form will do that distinguishes it from all other requests.
         return "Newer", 0, {"fields": fingerprint_fields(action)}
     match action:

@@ -62,18 +62,19 @@ def check_transaction(
     once a limit is exceeded.
     """
     sizes: dict[bytes, int] = {}
-    used = dict.fromkeys(_EXCEEDED, 0)
+    used = {"read": 0, "appended": 0}
     for index, (key, operation) in enumerate(operations):
-        if key not in sizes:
-            sizes[key] = stored_size(key)
+        before = sizes[key] if key in sizes else stored_size(key)
+        sizes[key] = size_after(operation.action, before)
         if returns_stored_value(operation):
-            used["read"] += sizes[key]
-        sizes[key] = size_after(operation.action, sizes[key])
-        if isinstance(operation.action, AppendAction):
-            used["appended"] += sizes[key]
-        for name, (limit, _) in _EXCEEDED.items():
-            if used[name] > limit:
-                return OperationFailed(index, InvalidValue("too-large", None, name))
+            name, size = "read", before
+        elif isinstance(operation.action, AppendAction):
+            name, size = "appended", sizes[key]
+        else:
+            continue
+        used[name] += size
+        if used[name] > _EXCEEDED[name][0]:
+            return OperationFailed(index, InvalidValue("too-large", None, name))
     return used["read"]
 
 

@@ -57,7 +57,7 @@ async def _presume_abort(attempt: TxnAttempt, key: bytes, propose: Propose) -> N
     await propose([(key, ResolveIntent(attempt))])
 
 
-async def _close_at_once(self: Transaction) -> None:
+def _close_at_once(self: Transaction, outcomes: object) -> None:
     self.may_expire_record = True
 
 
@@ -72,7 +72,7 @@ MUTANTS = {
     "intents are not confirmed": (Transaction, "confirm", _confirm_nothing),
     "a primary commits without confirming": (TransactionModel, "completes_confirmation", lambda *_: True),
     "only the last group of intents is confirmed": (Transaction, "confirm", _confirm_last_group),
-    "the decision is closed before the late unlock": (Transaction, "finish", _close_at_once),
+    "the decision is closed although a late unlock has failed": (Transaction, "finish", _close_at_once),
     "the decision is forgotten with its coordinator": (transaction, "resolve", _presume_abort),
     "the decision expires while it is needed": (
         TxnRecord,

@@ -207,8 +207,8 @@ class TransactionModel:
                 call.seen = [*call.seen, *((key, found.value) for key, found in values if found)]
             call.has_failed = isinstance(result, OperationFailed)
             call.end = min(call.end, self.next_tick())
-        if txn.must_finish:
-            await txn.finish()
+        if txn.late_unlocks:
+            txn.finish(await propose(txn.late_unlocks))
         if txn.may_expire_record:
             await propose([(txn.attempt.record_key, AllowExpiry(txn.attempt.number))])
 

@@ -140,15 +140,14 @@ class ValueBudget:
         if len(edits) == 1:
             return None, {}, await self.reserve_key(context, edits[0][0], sent)
         known = self._cached_sizes([key for key, _ in edits])
-        may_exceed = len(known) * self._value_bytes_max > UNVERIFIED_BYTES_MAX or isinstance(
-            check_transaction(edits, lambda _: self._value_bytes_max), OperationFailed
-        )
+        read_max = check_transaction(edits, lambda _: self._value_bytes_max)
+        may_exceed = len(known) * self._value_bytes_max > UNVERIFIED_BYTES_MAX or isinstance(read_max, OperationFailed)
         unknown = list(known.values()).count(None)
         known_bytes = sent + sum(filter(None, known.values()))
         if unknown and not may_exceed and self._try_reserve_bytes(context, known_bytes, unknown):
             return None, {}, context.params.timeout_s
-        sizes = await self._sizes(context, known, quorum=may_exceed)
-        read = check_transaction(edits, sizes.__getitem__)
+        sizes = await self._sizes(context, known, quorum=may_exceed) if unknown or may_exceed else cast(Sizes, known)
+        read = 0 if read_max == 0 else check_transaction(edits, sizes.__getitem__)
         if isinstance(read, OperationFailed):
             sizes = await self._live_sizes(context, known, began_s)
             read = check_transaction(edits, sizes.__getitem__)

@@ -11,7 +11,7 @@ from typing import Any, TypeVar
 import msgspec
 
 from kvstore.api.limits import BATCH_BYTES_MAX
-from kvstore.server.http.parsing.json_outline import outline_of
+from kvstore.server.http.parsing.json_outline import UNCHECKED_BYTES_MAX, outline_of
 from kvstore.server.http.responses.problems import Problem
 
 T = TypeVar("T")
@@ -58,11 +58,16 @@ def reject_duplicate_fields(body: bytes) -> None:
         raise _bad_json(_TOO_DEEP) from None
 
 
-def decode_strictly(body: bytes, target_type: type[T]) -> T:
-    """Decode a JSON body, and reject it if a field occurs twice. Raises Problem if it is invalid or too large."""
+def decode_strictly(body: bytes, target_type: type[T], *, is_fully_typed: bool = False) -> T:
+    """Decode a JSON body, and reject it if a field occurs twice. Raises Problem if it is invalid or too large.
+
+    `is_fully_typed` says that no field takes arbitrary JSON. A body then needs no second parse if it equals the
+    encoder's output, as one from the Python client does.
+    """
     outline = outline_of(body)
     decoded = decode_json(body, target_type)
-    reject_duplicate_fields(outline)
+    if not (is_fully_typed and len(body) <= UNCHECKED_BYTES_MAX and msgspec.json.encode(decoded) == body):
+        reject_duplicate_fields(outline)
     return decoded
 
 

@@ -28,8 +28,8 @@ async def with_policy(policy: Policy) -> Cluster:
     return cluster
 
 
-async def write(cluster: Cluster, letter: bytes | None) -> None:
-    node = cluster.nodes[0]
+async def write(cluster: Cluster, letter: bytes | None, node_id: int = 0) -> None:
+    node = cluster.nodes[node_id]
     request = WriteRequest(KEY, letter and letter * 1_000, "", Level.STRONG, 2, 5.0)
     enforcer = PolicyEnforcer(node.services, node.policies, node.coordinator, transact=node.router.transact)
     assert isinstance((await enforcer.write([request], 5.0, None))[0], WriteOk)

@@ -5,6 +5,8 @@ This module parses and authorises the request. The transaction protocol is in cl
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from msgspec import UNSET
 
 from kvstore.api.bodies.operation_json import TxnBody, TxnComparison, TxnOperation
@@ -83,25 +85,28 @@ async def _parse_request(context: RequestContext, value_bytes_max: int) -> tuple
     The decoded JSON is not kept after this function returns, because it holds a second copy of all values.
     """
     reject_conditions(context.request.headers)
-    txn = decode_strictly(await context.read_body(BATCH_BODY_BYTES_MAX), TxnBody)
-    elements: list[TxnComparison | TxnOperation] = [*txn.compare, *txn.operations]
-    validation.operations(len(elements))
-    locations: list[JsonObject] = [
-        {"compare": position, "key": element.key} for position, element in enumerate(txn.compare)
-    ]
-    locations += [{"operation": position, "key": element.key} for position, element in enumerate(txn.operations)]
-    edits = [_parse_element(element, at, value_bytes_max) for element, at in zip(elements, locations, strict=True)]
+    txn = decode_strictly(await context.read_body(BATCH_BODY_BYTES_MAX), TxnBody, is_fully_typed=True)
+    validation.operations(len(txn.compare) + len(txn.operations))
+    edits = []
+    locations: list[JsonObject] = []
+    names = []
+    by_field: dict[str, Sequence[TxnComparison | TxnOperation]] = {"compare": txn.compare, "operation": txn.operations}
+    for field, elements in by_field.items():
+        for position, element in enumerate(elements):
+            locations.append({field: position, "key": element.key})
+            edits.append(_parse_element(element, locations[-1], value_bytes_max))
+            names.append(getattr(element, "op", field))
     validation.transaction(edits)
     check_sent(bytes_sent(edit for _, edit in edits))
-    names = ["compare"] * len(txn.compare) + [operation.op for operation in txn.operations]
-    context.audit_entries = [
-        {"method": name.upper(), "right": next(iter(_PERMISSIONS[name]), None), "key": element.key}
-        for name, element in zip(names, elements, strict=True)
-    ]
+    context.audit_entries = map(_audit_entry, names, locations)
     if (access := context.service.access) is not None:
         for name, (key, edit) in zip(names, edits, strict=True):
             access.require_all(context.caller, _PERMISSIONS[name], key, edit.fence)
     return edits, locations
+
+
+def _audit_entry(name: str, location: JsonObject) -> JsonObject:
+    return {"method": name.upper(), "right": next(iter(_PERMISSIONS[name]), None), "key": location["key"]}
 
 
 def _parse_element(
