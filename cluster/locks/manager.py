@@ -282,8 +282,7 @@ class LockManager:
 
     def schedule_expiry(self, key: bytes) -> None:
         """Schedule a check for the time at which the lock's next lease expires, unless a check is already scheduled."""
-        expiry_s = self._leases.next_expiry_s(key)
-        if expiry_s is not None and key not in self._scheduled_keys:
+        if key not in self._scheduled_keys and (expiry_s := self._leases.next_expiry_s(key)) is not None:
             self._scheduled_keys.add(key)
             heappush(self._expiry_heap, (self._clock.monotonic_s() + expiry_s, key))
 

@@ -45,13 +45,25 @@ async def await_with_timer(future: asyncio.Future[Result], first_s: float, on_ti
 
     `on_timer` may resolve the future, and returns the seconds until its next call.
     """
-    wait_s = first_s
+    check = _RepeatedCheck(future, first_s, on_timer)
     try:
-        while not (await asyncio.wait([future], timeout=wait_s))[0]:
-            wait_s = on_timer()
-        return future.result()
+        return await future
     finally:
-        future.cancel()
+        check.timer.cancel()
+
+
+class _RepeatedCheck:
+    def __init__(self, future: asyncio.Future[Any], first_s: float, on_timer: Callable[[], float]) -> None:
+        self._future = future
+        self._on_timer = on_timer
+        self.timer = future.get_loop().call_later(first_s, self._run)
+
+    def _run(self) -> None:
+        if not self._future.done():
+            try:
+                self.timer = self._future.get_loop().call_later(self._on_timer(), self._run)
+            except Exception as error:
+                self._future.set_exception(error)
 
 
 async def poll_until(condition: Callable[[], bool], timeout_s: float, interval_s: float = 0.02) -> None:

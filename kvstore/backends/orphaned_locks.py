@@ -7,25 +7,31 @@ release the lock until the store responds, however long that takes (see scheduli
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Awaitable, Callable
 
 from kvstore.api.failures.outages import WRITE_OUTAGES
 from kvstore.errors import KvstoreError, OutcomeUnknown
 
+
+class LockAdvice:
+    """A context manager that replaces the advice in an OutcomeUnknown, which is meant for the write of a key."""
+
+    def __init__(self, advice: str) -> None:
+        self._advice = advice
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        if isinstance(error, OutcomeUnknown):
+            cause = error.detail.partition(". ")[0].removesuffix(".")
+            detail = f"{cause}. {self._advice}"
+            raise OutcomeUnknown(detail, code=error.code, status=error.status, **error.fields) from error
+
+
 _KEEPS_TRYING = "The client keeps trying to release it. If the client is closed first, wait for the lease to expire."
-ACQUIRE_UNKNOWN = f"The lock may have been granted. {_KEEPS_TRYING} It is safe to acquire the lock again."
-RELEASE_UNKNOWN = f"The lock may still be held. {_KEEPS_TRYING}"
-
-
-@contextmanager
-def advising(advice: str) -> Iterator[None]:
-    """Replace the advice in an OutcomeUnknown, which is meant for the write of a key, with advice about a lock."""
-    try:
-        yield
-    except OutcomeUnknown as error:
-        cause = error.detail.partition(". ")[0].removesuffix(".")
-        raise OutcomeUnknown(f"{cause}. {advice}", code=error.code, status=error.status, **error.fields) from error
+ACQUIRE_ADVICE = LockAdvice(f"The lock may have been granted. {_KEEPS_TRYING} It is safe to acquire the lock again.")
+RELEASE_ADVICE = LockAdvice(f"The lock may still be held. {_KEEPS_TRYING}")
 
 
 async def try_release(release: Callable[[], Awaitable[None]]) -> bool:

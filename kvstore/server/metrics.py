@@ -2,7 +2,7 @@
 
 Requests are counted in plain integers, which become Prometheus metric families only during a scrape. Counting a request
 therefore costs one dictionary lookup and three additions. The counters of prometheus_client take a lock and look up
-labels for each event, so they are used only for lock requests, where that cost is negligible.
+labels for each event, so they are used only for lock waits, where that cost is negligible.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from itertools import accumulate, pairwise
 from operator import add, sub
 
 import prometheus_client
-from prometheus_client import CollectorRegistry, Counter, Histogram, ProcessCollector
+from prometheus_client import CollectorRegistry, Histogram, ProcessCollector
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
 from prometheus_client.registry import Collector
 
@@ -97,10 +97,9 @@ class Metrics(Collector):
         help_text = "The number of finished HTTP requests, by method, consistency level and status code."
         self.counter("kvstore_requests", help_text, self._request_counts, ("method", "level", "status"))
         help_text = "The number of lock, election and vote requests, by operation and outcome."
-        self.lock_requests = Counter(
-            "kvstore_lock_requests", help_text, ("operation", "outcome"), registry=self._registry
-        )
-        """Counts lock requests by outcome: `ok`, `gone` (the client disconnected), or the error code."""
+        self.lock_requests: defaultdict[tuple[str, ...], int] = defaultdict(int)
+        """The counts by operation and outcome, which is `ok`, `gone` (the client disconnected), or the error code."""
+        self.counter("kvstore_lock_requests", help_text, self.lock_requests.copy, ("operation", "outcome"))
         help_text = "The time that clients waited to acquire a lock."
         self.lock_waits = Histogram(
             "kvstore_lock_wait_seconds", help_text, registry=self._registry, buckets=WAIT_BOUNDS_S

@@ -69,8 +69,9 @@ class LeaseTracker:
 
     def expired_grants(self, key: bytes) -> frozenset[GrantId]:
         """Return the ids of the lock's holders that this process has seen go a whole lease without a renewal."""
+        if (seen := self._seen.get(key)) is None:
+            return frozenset()
         now_s = self._clock.monotonic_s()
-        seen = self._seen.get(key, {})
         return frozenset(identity for identity, (since_s, grant) in seen.items() if now_s >= _expiry_s(since_s, grant))
 
     def next_expiry_s(self, key: bytes) -> float | None:

@@ -93,7 +93,7 @@ class RegisterLock:
         Return the released grant and the waiter's new grant; either can be None. Pass None as `next_waiter` if the
         queue is empty. `only` works as in release(). Raise RegisterError if the register fails.
         """
-        expired = self._leases.expired_grants(self.key)
+        expired = () if next_waiter is None else self._leases.expired_grants(self.key)
         seen: LockGrant | None = None  # The grant that the latest attempt found to release.
         in_doubt: LockGrant | None = None  # A grant that an attempt with an unknown outcome may have released.
 

@@ -14,6 +14,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection
+from functools import lru_cache
 from hashlib import blake2b
 from typing import Annotated
 
@@ -86,7 +87,10 @@ class LockState(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     def grant_for_token(self, token: bytes) -> LockGrant | None:
         """Return the grant of the lock holder whose secret token has this hash, or None if there is no such holder."""
-        return next((grant for grant in self.grants if grant.token == token), None)
+        for grant in self.grants:
+            if grant.token == token:
+                return grant
+        return None
 
     @property
     def is_free(self) -> bool:
@@ -120,6 +124,7 @@ def token_digest(token: str) -> bytes:
     return blake2b(token.encode("utf-8", "surrogateescape"), digest_size=TOKEN_DIGEST_BYTES).digest()
 
 
+@lru_cache(64)  # The change that writes a value decodes it three times, and the next change does so again.
 def decode(value: bytes | None) -> LockState:
     """Decode a lock's state from the value of its register. An unset register is a free lock."""
     return LockState() if value is None else _decoder.decode(value)

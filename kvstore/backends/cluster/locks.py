@@ -11,9 +11,7 @@ orphaned tokens are released in the background, and so is a token whose release 
 
 from __future__ import annotations
 
-import asyncio
 import logging
-from contextlib import nullcontext, suppress
 from functools import partial
 from typing import Any
 from urllib.parse import quote
@@ -30,7 +28,7 @@ from kvstore.backends.cluster.encoding.requests import JSON
 from kvstore.backends.cluster.nodes import RELEASE_TIMEOUT_S, AlreadyApplied, Nodes, Request
 from kvstore.backends.cluster.secret_changes import until_new_secret
 from kvstore.backends.cluster.transport.messages import NodeResponse
-from kvstore.backends.orphaned_locks import ACQUIRE_UNKNOWN, RELEASE_UNKNOWN, advising
+from kvstore.backends.orphaned_locks import ACQUIRE_ADVICE, RELEASE_ADVICE
 from kvstore.backends.scheduling import timers
 from kvstore.backends.scheduling.cleanups import IN_FLIGHT_S, Cleanups
 from kvstore.backends.store import WAIT_S_MAX
@@ -59,7 +57,7 @@ class HttpLocks:
         An outage does not end the wait, unless this client has never reached a node. In that case the address is
         probably wrong, and the caller gets the error after `timeout_s`.
         """
-        now_s = timers.clock_of(asyncio.get_running_loop())
+        now_s = self._nodes.now_s
         fields: dict[str, Any] = {"owner": owner, "ttl": duration_text(ttl_s)}
         if permits != 1:
             fields["permits"] = permits
@@ -67,20 +65,28 @@ class HttpLocks:
         def body(wait_left_s: float) -> bytes:
             return orjson.dumps({**fields, "wait": duration_text(wait_left_s)})
 
-        request = Request("POST", _path(name), {}, JSON, body, may_repeat=wait_s > 0, waiting_since_s=now_s())
-        if self._idempotent:
-            release_token = partial(self._try_release, name)
-            request = replace(
-                request, may_repeat=True, release_token=release_token, unknown_if=None if wait_s else LockHeld
-            )
-        deadline_s = now_s() + wait_s
+        began_s = now_s()
+        request = Request(
+            "POST",
+            _path(name),
+            {},
+            JSON,
+            body,
+            may_repeat=self._idempotent or wait_s > 0,
+            unknown_if=LockHeld if self._idempotent and not wait_s else None,
+            release_token=partial(self._try_release, name) if self._idempotent else None,
+            waiting_since_s=began_s,
+        )
+        deadline_s = began_s + wait_s
         left_s = wait_s
         has_warned = False
         follows_token_file = wait_s > 0 and self._nodes.connections.credentials.token_file
         while True:
             try:
                 request = replace(request, wait_s=min(left_s, WAIT_S_MAX))
-                async with until_new_secret(self._nodes) if follows_token_file else nullcontext():
+                if not follows_token_file:
+                    return await self._send_acquire(name, ttl_s, request, timeout_s)
+                async with until_new_secret(self._nodes):
                     return await self._send_acquire(name, ttl_s, request, timeout_s)
             except LockHeld:
                 if left_s <= WAIT_S_MAX:
@@ -99,7 +105,7 @@ class HttpLocks:
     async def release(self, name: str, token: str, timeout_s: float) -> None:
         """Release the lock. After a temporary error, keep trying in the background."""
         try:
-            with advising(RELEASE_UNKNOWN):
+            with RELEASE_ADVICE:
                 await self._send_release(name, token, timeout_s)
         except WRITE_OUTAGES:
             self._cleanups.retry(partial(self._try_release, name, token, RELEASE_TIMEOUT_S))
@@ -108,16 +114,18 @@ class HttpLocks:
     async def _send_release(self, name: str, token: str, timeout_s: float) -> None:
         """Send a release. If a response was lost and the retry gets `lock-lost`, the first request succeeded."""
         request = Request("DELETE", _path(name), {}, {"KV-Lock-Token": token}, may_repeat=True, done_if=LockLost)
-        with suppress(AlreadyApplied):
-            granted = await self._nodes.send(request, timeout_s)
-            responses.decode_response(granted, lambda granted: convert(granted.json()["fence"], int), is_read=False)
+        try:
+            released = await self._nodes.send(request, timeout_s)
+        except AlreadyApplied:
+            return
+        responses.decode_response(released, lambda released: convert(released.json()["fence"], int), is_read=False)
 
     async def _send_acquire(self, name: str, ttl_s: float, request: Request, timeout_s: float) -> LockLease:
         """Send a request to acquire a lock, with retries. If several attempts got the lock, release all but one."""
         tokens: dict[str, NodeResponse | None] = {}
         known = {"name": name, "ttl": ttl_s}
         try:
-            with advising(ACQUIRE_UNKNOWN):
+            with ACQUIRE_ADVICE:
                 granted = await self._nodes.send(replace(request, lock_tokens=tokens), timeout_s)
                 lease = responses.decode_response(
                     granted, lambda granted: convert({**granted.json(), **known}, LockLease), is_read=False

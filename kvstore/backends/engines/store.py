@@ -45,7 +45,7 @@ from kvstore.backends.events import EventBatch, Freshness
 from kvstore.backends.list_cursor import ListCursor
 from kvstore.backends.local_ops import BatchItem, ValidatedOp
 from kvstore.backends.local_store import LocalStore
-from kvstore.backends.orphaned_locks import ACQUIRE_UNKNOWN, RELEASE_UNKNOWN, advising, try_release
+from kvstore.backends.orphaned_locks import ACQUIRE_ADVICE, RELEASE_ADVICE, try_release
 from kvstore.backends.scheduling import timers
 from kvstore.backends.scheduling.tasks import wait_until_ended
 from kvstore.backends.store import BatchResults, CallOptions, LeaderReport, PageCount, StoreIdentity
@@ -299,7 +299,7 @@ class EngineStore(LocalStore):
             self._call(timeout_s), self._floor, name, request, wait_s, was_reached=self._was_reached
         )
         try:
-            with advising(ACQUIRE_UNKNOWN):
+            with ACQUIRE_ADVICE:
                 return await waiter.acquire()
         except BaseException as error:
             cleanup = self.cleanups.keep_trying(partial(try_release, lambda: waiter.cancel(self._call(timeout_s))))
@@ -321,7 +321,7 @@ class EngineStore(LocalStore):
         After a temporary error, keep trying in the background.
         """
         try:
-            with advising(RELEASE_UNKNOWN):
+            with RELEASE_ADVICE:
                 await self._release(name, token, timeout_s)
         except WRITE_OUTAGES:
             self.cleanups.retry(partial(try_release, partial(self._release, name, token, None)))

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Coroutine
+from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from typing import Any, TypeVar
 
@@ -29,16 +29,33 @@ def ignore_error(future: asyncio.Future[Any]) -> None:
         future.exception()
 
 
+def call_on_loop(loop: asyncio.AbstractEventLoop, function: Callable[[], object]) -> None:
+    """Call a function now if this thread runs the loop, and otherwise schedule it there, unless the loop is closed."""
+    if loop is running_loop():
+        function()
+    else:
+        with suppress(RuntimeError):
+            loop.call_soon_threadsafe(function)
+
+
 def cancel_from_anywhere(task: asyncio.Future[Any]) -> None:
     """Cancel a task of this process from any thread. The task's event loop may be stopped or closed."""
-    if task.get_loop() is running_loop():
-        task.cancel()
-    elif not task.done():
-        with suppress(RuntimeError):  # The loop is closed.
-            task.get_loop().call_soon_threadsafe(task.cancel)
+    if task.get_loop() is running_loop() or not task.done():
+        call_on_loop(task.get_loop(), task.cancel)
 
 
 async def wait_until_ended(task: asyncio.Future[Any] | None) -> None:
     """Wait for a task without raising its error. A task of another event loop is not waited for."""
-    if task is not None and not task.done() and task.get_loop() is asyncio.get_running_loop():
-        await asyncio.wait([task])
+    if task is None or task.done() or (loop := task.get_loop()) is not asyncio.get_running_loop():
+        return
+    ended = loop.create_future()
+
+    def wake(_: object) -> None:
+        if not ended.done():
+            ended.set_result(None)
+
+    task.add_done_callback(wake)
+    try:
+        await ended
+    finally:
+        task.remove_done_callback(wake)

@@ -17,7 +17,7 @@ import os
 from collections.abc import Callable
 
 from kvstore.backends.scheduling import timers
-from kvstore.backends.scheduling.tasks import cancel_from_anywhere, start_background_task, wait_until_ended
+from kvstore.backends.scheduling.tasks import call_on_loop, start_background_task, wait_until_ended
 from kvstore.backends.store import Store
 from kvstore.errors import KvstoreError, LockLost, NotAllowed
 from kvstore.values import LockLease
@@ -34,7 +34,7 @@ log = logging.getLogger("kvstore.client")
 
 
 class LeaseRenewer:
-    """Tracks when one lease expires, and renews it in a background task between start() and stop()."""
+    """Tracks when one lease expires, and renews it in the background between start() and stop()."""
 
     def __init__(
         self, store: Store, lease: LockLease, sent_s: float, on_lost: Callable[[], None], clock: Clock
@@ -48,6 +48,8 @@ class LeaseRenewer:
         self._lost_because = ""
         self._store_message = ""
         self._permission_error: NotAllowed | None = None
+        self._loop = asyncio.get_running_loop()
+        self._timer: timers.Timer | None = None
         self._task: asyncio.Task[None] | None = None
         self._pid = os.getpid()
         self._is_stopped = False
@@ -106,29 +108,39 @@ class LeaseRenewer:
         self._since_s = max(self._since_s, sent_s)
 
     def start(self) -> None:
-        self._task = start_background_task(self._renew_until_lost(), f"lease of {self.lease.name}")
-        self._task.add_done_callback(lambda _: self.has_ended.set())
+        """Schedule the first renewal. Most locks are released before it is due, and never need a task."""
+        self._timer = timers.call_later(self.due_in_s, self._start_task)
 
     def stop(self) -> None:
         """End the renewals at once, from any thread. After this call, on_lost is never called."""
         self._is_stopped = True
-        if self._task is not None and not self.is_inherited:
-            cancel_from_anywhere(self._task)
+        if not self.is_inherited:
+            call_on_loop(self._loop, self._cancel)
 
     async def stopped(self) -> None:
         """Wait until the renewal task that stop() cancelled has ended."""
         await wait_until_ended(self._task)
 
+    def _start_task(self) -> None:
+        self._task = start_background_task(self._renew_until_lost(), f"lease of {self.lease.name}")
+        self._task.add_done_callback(lambda _: self.has_ended.set())
+
+    def _cancel(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        if self._task is not None:
+            self._task.cancel()
+        self.has_ended.set()
+
     async def _renew_until_lost(self) -> None:
-        pause_s = self.due_in_s
         while not self._is_stopped:
-            await timers.sleep(pause_s)
             pause_s = await self._try_renewal()
             if not self.is_held and not self._is_stopped:
                 self._lost_because = self._lost_because or "its lease expired before it could be renewed"
                 log.warning("the lock %r is lost: %s.%s", self.lease.name, self._lost_because, self._store_message)
                 self._on_lost()
                 return
+            await timers.sleep(pause_s)
 
     async def _try_renewal(self) -> float:
         """Try once to renew the lease, and return the seconds until the next attempt."""

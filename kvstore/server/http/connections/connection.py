@@ -15,8 +15,7 @@ With `--disable-http-fast-path` there is no header cache, so aiohttp parses and 
 from __future__ import annotations
 
 import asyncio
-import contextlib
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from typing import Any, cast
 
 import structlog
@@ -383,20 +382,25 @@ class ServerConnection(web.RequestHandler):
         return cast(web.StreamResponse, response)
 
 
-@contextlib.contextmanager
-def track_client(connection: ServerConnection, waits: bool) -> Iterator[WaitingClient]:
-    """Yield an object that tells whether the request's client is still connected.
+class ClientTracker:
+    """A context manager whose value tells whether the request's client is still connected.
 
     Its disconnect callbacks run only if `waits` is true, which means that the request may wait for a long time.
     """
-    client = WaitingClient(connection)
-    if waits:
-        connection.waiting_client = client
-        enable_tcp_keepalive(connection.transport)
-        connection.close_if_reading_paused()
-    try:
-        yield client
-    finally:
-        if waits:
-            connection.waiting_client = None
-        client.on_request_end()
+
+    def __init__(self, connection: ServerConnection, waits: bool) -> None:
+        self._connection = connection
+        self._waits = waits
+        self._client = WaitingClient(connection)
+
+    def __enter__(self) -> WaitingClient:
+        if self._waits:
+            self._connection.waiting_client = self._client
+            enable_tcp_keepalive(self._connection.transport)
+            self._connection.close_if_reading_paused()
+        return self._client
+
+    def __exit__(self, *_: object) -> None:
+        if self._waits:
+            self._connection.waiting_client = None
+        self._client.on_request_end()

@@ -25,7 +25,7 @@ from kvstore.errors import KvstoreError, LockLost
 from kvstore.server.auth.permissions import Permission
 from kvstore.server.auth.tokens import redact_secrets
 from kvstore.server.http.access.paging import Page, fetch_permitted_page
-from kvstore.server.http.connections.connection import ServerConnection, track_client
+from kvstore.server.http.connections.connection import ClientTracker, ServerConnection
 from kvstore.server.http.connections.waiting_client import WaitingClient
 from kvstore.server.http.handlers.leases.lease_errors import ELECTION_MESSAGES, LOCK_MESSAGES, LeaseMessages
 from kvstore.server.http.parsing import lock_bodies
@@ -65,7 +65,7 @@ def with_metrics(metrics: Metrics, operation: str, serve: Handler) -> Handler:
             outcome = "gone"
             raise
         finally:
-            metrics.lock_requests.labels(operation, outcome).inc()
+            metrics.lock_requests[operation, outcome] += 1
         return response
 
     return count
@@ -101,7 +101,7 @@ class LeaseHandlers:
             context.exclude_from_latency()
         if may_wait and context.is_call:
             raise invalid_parameter("wait", "a sub-request of /v1/calls cannot wait for a lock; send it separately")
-        with track_client(cast(ServerConnection, context.client.connection), may_wait) as client:
+        with ClientTracker(cast(ServerConnection, context.client.connection), may_wait) as client:
             outcome = await self._acquire_and_measure(context, lock_request, body.wait_s, client)
             try:
                 if not client.is_connected:

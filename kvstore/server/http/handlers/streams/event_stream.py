@@ -18,7 +18,7 @@ from aiohttp import HttpVersion11, hdrs
 
 from kvstore.cluster.watching.events import WatchUnavailable
 from kvstore.server.http.access.guard import cors_headers
-from kvstore.server.http.connections.connection import ServerConnection, track_client
+from kvstore.server.http.connections.connection import ClientTracker, ServerConnection
 from kvstore.server.http.pipeline.context import RequestContext
 from kvstore.server.http.pipeline.event_source import STREAM_HEADERS
 from kvstore.server.http.responses.problems import Problem, overloaded
@@ -166,7 +166,7 @@ class EventStream(Response, ABC):
         """Send the response headers, then stream events until the stream ends. aiohttp calls this method."""
         assert self.unsubscribe is not None
         try:
-            with track_client(self._connection, waits=True) as client:
+            with ClientTracker(self._connection, waits=True) as client:
                 client.on_disconnect(lambda: self.end("the client disconnected"))
                 framing = "Transfer-Encoding: chunked\r\n" if self._is_chunked else ""
                 self._write(
