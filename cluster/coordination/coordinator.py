@@ -228,7 +228,11 @@ class Coordinator:
             node_ids = topology.replica_ids[partition]
             if (primary := primaries.get(node_ids)) is None or depends_on_change:
                 primary = primaries[node_ids] = self._choose_primary(batch, index, rejected_by)
-            if type(change) is PutChange and change.value is not None and len(change.value) > BATCHED_VALUE_BYTES_MAX:
+            if type(change) is PutChange:
+                goes_alone = len(change.value or b"") > BATCHED_VALUE_BYTES_MAX
+            else:
+                goes_alone = primary != self._own_id  # ForwardMany carries only puts.
+            if goes_alone:
                 self._send_to(primary, batch, (index,), rejected_by)
             else:
                 indexes_by_primary[primary].append(index)

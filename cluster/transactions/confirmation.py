@@ -10,7 +10,7 @@ of one event loop iteration share those requests.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping
+from collections.abc import Mapping, Set
 
 from kvstore.cluster.coordination.reading.digest_reads import DigestReads
 from kvstore.cluster.coordination.services import NodeServices
@@ -32,11 +32,14 @@ class IntentChecker:
         """Return True if every key still holds the record in `locked`. False means only that this is not certain."""
         topology = self._services.topology()
         reads: list[tuple[int, bytes, Record | None]] = []
+        asked: set[int] = set()
         for key, outcome in locked.items():
-            node_ids = self._replicas_to_ask(key, outcome, topology)
+            node_ids = self._replicas_to_ask(key, outcome, topology, asked)
             if node_ids is None:
                 return False
-            reads += [(node_id, key, outcome.record) for node_id in node_ids]
+            for node_id in node_ids:
+                asked.add(node_id)
+                reads.append((node_id, key, outcome.record))
         if not reads:
             return True
         check = _PendingCheck(len(reads), deadline_s)
@@ -44,10 +47,13 @@ class IntentChecker:
             self._digest_reads.add(node_id, key, record, check, topology.epoch)
         return await check.result
 
-    def _replicas_to_ask(self, key: bytes, outcome: ReadBackResult, topology: Topology) -> list[int] | None:
+    def _replicas_to_ask(
+        self, key: bytes, outcome: ReadBackResult, topology: Topology, asked: Set[int]
+    ) -> list[int] | None:
         """Return the peers to ask whether `key` still holds the record in `outcome`, or None if there are too few.
 
         The peers are among those that reported the record, and form a majority together with this node's own copy.
+        Those in `asked` are preferred, because they get a message for another key anyway.
         """
         own_id = self._services.node_id
         replicas = topology.replicas_of(key)
@@ -56,12 +62,14 @@ class IntentChecker:
         is_here = own is not None and own.ballot == (NONE if outcome.record is None else outcome.record.ballot)
         counted = [own_id] if is_here else []
         peers: list[int] = []
-        for node_id in replicas:
-            if votes(counted + peers) >= topology.majority:
-                return peers
+        if votes(counted) >= topology.majority:
+            return peers
+        for node_id in sorted(replicas, key=asked.__contains__, reverse=True):
             if node_id != own_id and topology.name_of(node_id) in outcome.replicas:
                 peers.append(node_id)
-        return peers if votes(counted + peers) >= topology.majority else None
+                if votes(counted + peers) >= topology.majority:
+                    return peers
+        return None
 
 
 class _PendingCheck:

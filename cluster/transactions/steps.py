@@ -112,7 +112,9 @@ class StepRunner:
     def submit_in_background(self, steps: Steps) -> None:
         """Start cleanup steps with a deadline of their own, and ignore their outcomes."""
         deadline_s = self._context.clock.monotonic_s() + RESOLVE_TIMEOUT_S
-        self._submit(ChangeBatch(steps, self._majority, deadline_s, _ignore))  # type: ignore[arg-type]
+        batch = ChangeBatch(steps, self._majority, deadline_s, _ignore)  # type: ignore[arg-type]
+        self._track_unlocks(batch)
+        self._coordinator.submit(batch, range(len(steps)))
 
     def prepare_commit(self, record_key: bytes) -> None:
         """Prepare a ballot for the transaction record while the keys are being locked."""
@@ -173,8 +175,7 @@ class StepRunner:
 
     def _submit(self, batch: ChangeBatch) -> None:
         steps: Steps = batch.changes  # type: ignore[assignment]
-        if steps and type(steps[0][1]) is ResolveIntent:
-            self._coordinator.track(batch)  # The keys may be unlocked after the transaction has responded.
+        self._track_unlocks(batch)
         for index, (key, step) in enumerate(steps):
             if type(step) is Observe:
                 self._read(key, step, batch.deadline_s, partial(self._on_read, batch, index))
@@ -182,6 +183,10 @@ class StepRunner:
                 self._coordinator.submit(replace(batch, first_ballot=ballot), (index,))
             else:
                 self._coordinator.submit(batch, (index,))
+
+    def _track_unlocks(self, batch: ChangeBatch) -> None:
+        if type(batch.changes[0][1]) is ResolveIntent:
+            self._coordinator.track(batch)  # The keys may be unlocked after the transaction has responded.
 
     def _read(self, key: bytes, step: Observe, deadline_s: float, on_outcome: Callable[[ReadOutcome], None]) -> None:
         services = self._services

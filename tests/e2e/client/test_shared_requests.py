@@ -141,6 +141,21 @@ async def test_slow_call_does_not_delay_the_others(relay: Relay) -> None:
     assert b"POST /v1/calls" in relay.from_clients
 
 
+async def test_transactions_with_a_token_share_requests_and_are_replayed_when_sent_alone(tmp_path: Path) -> None:
+    root = "r" * 40
+    (tmp_path / "root").write_text(root)
+    with (
+        ClusterHarness(tmp_path, 1, replicas=1, flags=["--root-token-file", str(tmp_path / "root")]) as cluster,
+        Relay(cluster.url("n1")) as relay,
+    ):
+        async with kvstore.connect(relay.address, token=root, timeout=30) as client:
+            await client.put("first", "x")
+            keys = [f"counter/{number}" for number in range(40)]
+            await asyncio.gather(*(client.txn([kvstore.Incr(key)], idempotency_key=key) for key in keys))
+            assert relay.request_count < 20
+            assert [await client.txn([kvstore.Incr(key)], idempotency_key=key) for key in keys] == [[1]] * len(keys)
+
+
 async def test_each_call_has_its_own_access_check(tmp_path: Path) -> None:
     root = "r" * 40
     (tmp_path / "root").write_text(root)

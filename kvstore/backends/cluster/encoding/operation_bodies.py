@@ -14,6 +14,7 @@ import msgspec
 from kvstore.api import paths
 from kvstore.api.bodies.operation_json import BatchOperation, TxnBody, TxnComparison, TxnOperation
 from kvstore.api.operations import spec_of
+from kvstore.api.rules.size_limits import check_sent
 from kvstore.api.settings.durations import duration_text
 from kvstore.backends.arguments import to_bytes, ttl_seconds
 from kvstore.backends.cluster.encoding.requests import JSON, fence_text, query_of, specific_fields
@@ -35,14 +36,12 @@ encode = msgspec.json.Encoder(enc_hook=str.__str__).encode
 
 def transaction_of(compare: Sequence[Compare], steps: Sequence[TxnStep], options: CallOptions) -> Request:
     """Build the request for a transaction. A read-only transaction is marked as safe to retry. Raises TooLarge."""
-    from kvstore.api.rules.size_limits import check_sent  # noqa: PLC0415 - slow to import, and batches do not need it
-
-    values = (getattr(part, "value", None) for part in (*compare, *steps))
-    check_sent(sum(len(to_bytes(value)) for value in values if value is not None))
-    operations = tuple(operation_json(TxnOperation, step, set_shortest_value) for step in steps)
+    parts = (*compare, *steps)
+    check_sent(sum([len(to_bytes(value)) for part in parts if (value := getattr(part, "value", None)) is not None]))
+    operations = tuple([operation_json(TxnOperation, step, set_shortest_value) for step in steps])
     body = encode(TxnBody(tuple(map(_comparison_json, compare)), operations))
     only_reads = all(isinstance(step, Get) for step in steps)
-    lowest_key = min([part.key for part in (*compare, *steps)], default="").encode()
+    lowest_key = min([part.key for part in parts], default="").encode()
     headers = {**JSON, paths.REGISTRATION: "true"} if options.is_registration else JSON
     return Request("POST", paths.TXN, query_of(options), headers, body, only_reads, routing_key=lowest_key)
 

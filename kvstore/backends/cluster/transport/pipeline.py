@@ -34,6 +34,7 @@ UNSHARED_S = 30.0
 """How long the client stops combining calls into one HTTP request after an endpoint, such as a proxy, rejects that."""
 READ_BYTES = 256 << 10
 """The size of the read buffer that all connections of a pipeline share."""
+_SHAREABLE_HEADERS = shared_calls.HEADERS | {"Authorization"}
 
 
 class Pipeline(SmallClient[PipelineConnection]):
@@ -47,7 +48,8 @@ class Pipeline(SmallClient[PipelineConnection]):
         self.now_s = timers.clock_of(self.loop)
         self.read_buffer = memoryview(bytearray(READ_BYTES))
         """All connections read into this buffer, and copy their bytes out at once."""
-        self._queued: defaultdict[str, list[PipelineExchange]] = defaultdict(list)
+        self._queued: defaultdict[tuple[str, str | None], list[PipelineExchange]] = defaultdict(list)
+        """The calls to combine, by endpoint and by their own Authorization header, of which a request has only one."""
         self._busy: set[PipelineConnection] = set()
         self._connecting: dict[asyncio.Task[None], list[PipelineExchange]] = {}
         self.sharing_endpoints: set[str] = set()
@@ -68,7 +70,7 @@ class Pipeline(SmallClient[PipelineConnection]):
         else:
             if not self._queued:
                 self.loop.call_soon(self._flush)
-            self._queued[endpoint].append(exchange)
+            self._queued[endpoint, call.headers.get("Authorization")].append(exchange)
         if not self._is_sweep_soon:
             self._sweep_in(SLOW_S)
         return exchange
@@ -112,14 +114,14 @@ class Pipeline(SmallClient[PipelineConnection]):
     def _may_share(self, endpoint: str, call: Call) -> bool:
         if endpoint in self._unshared_until_s and self.now_s() < self._unshared_until_s[endpoint]:
             return False
-        is_plain = call.headers.keys() <= shared_calls.HEADERS and len(call.body) <= shared_calls.CALL_BODY_BYTES_MAX
+        is_plain = call.headers.keys() <= _SHAREABLE_HEADERS and len(call.body) <= shared_calls.CALL_BODY_BYTES_MAX
         return is_plain and shared_calls.may_share(call.method, call.target)
 
     def _flush(self) -> None:
         queued = self._queued
         self._queued = defaultdict(list)
         self._was_shared = sum(map(len, queued.values())) > 1
-        for endpoint, exchanges in queued.items():
+        for (endpoint, _), exchanges in queued.items():
             for first in range(0, len(exchanges), SHARED_CALLS_MAX):
                 self._start(endpoint, exchanges[first : first + SHARED_CALLS_MAX])
 

@@ -164,7 +164,7 @@ class PipelineConnection(asyncio.BufferedProtocol):
         self._is_reported = is_reported
         call = exchanges[0].call
         if len(exchanges) > 1:
-            call = Call("POST", CALLS, _JSON, _encode([exchange.call for exchange in exchanges]))
+            call = _shared_request([exchange.call for exchange in exchanges])
         self._exchanges = exchanges
         self._parser = ResponseParser()
         self._partial_line = b""
@@ -291,6 +291,21 @@ class PipelineConnection(asyncio.BufferedProtocol):
             pipeline.release(self, is_reusable=True)
         else:  # A response may arrive before a large request has been written completely.
             self.close("the response ended the connection")
+
+
+def _shared_request(calls: list[Call]) -> Call:
+    """Combine calls that have the same Authorization header, or none. That header moves to the outer request."""
+    headers = _JSON
+    if authorization := calls[0].headers.get("Authorization"):
+        headers = _JSON | {"Authorization": authorization}
+        calls = list(map(_without_authorization, calls))
+    return Call("POST", CALLS, headers, _encode(calls))
+
+
+def _without_authorization(call: Call) -> Call:
+    headers = call.headers.copy()
+    del headers["Authorization"]
+    return Call(call.method, call.target, headers, call.body)
 
 
 def _has_closure_alert(tls: ssl.SSLObject) -> bool:

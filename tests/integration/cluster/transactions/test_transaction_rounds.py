@@ -16,6 +16,7 @@ from kvstore.cluster.protocol.messages.replication import (
     Accept,
     AcceptMany,
     DigestRead,
+    ForwardMany,
     IsTxnRunning,
     Prepare,
     PrepareMany,
@@ -84,6 +85,19 @@ async def test_first_attempt_with_a_dated_key_commits_without_a_prepare_and_its_
     for node in cluster.nodes:
         assert (await node.transactions.execute(request)).result == first.result
     assert [(await cluster.get(2, key)).record.value for key in keys] == [b"old+", b"old+"]
+
+
+async def test_records_of_concurrent_transactions_get_an_expiry_time_at_every_primary() -> None:
+    cluster = await form_cluster()
+    node = cluster.nodes[0]
+    put = AtomicOperation(SetAction(b"new"))
+    keys = [key for primary in range(3) for key in keys_with_same_replicas(cluster, 2, primary=primary)]
+    requests = [TransactionRequest([(key, put), (key + b"+", put)], 2, 5.0) for key in keys]
+    recorded = record_requests(cluster)
+    await asyncio.gather(*map(node.transactions.execute, requests))
+    await asyncio.sleep(1.0)  # The clock is virtual.
+    assert all(node.replica.peek(request.record_keys[0]).record.expires_at_ms for request in requests)
+    assert ForwardMany not in {type(request) for _, request in recorded}  # That message carries only puts.
 
 
 async def test_transaction_that_needs_more_than_a_majority_responds_after_the_unlock() -> None:
