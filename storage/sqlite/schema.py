@@ -61,6 +61,12 @@ A lower value copies frequently changed pages too often. A higher value makes th
 MiB take about 50 ms on an ordinary SSD.
 """
 
+WAL_CHECKPOINT_COMMITS = 512
+"""The writer also checkpoints after this many commits, so that small commits soon overwrite the log from its start.
+
+A sync costs more while the file grows, because the file system must store its new size and blocks.
+"""
+
 PAGE_BYTES = 4_096
 
 WAL_BYTES_MAX = 64 * 1024 * 1024
@@ -414,6 +420,7 @@ DROP_DISPLACED = "DELETE FROM kept_aside WHERE key = ? AND origin = ?"
 SET_METADATA = "INSERT OR REPLACE INTO facts (name, value, checksum) VALUES (?, ?, ?)"
 DROP_METADATA = "DELETE FROM facts WHERE name = ?"
 SELECT_METADATA = "SELECT name, value, checksum FROM facts"
+SELECT_METADATA_ENTRY = f"{SELECT_METADATA} NOT INDEXED WHERE name = ?"
 INSERT_DIRECTORY = "INSERT INTO folder (only_row, incarnation, commit_sequence, checksum) VALUES (1, ?, ?, ?)"
 SELECT_DIRECTORY = "SELECT incarnation, commit_sequence, checksum FROM folder"
 COUNT_COMMIT = "UPDATE folder SET commit_sequence = ?, checksum = ? WHERE only_row = 1"

@@ -3,7 +3,8 @@
 Inserting an entry and deleting it later would allocate and free pages. That also changes the database's first page, its
 free list and its pointer map, which adds three pages to the write-ahead log on top of the entry's own two. If a value
 is replaced by one of the same size, SQLite overwrites it in place and logs only those pages. Slots are therefore kept
-for reuse, and entries are padded with zeros to whole pages.
+for reuse, and entries are padded with zeros to a few fixed sizes. Small slots share a page, so most new ones need no
+allocation either.
 
 The slot OBSOLETE_MARKER_SLOT holds an entry number, and all entries up to that number are obsolete. After a few seconds
 without writes every entry is obsolete, and all slots are deleted, because stale data could still become corrupt and
@@ -12,6 +13,7 @@ would be copied with the data directory.
 
 from __future__ import annotations
 
+from bisect import bisect_left, bisect_right
 from collections import deque
 from collections.abc import Iterable
 from operator import itemgetter
@@ -28,6 +30,8 @@ FIRST_PAGE_BYTES = 4_056
 """The number of bytes of a journal entry that SQLite stores in the row's own page."""
 PAGE_BYTES = 4_092
 """The number of bytes of a journal entry that SQLite stores in each overflow page."""
+ONE_PAGE_SIZES = (500, 1_010, 2_030, FIRST_PAGE_BYTES)
+"""The slot sizes of which a page holds eight, four, two and one."""
 
 _HEADER = Struct(">QLL")
 """A journal entry's header: number, length and checksum. It is big-endian, so SQL orders entries by their numbers."""
@@ -67,6 +71,13 @@ def entry_content(packed: bytes) -> bytes:
     return content
 
 
+def _suitable_sizes(entry_bytes: int) -> tuple[int, ...]:
+    """Return the slot sizes that hold an entry in the fewest pages, smallest first."""
+    if entry_bytes <= FIRST_PAGE_BYTES:
+        return ONE_PAGE_SIZES[bisect_left(ONE_PAGE_SIZES, entry_bytes) :]
+    return (entry_bytes + (FIRST_PAGE_BYTES - entry_bytes) % PAGE_BYTES,)
+
+
 class JournalSlots:
     """Tracks which reusable database rows (slots) hold journal entries that are still needed, and which may be
     overwritten.
@@ -88,16 +99,21 @@ class JournalSlots:
     def allocate(self, length: int) -> JournalSlot:
         """Choose the database row (slot) in which to store a journal entry of `length` bytes.
 
-        Prefer a free row of that size, then any other free row, and then a new row. The caller must pass the row to
-        mark_written() or release() afterwards.
+        Prefer a free row that holds the entry in the fewest pages, then any other free row, and then a new row. The
+        caller must pass the row to mark_written() or release() afterwards.
         """
-        overflow_pages = max(0, -(-(_CONTENT_OFFSET + length - FIRST_PAGE_BYTES) // PAGE_BYTES))
-        size = FIRST_PAGE_BYTES + overflow_pages * PAGE_BYTES
-        free = self._free.get(size) or max(self._free.values(), key=len, default=None)
-        if free:
-            return JournalSlot(free.pop().row, size)
+        sizes = _suitable_sizes(_CONTENT_OFFSET + length)
+        if any(self._free.values()):
+            for size in sizes:
+                if free := self._free.get(size):
+                    return free.pop()
+            return JournalSlot(max(self._free.values(), key=len).pop().row, sizes[0])
         self._next += 1
-        return JournalSlot(self._next - 1, size)
+        return JournalSlot(self._next - 1, sizes[0])
+
+    def count_after(self, number: int) -> int:
+        """Return how many live entries have a higher number."""
+        return len(self.live) - bisect_right(self.live, number, key=itemgetter(0))
 
     def mark_written(self, number: int, slot: JournalSlot) -> None:
         """Record that the database row `slot` now holds the journal entry with this number. Numbers must increase."""

@@ -7,6 +7,7 @@ from collections.abc import Iterable, Iterator
 
 from kvstore.storage.record import ReplicaState
 from kvstore.storage.sqlite import schema
+from kvstore.storage.sqlite.journals.entry_count import verify_entry_count
 from kvstore.storage.sqlite.journals.journal_slots import (
     OBSOLETE_MARKER_SLOT,
     JournalSlot,
@@ -30,6 +31,7 @@ def read_slots(connection: sqlite3.Connection) -> tuple[JournalSlots, Iterator[t
         else:
             found.append((entry_number(entry), JournalSlot(row, len(entry))))
     slots = JournalSlots(found, obsolete_up_to)
+    verify_entry_count(connection, [number for number, _ in slots.live], obsolete_up_to)
     return slots, (
         (number, entry_content(connection.execute(schema.SELECT_JOURNAL_ENTRY, (slot.row,)).fetchone()[0]))
         for number, slot in slots.live

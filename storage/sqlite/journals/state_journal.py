@@ -30,7 +30,14 @@ import msgspec
 from kvstore.storage.ballot import BALLOT_MAX
 from kvstore.storage.engine import StorageBatch
 from kvstore.storage.record import ReplicaState
-from kvstore.storage.sqlite.journals.journal_slots import OBSOLETE_MARKER_SLOT, JournalSlot, JournalSlots, pack_entry
+from kvstore.storage.sqlite.journals.entry_count import entry_count_statement
+from kvstore.storage.sqlite.journals.journal_slots import (
+    FIRST_PAGE_BYTES,
+    OBSOLETE_MARKER_SLOT,
+    JournalSlot,
+    JournalSlots,
+    pack_entry,
+)
 from kvstore.storage.sqlite.journals.leaf_sums import pack_leaf_changes
 from kvstore.storage.sqlite.schema import CLEAR_STATE_JOURNAL, WRITE_JOURNAL_ENTRY, Statement
 
@@ -129,7 +136,7 @@ class CommitPlan(msgspec.Struct, gc=False):
     slot: JournalSlot | None = None
     """The journal row in which the entry is stored, or None if there is no entry."""
     statements: list[Statement] = msgspec.field(default_factory=list)
-    """The SQL that changes the journal's own table."""
+    """The SQL that changes the journal's own table and its count of entries."""
     is_entry_only: bool = False
     """True if the journal entry is all that the transaction writes."""
 
@@ -166,7 +173,10 @@ class StateJournal:
         self.last = last
         """The number of the most recent journal entry."""
         self._bytes = 0
-        """The total size of the journal entries that were written since the last flush began."""
+        """The total size of the journal entries that were written since the last flush began.
+
+        Each counts as at least a page, which bounds the number of entries that a restart must replay.
+        """
         self._flush_boundary = 0
         """The number of the last journal entry that is being flushed to the table, or 0 if no flush is in progress."""
         self._active_promise_min = min((state.promised for state in states.values()), default=BALLOT_MAX)
@@ -284,6 +294,9 @@ class StateJournal:
             plan.statements.append((WRITE_JOURNAL_ENTRY, (OBSOLETE_MARKER_SLOT, pack_entry(plan.obsolete_up_to, b""))))
         elif encoded and not rows and not plan.flushed:
             plan.is_entry_only = batch == StorageBatch(batch.states, leaves=batch.leaves)
+        if not plan.is_entry_only and (encoded or self._slots.live):
+            entries = self._slots.count_after(plan.obsolete_up_to) + bool(encoded)
+            plan.statements.append(entry_count_statement(sequence, entries))
         return plan
 
     def _plan_flush(self, plan: CommitPlan, step: int) -> None:
@@ -320,7 +333,7 @@ class StateJournal:
         if plan.slot is not None:
             self._slots.mark_written(plan.number, plan.slot)
             self.last = plan.number
-            self._bytes += plan.slot.size
+            self._bytes += max(plan.slot.size, FIRST_PAGE_BYTES)
         active = self._active
         if plan.journalled:
             self._unsorted_keys += filterfalse(active.__contains__, plan.journalled)

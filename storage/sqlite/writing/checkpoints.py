@@ -26,6 +26,7 @@ class Checkpointer:
         """The commit count when a full disk last caused a checkpoint. Another checkpoint frees nothing until the next
         commit.
         """
+        self._commits_since_checkpoint = 0
         self._pages_at_last_check = 0
         self._pages_when_blocked = 0
         """The log's size in pages when readers last blocked a checkpoint, or 0 if no checkpoint is blocked."""
@@ -49,11 +50,12 @@ class Checkpointer:
         return self._reserve.release()
 
     def checkpoint_if_due(self, connection: sqlite3.Connection) -> None:
-        """Run a checkpoint if the log exceeds its size limit, or if the disk may soon be too full for a checkpoint.
+        """Count a commit, and run a checkpoint if the log is long or if the disk may soon be too full for one.
 
         If a long read blocks the checkpoint, the log keeps growing. The next attempt comes when the log has grown by
         another WAL_CHECKPOINT_PAGES.
         """
+        self._commits_since_checkpoint += 1
         pages = self._directory.pages_in_log()
         if abs(pages - self._pages_at_last_check) < schema.WAL_CHECK_INTERVAL_PAGES:
             return
@@ -67,12 +69,13 @@ class Checkpointer:
         may_retry = not self._pages_when_blocked or pages >= self._pages_when_blocked + schema.WAL_CHECKPOINT_PAGES
         if is_due and may_retry:
             self._pages_when_blocked = 0 if self.checkpoint(connection) else pages
-        elif pages >= schema.WAL_CHECKPOINT_PAGES:
+        elif pages >= schema.WAL_CHECKPOINT_PAGES or self._commits_since_checkpoint >= schema.WAL_CHECKPOINT_COMMITS:
             with suppress(OutOfDiskSpace):
                 self._run(connection, "PASSIVE")
 
     def _run(self, connection: sqlite3.Connection, mode: str) -> bool:
         """Run one checkpoint, and return False if it was blocked. Raises OutOfDiskSpace or sqlite3.Error."""
+        self._commits_since_checkpoint = 0
         try:
             is_blocked, pages, copied = connection.execute(f"PRAGMA wal_checkpoint({mode})").fetchone()
         except sqlite3.Error as error:

@@ -30,6 +30,7 @@ from kvstore.storage.sqlite.data_directory import RESERVE_NAME, DataDirectory
 from kvstore.storage.sqlite.errors import is_malformed, roll_back, rollback_on_error
 from kvstore.storage.sqlite.indexes import ROWS_PER_SHARD, SHARDS, has_column
 from kvstore.storage.sqlite.integrity import ChecksumMismatch, directory_checksum, matches_checksum, metadata_checksum
+from kvstore.storage.sqlite.journals.entry_count import ENTRY_COUNT_METADATA
 from kvstore.storage.sqlite.journals.leaf_sums import LeafSums
 from kvstore.storage.sqlite.journals.replay import read_slots, replay
 from kvstore.storage.sqlite.journals.state_journal import CommitPlan, StateJournal, jitter_of
@@ -255,6 +256,7 @@ class SqliteWriter:
             if not matches_checksum(metadata_checksum, row):
                 raise checksum_error(database, f"the metadata entry {row[0]!r}")
             self.metadata[row[0]] = row[1]
+        self.metadata.pop(ENTRY_COUNT_METADATA, None)
         try:
             slots, entries = read_slots(connection)
             states, leaves = replay(entries)

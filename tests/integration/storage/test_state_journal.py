@@ -30,6 +30,7 @@ from kvstore.storage.sqlite import schema
 from kvstore.storage.sqlite.engine import SqliteEngine
 from kvstore.storage.sqlite.integrity import blob_checksum
 from kvstore.storage.sqlite.journals import leaf_sums, state_journal
+from kvstore.storage.sqlite.journals.entry_count import entry_count_statement
 from kvstore.storage.sqlite.journals.journal_slots import (
     OBSOLETE_MARKER_SLOT,
     JournalSlot,
@@ -452,6 +453,42 @@ async def test_corrupt_obsolete_journal_entry_is_ignored(tmp_path: Path) -> None
     database.close()
     engine = await open_engine(killed)
     assert await engine.load(list(MANY_STATES)) == MANY_STATES
+    await engine.close()
+
+
+@pytest.mark.parametrize(("metadata_after", "lost"), [(None, 1), (None, 2), (2, 1), (2, 2), (1, 2), (3, 3)])
+async def test_missing_journal_entry_prevents_startup(tmp_path: Path, metadata_after: int | None, lost: int) -> None:
+    engine = await open_engine(tmp_path / "data")
+    for slot in (1, 2, 3):
+        await engine.write(StorageBatch(MANY_STATES))
+        if slot == metadata_after:
+            await engine.write(StorageBatch(metadata={"name": b"value"}))
+    killed = copy_as_if_killed(tmp_path / "data", tmp_path / "killed")
+    await engine.close()
+    with contextlib.closing(sqlite3.connect(killed / "kvstore.db")) as database, database:
+        database.execute("DELETE FROM state_journal WHERE slot = ?", (lost,))
+    with pytest.raises(DataDirectoryCorrupt, match="journal of recent writes"):
+        await open_engine(killed)
+
+
+async def test_entry_count_that_an_older_release_left_behind_is_ignored(tmp_path: Path) -> None:
+    engine = await open_engine(tmp_path)
+    await engine.write(StorageBatch(MANY_STATES))
+    await engine.close()
+    with contextlib.closing(sqlite3.connect(tmp_path / "kvstore.db")) as database, database:
+        database.execute(*entry_count_statement(1, 1))
+    engine = await open_engine(tmp_path)
+    assert not engine.metadata
+    await engine.close()
+
+
+async def test_small_entries_share_pages_and_soon_overwrite_the_log(tmp_path: Path) -> None:
+    engine = await open_engine(tmp_path)
+    await engine.write(StorageBatch(MANY_STATES))
+    for number in range(schema.WAL_CHECKPOINT_COMMITS + 100):
+        await engine.write(StorageBatch({b"key 000": accepted(1_000 + number, b"x" * 300)}))
+    assert count_log_pages(tmp_path) < 1.7 * schema.WAL_CHECKPOINT_COMMITS
+    assert engine.log_bytes() < 200 * schema.PAGE_BYTES
     await engine.close()
 
 
