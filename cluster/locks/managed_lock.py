@@ -63,7 +63,7 @@ class LockManagerCallbacks(Protocol):
         """Schedule a check for the time at which the lock's next lease expires."""
 
     def on_idle(self, key: bytes) -> None:
-        """Discard the in-memory state of a lock that has no waiting clients and no queued operations."""
+        """Note that a lock has no waiting clients and no queued operations, so that it can be closed."""
 
 
 class ManagedLock:
@@ -84,6 +84,7 @@ class ManagedLock:
         self._observed_s = self._clock.monotonic_s()
         self._wake = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
+        self.is_idle = True
 
     # -- operations -------- -----------------------------------------------------------------------------------
 
@@ -180,20 +181,35 @@ class ManagedLock:
 
     # -- the lock's task ---------------------------------------------------------------------------------------
 
+    def close(self) -> None:
+        if self._task is not None:
+            self._task.cancel()
+
     def _ensure_running(self) -> None:
+        self.is_idle = False
         self._wake.set()
         self._task = self._tasks.keep_running(self._task, self._run, "manage a lock")
 
     async def _run(self) -> None:
+        while True:
+            await self._run_until_idle()
+            self._wake.clear()
+            await self._wake.wait()
+
+    async def _run_until_idle(self) -> None:
         try:
             while self._steps or self.queue:
                 await self._manager.wait_for_takeover(self._lock.key)
-                self._wake.clear()
                 if self._steps:
                     await self._steps.popleft()()
-                elif not self._may_be_available() or not await self._grant_next():
+                    continue
+                self._wake.clear()
+                if not self._may_be_available() or not await self._grant_next():
                     await self._wait_for_work()
         finally:
+            self.is_idle = True
+            self._lock.state = None  # Nothing rechecks an idle lock, which another node may change.
+            self._needs_recheck = True
             self._manager.on_idle(self._lock.key)
 
     def _may_be_available(self) -> bool:

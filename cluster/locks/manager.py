@@ -20,7 +20,6 @@ was released through another node that was acting as the manager.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
 from heapq import heappop, heappush
@@ -48,7 +47,6 @@ from kvstore.cluster.protocol.messages.locks import (
     LockOffer,
     LockQueueReply,
     LockStep,
-    LockStepOutcome,
     LockStepReply,
     LockWaiterReply,
     LockWithdraw,
@@ -79,7 +77,7 @@ LEASE_CHECK_S = 0.1
 LISTED_WAITERS_MAX = 25
 """The maximum number of waiters listed in a lock's status, so that a page of locks fits in one network message."""
 
-ManagerRequest = LockAcquire | LockStep | RegisterWaiters | LockWithdraw | InspectLocks
+QueueRequest = RegisterWaiters | LockWithdraw | InspectLocks
 log = structlog.get_logger()
 
 
@@ -94,6 +92,8 @@ class LockManager:
         self._clock = self._context.clock
         self._leases = LeaseTracker(self._context.clock)
         self._locks: dict[bytes, ManagedLock] = {}
+        self._idle_keys: dict[bytes, None] = {}
+        """The locks that became idle since the last periodic check. A release or an acquire often follows at once."""
         self._collections: dict[int, asyncio.Future[None]] = {}
         """For each partition whose locks this node manages, a future that is done once all nodes reported waiters."""
         self._unresponsive_until_s: dict[int, float] = {}
@@ -112,36 +112,39 @@ class LockManager:
 
     # -- requests from proxies ---------------------------------------------------------------------------------
 
-    def handle(self, request: ManagerRequest, age_ms: int, respond: Respond, token: int) -> None:
-        """Handle a lock request that a node sends for its client, and reply with `respond(token, reply)`, now or later.
+    def handle_step(
+        self, key: bytes, request: LockAcquire | LockStep, age_ms: int, respond: Respond, token: int
+    ) -> None:
+        """Start to acquire, renew or release a lock, and reply later with `respond(token, reply)`.
 
         `age_ms` is how long ago the request was sent. It is subtracted from the request's time budget.
         """
+        left_s = max(0.001, (request.budget_ms - age_ms) / 1000)
+        lock = self._managed_lock(key)
+        via = self._replying_early(key, request, respond, token)
 
-        async def run_and_reply(step: Callable[[], Awaitable[LockStepOutcome]]) -> None:
+        async def run_and_reply() -> None:
             try:
-                outcome = await step()
+                if isinstance(request, LockAcquire):
+                    outcome = await lock.acquire(request.waiting, request.waits, left_s, via)
+                elif request.is_release:
+                    outcome = await lock.release(request.token, left_s, via=via)
+                else:
+                    outcome = await lock.renew(request.token, left_s, via)
             except RegisterError as error:
                 outcome = change_failure_of(error)
             finally:
                 self.pending_requests -= 1
             respond(token, LockStepReply(outcome))
 
+        self.pending_requests += 1
+        if isinstance(request, LockAcquire) or request.is_release:
+            lock.submit(run_and_reply)
+        else:
+            self._services.tasks.spawn(run_and_reply(), "renew a lock")
+
+    def handle_queue_request(self, request: QueueRequest, respond: Respond, token: int) -> None:
         match request:
-            case LockAcquire(waiting=WaiterEntry(key=key)) | LockStep(key=key):
-                self.pending_requests += 1
-                left_s = max(0.001, (request.budget_ms - age_ms) / 1000)
-                lock = self._managed_lock(key)
-                via = self._replying_early(key, request, respond, token)
-                if isinstance(request, LockAcquire):
-                    lock.submit(
-                        partial(run_and_reply, partial(lock.acquire, request.waiting, request.waits, left_s, via))
-                    )
-                elif request.is_release:
-                    lock.submit(partial(run_and_reply, partial(lock.release, request.token, left_s, via=via)))
-                else:
-                    renew = partial(lock.renew, request.token, left_s, via)
-                    self._services.tasks.spawn(run_and_reply(renew), "renew a lock")
             case RegisterWaiters(waiting=announced):
                 tickets = [(entry.number, self._managed_lock(entry.key).add(entry)) for entry in announced]
                 respond(token, LockQueueReply(tickets))
@@ -287,8 +290,7 @@ class LockManager:
             heappush(self._expiry_heap, (self._clock.monotonic_s() + expiry_s, key))
 
     def on_idle(self, key: bytes) -> None:
-        """Discard the in-memory state of a lock that has no waiting clients and no queued operations."""
-        self._locks.pop(key, None)
+        self._idle_keys[key] = None
 
     # -- periodic work -- --------------------------------------------------------------------------------------
 
@@ -300,6 +302,7 @@ class LockManager:
         while True:
             await sleep_to_tick(self._context.clock, LEASE_CHECK_S)
             self._expire_leases()
+            self._close_idle_locks()
             self._forget_lost_partitions()
 
     async def time_leases(self, key: bytes, timeout_s: float) -> None:
@@ -319,6 +322,12 @@ class LockManager:
             elif self._registers.is_primary_of_key(key):
                 lock = self._managed_lock(key)
                 lock.submit(lock.expire)
+
+    def _close_idle_locks(self) -> None:
+        while self._idle_keys:
+            key, _ = self._idle_keys.popitem()
+            if key in self._locks and self._locks[key].is_idle:
+                self._locks.pop(key).close()
 
     def _forget_lost_partitions(self) -> None:
         replica_ids = self._topology().replica_ids

@@ -271,7 +271,8 @@ class LockProxy:
         context = self._context
         if (witness_id := choose_witness(context, self._topology(), key, manager_id)) is not None:
             request = replace(request, witness_id=witness_id)
-        context.transport.send(manager_id, request, with_witness(context, key, witness_id, on_reply))
+            on_reply = with_witness(context, key, witness_id, on_reply)
+        context.transport.send(manager_id, request, on_reply)
 
     def _on_acquire_outcome(self, waiter: LockWaiter, outcome: LockStepOutcome) -> None:
         if isinstance(outcome, LockQueued):
@@ -330,7 +331,6 @@ class LockProxy:
         candidates = self._manager_candidates(key)
         if isinstance(candidates, ReplicasUnavailable):
             return candidates
-        majority = self._topology().majority
         deadline_s = self._clock.monotonic_s() + timeout_s
         may_be_done = False
         for node_id in candidates:
@@ -342,12 +342,13 @@ class LockProxy:
             if isinstance(reply, LockStepReply):
                 outcome = reply.outcome
                 assert not isinstance(outcome, LockBusy | LockQueued)
-                if isinstance(outcome, LockNotHeld) and is_release and may_be_done:
+                if may_be_done and is_release and isinstance(outcome, LockNotHeld):
                     break  # Either an earlier candidate released the lock, or the token never held it.
-                if isinstance(outcome, ReplicasUnavailable | NodeOverloaded) and may_be_done:
+                if may_be_done and isinstance(outcome, ReplicasUnavailable | NodeOverloaded):
                     break  # This candidate changed nothing, but an earlier one may have.
                 return outcome
             may_be_done = may_be_done or (isinstance(reply, NoReply) and reply.sent)
+        majority = self._topology().majority
         return Unknown(majority, 0, (), None) if may_be_done else ReplicasUnavailable(majority, 0, ())
 
     async def _send_step(self, node_id: int, step: LockStep, deadline_s: float) -> PeerResult:

@@ -88,6 +88,7 @@ class ReplicatedRegister:
 
     def __init__(self, key: bytes, registers: ReplicatedRegisters, witness: Witness | None) -> None:
         self.key = key
+        self._is_lock = key.startswith(state.LOCK_PREFIX)
         self._witness = witness
         self._registers = registers
         self._context = registers.services.context
@@ -107,7 +108,7 @@ class ReplicatedRegister:
         MayBeChanged if the outcome is unknown.
         """
         result = await self._change(function, self._context.clock.monotonic_s() + timeout_s)
-        if self.key.startswith(state.LOCK_PREFIX):
+        if self._is_lock:
             self._registers.publisher.publish(self.key, result.value)
         return result
 
@@ -131,7 +132,7 @@ class ReplicatedRegister:
             if after is None:
                 return RegisterResult(before, is_new=False)
             # Only a ballot is certainly later than the tokens of a forgotten lock, so such a lock gets a version first.
-            is_placeholder = before is None and self.key.startswith(state.LOCK_PREFIX)
+            is_placeholder = before is None and self._is_lock
             if is_placeholder:
                 after = state.encode(state.LockState())
             condition = Condition(ConditionKind.IF_ABSENT)
@@ -147,9 +148,11 @@ class ReplicatedRegister:
 
     def _expiry_of(self, value: bytes, now_ms: int) -> int:
         """Return the time at which a new value of this register expires, or 0 if it does not."""
+        if self._is_lock:
+            return lock_expiry_ms(state.decode(value), now_ms)
         if self.key.startswith(vote.VOTE_PREFIX):
             return vote.expiry_ms(value)
-        return lock_expiry_ms(state.decode(value), now_ms) if self.key.startswith(state.LOCK_PREFIX) else 0
+        return 0
 
     async def _compute(self, function: RegisterFunction, deadline_s: float) -> RegisterResult:
         witness = self._witness

@@ -78,28 +78,30 @@ class ClusterLocks:
         `rejection_reason` says why this node cannot propose changes now. If it is set, requests for the lock manager
         get an Unhealthy reply.
         """
-        if isinstance(request, ListHeldLocks):
+        if isinstance(request, (LockAcquire, LockStep)):
+            key = request.key if isinstance(request, LockStep) else request.waiting.key
+            if reason := rejection_reason or self._isolation_reason(key):
+                respond(token, Unhealthy(reason))
+            else:
+                self.manager.handle_step(key, request, age_ms, respond, token)
+        elif isinstance(request, ProxyRequest):
+            self.proxy.handle(request, respond, token)
+        elif isinstance(request, ListHeldLocks):
             respond(token, self._lister.handle(request))
-            return
-        if isinstance(request, ObserveElections):
+        elif isinstance(request, ObserveElections):
             self.registers.publisher.subscribe(request)
             respond(token, ElectionAck())
-            return
-        if isinstance(request, LeaderChanged):
+        elif isinstance(request, LeaderChanged):
             self.observers.on_report(request)
             respond(token, ElectionAck())
-            return
-        if isinstance(request, ProxyRequest):
-            self.proxy.handle(request, respond, token)
-            return
-        if rejection_reason is None and isinstance(request, LockAcquire | LockStep):
-            key = request.key if isinstance(request, LockStep) else request.waiting.key
-            topology = self._topology()
-            rejection_reason = self._context.peer_health.isolation_reason(topology.replicas_of(key), topology.majority)
-        if rejection_reason is not None:
+        elif rejection_reason is not None:
             respond(token, Unhealthy(rejection_reason))
         else:
-            self.manager.handle(request, age_ms, respond, token)
+            self.manager.handle_queue_request(request, respond, token)
+
+    def _isolation_reason(self, key: bytes) -> str | None:
+        topology = self._topology()
+        return self._context.peer_health.isolation_reason(topology.replicas_of(key), topology.majority)
 
     # -- requests from clients ---------------------------------------------------------------------------------
 
@@ -118,7 +120,7 @@ class ClusterLocks:
         requests, and the client is queued as if it had arrived that long ago. A client that disconnects is skipped, and
         the result then has no meaning.
         """
-        now_s = asyncio.get_running_loop().time
+        now_s = self._context.clock.monotonic_s
         deadline_s = now_s() + wait_s + timeout_s
         outcome = await self.proxy.acquire(lock_key(name), request, wait_s, timeout_s, client, waited_s)
         if outcome is not None:

@@ -12,7 +12,7 @@ orphaned tokens are released in the background, and so is a token whose release 
 from __future__ import annotations
 
 import logging
-from functools import partial
+from functools import lru_cache, partial
 from typing import Any
 from urllib.parse import quote
 
@@ -161,5 +161,6 @@ class HttpLocks:
         return True
 
 
+@lru_cache(256)
 def _path(name: str) -> str:
     return f"/v1/locks/{quote(name, safe='/')}"

@@ -143,11 +143,14 @@ async def test_closing_a_client_closes_its_namespaces(client, key):
         assert isinstance(app._store, PrefetchingStore) == isinstance(client._store, PrefetchingStore)
     app = client.namespace(key)
     watch = await app.namespace("n/").watch()
-    await app.namespace("n/").lock("job").acquire()
+    lock = app.namespace("n/").lock("job")
+    await lock.acquire()
+    renewals_ended = lock._renewer.has_ended
+    del lock
     gc.collect()
     await client.close()
     assert await watch.next() is None
-    assert not [task for task in asyncio.all_tasks() if task.get_name() == "lease of job"]
+    assert renewals_ended.is_set()
     with pytest.raises(RuntimeError, match="closed"):
         await app.get("k")
 

@@ -7,6 +7,7 @@ the stored key could differ from the key that the client meant.
 from __future__ import annotations
 
 import re
+from functools import lru_cache
 from urllib.parse import unquote_to_bytes
 
 from kvstore.api.rules import validation
@@ -25,6 +26,7 @@ def decode_key(raw: str) -> bytes:
     return validation.key(percent_decode(raw, "key", "bad-key"))
 
 
+@lru_cache(256)  # Access control and the route both need the name, for the acquire and again for the release.
 def decode_name(raw: str) -> str:
     """Decode and validate the name in a request path, such as a lock name. Raises BadRequest."""
     return validation.lock_name(percent_decode(raw, "name", "bad-key"))

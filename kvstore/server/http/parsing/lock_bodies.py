@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import re
 import secrets
+from functools import lru_cache
 from typing import Annotated, Any
 
 from msgspec import UNSET, Meta, Raw, Struct, field
@@ -107,6 +108,7 @@ class ProposalBody(Struct, forbid_unknown_fields=True):
     ] = UNSET
 
 
+@lru_cache(256)  # A client sends the same body for all its locks, unless it has to wait.
 def parse_acquire(body: bytes) -> LeaseRequest:
     """Parse the body of a request to acquire a lock: `{"owner", "ttl", "wait", "permits"}`. Raises BadRequest."""
     fields = decode_strictly(body, AcquireBody)

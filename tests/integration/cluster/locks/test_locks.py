@@ -8,7 +8,7 @@ from collections.abc import Callable, Collection
 import pytest
 
 from kvstore.cluster.locks.managed_lock import RECHECK_S
-from kvstore.cluster.locks.manager import CONFIRM_TIMEOUT_S, SKIP_UNRESPONSIVE_S
+from kvstore.cluster.locks.manager import CONFIRM_TIMEOUT_S, LEASE_CHECK_S, SKIP_UNRESPONSIVE_S
 from kvstore.cluster.locks.proxy import LEASE_USED_SHARE_MAX, LockProxy
 from kvstore.cluster.model.locks import lease_tracker
 from kvstore.cluster.model.locks import lock as lock_module
@@ -58,6 +58,22 @@ async def test_lock_is_acquired_and_released_through_any_node() -> None:
         assert released == LockReleased(outcome.fence)
         assert isinstance(await cluster.nodes[via].locks.release("lock", lock_client.token, 5.0), LockNotHeld)
     assert fences == sorted(set(fences))
+
+
+async def test_manager_discards_idle_locks_and_keeps_those_with_waiters() -> None:
+    cluster = await form_cluster()
+    lock = lock_managed_by(cluster, 0)
+    managed = cluster.nodes[0].locks.manager._locks
+    holder = LockClient(cluster, "holder", LONG_TTL_S)
+    await holder.acquire(0, lock)
+    waiting = asyncio.ensure_future(LockClient(cluster, "waiter", LONG_TTL_S).acquire(0, lock, wait_s=30))
+    await asyncio.sleep(2 * LEASE_CHECK_S)
+    assert len(managed[lock_key(lock)].queue) == 1
+    await cluster.nodes[0].locks.release(lock, holder.token, 5.0)
+    assert isinstance(await waiting, LockGranted)
+    await asyncio.sleep(2 * LEASE_CHECK_S)
+    assert not managed
+    assert not [task for task in asyncio.all_tasks() if task.get_name() == "manage a lock"]
 
 
 async def test_waiter_with_another_number_of_permits_waits_without_polling() -> None:
@@ -428,17 +444,17 @@ async def test_duplicate_grant_by_a_resumed_manager_is_released() -> None:
     lock_client = LockClient(cluster, "locker", ttl_s=LONG_TTL_S)
     delayed: list[LockAcquire] = []
     manager = cluster.nodes[0].locks.manager
-    handle = manager.handle
+    handle = manager.handle_step
 
-    def handle_late(request: object, age_ms: int, respond: object, token: int) -> None:
+    def handle_late(key: bytes, request: object, age_ms: int, respond: object, token: int) -> None:
         delayed.append(request)  # type: ignore[arg-type]
-        loop.call_later(3.0, handle, request, age_ms, respond, token)
+        loop.call_later(3.0, handle, key, request, age_ms, respond, token)
 
-    manager.handle = handle_late  # type: ignore[method-assign, assignment]
+    manager.handle_step = handle_late  # type: ignore[method-assign, assignment]
     loop.call_later(1.0, cluster.network.down.add, 0)
     assert isinstance(await lock_client.acquire(1, lock), LockGranted)
     assert isinstance(await cluster.nodes[1].locks.release(lock, lock_client.token, 5.0), LockReleased)
-    manager.handle = handle  # type: ignore[method-assign]
+    manager.handle_step = handle  # type: ignore[method-assign]
     cluster.network.heal()
     await asyncio.sleep(4)
     assert delayed

@@ -109,6 +109,16 @@ async def test_lease_is_renewed_every_third_of_its_ttl_until_the_release(
     assert len(store.calls) == 5, "no request may follow the release"
 
 
+@pytest.mark.parametrize("held_s", [1, 4])
+async def test_release_ends_until_lost_before_and_after_the_first_renewal(client: AsyncClient, held_s: float) -> None:
+    async with client.lock("l", ttl=TTL_S) as lock:
+        waiting = asyncio.create_task(lock.until_lost())
+        await asyncio.sleep(held_s)
+        assert not waiting.done()
+    await waiting
+    assert now() == held_s
+
+
 async def test_lease_counts_from_when_the_acquire_was_sent(store: FakeLockStore, client: AsyncClient) -> None:
     store.acquire_delay_s = 2
     store.on_renew = hang
