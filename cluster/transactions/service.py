@@ -206,6 +206,9 @@ class TransactionService:
                 txn = BatchTransaction(batch, request, attempt, runner.propose, runner.check)
             check_locally = None if conflicts else partial(runner.check_locally, pending.record_key)
             outcome = await self._run_attempt(txn, runner, pending, strategy, unlocked_keys, check_locally)
+            if txn.late_unlocks:
+                # Send the unlocks before the response, or the caller's next transaction could overtake them and fail.
+                await asyncio.sleep(0)
             if isinstance(outcome, ReplicasUnavailable) and (conflicts or pending.has_waited):
                 is_late = self._now_s() >= _lock_deadline_s(pending)
                 return BUSY if is_late and self._services.are_all_members_up() else outcome

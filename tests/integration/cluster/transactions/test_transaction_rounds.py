@@ -74,6 +74,14 @@ async def test_transaction_responds_after_two_rounds() -> None:
     await until(lambda: all(cluster.values_on_disk(key) == [b"new"] * 3 for key in keys))
 
 
+async def test_unlock_is_sent_before_the_response() -> None:
+    cluster, keys = await with_two_keys()
+    recorded = record_requests(cluster)
+    assert isinstance(await write_new(cluster, keys), TxnCompleted)
+    accepts = [accept for _, request in recorded if isinstance(request, AcceptMany) for accept in request.accepts]
+    assert b"new" in [accept.record.value for accept in accepts]
+
+
 async def test_first_attempt_with_a_dated_key_commits_without_a_prepare_and_its_retries_are_replayed() -> None:
     cluster, keys = await with_two_keys()
     owner = cluster.nodes[cluster.nodes[0].services.topology().replicas_of(keys[0])[0]]
