@@ -261,7 +261,8 @@ def _apply_action(operation: AtomicOperation, record: Record, version: int) -> R
             written = (old, record.content_type, new_expiry_ms)
         case _:
             assert_never(action)
-    return Record(version, version, False, *written, record.fences)
+    value, content_type, expiry_ms = written
+    return Record(version, version, False, value, content_type, expiry_ms, record.fences)
 
 
 def _sum(add: AddAction, record: Record) -> bytes | InvalidValue:
