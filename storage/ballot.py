@@ -59,7 +59,7 @@ def version_text(ballot: int) -> str:
 
 def parse_version(text: str) -> int:
     """Parse a version string of 16 hexadecimal digits into a ballot. Raises ValueError if the string is invalid."""
-    if len(text) != 16 or not all(digit in "0123456789abcdef" for digit in text):
+    if len(text) != 16 or text.strip("0123456789abcdef"):
         raise ValueError("a version must be 16 lower-case hexadecimal digits")
     ballot = int(text, 16)
     if ballot > BALLOT_MAX:

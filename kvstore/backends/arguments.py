@@ -16,6 +16,7 @@ from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from enum import Enum
 from functools import partial
+from itertools import compress
 from pathlib import PurePath
 from typing import Any, SupportsBytes, TypeVar, get_args
 from uuid import UUID
@@ -23,7 +24,7 @@ from uuid import UUID
 import msgspec
 import orjson
 from msgspec import NODEFAULT, UNSET, UnsetType
-from msgspec.structs import asdict, replace
+from msgspec.structs import astuple, replace
 
 from kvstore.api.operations import ATOMIC, OPERATIONS, spec_of
 from kvstore.api.rules.validation import invalid_parameter
@@ -69,16 +70,16 @@ def to_bytes(value: object) -> bytes:
 def to_text(name: str, argument: object) -> str:
     """Convert a key or a name, given as str or UTF-8 bytes, to str. Raise BadRequest if it is not valid Unicode."""
     try:
+        if isinstance(argument, str):
+            argument.encode()
+            return argument
         if isinstance(argument, bytes | bytearray):
             return argument.decode()
-        if not isinstance(argument, str):
-            raise TypeError(f"Invalid {_label(name)}: it must be a str, not {type(argument).__name__}.")
-        argument.encode()
     except UnicodeDecodeError:
         raise _invalid_argument(name, "the bytes are not valid UTF-8") from None
     except UnicodeEncodeError:
         raise _invalid_argument(name, "the text has a lone surrogate, which cannot be encoded as UTF-8") from None
-    return argument
+    raise TypeError(f"Invalid {_label(name)}: it must be a str, not {type(argument).__name__}.")
 
 
 def to_owner(name: str, argument: object) -> str:
@@ -307,9 +308,9 @@ _CONVERTERS: dict[str, Callable[[Any], object]] = {
     **{name: partial(to_int, name) for spec in ATOMIC for name in spec.integers},
 }
 """The function that converts each field of an operation, by the field's name."""
-_DEFAULTS: dict[type, dict[str, object]] = {
-    spec.step: dict(zip(spec.step.__struct_fields__[::-1], spec.step.__struct_defaults__[::-1], strict=False))
-    for spec in OPERATIONS.values()
+_DEFAULTS: dict[type, tuple[object, ...]] = {
+    step: (NODEFAULT,) * (len(step.__struct_fields__) - len(step.__struct_defaults__)) + step.__struct_defaults__
+    for step in (spec.step for spec in OPERATIONS.values())
 }
 """The default values of each operation's fields. Most fields have these, and skipping their converters saves time."""
 
@@ -325,12 +326,12 @@ def normalize_operation(operation: S) -> S:
             *others, last = (step.__name__ for step in get_args(TxnStep))
             raise TypeError(f"An operation must be a {', '.join(others)} or {last}, not {kind.__name__}.")
         defaults = _DEFAULTS[spec_of(operation).step]
-    fields = asdict(operation)
-    for name, argument in fields.items():
-        if argument is not defaults.get(name, NODEFAULT):
-            fields[name] = _CONVERTERS[name](argument)
+    are_given = map(operator.is_not, astuple(operation), defaults)
+    fields: dict[str, Any] = {}
+    for name in compress(kind.__struct_fields__, are_given):
+        fields[name] = _CONVERTERS[name](getattr(operation, name))
     if fields.get("create"):
-        fields |= {"if_match": to_condition(fields["if_match"], create=True), "create": False}
+        fields |= {"if_match": to_condition(fields.get("if_match", UNSET), create=True), "create": False}
     return replace(operation, **fields)
 
 

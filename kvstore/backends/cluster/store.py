@@ -58,6 +58,7 @@ if TYPE_CHECKING:
 
 LOCKS_PAGE_SIZE = "1000"
 """The number of locks to request per page, which is the most that a node returns."""
+_CHANGES = (values.Incr, values.Append)
 
 
 class HttpStore:
@@ -215,7 +216,7 @@ class HttpStore:
         """
         request = request_of(operation, options, may_repeat=self._may_repeat)
         request = with_idempotency_key(request, options, generate=self._idempotent)
-        if isinstance(operation, values.Incr | values.Append):
+        if isinstance(operation, _CHANGES):
             request = with_change_id(request, options)
             if request.change_id is not None and isinstance(operation, values.Append):
                 request = replace(request, has_weak_append=True)

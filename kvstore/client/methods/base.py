@@ -22,6 +22,7 @@ class ClientBase:
         self._consistency: Any = optional(to_text, "consistency", consistency)
         self._session = session
         self._default_options = CallOptions(self._consistency, session=session)
+        self._strong_options = CallOptions("strong", session=session)
 
     def _call_options(
         self,
@@ -32,8 +33,8 @@ class ClientBase:
         r: Count | None = None,
         w: Count | None = None,
     ) -> CallOptions:
-        if consistency is None and timeout is None and idempotency_key is None and r is None and w is None:
-            return self._default_options
+        if timeout is None and idempotency_key is None and r is None and w is None and consistency in (None, "strong"):
+            return self._strong_options if consistency else self._default_options
         level: Any = optional(to_text, "consistency", consistency or self._consistency)
         return CallOptions(
             level,

@@ -98,18 +98,19 @@ class AsyncBatches(ClientBase):
         if not consistency and any(issubclass(kind, Incr | Append) for kind in set(map(type, operations))):
             consistency = "strong"
         options = self._call_options(consistency, timeout, idempotency_key, r=r, w=w)
-        steps = [normalize_batch_operation(operation) for operation in operations]
+        steps = [*map(normalize_batch_operation, operations)]
         sent = [step for step in steps if not isinstance(step, BadRequest)]
         store = await self._open_store()
-        received = await store.batch(sent, options)
-        for result in received:  # Bulk loads skip the cost, because a mirror needs the key only of a weaker write.
-            if isinstance(result, Written) and result.level != "strong":
+        results = await store.batch(sent, options)
+        if len(sent) < len(steps):
+            received = iter(results)
+            results = [step if isinstance(step, BadRequest) else next(received) for step in steps]
+        for index, result in enumerate(results):
+            if not isinstance(result, Written):
+                results[index] = exists_as_version_mismatch(operations[index], result)
+            elif result.level != "strong":  # A mirror needs the key only of a weaker write.
                 with_namespace(result, store)
-        results = iter(received)
-        return [
-            step if isinstance(step, BadRequest) else exists_as_version_mismatch(operation, next(results))
-            for operation, step in zip(operations, steps, strict=True)
-        ]
+        return results
 
     async def get_many(
         self,

@@ -22,7 +22,10 @@ class FastRequest(Struct):
     raw_path: str
     headers: Headers
     parse_cache: dict[Any, Any]
-    """Values that were derived from the headers. Requests with equivalent headers share this dictionary."""
+    """Values that were derived from the headers. Requests with equivalent headers share this dictionary.
+
+    Nothing is evicted from it, so its keys must come from a small set, such as methods and consistency levels.
+    """
     version: ClassVar[HttpVersion] = HttpVersion11
     keep_alive: ClassVar[bool] = True
 

@@ -44,6 +44,15 @@ async def test_concurrent_calls_share_requests_and_keep_their_results(relay: Rel
     assert relay.request_count < 20
 
 
+async def test_calls_of_a_shared_request_keep_their_own_conditions_and_content_types(relay: Relay) -> None:
+    types = ["text/plain", "text/csv"] * 4
+    async with kvstore.connect(relay.address, timeout=30) as client:
+        written = [await client.put(f"conditions/{number}", "old") for number in range(len(types))]
+        pairs = zip(written, types, strict=True)
+        await asyncio.gather(*(client.put(old.key, "new", if_match=old, content_type=kind) for old, kind in pairs))
+        assert [entry.content_type async for entry in client.list("conditions/")] == types
+
+
 @pytest.mark.parametrize("status", [404, 408, 429])
 async def test_writes_are_not_sent_again_after_a_proxy_fails_their_shared_request(relay: Relay, status: int) -> None:
     key = f"proxy/{status}"

@@ -75,9 +75,9 @@ def with_idempotency_key(request: Request, options: CallOptions, *, generate: bo
 
     If the caller gave no key and `generate` is set, use a random key, unless the write is explicitly weak or eventual.
     """
-    if paths.is_generated_key(options.idempotency_key):  # A node accepts such a key only at the strong level.
-        request = replace(request, query={**request.query, "consistency": "strong"})
     if options.idempotency_key is not None:
+        if paths.is_generated_key(options.idempotency_key):  # A node accepts such a key only at the strong level.
+            request = replace(request, query={**request.query, "consistency": "strong"})
         return replace(request, idempotency_key=options.idempotency_key)
     if generate and options.consistency in (None, "strong"):
         return replace(request, idempotency_key=paths.GENERATED_KEY_PREFIX + os.urandom(16).hex(), is_key_optional=True)

@@ -97,10 +97,21 @@ def value_of(key: str, response: NodeResponse) -> Value | None:
     )
 
 
+class _WriteBody(msgspec.Struct, gc=False):
+    key: str
+    version: str
+    consistency: str
+    acks: int
+    replicas: int
+
+
+_decode_write_body = msgspec.json.Decoder(_WriteBody).decode
+
+
 def written_of(response: NodeResponse) -> Written:
     """Decode the response to a put or a delete."""
-    body = response.json()
-    return msgspec.convert({**body, "level": body["consistency"], "receipt": receipt_of(response.headers)}, Written)
+    body = _decode_write_body(response.body)
+    return Written(body.key, body.version, body.consistency, body.acks, body.replicas, receipt_of(response.headers))
 
 
 def decode_response(response: NodeResponse, decoder: ResponseDecoder[Result], *, is_read: bool) -> Result:
@@ -112,7 +123,7 @@ def decode_response(response: NodeResponse, decoder: ResponseDecoder[Result], *,
     """
     try:
         return decoder(response)
-    except (msgspec.MsgspecError, ValueError, LookupError, TypeError, AttributeError) as error:
+    except (msgspec.MsgspecError, ValueError, LookupError, TypeError, AttributeError, RecursionError) as error:
         reason = f"missing {error}" if isinstance(error, KeyError) else str(error)
         summary = f"{describe_foreign_response(response)} ({reason})"
         if is_read:
@@ -134,10 +145,9 @@ def batch_results_of(operations: Sequence[BatchStep], response: NodeResponse) ->
     receipt = receipt_of(response.headers)
     results: BatchResults = []
     for operation, result in zip(operations, response.json()["results"], strict=True):
-        is_read = isinstance(operation, Get)
         if result["status"] < 400:
             results.append(_batch_result_of(operation, result, receipt))
-        elif is_read and result["status"] == 404:
+        elif (is_read := isinstance(operation, Get)) and result["status"] == 404:
             results.append(None)
         else:
             results.append(error_of_fields(result["status"], result, {}, is_read))

@@ -25,10 +25,10 @@ class IdempotencyKeys:
 
     def __init__(self, policy: RetryPolicy) -> None:
         self._policy = policy
-        self._pool = pool = policy.pool
+        self._pool = policy.pool
         self._request = request = policy.request
-        self._authorization = pool.connections.credentials.headers()
-        """The Authorization header for all attempts with an idempotency key.
+        self._authorization: dict[str, str] | None = None
+        """The Authorization header for all attempts with an idempotency key, or None before the first of them.
 
         Idempotency keys are scoped to an access token. If a retry used a newly rotated access token, the write would be
         applied again.
@@ -62,7 +62,11 @@ class IdempotencyKeys:
                 policy.key = self._key = request_ids.with_creation_time(policy.key, now_ms)
 
     def pin_access_token(self, call: Call, endpoint: str) -> None:
-        if self._policy.is_tied_to_secret and self._pool.connections.uses_token(endpoint):
+        if not self._policy.is_tied_to_secret:
+            return
+        if self._authorization is None:
+            self._authorization = self._pool.connections.credentials.headers()
+        if self._pool.connections.uses_token(endpoint):
             call.headers |= self._authorization
 
     def pin_new_secret(self) -> bool:

@@ -23,7 +23,6 @@ from msgspec import Struct
 
 from kvstore.api.operations import ATOMIC_PATHS
 from kvstore.api.paths import ELECTIONS, KEYS, LOCKS, VOTES
-from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.locks.state import lock_key
 from kvstore.cluster.model.locks.vote import vote_key
 
@@ -52,13 +51,11 @@ def route_of(
         return None
     if path.startswith(KEYS):
         is_read = method in _READS
-        to_primary = "KV-Fence" in headers if is_read else query.get("consistency", Level.STRONG) == Level.STRONG
+        to_primary = "KV-Fence" in headers if is_read else query.get("consistency", "strong") == "strong"
         raw = path[len(KEYS) :]
         return Destination(unquote_to_bytes(raw) if "%" in raw else raw.encode(), to_primary)
     if path.startswith(ATOMIC_PATHS):
-        return Destination(
-            unquote_to_bytes(path.split("/", 3)[3]), query.get("consistency", Level.STRONG) == Level.STRONG
-        )
+        return Destination(unquote_to_bytes(path.split("/", 3)[3]), query.get("consistency", "strong") == "strong")
     for prefix, internal_key in _INTERNAL_KEY_ROUTES:
         if path.startswith(prefix):
             return Destination(internal_key(unquote(path[len(prefix) :])), method not in _READS)

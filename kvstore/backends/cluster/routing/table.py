@@ -139,10 +139,10 @@ class RoutingTable:
     def replica_endpoints(self, route: Destination) -> tuple[str, ...]:
         """Return the known endpoints of the key's replicas, healthy or not, in the order of preference."""
         choice = (partition_of(route.key, self._overview.partitions), route.to_primary)
-        if choice not in self._replicas:
+        if (endpoints := self._replicas.get(choice)) is None:
             names = self._replica_names(*choice)
-            self._replicas[choice] = tuple(self._endpoints[name] for name in names if name in self._endpoints)
-        return self._replicas[choice]
+            endpoints = self._replicas[choice] = tuple(filter(None, map(self._endpoints.get, names)))
+        return endpoints
 
     def without(self, endpoint: str) -> RoutingTable:
         """Return a copy of this table that never chooses the given endpoint."""

@@ -30,7 +30,7 @@ from kvstore.backends.cluster.transport.messages import (
 from kvstore.backends.cluster.transport.open_ports import OpenPorts
 from kvstore.backends.cluster.transport.response_parser import ResponseParser, parse_headers, response_of
 from kvstore.backends.cluster.transport.small_client import OnResponse
-from kvstore.backends.cluster.transport.sockets import IDLE_TIMEOUT_S, TLS_ALERT_WAIT_S, is_unusable
+from kvstore.backends.cluster.transport.sockets import IDLE_TIMEOUT_S, TLS_ALERT_WAIT_S, input_waiter, is_unusable
 from kvstore.backends.scheduling import timers
 from kvstore.backends.tls_errors import certificate_error, certificate_failure
 from kvstore.errors import NoNodeReachable
@@ -123,6 +123,7 @@ class PipelineConnection(asyncio.BufferedProtocol):
         self._pipeline = pipeline
         self.endpoint = endpoint
         self._fd = sock.fileno()
+        self._wait_for_input = input_waiter(self._fd)
         self._host = urlsplit(endpoint).netloc
         self._exchanges: list[PipelineExchange] = []
         self._parser = ResponseParser()
@@ -142,7 +143,7 @@ class PipelineConnection(asyncio.BufferedProtocol):
         noticed.
         """
         is_fresh = self._pipeline.now_s() - self.last_used_s < IDLE_TIMEOUT_S and not self._transport.is_closing()
-        return is_fresh and not is_unusable(self._fd, self._is_new)
+        return is_fresh and not (is_unusable(self._fd, is_new=True) if self._is_new else self._wait_for_input(0))
 
     async def early_close_error(self) -> NoNodeReachable:
         """Close a new connection that the server has already closed, and return the error, using a TLS alert if there
@@ -219,7 +220,7 @@ class PipelineConnection(asyncio.BufferedProtocol):
 
     def buffer_updated(self, nbytes: int) -> None:
         """Parse the bytes that asyncio has just read into the shared buffer."""
-        self._receive(bytes(self._pipeline.read_buffer[:nbytes]))
+        self._receive(self._pipeline.read_buffer[:nbytes].tobytes())
 
     def _receive(self, data: bytes) -> None:
         """Parse the response, and resolve the calls whose results are complete."""

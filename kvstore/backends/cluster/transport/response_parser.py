@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from functools import lru_cache
 
 from multidict import CIMultiDict
@@ -33,7 +34,7 @@ class ResponseParser:
     def __init__(self) -> None:
         self.status = 0
         """The HTTP status, or 0 until all headers have arrived."""
-        self.headers: CIMultiDict[str] = CIMultiDict()
+        self.headers: Mapping[str, str] = {}
         self.body: list[bytes] = []
         """The parts of the body that have arrived so far. The caller may remove the parts that it has processed."""
         self.is_complete = False

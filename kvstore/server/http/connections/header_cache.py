@@ -14,7 +14,7 @@ from typing import Any, TypeVar
 
 from aiohttp import hdrs, web
 from msgspec import Struct
-from multidict import CIMultiDictProxy
+from multidict import CIMultiDictProxy, istr
 
 from kvstore.api.bodies import shared_calls
 from kvstore.api.headers import sessions
@@ -31,8 +31,6 @@ ENTRIES_MAX = 512
 """The most entries in each table of the header cache. A full table is cleared."""
 HEADER_BYTES_MAX = 1_024
 """The headers of a request are cached only if together they are no longer than this, which bounds the cache's size."""
-PARSE_CACHE_MAX = 64
-"""The most cached parse results, such as one for each query string, that are kept with one set of cached headers."""
 _TARGET = rb"[A-Za-z0-9._~!$&'()*+,;=:@%/?-]{0,4000}"
 """Matches a request target that aiohttp would accept unchanged: not too long, and only plain RFC 3986 characters."""
 _PATHS = {
@@ -58,8 +56,10 @@ _VARIABLE_HEADER = re.compile(
 """Matches a header, such as Content-Length, whose value differs from request to request. Only values that aiohttp's
 parser would leave unchanged match.
 """
-_INDEPENDENT_OF_PARSE_CACHE = frozenset({"content-length", "idempotency-key", "kv-lock-token", "kv-new-token"})
-"""Requests that differ only in these headers can share cached parse results, because no such result depends on them."""
+_INDEPENDENT_OF_PARSE_CACHE = frozenset(
+    {"content-length", "if-match", "if-none-match", "kv-turn", "idempotency-key", "kv-lock-token", "kv-new-token"}
+)
+"""Requests that differ only in the values of these headers share a parse cache, so handlers must not reuse those."""
 _METHODS = {method.encode(): method for method in _PATHS}
 _UNSUPPORTED_HEADERS = (
     hdrs.TRANSFER_ENCODING,
@@ -78,7 +78,7 @@ class CachedHeaders(Struct):
     headers: Headers
     body_bytes: int
     parse_cache: dict[Any, Any]
-    """Values that handlers have derived from these headers, such as parsed preconditions."""
+    """Values that handlers have derived from these headers, such as the validated content type."""
 
 
 class _HeaderTemplate:
@@ -89,7 +89,8 @@ class _HeaderTemplate:
     def __init__(self, cached: CachedHeaders, names: list[str]) -> None:
         lowered = [name.lower() for name in names]
         self.cached = cached
-        self.names = names
+        self.names = [(index, istr(name)) for index, name in enumerate(names) if lowered[index] != "content-length"]
+        """The position and name of each such header, except Content-Length, which no handler reads."""
         self.length_index = lowered.index("content-length") if "content-length" in lowered else None
         self.shares_parse_cache = _INDEPENDENT_OF_PARSE_CACHE.issuperset(lowered)
 
@@ -111,11 +112,10 @@ class HeaderCache:
             return None
         start = line.end() - 2
         end = data.find(BLANK_LINE, start, start + HEADER_BYTES_MAX) + 2
-        cached = self._exact.get(data[start:end]) or self._from_template(data[start:end])
+        raw_headers = data[start:end]
+        cached = self._exact.get(raw_headers) or self._from_template(raw_headers)
         if cached is None or len(data) - end - 2 != cached.body_bytes:
             return None
-        if len(cached.parse_cache) > PARSE_CACHE_MAX:
-            cached.parse_cache.clear()
         method, path = line.groups()
         request = FastRequest(_METHODS[method], path.decode("ascii"), cached.headers, cached.parse_cache)
         return request, data[end + 2 :]
@@ -151,13 +151,13 @@ class HeaderCache:
         length = b"0" if template.length_index is None else values[template.length_index]
         if not length.isdigit():
             return None
-        if len(values) == 1 and template.length_index is not None:
+        if not template.names:
             cached = CachedHeaders(base.headers, int(length), base.parse_cache)
             _insert(self._exact, raw_headers, cached)
             return cached
         headers = base.headers.copy()
-        for name, value in zip(template.names, values, strict=True):
-            headers[name] = value.decode()
+        for index, name in template.names:
+            headers[name] = values[index].decode()
         parse_cache = base.parse_cache if template.shares_parse_cache else {}
         return CachedHeaders(CIMultiDictProxy(headers), int(length), parse_cache)
 

@@ -41,7 +41,6 @@ from kvstore.server.http.responses.failures import failure_problem
 from kvstore.server.http.responses.problems import Problem, idempotency_key_reused
 from kvstore.server.http.responses.response import REPLAYED, Response
 from kvstore.server.member.cluster_operations import await_outcome
-from kvstore.server.member.cluster_view import MemberState
 
 RESPONSE_IS_RECORDED = " This response is stored for its Idempotency-Key. To run the request again, use a new key."
 """The sentence that is appended to an `outcome-unknown` error when that error is stored as the response for an
@@ -136,7 +135,7 @@ class _IdempotentRun:
         digest = blake2b(idempotency_key_of(context).name, digest_size=16).hexdigest()
         self.key = REGISTER_PREFIX + b"answer/" + digest.encode()
         context.traced_keys = (self.key,)
-        run_id = secrets.token_bytes(8) + b"".join(self._node_ids("self"))
+        run_id = secrets.token_bytes(8) + context.service.view.node_id.to_bytes(2)
         self._running = _ResponseRecord(fingerprints.legacy, run_id, versioned_fingerprint=fingerprints.versioned)
         self._quorum_options = Level.STRONG, context.service.view.topology.majority, context.params.timeout_s
         self._is_sole_writer = context.params.idempotency == "auto"
@@ -169,7 +168,7 @@ class _IdempotentRun:
         running = self._running
         while isinstance(claimed := await self._write(running, IF_ABSENT), requests.Conflict):
             self._is_sole_writer = False
-            down_nodes = self._node_ids("down")
+            down_nodes = self._down_node_ids()
             entry = (await self._read())[0] or running
             if (response := self._response_in(entry)) is not None:
                 return response
@@ -248,8 +247,8 @@ class _IdempotentRun:
 
         return self._context.service.tasks.spawn(write_until_done(condition), "record a response")
 
-    def _node_ids(self, state: MemberState) -> list[bytes]:
-        return [member.node_id.to_bytes(2) for member in self._context.service.view.members if member.state == state]
+    def _down_node_ids(self) -> list[bytes]:
+        return [member.node_id.to_bytes(2) for member in self._context.service.view.members if member.state == "down"]
 
     async def _read(self) -> tuple[_ResponseRecord | None, requests.Condition | None]:
         """Read the idempotency record, and return it with a compare-and-set condition for overwriting it.

@@ -10,11 +10,11 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator
 from contextlib import suppress
-from dataclasses import dataclass
 from datetime import UTC, datetime
 from functools import lru_cache
 
 from aiohttp import hdrs
+from msgspec import Struct
 from multidict import istr
 
 from kvstore.api.rules import validation
@@ -49,8 +49,7 @@ ETags = frozenset[int] | str
 """The versions in a list of ETags, or the string `*`."""
 
 
-@dataclass(frozen=True, slots=True)
-class Preconditions:
+class Preconditions(Struct, frozen=True, gc=False):
     """The conditional headers of a request, in the evaluation order of RFC 9110, section 13.2.2.
 
     The methods take the key's current version, which is None if the key has no value.
@@ -224,8 +223,10 @@ def _parse_etags(name: str, text: str) -> Iterator[int]:
             )
         position = tag.end()
         if tag[2] and not (tag[1] and name == hdrs.IF_MATCH):
-            with suppress(ValueError):
+            try:
                 yield parse_version(tag[2])
+            except ValueError:
+                continue
 
 
 def _matches(etags: ETags, version: int | None) -> bool:

@@ -150,8 +150,9 @@ class Dispatcher:
         admission = self._overload.admit(route.kind, request.headers, self.in_flight, context.started_s, is_overdue)
         context.admission = admission
         context.route = route
-        if route.check_headers is not None:
+        if route.check_headers is not None and route.check_headers not in context.parse_cache:
             route.check_headers(request.headers)
+            context.parse_cache[route.check_headers] = True
         if route.parse_name is not None:
             context.name = route.parse_name(name)
         params = route.query_parser.parse(query, self._view.topology.n)

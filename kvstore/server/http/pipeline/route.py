@@ -24,7 +24,7 @@ class Route(ProtectedRoute, Generic[Context]):
     serve: Serve[Context]
     """The handler. It returns the response, or None if it will send the response through the RequestContext."""
     check_headers: HeaderCheck | None = None
-    """Raises a KvstoreError if the request has headers that the route does not support."""
+    """Raises a KvstoreError if the request has headers that the route does not support. A success is cached."""
     serve_fast: Callable[[Context, bytes], None] | None = None
     """A synchronous handler for requests that arrive with their complete body. It saves the cost of creating an asyncio
     task.

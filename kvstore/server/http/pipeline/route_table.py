@@ -26,10 +26,12 @@ class RouteTable:
 
         Both are empty for an unknown path.
         """
+        if path in self.by_path:
+            return self.by_path[path], ""
         for prefix, by_method in self.by_prefix.items():
             if path.startswith(prefix):
                 return by_method, path[len(prefix) :]
-        return self.by_path.get(path, {}), ""
+        return {}, ""
 
 
 def no_route_problem(method: str, allowed_methods: Collection[str]) -> Problem:

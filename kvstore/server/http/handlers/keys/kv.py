@@ -8,10 +8,9 @@ RequestContext.parse_cache, because clients send the same headers again and agai
 from __future__ import annotations
 
 from functools import partial
-from typing import NamedTuple
 
 import msgspec
-from msgspec.structs import replace
+from msgspec.structs import astuple, replace
 
 from kvstore.api.failures.error_mapping import expires_in_s
 from kvstore.api.idempotency.request_ids import LOGGED
@@ -81,7 +80,7 @@ class WriteReceipt(msgspec.Struct, gc=False):
     replicas: int
 
 
-class _WriteHeaders(NamedTuple):
+class _WriteHeaders(msgspec.Struct, frozen=True, gc=False):
     """The parsed headers of a PUT or DELETE request."""
 
     condition: Condition
@@ -112,12 +111,13 @@ async def get(context: RequestContext) -> None:
 def begin_get(context: RequestContext, body: bytes) -> None:
     """Start a read of a key without creating an asyncio task. Requests that bypass aiohttp's parser enter here."""
     params = context.params
-    cache_key = ("read", context.query)
+    cache_key = ("read", params.level)
     parsed = context.parse_cache.get(cache_key)
     if parsed is None:
         headers = context.request.headers
         parsed = parse_preconditions(headers, is_read=True), fence_from_headers(headers, params.level, is_read=True)
-        context.parse_cache[cache_key] = parsed
+        if parsed[0] is None:  # The next request may have other ETags.
+            context.parse_cache[cache_key] = parsed
     condition, fence = parsed
     read = ReadRequest(context.name, params.level, params.reads_needed, params.timeout_s, fence, params.at_least)
     respond = partial(context.build_and_send, _read_response, context, read, condition)
@@ -152,10 +152,14 @@ def begin_put(context: RequestContext, body: bytes) -> None:
 
 def _check_headers(context: RequestContext) -> _WriteHeaders:
     """Return a write's parsed headers. Reject an unconditional strong write if its key's queue is too long."""
-    cache_key = (context.request.method, context.query, context.caller.name)
+    cache_key = (context.request.method, context.params.level, context.caller.name)
     parsed: _WriteHeaders | None = context.parse_cache.get(cache_key)
     if parsed is None:
         parsed = context.parse_cache[cache_key] = _parse_write_headers(context)
+    elif parsed.condition.kind or parsed.queue_ticket is not None:  # The cached ones belong to an earlier request.
+        condition, preconditions = write_condition(context.request.headers, context.params.level)
+        ticket = queue_ticket_from_headers(context.request.headers)
+        parsed = replace(parsed, condition=condition, preconditions=preconditions, queue_ticket=ticket)
     is_hot = context.name in context.service.overload.hot_keys
     if is_hot and context.params.level is Level.STRONG and not parsed.condition.kind:
         context.service.overload.check_hot_key(context.name, context.started_s)
@@ -168,7 +172,7 @@ def _write(context: RequestContext, write_headers: _WriteHeaders, value: bytes |
     A write that keeps the TTL, or that needs an idempotency record, runs as an atomic operation.
     """
     params = context.params
-    condition, preconditions, fence, content_type, queue_ticket, _, is_copy = write_headers
+    condition, preconditions, fence, content_type, queue_ticket, _, is_copy = astuple(write_headers)
     if is_copy:
         context.run_in_task(partial(_write_unless_promoted, context, write_headers, value))
         return
@@ -209,7 +213,7 @@ def _write(context: RequestContext, write_headers: _WriteHeaders, value: bytes |
 
 async def _write_unless_promoted(context: RequestContext, write_headers: _WriteHeaders, value: bytes | None) -> None:
     await require_not_promoted(context)
-    _write(context, write_headers._replace(is_copy=False), value)
+    _write(context, replace(write_headers, is_copy=False), value)
 
 
 async def _write_after_waiting(context: RequestContext, write: WriteRequest, headers: _WriteHeaders) -> None:

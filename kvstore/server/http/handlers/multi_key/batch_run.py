@@ -203,17 +203,17 @@ class BatchRun:
     def _enqueue(self, operations: Sequence[ReceivedOperation]) -> None:
         """Validate and authorise each operation, then queue it or store its error result. Raises TooLarge."""
         access = self._service.access
+        params, value_bytes_max = self._params, self._service.value_bytes_max
         keys = set[bytes]()
         sent_bytes = 0
         for index, operation in enumerate(operations):
             try:
-                request = parse_operation(operation, self._params, self._service.value_bytes_max)
+                request = parse_operation(operation, params, value_bytes_max)
                 if access is not None:
                     access.require_all(self._caller, PERMISSIONS[summarize(operation).op], request.key, request.fence)
             except KvstoreError as error:
                 self._results[index] = self._rejected_result(operation, Problem.from_error(error))
                 continue
-            self._unfinished += 1
             key = request.key
             if not isinstance(request, ReadRequest):
                 self._written_keys.add(key)
@@ -225,6 +225,7 @@ class BatchRun:
                 keys.add(key)
                 self._ready.append((index, request))
         check_sent(sent_bytes)
+        self._unfinished = len(self._ready) + sum(map(len, self._queued_by_key.values()))
         self._fits_at_once = sent_bytes + sum(self._sizes.values()) <= IN_FLIGHT_BYTES_MAX
 
     def _rejected_result(self, operation: ReceivedOperation, problem: Problem) -> Result:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import re
+from collections import defaultdict
 from functools import partial
 from typing import Any, cast
 
@@ -19,7 +20,6 @@ from multidict import CIMultiDict, CIMultiDictProxy
 from kvstore.api.bodies import shared_calls
 from kvstore.api.bodies.shared_calls import Call, CallResponse
 from kvstore.api.headers.sickness import SICK
-from kvstore.api.paths import KEYS
 from kvstore.server.http.pipeline.context import RequestContext
 from kvstore.server.http.request_types import AnyRequest, FastRequest
 from kvstore.server.http.responses.problems import Problem
@@ -104,17 +104,15 @@ class _SharedRequest:
         context = self._context
         calls = _parse(body)
         outer = context.request.headers
-        inherited = CIMultiDict([(name, outer[name]) for name in _INHERITED_HEADERS if name in outer])
-        parse_caches: dict[tuple[str, str | None], dict[Any, Any]] = {}
+        inherited = {name: outer[name] for name in _INHERITED_HEADERS if name in outer}
+        parse_caches: defaultdict[tuple[str | None, ...], dict[Any, Any]] = defaultdict(dict)
         # Admission control measures the latency of each call, so it must ignore the shared request.
         context.exclude_from_latency()
         self._running = len(calls)
         for index, call in enumerate(calls):
-            headers = inherited.copy()
-            headers.update(call.headers)
-            parse_cache: dict[Any, Any] = {}
-            if call.target.startswith(KEYS) and call.headers.keys() <= {"Content-Type", "Idempotency-Key"}:
-                parse_cache = parse_caches.setdefault((call.method, call.headers.get("Content-Type")), parse_cache)
+            headers = CIMultiDict(inherited | call.headers)
+            # Among the headers that a call may have, only the value of Content-Type affects a cached result.
+            parse_cache = parse_caches[call.headers.get("Content-Type"), *call.headers]
             request = FastRequest(call.method, call.target, CIMultiDictProxy(headers), parse_cache)
             context.dispatch_call(request, call.body, partial(self._on_response, index, call.method))
 

@@ -59,6 +59,20 @@ async def test_if_match_and_request_id_are_read_from_each_request(node: HttpNode
         assert (await send(stream, put(b"k", b"lost", headers % (b"0000000000000001", number)))).status == 412
 
 
+async def test_requests_that_share_a_parse_cache_keep_their_own_conditions(node: HttpNode) -> None:
+    stream = await connect(node)
+    write = b'If-Match: "%s"\r\nKV-Turn: %s\r\n'
+    read = b"GET /v1/kv/k" + VERSION_AND_HOST + b'If-None-Match: "%s"\r\n\r\n'
+    await node.store(b"k", b"0")
+    for _ in range(3):
+        etag = b"%016x" % node.records[b"k"].version
+        assert (await send(stream, read % etag)).status == 304
+        assert (await send(stream, put(b"k", b"v", write % (etag, b"x")))).status == 400
+        assert (await send(stream, put(b"k", b"v", write % (etag, b"0")))).status == 200
+        assert (await send(stream, put(b"k", b"v", write % (etag, b"0")))).status == 412
+        assert (await send(stream, read % etag)).status == 200
+
+
 @pytest.mark.parametrize(
     "request_bytes",
     [
@@ -158,7 +172,7 @@ async def test_fast_path_resumes_after_requests_that_aiohttp_handled(
     assert tasks == []
 
 
-async def test_parsed_headers_are_cached_per_query_string(node: HttpNode) -> None:
+async def test_parsed_headers_are_checked_against_each_query_string(node: HttpNode) -> None:
     await node.store(b"k", b"1")
     stream = await connect(node)
     for _ in range(3):
