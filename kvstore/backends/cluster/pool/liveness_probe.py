@@ -169,17 +169,18 @@ class LivenessProbe:
         self,
         endpoint: str,
         work: Coroutine[Any, Any, T],
+        quiet_s: float,
         on_suspect: Callable[[], None] | None,
         keep_waiting: Callable[[], bool],
     ) -> T | None:
-        """Return the result of `work`, and probe the node meanwhile. If it is unresponsive, cancel and return None.
+        """Return the result of `work`, or cancel it and return None if the node fails a probe after `quiet_s`.
 
         If `on_suspect` is given, it is called as soon as the node may be down, and the work continues until the node
         has been silent for LOCK_WAIT_SILENCE_S_MAX. A failed probe is ignored if `keep_waiting` returns True.
         """
         tasks: list[waits.Task[Any]] = [working := waits.start(work)]
         try:
-            await waits.wait(tasks, QUIET_S)
+            await waits.wait(tasks, quiet_s)
             if not working.done():
                 tasks.append(waits.start(self._until_unresponsive(endpoint, on_suspect, keep_waiting)))
                 await waits.wait(tasks)

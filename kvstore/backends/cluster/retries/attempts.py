@@ -11,7 +11,7 @@ from typing import Any
 from kvstore.api.bodies.shared_calls import Call
 from kvstore.api.failures.connection_problems import PROTOCOL
 from kvstore.backends.cluster.encoding.responses import error_of_fields, problem_fields_of, rejects_secret
-from kvstore.backends.cluster.pool.liveness_probe import PROBE_TIMEOUT_S
+from kvstore.backends.cluster.pool.liveness_probe import PROBE_TIMEOUT_S, QUIET_S
 from kvstore.backends.cluster.pool.node_pool import MISDIRECTED
 from kvstore.backends.cluster.retries import fast_path
 from kvstore.backends.cluster.retries.call_builder import build_call
@@ -29,6 +29,9 @@ CLOCK_PROBE_SHARE = 0.125
 
 class RequestAttempts:
     """The state that the attempts of one request share. Whoever makes an attempt must call finish() in the end."""
+
+    _first_sent_s: float
+    """The time at which try_fast_path() sent its attempt."""
 
     def __init__(self, policy: RetryPolicy, is_blocking: bool) -> None:
         self._pool = pool = policy.pool
@@ -50,13 +53,15 @@ class RequestAttempts:
             return None
         endpoint, deadline_s = target
         token = self._lock_tokens.token_for(started=None) if self._lock_tokens else ""
-        call = self._prepare_call(endpoint, token, deadline_s)
-        self._first_exchange = self._client.send(endpoint, call)
+        sent_s = self._first_sent_s = self._now_s()
+        call = self._prepare_call(endpoint, token, sent_s, deadline_s)
+        slow_s = fast_path.slow_after_s(self.policy, deadline_s - sent_s)
+        self._first_exchange = self._client.send(endpoint, call, slow_s)
         result = await self._first_exchange.result
         if not isinstance(result, NodeResponse) or (token and result.status >= 400):
             return None  # attempt() handles the failures of a lock request.
         self._first_exchange = None
-        self._pool.note_response(result)
+        self._pool.note_response(result, self._now_s() - sent_s)
         if result.status >= 400:
             if not self._switch_secret(self._first_secret, error := self._error_of(result)):
                 self._note_failure(endpoint, error, result)
@@ -86,7 +91,7 @@ class RequestAttempts:
             if started is None and not await self._pool.addresses.is_one_node(endpoint, self.policy.connect_s()):
                 return None
             response = await self._exchange(endpoint, token, on_suspect)
-            self._pool.note_response(response, self._now_s() - began_s)
+            self._pool.note_response(response, self._now_s() - (began_s if started is None else self._first_sent_s))
             if response.status < 400:
                 if self._lock_tokens:
                     self._lock_tokens.note_granted(token, response)
@@ -123,13 +128,14 @@ class RequestAttempts:
         delivery = Delivery(policy, endpoint)
         if (exchange := self._first_exchange) is not None:
             self._first_exchange = None
-            return await delivery.run(exchange.call, exchange, policy.attempt_deadline_s(), on_suspect)
+            quiet_s = min(max(self._first_sent_s + fast_path.FIRST_PROBE_S - self._now_s(), 0.0), QUIET_S)
+            return await delivery.run(exchange.call, exchange, policy.attempt_deadline_s(), quiet_s, on_suspect)
         await self._check_node(endpoint)
         if (deadline_s := policy.attempt_deadline_s()) <= self._now_s():
             raise NoNodeReachable("timeout before the request was sent")
-        call = self._prepare_call(endpoint, token, deadline_s)
+        call = self._prepare_call(endpoint, token, self._now_s(), deadline_s)
         exchange = self._client.send(endpoint, call) if fast_path.may_pipeline(policy, endpoint) else None
-        return await delivery.run(call, exchange, deadline_s, on_suspect)
+        return await delivery.run(call, exchange, deadline_s, QUIET_S, on_suspect)
 
     async def _check_node(self, endpoint: str) -> None:
         """Raise KvstoreError if this node must not get the request. Fetch its time if a request id needs that."""
@@ -146,10 +152,10 @@ class RequestAttempts:
             if error is not None and policy.connect_s() < ATTEMPT_S_MIN:
                 raise error
 
-    def _prepare_call(self, endpoint: str, token: str, deadline_s: float) -> Call:
+    def _prepare_call(self, endpoint: str, token: str, now_s: float, deadline_s: float) -> Call:
         if self._keys:
             self._keys.choose(endpoint)
-        call = build_call(self.policy, self._now_s(), deadline_s)
+        call = build_call(self.policy, now_s, deadline_s)
         if self._keys:
             self._keys.pin_access_token(call, endpoint)
         if self._lock_tokens:

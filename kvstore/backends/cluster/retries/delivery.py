@@ -28,17 +28,25 @@ class Delivery:
         """Whether the node may have received the request. It is up to date once _send() has ended."""
 
     async def run(
-        self, call: Call, exchange: Exchange | None, deadline_s: float, on_suspect: Callable[[], None] | None
+        self,
+        call: Call,
+        exchange: Exchange | None,
+        deadline_s: float,
+        quiet_s: float,
+        on_suspect: Callable[[], None] | None,
     ) -> NodeResponse:
         """Return the response to a call, which is on its way already if there is an `exchange`.
 
-        The time for connecting is added to `deadline_s`, as far as the request's own deadline allows.
+        The time for connecting is added to `deadline_s`, as far as the request's own deadline allows. A write starts
+        to probe its node after `quiet_s`.
         """
         try:
             sending = self._send(call, exchange, deadline_s)
             if self._request.is_read or len(self._pool.node_endpoints) == 1 or self._needs_no_probes(deadline_s):
                 return await sending
-            response = await self._pool.liveness.while_responsive(self._endpoint, sending, on_suspect, self._must_wait)
+            response = await self._pool.liveness.while_responsive(
+                self._endpoint, sending, quiet_s, on_suspect, self._must_wait
+            )
         finally:
             if exchange is not None:
                 exchange.abandon()

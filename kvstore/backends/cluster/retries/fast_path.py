@@ -10,14 +10,20 @@ from typing import TYPE_CHECKING
 
 from kvstore.api.operations import ATOMIC_PATHS
 from kvstore.api.paths import KEYS, LOCKS, TXN
+from kvstore.backends.cluster.pool.liveness_probe import QUIET_S
 from kvstore.backends.cluster.retries.idempotency_keys import IdempotencyKeys
 from kvstore.backends.cluster.retries.retry_policy import ATTEMPT_S_MIN, RetryPolicy
+from kvstore.backends.cluster.transport.small_client import SLOW_S
 
 if TYPE_CHECKING:
     from kvstore.backends.cluster.routing.route import Destination
 
 TIMEOUT_S_MIN = 0.5
 """The shortest timeout for which an attempt may be sent without a timer."""
+FIRST_PROBE_S = SLOW_S + QUIET_S
+"""How long after its first attempt was sent a write starts to probe the node."""
+LONG_ATTEMPT_S = 1.5
+"""An attempt with this much time can set its timer as late as FIRST_PROBE_S, and still leave time for a retry."""
 _SHORT_REQUESTS = (KEYS, *ATOMIC_PATHS, TXN, LOCKS)
 
 
@@ -39,6 +45,15 @@ def choose_target(
     if not _may_send_unchecked(policy, endpoint, keys) or policy.remaining_s() < TIMEOUT_S_MIN:
         return None
     return endpoint, deadline_s
+
+
+def slow_after_s(policy: RetryPolicy, attempt_s: float) -> float:
+    """Return how long a first attempt that may take `attempt_s` stays on the fast path.
+
+    A write with an idempotency key is not hedged, so it has nothing to do before its first probe. Most transactions on
+    a busy cluster take longer than SLOW_S, and each would otherwise need a task and two timers.
+    """
+    return FIRST_PROBE_S if policy.key and attempt_s >= LONG_ATTEMPT_S else SLOW_S
 
 
 def may_pipeline(policy: RetryPolicy, endpoint: str) -> bool:

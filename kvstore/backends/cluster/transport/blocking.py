@@ -33,7 +33,7 @@ Without a limit, a burst of calls would leave a connection per call at every nod
 class BlockingTransport(SmallClient[BlockingConnection]):
     """Pools the connections of one client's blocking calls. Any number of threads and greenlets may use it."""
 
-    def send(self, endpoint: str, call: Call) -> BlockingExchange:
+    def send(self, endpoint: str, call: Call, slow_s: float = SLOW_S) -> BlockingExchange:
         """Start to send an API call on an idle connection. Its result is Pending.NOT_SENT if there is none."""
         credentials = self._credentials.headers()
         return BlockingExchange(self, endpoint, self._take_idle(endpoint), call, credentials, True)

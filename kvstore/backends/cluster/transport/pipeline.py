@@ -61,9 +61,9 @@ class Pipeline(SmallClient[PipelineConnection]):
         """Whether the last HTTP request combined several calls. If so, the next call waits briefly to be combined too.
         """
 
-    def send(self, endpoint: str, call: Call) -> PipelineExchange:
+    def send(self, endpoint: str, call: Call, slow_s: float = SLOW_S) -> PipelineExchange:
         """Send an API call now, or combine it with this loop iteration's other calls into one HTTP request."""
-        exchange = PipelineExchange(endpoint, call, self.loop.create_future())
+        exchange = PipelineExchange(endpoint, call, self.loop.create_future(), slow_s)
         is_alone = not (self._busy or self._queued or self._connecting or self._was_shared)
         if is_alone or not self._may_share(endpoint, call):
             self._start(endpoint, [exchange])
@@ -76,7 +76,7 @@ class Pipeline(SmallClient[PipelineConnection]):
         return exchange
 
     def _write_alone(self, connection: PipelineConnection, call: Call) -> PipelineExchange:
-        exchange = PipelineExchange(connection.endpoint, call, self.loop.create_future())
+        exchange = PipelineExchange(connection.endpoint, call, self.loop.create_future(), SLOW_S)
         self._busy.add(connection)
         connection.write([exchange], {}, is_reported=False)
         if not self._is_sweep_soon:
@@ -194,7 +194,7 @@ class Pipeline(SmallClient[PipelineConnection]):
         unwatched = [connection for connection in self._busy if not connection.is_slow]
         for connection in unwatched:
             if now_s - connection.last_used_s >= SLOW_S:
-                connection.report_slow()
+                connection.report_if_slow(now_s)
         idle = [connection for pooled in self._idle.values() for connection in pooled]
         for connection in idle:
             if now_s - connection.last_used_s >= IDLE_TIMEOUT_S:

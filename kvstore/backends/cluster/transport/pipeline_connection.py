@@ -10,6 +10,7 @@ import socket
 import ssl
 from collections.abc import Callable, Mapping
 from contextlib import suppress
+from operator import attrgetter
 from typing import Protocol, cast
 from urllib.parse import urlsplit
 
@@ -62,12 +63,13 @@ class ConnectionOwner(Protocol):
 class PipelineExchange:
     """One API call that is queued or in flight in the HTTP client, and the future for its response."""
 
-    __slots__ = ("call", "connection", "endpoint", "result")
+    __slots__ = ("call", "connection", "endpoint", "result", "slow_s")
 
-    def __init__(self, endpoint: str, call: Call, result: asyncio.Future[ExchangeResult]) -> None:
+    def __init__(self, endpoint: str, call: Call, result: asyncio.Future[ExchangeResult], slow_s: float) -> None:
         self.endpoint = endpoint
         self.call = call
         self.result = result
+        self.slow_s = slow_s
         self.connection: PipelineConnection | None = None
         """The connection to which the call was written, or None if the call has not been written yet."""
 
@@ -177,8 +179,10 @@ class PipelineConnection(asyncio.BufferedProtocol):
             exchange.connection = self
         self._transport.write(encode_request(call, self._host, credentials))
 
-    def report_slow(self) -> None:
-        """Tell the waiting callers that the response is slow."""
+    def report_if_slow(self, now_s: float) -> None:
+        """Wake all waiting callers if the response is too slow for any call of the request."""
+        if now_s - self.last_used_s < min(map(attrgetter("slow_s"), self._exchanges), default=0.0):
+            return
         self.is_slow = True
         for exchange in self._exchanges:
             exchange.report_slow()

@@ -44,7 +44,7 @@ class Exchange(Protocol):
 
     @property
     def result(self) -> Awaitable[ExchangeResult]:
-        """Waits for the result, and gives Pending.SLOW after about SLOW_S. It is cheaper than wait()."""
+        """Waits for the result, and gives Pending.SLOW if it is late. It is cheaper than wait()."""
 
     async def wait(self, deadline_s: float) -> ExchangeResult:
         """Return the result, or Pending.SLOW at the deadline."""
@@ -78,8 +78,11 @@ class SmallClient(ABC, Generic[ConnectionType]):
         """The idle connections to each endpoint, with the most recently used one last."""
 
     @abstractmethod
-    def send(self, endpoint: str, call: Call) -> Exchange:
-        """Start to send an API call with the access token. Its result is Pending.NOT_SENT if there is no connection."""
+    def send(self, endpoint: str, call: Call, slow_s: float = SLOW_S) -> Exchange:
+        """Start to send an API call with the access token. Its result is Pending.NOT_SENT if there is no connection.
+
+        The caller need not be woken with Pending.SLOW until `slow_s` has passed, but it may be.
+        """
 
     async def send_alone(
         self, endpoint: str, call: Call, timeout_s: float, connect_s: float, on_written: Callable[[], object]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from pathlib import Path
 
 import pytest
@@ -17,6 +18,7 @@ from tests.support.scripted_node import (
     Disconnect,
     Respond,
     ScriptedNode,
+    StaySilent,
     case_id,
     problem,
     serve_nodes,
@@ -36,6 +38,17 @@ async def test_write_is_retried_with_the_same_key_until_its_outcome_is_known(act
         for request in node.requests
     }
     assert [parameters for _, *parameters in sent] == [["auto", "60s"]]
+
+
+async def test_write_on_the_fast_path_is_retried_in_time_if_its_node_stays_silent() -> None:
+    with_clock = Respond(200, WRITTEN.body, {"KV-Time": str(time.time_ns() // 1_000_000)})
+    node = ScriptedNode(with_clock, StaySilent(), with_clock)
+    async with serve_nodes(node) as urls, kvstore.connect(urls) as client:
+        await client.put("k", "tells the client the time of the cluster")
+        await client.put("k", "v")
+    _, unanswered, retry = node.requests
+    assert unanswered.query["idempotency"] == "logged"
+    assert unanswered.headers["Idempotency-Key"] == retry.headers["Idempotency-Key"]
 
 
 async def test_failed_condition_is_final_and_its_queue_ticket_is_sent_with_the_next_write() -> None:
