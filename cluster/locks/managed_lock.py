@@ -184,6 +184,7 @@ class ManagedLock:
     def close(self) -> None:
         if self._task is not None:
             self._task.cancel()
+            self._task = None  # The traceback of the cancelled task would form a reference cycle.
 
     def _ensure_running(self) -> None:
         self.is_idle = False

@@ -235,23 +235,19 @@ class LockProxy:
         It is safe to call this method again when there is no reply. A repeated request never acquires the lock twice,
         and a lock that is granted too late is released.
         """
-        deadline_s = self._clock.monotonic_s() + timeout_s
         waiter.attempts += 1
-        attempt = waiter.attempts
         candidates = self._manager_candidates(waiter.entry.key)
         if isinstance(candidates, ReplicasUnavailable):
             waiter.finish(candidates)
-            return
+        else:
+            self._try_next_manager(waiter, candidates, self._clock.monotonic_s() + timeout_s)
 
-        def try_next_candidate() -> None:
-            budget_s = deadline_s - self._clock.monotonic_s()
-            if not candidates or budget_s <= 0:
-                waiter.finish(ReplicasUnavailable(self._topology().majority, 0, ()))
-                return
-            waiter.manager_id = candidates.pop(0)
-            waiter.announced_s = self._clock.monotonic_s()
-            acquire = LockAcquire(waiter.entry, waiter.waits, int(budget_s * BUDGET_SHARE * 1000))
-            self._send(waiter.manager_id, waiter.entry.key, acquire, on_reply)
+    def _try_next_manager(self, waiter: LockWaiter, candidates: list[int], deadline_s: float) -> None:
+        now_s = self._clock.monotonic_s()
+        if not candidates or now_s >= deadline_s:
+            waiter.finish(ReplicasUnavailable(self._topology().majority, 0, ()))
+            return
+        attempt = waiter.attempts
 
         def on_reply(node_id: int, reply: PeerResult) -> None:
             if isinstance(reply, LockStepReply):
@@ -260,11 +256,14 @@ class LockProxy:
             elif waiter.attempts != attempt:
                 return
             elif not isinstance(reply, NoReply) or not reply.sent:
-                try_next_candidate()
+                self._try_next_manager(waiter, candidates, deadline_s)
             elif not waiter.waits:  # A client that waits is announced to the next manager instead.
                 waiter.finish(Unknown(self._topology().majority, 0, (), None))
 
-        try_next_candidate()
+        waiter.manager_id = candidates.pop(0)
+        waiter.announced_s = now_s
+        acquire = LockAcquire(waiter.entry, waiter.waits, int((deadline_s - now_s) * BUDGET_SHARE * 1000))
+        self._send(waiter.manager_id, waiter.entry.key, acquire, on_reply)
 
     def _send(self, manager_id: int, key: bytes, request: LockAcquire | LockStep, on_reply: OnReply) -> None:
         """Send a request to a lock manager, and ask for an early reply if that node is far away."""
