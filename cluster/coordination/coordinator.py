@@ -248,7 +248,9 @@ class Coordinator:
         key, change = batch.changes[index]
         node_ids = self._topology().replicas_of(key)
         peer_health = self._context.peer_health
-        alive = peer_health.writable(node_ids, peer_health.has_unwritable_node and change_needs_disk_space(key, change))
+        alive = peer_health.writable(node_ids)
+        if len(alive) < len(node_ids) and not change_needs_disk_space(key, change):
+            alive = peer_health.writable(node_ids, needs_space=False)
         candidates = [node_id for node_id in alive if node_id not in rejected_by] if rejected_by else alive
         # All replicas are always enough, because the replication factor may have dropped since the request arrived.
         if candidates and (len(alive) >= batch.needed or len(alive) == len(node_ids)):

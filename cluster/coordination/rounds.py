@@ -314,17 +314,18 @@ class Round(HasDeadline, Generic[OwnerType]):
 
 
 def split_accepts(accepts: Accepts) -> Iterator[tuple[AcceptMany, list[PendingWrite]]]:
-    """Split Paxos accepts into messages of about ROUND_BYTES_MAX at most, and yield each message with its writes."""
+    """Split one or more accepts into messages of about ROUND_BYTES_MAX at most, and yield each with its writes."""
     writes = list(accepts)
     messages = list(accepts.values())
     first = 0
     size = 0
-    for end, accept_size in enumerate(map(encoded_size, messages), 1):
+    for end, accept_size in enumerate(map(encoded_size, messages[:-1]), 1):
         size += accept_size
-        if size >= ROUND_BYTES_MAX or end == len(messages):
+        if size >= ROUND_BYTES_MAX:
             yield AcceptMany(messages[first:end]), writes[first:end]
             first = end
             size = 0
+    yield AcceptMany(messages[first:]), writes[first:]
 
 
 def encoded_size(accept: Accept) -> int:

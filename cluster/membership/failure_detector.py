@@ -56,7 +56,7 @@ class FailureDetector:
                 last += HEARTBEAT_INTERVAL_S
             mean = self._mean_s.get(node_id, HEARTBEAT_INTERVAL_S)
             mean += _WEIGHT * (now_s - last - mean)
-            self._mean_s[node_id] = min(max(mean, HEARTBEAT_INTERVAL_S), MEAN_S_MAX)
+            self._mean_s[node_id] = min(mean, MEAN_S_MAX) if mean > HEARTBEAT_INTERVAL_S else HEARTBEAT_INTERVAL_S
         self._heard_s[node_id] = now_s
 
     def forget(self, node_id: int) -> None:

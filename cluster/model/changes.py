@@ -3,7 +3,7 @@
 In CASPaxos (Rystsov, "CASPaxos: Replicated State Machines without logs", 2018, section 2.2) a client submits a
 function. The proposer applies the function to the newest record that a majority of replicas reports, and proposes the
 result. Changes are sent between nodes, so each change is a struct with a pure method `apply(base, ballot)`, where
-`base` is the key's current record.
+`base` is the key's current record. Each change also has a `request_id`, which is None unless it is a retry-safe write.
 """
 
 from __future__ import annotations
@@ -88,6 +88,7 @@ class Merge(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=2):
     record: Record
     is_pending: bool = False
     """True while the client that sent the weak write is still waiting for the response."""
+    request_id = None
 
     def apply(self, base: Record | None, ballot: int) -> Record | None:
         """Return the weak write under a new ballot, or None if it is superseded or a transaction holds the key."""
@@ -127,6 +128,7 @@ class ReadBack(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=3):
     """The fencing token of a reader that holds a lock. The key stores the token, so that earlier holders of the lock
     can no longer write the key.
     """
+    request_id = None
 
     def apply(self, base: Record | None, ballot: int) -> Record | None:
         """Return None, because this proposal only commits the key's current record again and writes no new value."""
@@ -173,6 +175,7 @@ class Compute:
 
     __slots__ = ("_content_type", "_expiry_of", "_function", "_now_ms")
     now_ms = 0
+    request_id = None
 
     def __init__(
         self,

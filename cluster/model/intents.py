@@ -162,6 +162,7 @@ class WriteIntent(Struct, frozen=True, array_like=True, tag=5):
     now_ms: int = 0
     after: Record | None = None
     """If set, the step locks nothing, and adds this new record to the attempt's intent that has the same version."""
+    request_id = None
 
     def apply(self, base: Record | None, ballot: int) -> Record | None:
         """Return the record that locks the key for the transaction, or None if the key is locked or an operation fails.
@@ -197,6 +198,7 @@ class ResolveIntent(Struct, frozen=True, array_like=True, tag=6):
     committed: int = NONE
     """The version that the transaction committed for this key (TxnOutcome.version_of), or NONE to roll back."""
     now_ms = 0
+    request_id = None
 
     def apply(self, base: Record | None, ballot: int) -> Record | None:
         """Return the key's record after it is unlocked, or None if this transaction attempt has not locked the key."""
@@ -230,6 +232,7 @@ class CommitOrAbort(Struct, frozen=True, array_like=True, tag=7):
     if_confirmed: tuple[Unconfirmed, TxnOutcome] | None = None
     """An outcome that a primary stores instead of the abort, if its own replica completes the confirmation."""
     now_ms = 0
+    request_id = None
 
     def confirmed_by(self, completes: Callable[[int, Unconfirmed], bool]) -> CommitOrAbort:
         """Return the commit in `if_confirmed` if `completes(coordinator id, unconfirmed)` is true, or else `self`."""
@@ -273,6 +276,7 @@ class AllowExpiry(Struct, frozen=True, array_like=True, tag=8):
 
     number: int
     now_ms = 0
+    request_id = None
 
     def apply(self, base: Record | None, ballot: int) -> Record | None:
         """Return the transaction record with an expiry time, or None if it has one or belongs to another attempt."""

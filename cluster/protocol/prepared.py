@@ -22,7 +22,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from itertools import islice, takewhile
 from math import inf
-from typing import NamedTuple
+
+import msgspec
 
 from kvstore.storage.ballot import NONE
 from kvstore.storage.fences import fences_digest
@@ -49,7 +50,7 @@ because a dict has to skip over all deleted entries to find its oldest one.
 """
 
 
-class PreparedBallot(NamedTuple):
+class PreparedBallot(msgspec.Struct, frozen=True, gc=False):
     """A ballot that a majority has promised, and the record that those replicas held at the time."""
 
     ballot: int
@@ -150,6 +151,9 @@ class PreparedBallots:
             self._ballots[key] = (ballot, NONE, watermark, None)
         else:
             self._ballots[key] = (ballot, base.ballot, fences_digest(base.fences) if base.fences else 0, base.requests)
+
+    def put_back(self, key: bytes, unused: PreparedBallot) -> None:
+        self.put(key, unused.ballot, unused.base, unused.watermark)
 
     def take(self, key: bytes, expired_up_to: int | None = None) -> PreparedBallot | None:
         """Remove and return the prepared ballot for the key, or None if it is missing or out of date.

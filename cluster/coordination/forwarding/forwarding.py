@@ -44,7 +44,6 @@ from kvstore.cluster.protocol.messages.replication import (
     Respond,
     Unhealthy,
 )
-from kvstore.cluster.protocol.writes.retries import request_id_of
 from kvstore.cluster.runtime.tasks import call_safely
 from kvstore.cluster.write_path.batch import ChangeBatch, Witness
 from kvstore.storage.keyspace import slices_of
@@ -92,7 +91,7 @@ class ForwardedWrites(HasDeadline):
         changes = cast("list[tuple[bytes, PutChange]]", [batch.changes[index] for index in self._waiting.values()])
         if len(changes) == 1:
             key, change = changes[0]
-            if request_id_of(change) is not None and not context.peer_health.keeps_request_logs(primary):
+            if change.request_id is not None and not context.peer_health.keeps_request_logs(primary):
                 self._try_next_node(batch)  # An older release would apply the write without logging its id.
                 return
             is_awaited = isinstance(change, _AWAITED_CHANGES)
@@ -121,7 +120,7 @@ class ForwardedWrites(HasDeadline):
         key, change = self._batch.changes[next(iter(self._waiting.values()))]
         others = set(self._context.peer_health.writable(self._topology.replicas_of(key)))
         others.difference_update(self._rejected_by, (self._primary,))
-        return request_id_of(change) is not None and self._topology.votes_of(key)(others) >= self._batch.needed
+        return change.request_id is not None and self._topology.votes_of(key)(others) >= self._batch.needed
 
     def _on_reply(self, node_id: int, reply: PeerResult) -> None:
         if not self._waiting:
@@ -230,7 +229,8 @@ class ForwardHandler:
             count -= len(outcomes)
             took_s = self._now_s() - began_s
             others = [outcome for _, outcome in outcomes if type(outcome) is not WriteOk]
-            self.admission.end(took_s, is_done=True, count=len(outcomes) - len(others))
+            if written := len(outcomes) - len(others):
+                self.admission.end(took_s, is_done=True, count=written)
             for outcome in others:
                 self.admission.end(took_s, type(outcome) is OperationResult, type(outcome) is Unknown)
             respond(

@@ -96,9 +96,10 @@ class KeyReader:
         node_ids = topology.replica_ids[partition]
         own_id = self.own_id
         votes = len if topology.change is None else topology.votes[partition]
-        if request.needed > topology.n or (request.level is Level.STRONG and request.needed < topology.majority):
+        is_strong = request.level is Level.STRONG
+        if request.needed > topology.n or (is_strong and request.needed < topology.majority):
             request = replace(request, needed=adjusted_quorum_size(request.level, topology.n, request.needed))
-        one_is_enough = request.level is not Level.STRONG and request.needed == 1
+        one_is_enough = not is_strong and request.needed == 1
         if one_is_enough and own_id in node_ids and votes((own_id,)) and self._is_readable(own_id):
             state = self._replica.peek_committed(request.key)
             if state is not None and self._sick.get(own_id) is not Sickness.HUNG_DISK:  # A hung disk misses all writes.
@@ -121,7 +122,7 @@ class KeyReader:
         deadline_s = self.context.clock.monotonic_s() + request.timeout_s
         read = _ReadRun(self, topology, request, alive, deadline_s, waits, on_outcome)
         two_are_enough = request.needed == topology.majority == 2 and len(alive) > 1 and votes(alive[:2]) >= 2
-        if request.level is Level.STRONG and two_are_enough and alive[0] == own_id:
+        if is_strong and two_are_enough and alive[0] == own_id:
             state = self._replica.peek_readable(request.key)
             if state is not None and not needs_read_back(self.context, state.record):
                 self._digest_reads.add(alive[1], request.key, state.record, read, topology.epoch)
@@ -232,7 +233,7 @@ class KeyReader:
                 others.sort(key=self._remoteness)
         if not (own_id in node_ids and is_readable(own_id)):
             return tuple(others)
-        has_bad_disk = self._sick.get(own_id) in (Sickness.SLOW_DISK, Sickness.HUNG_DISK)
+        has_bad_disk = own_id in self._sick and self._sick[own_id] in (Sickness.SLOW_DISK, Sickness.HUNG_DISK)
         return (*others, own_id) if has_bad_disk else (own_id, *others)
 
 

@@ -30,7 +30,6 @@ from kvstore.cluster.model.intents import WriteIntent
 from kvstore.cluster.model.operations import AtomicOperation
 from kvstore.cluster.model.requests import ConditionKind, Conflict, NodeOverloaded, WriteOk
 from kvstore.cluster.protocol.messages.replication import Change, ChangeOutcome
-from kvstore.cluster.protocol.writes.retries import request_id_of
 from kvstore.cluster.write_path.batch import ChangeBatch, PendingWrite
 from kvstore.storage.ballot import NONE
 
@@ -207,7 +206,7 @@ class CasQueue(HasDeadline):
         succeed.
         """
         # Only its own proposal shows whether an earlier attempt of a retry-safe write was applied.
-        if self._observed is None or request.sequence > self._observed[0] or request_id_of(request.change) is not None:
+        if self._observed is None or request.sequence > self._observed[0] or request.change.request_id is not None:
             return request.conflict
         latest = self._observed[1]
         return None if latest.version == request.change.condition.version and latest is not request.conflict else latest
@@ -225,14 +224,12 @@ class CasQueue(HasDeadline):
             return
         self._active_proposal = 0
         if lost_race(outcome):
-            if (
-                request_id_of(request.change) is None
-            ):  # A retry may replay an old outcome, which says nothing about now.
+            if request.change.request_id is None:  # A retry may replay an old outcome, which says nothing about now.
                 self._observed = proposal, outcome
             heappush(self._heap, request._replace(conflict=outcome))
             self._serve_next()
             return
-        if type(outcome) is WriteOk and request_id_of(request.change) is None:
+        if type(outcome) is WriteOk and request.change.request_id is None:
             exists = cast(PutChange, request.change).value is not None
             self._observed = proposal, Conflict(outcome.version if exists else None, outcome.acks, outcome.replicas)
         self._serve_next()

@@ -90,7 +90,11 @@ def _combined(
 
 
 def _can_join(
-    first: PendingWrite, majority: int, now_s: float, is_eligible: Callable[[object], bool], write: PendingWrite
+    first: PendingWrite,
+    majority: int,
+    now_s: float,
+    is_eligible: Callable[[Change | Compute], bool],
+    write: PendingWrite,
 ) -> bool:
     """Return True if `write` can be combined into the same proposal as `first`."""
     spread_s = abs(write.deadline_s - first.deadline_s)
@@ -112,7 +116,7 @@ def coalesce_operations(
     base = prepared.base
     operations = list[AtomicOperation]()
 
-    def is_eligible(change: object) -> bool:
+    def is_eligible(change: Change | Compute) -> bool:
         return (
             type(change) is AtomicOperation
             and not (change.condition.kind or change.fence or change.request_id)
@@ -156,7 +160,7 @@ def coalesce_retry_safe(
     prepared: PreparedBallot,
     majority: int,
     now_s: float,
-    may_use_ballot: Callable[[object], bool],
+    may_use_ballot: Callable[[Change | Compute], bool],
     requeue: Requeue,
 ) -> CoalescedRun | None:
     """Combine the writes with request ids (idempotency keys) at the start of `writes` into one Paxos proposal.
@@ -166,8 +170,8 @@ def coalesce_retry_safe(
     first write can be combined.
     """
 
-    def is_eligible(change: object) -> bool:
-        return retries.request_id_of(change) is not None and may_use_ballot(change)
+    def is_eligible(change: Change | Compute) -> bool:
+        return change.request_id is not None and may_use_ballot(change)
 
     candidates = list(takewhile(partial(_can_join, writes[0], majority, now_s, is_eligible), writes))
     assert prepared.base is not None
@@ -193,7 +197,7 @@ def coalesce_retry_safe(
     def report(end: ChangeOutcome) -> None:
         undecided = []
         for write in run:
-            request = retries.request_id_of(write.change)
+            request = write.change.request_id
             if type(end) is ReadBackResult and (outcome := retries.logged_outcome(end.record, request, end.replicas)):
                 write.report(outcome)
             else:

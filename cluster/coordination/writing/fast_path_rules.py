@@ -21,7 +21,6 @@ from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.model.changes import READ_BACK, Compute, Merge, ReadBack, is_unconditional_put
 from kvstore.cluster.protocol.messages.replication import Change
 from kvstore.cluster.protocol.prepared import PREPARED_MS_MAX, BallotExpiry, PreparedBallots
-from kvstore.cluster.protocol.writes import retries
 from kvstore.storage.ballot import NONE, node_id_of, unix_ms_of
 from kvstore.storage.keyspace import partition_of
 from kvstore.storage.record import ReplicaState
@@ -90,21 +89,21 @@ class FastPathRules:
             self._ballots.ballot_at_age(int((self._now_s() - self._purgeable_at_start_s) * 1000)),
         )
 
-    def may_use_ballot(self, key: bytes, ballot: int, topology: Topology, change: object) -> bool:
+    def may_use_ballot(self, key: bytes, ballot: int, topology: Topology, change: Change | Compute) -> bool:
         """Return True if the write may be proposed under this ballot without a full Paxos run."""
-        if (request := retries.request_id_of(change)) is None:
+        if (request := change.request_id) is None:
             return True
         is_above_watermark = request.created_ms > unix_ms_of(self.watermark_of(key))
         return is_above_watermark and ballot > self.unprepared.lower_bound(key, change, topology)
 
-    def may_skip_prepare(self, key: bytes, change: object, ballot: int, topology: Topology) -> bool:
+    def may_skip_prepare(self, key: bytes, change: Change | Compute, ballot: int, topology: Topology) -> bool:
         """Return True if the write may skip the Paxos prepare phase and use a ballot that no replica has promised."""
         if not is_unconditional_put(change):
             return False
         own = self.prepared.own_state(key)
         if not self._is_uncontended(partition_of(key, topology.partitions), own):
             return False
-        if (request := change.request_id) is None:  # type: ignore[attr-defined]
+        if (request := change.request_id) is None:
             return not has_recent_requests(own, unix_ms_of(ballot))
         is_owner = self.may_use_ballot(key, NONE + 1, topology, change)
         return is_owner and self.unprepared.may_skip_prepare(request, ballot, own)

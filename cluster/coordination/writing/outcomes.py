@@ -59,7 +59,7 @@ def reply_early(write: PendingWrite, topology: Topology, own_id: int, proposed: 
     node_ids = (own_id, witness.node_id)
     if topology.votes_of(write.key)(node_ids) >= max(write.batch.needed, topology.majority):
         names = topology.names(node_ids)
-        logged = retries.logged_outcome(proposed.record, retries.request_id_of(write.change), names)
+        logged = retries.logged_outcome(proposed.record, write.change.request_id, names)
         witness.reply_early(proposed.record.ballot, topology.epoch, logged or outcome_of(write.change, proposed, names))
 
 
@@ -78,7 +78,7 @@ def replicate_and_report(
 
     def on_replicated(node_ids: tuple[int, ...]) -> None:
         names = topology.names(node_ids)
-        logged = retries.logged_outcome(record, retries.request_id_of(write.change), names)
+        logged = retries.logged_outcome(record, write.change.request_id, names)
         write.report(logged or outcome_of(write.change, result, names))
 
     def on_timeout() -> None:

@@ -65,6 +65,7 @@ from kvstore.cluster.runtime.tasks import call_safely
 from kvstore.cluster.write_path.batch import ChangeBatch, PendingWrite
 from kvstore.storage.ballot import NONE
 from kvstore.storage.record import Record
+from kvstore.storage.request_log import RequestId
 
 BULK_WRITES_MIN = 16
 """In a batch of at least this many writes, a put that skips the prepare asks for no promise of a next ballot.
@@ -121,7 +122,7 @@ class Primary:
             if (fences := _fences_of(change)) and not batch.is_guarded and self._hooks.guard_fenced is not None:
                 self._hooks.guard_fenced(write, fences)
                 continue
-            if is_new_single and not self._admit(write):
+            if is_new_single and change.request_id is not None and not self._admit(write, change.request_id):
                 return
             if is_new_single and (cas_change := cas_change_in(change)):
                 self._cas_queues.submit(write, cas_change)
@@ -135,13 +136,12 @@ class Primary:
         """Propose a write that was held back while the primary role moved between nodes."""
         self._tick_batch.add(write)
 
-    def _admit(self, write: PendingWrite) -> bool:
-        """Register the write's request id (idempotency key), if it has one. Return False if the write was rejected.
+    def _admit(self, write: PendingWrite, request: RequestId) -> bool:
+        """Register the write's request id (idempotency key). Return False if the write was rejected.
 
         A write with a request id always arrives alone, never in a batch.
         """
-        request = retries.request_id_of(write.change)
-        if request is None or self.rules.unprepared.admit(write.key, write.change, request, self._topology()):
+        if self.rules.unprepared.admit(write.key, write.change, request, self._topology()):
             return True
         write.report(ReplicasUnavailable(write.batch.needed, 0, (), KEY_FROM_THE_FUTURE))
         return False
@@ -207,13 +207,14 @@ class Primary:
         unprepared_accepts: Accepts = {}
         prepares: Prepares = {}
         comparing_prepares: Prepares = {}
-        # Each write gets two ballots: one to propose under, and a higher one for the next write of its key.
+        # Each write may take two ballots: one to propose under, and a higher one for the next write of its key.
         ballots = iter(self.context.ballots.next_ballots(2 * len(writes)))
         expired_up_to = self.prepared.expired_up_to()
         take_prepared = self.prepared.take
         may_skip_prepare = self.rules.may_skip_prepare
-        for write, ballot, next_ballot in zip(writes, ballots, ballots, strict=True):
+        for write in writes:
             key = write.key
+            ballot = next(ballots)
             if available < write.batch.needed:
                 self.finish(write, ReplicasUnavailable(write.batch.needed, available, topology.names(alive)))
                 continue
@@ -233,7 +234,7 @@ class Primary:
             if accept is not None:
                 accepts[proposed] = accept
             elif may_skip_prepare(key, write.change, ballot, topology):
-                to_prepare = next_ballot if len(write.batch.changes) < BULK_WRITES_MIN else NONE
+                to_prepare = next(ballots) if len(write.batch.changes) < BULK_WRITES_MIN else NONE
                 unprepared_accepts[write] = accept_after_promises(key, write.change, ballot, to_prepare)  # type: ignore[arg-type]
             elif is_plain_put(write.change):
                 prepares[write] = Prepare(key, ballot)
@@ -274,7 +275,7 @@ class Primary:
         key = write.key
         change = write.change
         if change == READ_BACK and prepared.base is None:
-            self.prepared.put(key, *prepared)
+            self.prepared.put_back(key, prepared)
             self.on_decided(write, topology, ChangeRejected(None, node_ids))
             return None
         if not self.rules.may_use_ballot(key, prepared.ballot, topology, change):
@@ -312,7 +313,7 @@ class Primary:
         except Exception:  # The function of a Compute change failed. The full Paxos run ends it by its deadline.
             log.exception("Internal error while evaluating a change on the fast path; falling back to a full Paxos run")
         if accept is None:
-            self.prepared.put(key, *prepared)
+            self.prepared.put_back(key, prepared)
         return accept
 
     def _coalesced_accept(
@@ -324,7 +325,7 @@ class Primary:
         """
         next_ballot = self.context.ballots.next_ballot(reserved=RESERVED_BALLOTS)
         key = write.key
-        is_retry_safe = retries.request_id_of(write.change) is not None
+        is_retry_safe = write.change.request_id is not None
         is_live = prepared.base is not None and not prepared.base.is_expired(self.context.ballots.now_ms())
         if is_live and (is_retry_safe or type(write.change) is AtomicOperation):
             followers_max = RESERVED_BALLOTS if prepared.ballot == queue.reserved_ballot else 0
@@ -371,7 +372,7 @@ class Primary:
         if sent is None and not just_promised and queue is not None:
             queue.queued_before_proposal = len(queue.waiting)
         votes = topology.votes_of(key)
-        if retries.request_id_of(change) is not None:
+        if change.request_id is not None:
             votes = retries.count_only_with_request_logs(votes, self.context.peer_health.keeps_request_logs)
         proposer = Proposer(
             key,
@@ -413,8 +414,7 @@ class Primary:
         if (queue := self.queues[key]) is not None:
             _reject_conflicting(queue, record, names)
         self.intent_waiters.on_committed(key, change, record, is_new=is_chosen)
-        request = retries.request_id_of(change)
-        logged = None if request is None else retries.logged_outcome(record, request, names)
+        logged = None if change.request_id is None else retries.logged_outcome(record, change.request_id, names)
         if not (is_chosen or logged or batch.is_coalesced) and self._wait_for_intent(write):
             return
         needs_more_replicas = topology.votes_of(key)(result.node_ids) < batch.needed

@@ -151,7 +151,7 @@ class PrepareRound(Round[StrongRoundOwner]):
             ballot = self.request.prepares[position].ballot
             write = self.writes[position]
             summaries = [reply[position] for reply in replies]
-            if self.always_needs_record or any(may_have_recent_requests(summary, ballot) for summary in summaries):
+            if self.always_needs_record or may_have_recent_requests(summaries, ballot):
                 accept = self._accept_on_own_record(position, summaries, node_ids)
             else:
                 accept = accept_after_promises(write.key, write.change, ballot, next_ballot)  # type: ignore[arg-type]

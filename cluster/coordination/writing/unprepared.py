@@ -47,10 +47,12 @@ def has_recent_requests(own: ReplicaState | None, now_ms: int) -> bool:
     return log is not None and bool(log.entries) and log.entries[-1].id.created_ms > now_ms - UNPREPARED_RETENTION_MS
 
 
-def may_have_recent_requests(summary: RecordSummary, ballot: int) -> bool:
-    """Return True if the record that a replica reported with its promise of `ballot` may have recent request ids."""
-    record_ballot, log_digest, _ = summary
-    return log_digest != 0 and unix_ms_of(record_ballot) > unix_ms_of(ballot) - RECENT_RECORD_MS
+def may_have_recent_requests(summaries: list[RecordSummary], ballot: int) -> bool:
+    """Return True if any record that a replica reported with its promise of `ballot` may have recent request ids."""
+    for record_ballot, log_digest, _ in summaries:
+        if log_digest and unix_ms_of(record_ballot) > unix_ms_of(ballot) - RECENT_RECORD_MS:
+            return True
+    return False
 
 
 class UnpreparedPuts:

@@ -35,7 +35,7 @@ def fast_path_accept(key: bytes, change: Change | Compute, prepared: PreparedBal
         base = tombstone_for_absent_key(change, prepared.ballot, prepared.watermark)
     elif base.expires_at_ms and not is_unconditional_put(change) and may_expire_under(prepared.ballot, key, base):
         return None  # Only a full protocol run can decide whether the value has expired.
-    request_id = retries.request_id_of(change)
+    request_id = change.request_id
     if (
         request_id is not None
         and retries.look_up(base, request_id, prepared.watermark) is not retries.RequestStatus.NEW

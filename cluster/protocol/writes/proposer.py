@@ -132,7 +132,7 @@ class Proposer:
 
     def __post_init__(self) -> None:
         self._above = self.change.record.version if isinstance(self.change, Merge) else self.above
-        self._request_id = retries.request_id_of(self.change)
+        self._request_id = self.change.request_id
         self.may_be_applied = False
         """For a write with a request id: True once it was sent to the replicas, or an earlier attempt of it was found.
         """

@@ -60,11 +60,6 @@ class RequestStatus(Enum):
     """The request id was already used for a different operation on the key."""
 
 
-def request_id_of(change: object) -> RequestId | None:
-    """Return the request id (idempotency key) of a write, or None if the write has none."""
-    return change.request_id if type(change) is PutChange or type(change) is AtomicOperation else None
-
-
 def look_up(base: Record | None, request_id: RequestId, watermark: int = NONE) -> int | bytes | RequestStatus:
     """Return the stored result of an earlier attempt of a request, or a RequestStatus if the key has no such result.
 

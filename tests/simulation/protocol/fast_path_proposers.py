@@ -23,7 +23,7 @@ class FastPathProposer(Proposer):
             return (yield from super().run())
         accept = fast_path_accept(self.key, self.change, prepared, self.new_ballot(prepared.ballot))
         if accept is None:
-            self.prepared.put(self.key, *prepared)
+            self.prepared.put_back(self.key, prepared)
             return (yield from super().run())
         self.sent = accept.record.version
         # In the product, one replica that omits the write ends the wait. Model that by sometimes stopping at one grant.
@@ -85,7 +85,7 @@ class SummaryComparingProposer(FastPathProposer):
         self.has_started = True
         accept = fast_path_accept(self.key, self.change, prepared, self.new_ballot(ballot))
         if accept is None:
-            self.prepared.put(self.key, *prepared)
+            self.prepared.put_back(self.key, prepared)
             return (yield from Proposer.run(self, tuple(summaries)))
         self.sent = accept.record.version
         return (yield from self._send(accept, self.majority))

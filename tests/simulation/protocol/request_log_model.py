@@ -198,7 +198,7 @@ class RequestLogNode:
             if (accept := fast_path_accept(KEY, change, prepared, ballot)) is not None:
                 self.model.note_proposal(attempt, prepared.ballot, prepared.base, accept.record)
                 return accept
-            self.prepared.put(KEY, *prepared)
+            self.prepared.put_back(KEY, prepared)
         # Whether a primary believes that it is alone, and whether it has the key in memory, must not matter to safety.
         own = self.model.random.choice((None, None, self.state))
         if not is_unconditional_put(change):
