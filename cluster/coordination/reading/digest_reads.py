@@ -40,24 +40,25 @@ class DigestReads:
 
     def __init__(self, context: ProtocolContext) -> None:
         self._context = context
-        self._pending: dict[int, _DigestReadCall] = {}
+        self.pending: dict[int, _DigestReadCall] = {}
+        """The requests that are still collecting keys, by node id."""
 
     def add(self, node_id: int, key: bytes, record: Record | None, read: PendingRead, epoch: int) -> None:
         """Ask a replica, at the end of this event loop iteration, whether it holds the same record for a key."""
-        if not self._pending:
+        if not self.pending:
             self._context.ticks.add_batch(self._flush)
-        digest_read = self._pending.get(node_id)
+        digest_read = self.pending.get(node_id)
         if digest_read is None:
-            digest_read = self._pending[node_id] = _DigestReadCall(self._context, epoch)
+            digest_read = self.pending[node_id] = _DigestReadCall(self._context, epoch)
         digest_read.keys.append(key)
         digest_read.reads.append((read, record))
         if len(digest_read.keys) >= KEYS_MAX:
-            del self._pending[node_id]
+            del self.pending[node_id]
             call_safely(digest_read.send, node_id)
 
     def _flush(self) -> None:
-        pending = self._pending
-        self._pending = {}
+        pending = self.pending
+        self.pending = {}
         for node_id, digest_read in pending.items():
             call_safely(digest_read.send, node_id)
 

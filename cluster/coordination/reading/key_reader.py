@@ -225,9 +225,12 @@ class KeyReader:
         is_readable = self._is_readable
         others = [node_id for node_id in node_ids if node_id != own_id and is_readable(node_id)]
         if len(others) > 1:
-            self._rotation += 1
-            offset = self._rotation % len(others)
-            others = others[offset:] + others[:offset]
+            if (pending := self._digest_reads.pending).keys().isdisjoint(others):
+                self._rotation += 1
+                offset = self._rotation % len(others)
+                others = others[offset:] + others[:offset]
+            else:  # Joining a message that is about to be sent is cheaper than waking another replica.
+                others.sort(key=pending.__contains__, reverse=True)
             has_penalty = self._sick or self.context.peer_health.has_unwritable_node
             if self._distances.far or has_penalty or own_id not in node_ids:
                 others.sort(key=self._remoteness)

@@ -74,13 +74,12 @@ async def test_reads_of_one_tick_share_one_message() -> None:
     assert len(cluster.nodes[0].context.deadlines) == 0
 
 
-async def test_reads_are_spread_over_both_peers() -> None:
+async def test_peers_take_turns_to_confirm_all_reads_of_a_tick() -> None:
     cluster = await with_equal_replicas(down=None)
     recorded = record_requests_with_source(cluster)
-    outcomes = await get_all(cluster, KEYS)
-    assert sorted((source, target) for source, target, _ in recorded) == [(0, 1), (0, 2)]
-    assert sorted(len(request.keys) for _, _, request in recorded if isinstance(request, DigestRead)) == [10, 10]
-    assert values_of(outcomes) == [b"value of " + key for key in KEYS]
+    for _ in range(2):
+        assert values_of(await get_all(cluster, KEYS)) == [b"value of " + key for key in KEYS]
+    assert sorted(recorded) == [(0, 1, DigestRead(KEYS)), (0, 2, DigestRead(KEYS))]
 
 
 async def test_absent_key_is_confirmed_by_a_digest_read() -> None:
@@ -302,7 +301,7 @@ async def test_finished_digest_read_releases_its_keys_and_reads() -> None:
     deadlines.add = lambda item: (tracked.append(item), add(item))  # type: ignore[method-assign,assign,func-returns-value]
     values_of(await get_all(cluster, KEYS))
     retained = [(item.keys, item.reads) for item in tracked if hasattr(item, "reads")]  # type: ignore[attr-defined]
-    assert retained == [([], []), ([], [])]
+    assert retained == [([], [])]
 
 
 # -- When digest reads are used ----------------------------------------------------------------------------------------
