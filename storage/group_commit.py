@@ -14,8 +14,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable, Collection, Mapping
-from contextlib import AbstractContextManager, nullcontext
-from typing import Any, TypeVar
+from typing import Any, Protocol, TypeVar
 
 from kvstore.storage.engine import CommitFailed, RetryableWriteError, StorageBatch, StorageEngine, StorageError
 from kvstore.storage.record import Hint, Record, ReplicaState
@@ -33,6 +32,14 @@ _EMPTY_BATCH = StorageBatch()
 Result = TypeVar("Result")
 
 
+class CommitObserver(Protocol):
+    """Measures the latency of commits. A commit that fails is only reported as started."""
+
+    def on_started(self, batch: StorageBatch) -> None: ...
+
+    def on_committed(self) -> None: ...
+
+
 class GroupCommit:
     """Collects writes into numbered batches and commits them one after another. All calls run on one event loop.
 
@@ -45,7 +52,7 @@ class GroupCommit:
         self,
         engine: StorageEngine,
         on_failure: Callable[[BaseException], None],
-        commit_timer: AbstractContextManager[None] | None = None,
+        observer: CommitObserver | None = None,
     ) -> None:
         self._engine = engine
         self._on_failure = on_failure
@@ -55,8 +62,7 @@ class GroupCommit:
         """The error that blocks the current batch (a full disk or another program's lock), or None."""
         self.open_batch = 1
         """The number of the batch that is collecting new writes."""
-        self._commit_timer = commit_timer or nullcontext()
-        """A context manager that is entered for the duration of each commit, to measure commit latency."""
+        self._observer = observer
         self._pending = StorageBatch()
         self._in_flight = _EMPTY_BATCH
         self._callbacks: dict[int, list[Callable[[], None]]] = {}
@@ -253,15 +259,18 @@ class GroupCommit:
             self._in_flight, self._pending = self._pending, StorageBatch()
             ticket = self.open_batch
             self.open_batch = self.open_batch + 1
+            if self._observer is not None:
+                self._observer.on_started(self._in_flight)
             try:
-                with self._commit_timer:
-                    await self._write_with_retries()
+                await self._write_with_retries()
             except RetryableWriteError as failure:
                 self._fail_waiters(failure)
                 return
             except Exception as failure:
                 self._fail(failure)
                 return
+            if self._observer is not None:
+                self._observer.on_committed()
             is_busy = rows + _writes(self._pending) > QUIET_ROWS_MAX
             self._in_flight = _EMPTY_BATCH
             self.committed = ticket

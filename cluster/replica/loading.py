@@ -10,6 +10,8 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Sequence
 from functools import partial
+from itertools import compress
+from operator import not_
 
 import structlog
 
@@ -62,7 +64,7 @@ class RecordLoader:
 
     def fill_in(self, keys: Sequence[bytes], entries: list[CacheEntry | None]) -> list[CacheEntry | None]:
         """Return the keys' cache entries, with each None replaced if its key can be cached without waiting."""
-        missing = [key for key, entry in zip(keys, entries, strict=True) if entry is None]
+        missing = list(compress(keys, map(not_, entries)))
         if self._waiting or self._states.corrupt:
             missing = [key for key in missing if key not in self._waiting and key not in self._states.corrupt]
         added = self._states.cache_new(missing)

@@ -190,11 +190,12 @@ class RecordCache:
 
         `committed` is the number of the last disk commit that has finished.
         """
+        if (excess := self.size_bytes - self._bytes_max) <= 0:
+            return
         entries = self._entries
         hand = self._clock_queue
         skipped = 0
         uncommitted = 0
-        excess = self.size_bytes - self._bytes_max
         while excess > 0 and hand and uncommitted < SKIPPED_MAX:
             key = hand.popleft()
             entry = entries.get(key)

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from functools import partial
+from operator import attrgetter
 
 import structlog
 
@@ -54,6 +55,7 @@ from kvstore.storage.ranges import RangeQuery
 from kvstore.storage.record import Record, ReplicaState
 
 log = structlog.get_logger()
+_key_of = attrgetter("key")
 
 
 class Replica:
@@ -133,7 +135,7 @@ class Replica:
         credible_max = self._clock.credible_max
         decide = self._hooks.decide_accept or self._acceptor.accept
         ticket = self._commits.open_batch
-        keys = [accept.key for accept in accepts]
+        keys = list(map(_key_of, accepts))
         try:
             for index, key, accept, entry in zip(indexes, keys, accepts, self._entries_of(keys), strict=True):
                 if entry is None:
@@ -168,7 +170,7 @@ class Replica:
         if missing and not are_loaded:
             rest = list(missing.values())
             accept_loaded = partial(self._accept_all, rest, list(missing), result, last_ticket, respond, token, True)
-            self._loader.load_keys([accept.key for accept in rest], accept_loaded)
+            self._loader.load_keys(list(map(_key_of, rest)), accept_loaded)
             return
         for index, accept in missing.items():
             result.skipped.append(index)
@@ -189,7 +191,7 @@ class Replica:
         Uncached keys are loaded first. The reply lists a request as skipped if it was rejected, or if its key has a
         record that the proposer must examine before it writes.
         """
-        keys = [prepare.key for prepare in batch.prepares]
+        keys = list(map(_key_of, batch.prepares))
         entries = self._entries_of(keys)
         if all(entries):
             self._promise_all(batch, entries, respond, token)

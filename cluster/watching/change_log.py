@@ -96,13 +96,12 @@ class ChangeLog:
                 previous_rank = self._rank_of_absent_key(key)
             else:
                 previous_rank = NEVER_WRITTEN_RANK
-            is_locked = record.content_type == INTENT_TYPE
-            if rank == previous_rank and not is_locked and not is_intent(before):
+            attempt = attempt_number_of(record) if record.content_type == INTENT_TYPE else None
+            if rank == previous_rank and attempt is None and not is_intent(before):
                 continue
-            size = len(record.value) if record.value else 0
-            has_value = size <= VALUE_BYTES_MAX and not is_locked
+            size = len(record.value or b"")
             logged = record
-            if not has_value:
+            if not (has_value := attempt is None and size <= VALUE_BYTES_MAX):
                 logged = replace(record, value=None, fences=None, requests=None)
                 size = 0
             elif record.requests is not None or record.fences is not None:
@@ -110,7 +109,6 @@ class ChangeLog:
             if bytes_left <= 0:
                 pages.append([])
                 bytes_left = PAGE_BYTES
-            attempt = attempt_number_of(record) if is_locked else None
             pages[-1].append(ChangeLogEntry(end, key, logged, has_value, rank, previous_rank, attempt))
             bytes_left -= ENTRY_BYTES + len(key) + size
             end += 1

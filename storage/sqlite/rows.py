@@ -127,7 +127,7 @@ def upsert_parameters(states: Iterable[tuple[bytes, ReplicaState]]) -> list[obje
         )
         extra = 0 if record.lineage is None and record.requests is None else _extra_fields_column(key, record)
         parameters += (
-            key, promised, ballot, version, weak, encoded_type, expires_at_ms, 0, checksum_of_value,
+            bytearray(key), promised, ballot, version, weak, encoded_type, expires_at_ms, 0, checksum_of_value,
             crc32(numbers + key + encoded_type), value, extra, hash_of(key),
         )  # fmt: skip
     return parameters

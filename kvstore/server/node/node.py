@@ -90,7 +90,7 @@ class Node:
         self._tasks = Tasks()
         self._recorder = WaitRecorder()
         self._metrics = Metrics()
-        self._commit_timer = CommitTimer(self._clock.monotonic_s, self._metrics)
+        self._commit_timer = CommitTimer(self._clock.monotonic_s, self._metrics, self._recorder)
         self.database = NodeDatabase(config, self._recorder, self._commit_timer)
         self._is_draining = False
 

@@ -21,29 +21,33 @@ T = TypeVar("T")
 
 
 class CommitTimer:
-    """A reusable context manager that times each commit."""
+    """Times each group commit, including its retries if the database is blocked."""
 
-    def __init__(self, now_s: Callable[[], float], metrics: Metrics) -> None:
+    def __init__(self, now_s: Callable[[], float], metrics: Metrics, recorder: WaitRecorder) -> None:
         self._now_s = now_s
         self.samples = DurationSamples(now_s)
         """The durations of recent successful commits."""
         self._metrics = metrics
+        self._recorder = recorder
+        self._wait: RecordedWait
         self.since_s: float | None = None
         """The monotonic time at which the current commit started, or None if no commit is in progress."""
 
-    def __enter__(self) -> None:
+    def on_started(self, batch: StorageBatch) -> None:
         self.since_s = self._now_s()
+        self._wait = self._recorder.begin(COMMIT, join_keys(batch.states), monotonic())
 
-    def __exit__(self, failure: type[BaseException] | None, *_: object) -> None:
-        if failure is None and self.since_s is not None:
-            seconds = self._now_s() - self.since_s
-            self.since_s = None
-            self.samples.add(seconds)
-            self._metrics.commits.observe(seconds)
+    def on_committed(self) -> None:
+        assert self.since_s is not None
+        seconds = self._now_s() - self.since_s
+        self.since_s = None
+        self._recorder.end(self._wait, monotonic())
+        self.samples.add(seconds)
+        self._metrics.commits.observe(seconds)
 
 
 class TimedEngine(SqliteEngine):
-    """A SqliteEngine that reports the duration of each write, load and scan to a WaitRecorder."""
+    """A SqliteEngine that reports the duration of each load and scan to a WaitRecorder."""
 
     def __init__(
         self,
@@ -55,7 +59,6 @@ class TimedEngine(SqliteEngine):
     ) -> None:
         super().__init__(directory, on_failure=on_failure, is_only_copy=is_only_copy)
         self._recorder = recorder
-        self._commit_wait: RecordedWait | None = None
         self._free_space = FileProbe(super().free_bytes, "measure the free disk space")
         self._usage = FileProbe(super().disk_usage, "measure the database files")
 
@@ -69,15 +72,6 @@ class TimedEngine(SqliteEngine):
             return self._usage.read_blocking()
         except TimeoutError:
             return DiskUsage()
-
-    async def write(self, batch: StorageBatch) -> None:
-        """Commit a batch of writes and record how long it takes, including retries if the database is blocked."""
-        wait = self._commit_wait = self._commit_wait or self._recorder.begin(
-            COMMIT, join_keys(batch.states), monotonic()
-        )
-        await super().write(batch)
-        self._recorder.end(wait, monotonic())
-        self._commit_wait = None
 
     async def load(self, keys: Sequence[bytes]) -> dict[bytes, ReplicaState | CorruptState]:
         """Load the stored states of the keys, and record how long that takes."""

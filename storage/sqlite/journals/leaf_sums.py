@@ -100,7 +100,7 @@ class LeafSums:
             yield from _put_chunks(_apply_changes({}, batch.leaves))
             yield from _reset_journal(sequence)
         elif not self.are_corrupt:
-            needs_journal_row = bool(batch.leaves) and not in_state_journal
+            needs_journal_row = not in_state_journal and bool(batch.leaves)
             if flush or (needs_journal_row and self._journal_length >= FLUSH_AFTER_COMMITS):
                 chunks = _apply_changes(self._chunks, self._changed)
                 self._chunks.update(chunks)  # Safe even after a rollback: these changes are already committed.
@@ -120,7 +120,7 @@ class LeafSums:
             self._journal_length = 0
             self.are_corrupt = False
         elif not self.are_corrupt:
-            needs_journal_row = bool(batch.leaves) and not in_state_journal
+            needs_journal_row = not in_state_journal and bool(batch.leaves)
             if flush or (needs_journal_row and self._journal_length >= FLUSH_AFTER_COMMITS):
                 self._changed.clear()
                 self._journal_length = 0
@@ -130,7 +130,7 @@ class LeafSums:
 
 def pack_leaf_changes(changes: Mapping[int, int]) -> bytes:
     """Encode the numbers and new checksums of changed hash tree leaves for a journal entry."""
-    return struct.pack(f"<{2 * len(changes)}Q", *changes.keys(), *changes.values())
+    return struct.pack(f"<{2 * len(changes)}Q", *changes, *changes.values())
 
 
 def _reset_journal(sequence: int) -> Iterator[schema.Statement]:

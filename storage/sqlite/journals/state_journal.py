@@ -286,7 +286,8 @@ class StateJournal:
             self._plan_flush(plan, self._flush_step(key_count))
         if encoded:
             plan.slot = slot = self._slots.allocate(len(encoded))
-            entry = pack_entry(sequence, encoded).ljust(slot.size, b"\0")
+            # The sqlite3 module binds a bytearray faster than bytes.
+            entry = bytearray(pack_entry(sequence, encoded)).ljust(slot.size, b"\0")
             plan.statements.append((WRITE_JOURNAL_ENTRY, (slot.row, entry)))
         if plan.clears_journal:
             plan.statements.append((CLEAR_STATE_JOURNAL, ()))
@@ -384,7 +385,7 @@ def _split_states(
 def _are_small(states: Iterable[ReplicaState]) -> bool:
     for state in states:
         record = state.record
-        if record is not None and record.value is not None and len(record.value) > VALUE_BYTES_MAX:
+        if record is not None and len(record.value or b"") > VALUE_BYTES_MAX:
             return False
     return True
 

@@ -72,8 +72,9 @@ class SummaryPreparer:
 
     def note(self, keys: list[bytes]) -> None:
         """Take note of keys that a commit has deleted or given a TTL. The list must not be empty."""
+        low, high = min(keys), max(keys)
         for writes in (self._recent, self._since_quiet):
-            writes.add(len(keys), min(keys), max(keys))
+            writes.add(len(keys), low, high)
         if self._task is None and self._since_quiet.count >= KEYS_MIN:
             self._task = asyncio.get_running_loop().create_task(self._run())
 
