@@ -294,7 +294,7 @@ async def test_failing_read_callback_does_not_block_other_reads() -> None:
 async def test_finished_digest_read_releases_its_keys_and_reads() -> None:
     """The link may wait for the reply for as long as the connection lasts."""
     cluster = await with_equal_replicas(down=None)
-    cluster.network.add_rule(Delivery.SILENT, DigestRead, target=1)
+    cluster.network.add_rule(Delivery.SILENT, DigestRead)
     deadlines = cluster.nodes[0].context.deadlines
     tracked = []
     add = deadlines.add
