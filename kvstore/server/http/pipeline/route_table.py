@@ -15,10 +15,10 @@ RoutesByMethod = Mapping[str, Route[RequestContext]]
 
 @dataclass(frozen=True, slots=True)
 class RouteTable:
-    """All routes of the HTTP API. Paths are matched against a short list of prefixes, which is faster than a router."""
+    """All routes of the HTTP API. Two dictionary lookups are faster than a router."""
 
     by_prefix: Mapping[str, RoutesByMethod]
-    """The routes whose path ends in a key or name, by path prefix. /v1/kv/ comes first because it is the busiest."""
+    """The routes whose path ends in a key or name, by path prefix. A prefix must have two segments, like /v1/kv/."""
     by_path: Mapping[str, RoutesByMethod]
 
     def find(self, path: str) -> tuple[RoutesByMethod, str]:
@@ -26,12 +26,10 @@ class RouteTable:
 
         Both are empty for an unknown path.
         """
-        if path in self.by_path:
-            return self.by_path[path], ""
-        for prefix, by_method in self.by_prefix.items():
-            if path.startswith(prefix):
-                return by_method, path[len(prefix) :]
-        return {}, ""
+        name_start = path.find("/", len("/v1/")) + 1
+        if by_method := self.by_prefix.get(path[:name_start]):
+            return by_method, path[name_start:]
+        return self.by_path.get(path, {}), ""
 
 
 def no_route_problem(method: str, allowed_methods: Collection[str]) -> Problem:

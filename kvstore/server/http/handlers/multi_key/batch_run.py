@@ -17,6 +17,7 @@ from collections import deque
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from functools import partial
 from itertools import chain
+from operator import attrgetter
 from typing import Any
 
 import structlog
@@ -478,7 +479,7 @@ def _response_too_large() -> Problem:
 
 async def prepare_run(context: RequestContext, operations: Sequence[ReceivedOperation]) -> BatchRun:
     """Reserve memory for a batch, and return its BatchRun. Raises Problem."""
-    names = [summarize(operation).key for operation in operations]
+    names = map(attrgetter("key"), map(summarize, operations))
     keys = [key for name in names if type(name) is str and 0 < len(key := name.encode()) <= KEY_BYTES_MAX]
     context.traced_keys = chain(context.traced_keys, keys)
     sizes, left_s = await context.service.budget.reserve_batch(context, keys, context.body_bytes)
