@@ -18,6 +18,8 @@ CASES = CALLS | {
 }
 KEYS = 512
 """The calls choose among this many keys. Half of them were written recently, and so have a prepared ballot."""
+WARM_UP_CALLS = 64
+"""A node begins to journal small commits only after this many."""
 KEPT_VERSIONS = 10
 IDLE_S = 20
 
@@ -60,7 +62,7 @@ async def prepare(client: kvstore.AsyncClient, case: str, callers: int, calls: i
         call = await _deletion(client, callers, keys_of) if case == "delete" else lambda n: _fill(client, keys_of(n))
         return Workload(call, 1, batches * FILL_BATCH)
     call = getattr(KvstoreCalls(client, keys), "put" if case == "history" else case)
-    await Workload(call, 1).run(callers)
+    await Workload(call, -(-WARM_UP_CALLS // callers)).run(callers)
     return Workload(call, max(1, calls // callers))
 
 
