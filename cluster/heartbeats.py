@@ -80,7 +80,7 @@ class Heartbeats:
         while True:
             before_each()
             self._check_own_writes()
-            is_starting = self.services.health.flags & HealthFlag.UNVERIFIED and rounds < STARTUP_HEARTBEATS
+            is_starting = rounds < STARTUP_HEARTBEATS and HealthFlag.UNVERIFIED in self.services.health.flags
             self.send_to_all(half_rate_peers(self.services.topology(), self.services.node_id) if rounds % 2 else ())
             self.clock_monitor.check()
             rounds += 1
@@ -193,4 +193,4 @@ class Heartbeats:
 
     @property
     def _peers(self) -> list[int]:
-        return [node_id for node_id in self.services.topology().by_node_id if node_id != self.services.node_id]
+        return self.services.topology().peers_of(self.services.node_id)

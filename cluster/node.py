@@ -17,6 +17,7 @@ import structlog
 from kvstore.cluster.assembly import CLOCK_CEILING, NodeComponents
 from kvstore.cluster.coordination.driver import BUDGET_SHARE
 from kvstore.cluster.coordination.reading.range_comparison import slices_of_digests
+from kvstore.cluster.coordination.weak_writing.outages import POLL_S
 from kvstore.cluster.dispatch import Handler, RequestDispatcher
 from kvstore.cluster.link.transport import TIMED_OUT, ask_live_nodes
 from kvstore.cluster.membership.links import BrokenLink
@@ -25,6 +26,7 @@ from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.protocol.messages.repair import PartitionRepaired, RepairPartition
 from kvstore.cluster.protocol.messages.replication import PeerResult, ReadRecord, RecordReply, Unhealthy
 from kvstore.cluster.rebalancing.epoch_metadata import NEW_DIRECTORY_REASON, epoch_metadata
+from kvstore.cluster.runtime.clock import sleep_to_tick
 from kvstore.cluster.runtime.tasks import poll_until
 
 DRAIN_POLL_S = 0.01
@@ -64,7 +66,7 @@ class ClusterNode(NodeComponents):
         self.tasks.spawn(self.disk_monitor.run(), "monitor the disk")
         self.tasks.spawn(self.sickness_monitor.run(), "measure the delays of the disk and the process")
         self._keep_filters_filled()
-        self.tasks.spawn(self.superseded_writes.outages.run(), "record the outages of peers")
+        self.tasks.spawn(self._watch_peers(), "watch the peers")
         self.tasks.spawn(self.displaced_writes.run(), "re-propose displaced writes")
         self.tasks.spawn(self.hints.run(), "replay hints")
         self.tasks.spawn(self.hints.sweep_expired(), "drop the hints of expired values")
@@ -74,7 +76,6 @@ class ClusterNode(NodeComponents):
         self.tasks.spawn(self.locks.manager.run(), "expire lock leases")
         self.tasks.spawn(self.locks.sweeper.run(), "sweep the locks")
         self.tasks.spawn(self.heartbeats.run(self._before_heartbeat), "send heartbeats")
-        self.tasks.spawn(self.relays.run(), "find routes around broken links")
         self.tasks.spawn(self.rebalancer.run(), "run membership changes")
         self.tasks.spawn(self.transactions.abandoned.run(), "finish abandoned transactions")
         self.tasks.spawn(self.restorer.follow_marker(), "follow the restore marker")
@@ -91,6 +92,17 @@ class ClusterNode(NodeComponents):
         keys, large_values = cache.key_filter, cache.large_values
         self.tasks.spawn(keys.refills.run(lambda: keys.fill(self.engine, cache)), "fill the key filter")
         self.tasks.spawn(large_values.refills.run(lambda: large_values.fill(self.engine)), "find the large values")
+
+    async def _watch_peers(self) -> None:
+        """Pass the failure detector's findings to the components that react to an outage, until cancelled."""
+        outages = self.superseded_writes.outages
+        outages.check(self.topology().peers_of(self.node_id), quiet=())
+        while True:
+            await sleep_to_tick(self.clock, POLL_S)
+            peers = self.topology().peers_of(self.node_id)
+            quiet = self.relays.check(peers)
+            outages.check(peers, quiet)
+            self.anti_entropy.check_peers(peers, quiet)
 
     def _before_heartbeat(self) -> None:
         self.fast_path.check_isolation()

@@ -33,10 +33,9 @@ from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.protocol.messages.relays import Relay, RelayedReply, RelayFailed
 from kvstore.cluster.protocol.messages.replication import NoReply, PeerRequest, PeerResult
 from kvstore.cluster.protocol.versions import PARTITION_PROTOCOL
-from kvstore.cluster.runtime.clock import Clock, sleep_to_tick
+from kvstore.cluster.runtime.clock import Clock
 from kvstore.cluster.runtime.tasks import call_safely
 
-CHECK_INTERVAL_S = HEARTBEAT_INTERVAL_S / 2
 BROKEN_AFTER_S = 1.0
 """The direct link is closed if it is still silent when a request that was relayed this much later has had its reply."""
 CONNECT_S = SUSPECT_AFTER_INTERVALS * HEARTBEAT_INTERVAL_S
@@ -113,6 +112,7 @@ class Relays:
         self._on_replies = on_replies
         self._routes: dict[int, _Route] = {}
         self._reached_since_s: dict[int, float] = {}
+        self._had_missing_links = False
         self.transport = RoutedTransport(direct, self._routes)
         self.peer_health = PeerHealth(self.transport.is_alive, own_id, health)
         self.links = LinkReports()
@@ -121,17 +121,19 @@ class Relays:
         topology = self._topology()
         self.direct.send(via, Relay(self._own_id, target, topology.epoch, topology.fingerprint, request), on_reply)
 
-    async def run(self) -> None:
-        """Keep the routes and this node's report of its links up to date, until cancelled."""
-        while True:
-            await sleep_to_tick(self._clock, CHECK_INTERVAL_S)
-            self._check()
+    def check(self, peers: list[int]) -> list[int]:
+        """Update the routes and this node's report of its links. This must run more than once per heartbeat interval.
 
-    def _check(self) -> None:
-        direct = self.direct
-        now_s = self._clock.monotonic_s()
-        peers = [node_id for node_id in self._topology().by_node_id if node_id != self._own_id]
-        quiet = [node_id for node_id in peers if direct.is_quiet(node_id)]
+        Return the peers that have missed a heartbeat, apart from those with a working route.
+        """
+        quiet = list(filter(self.direct.is_quiet, peers))
+        self._update_routes(peers, quiet)
+        if quiet or self.links.has_missing or self._had_missing_links or peers != list(self._reached_since_s):
+            self._update_links(peers, quiet)
+            self._had_missing_links = self.links.has_missing
+        return list(filter(self.transport.is_quiet, quiet))
+
+    def _update_routes(self, peers: list[int], quiet: list[int]) -> None:
         for target, route in list(self._routes.items()):
             if target not in quiet:
                 del self._routes[target]
@@ -144,7 +146,10 @@ class Relays:
                 relays = [node_id for node_id in peers if node_id not in quiet and self._may_relay(node_id, target)]
                 for via in self._random.sample(relays, min(PROBES_MAX, len(relays))):
                     self._relay(via, target, b"", partial(self._on_probe_reply, target))
-        missing = {target: self._routes.get(target) for target in quiet if not direct.is_alive(target)}
+
+    def _update_links(self, peers: list[int], quiet: list[int]) -> None:
+        now_s = self._clock.monotonic_s()
+        missing = {target: self._routes.get(target) for target in quiet if not self.direct.is_alive(target)}
         self.links.record(self._own_id, {target: route.via if route else None for target, route in missing.items()})
         self.links.update_broken(self.transport.is_alive, now_s)
         reached = {node_id: self._reached_since_s.get(node_id, now_s) for node_id in peers if node_id not in missing}

@@ -48,6 +48,7 @@ FLAG_DESCRIPTIONS = {
 """A fixed description of each health flag. It is shown for peers, because heartbeats carry flags but no reasons."""
 READ_BLOCKING_FLAGS = HealthFlag.RECOVERING | HealthFlag.BAD_CLOCK | HealthFlag.UNVERIFIED
 WRITE_BLOCKING_FLAGS = READ_BLOCKING_FLAGS | HealthFlag.READ_ONLY | HealthFlag.STUCK | HealthFlag.LEAVING
+_SICKNESS_BY_NUMBER = {sickness.value: sickness for sickness in Sickness}
 
 
 def _write_blocking_flags(needs_space: bool) -> HealthFlag:
@@ -192,7 +193,7 @@ class PeerHealth:
         """Record the delays from a peer's heartbeat. A cause that only a later release knows counts as starvation."""
         self.delays[node_id] = delays
         cause = 0 if delays is None else delays.sickness
-        self.note_sickness(node_id, Sickness(cause) if 0 <= cause <= max(Sickness) else Sickness.STARVED)
+        self.note_sickness(node_id, _SICKNESS_BY_NUMBER.get(cause, Sickness.STARVED))
 
     def note_sickness(self, node_id: int, sickness: Sickness) -> None:
         if sickness:
@@ -200,9 +201,9 @@ class PeerHealth:
         else:
             self.sick.pop(node_id, None)
 
-    def forget_departed(self, members: Container[int]) -> None:
+    def forget_departed(self, members: Iterable[int]) -> None:
         """Forget the delays and the sickness of nodes that have left the cluster."""
-        for node_id in [node_id for node_id in self.delays if node_id not in members]:
+        for node_id in self.delays.keys() - members:
             del self.delays[node_id]
             self.sick.pop(node_id, None)
 

@@ -35,11 +35,15 @@ class LinkReports:
         else:
             self._reports.pop(node_id, None)
 
+    @property
+    def has_missing(self) -> bool:
+        return bool(self._reports)
+
     def missing_at(self, node_id: int) -> MissingLinks:
         return self._reports.get(node_id, {})
 
     def update_broken(self, is_alive: Callable[[int], bool], now_s: float) -> None:
-        """Recompute `broken`. This must run several times a second."""
+        """Recompute `broken`. This must run several times a second while a link is missing."""
         links = [
             BrokenLink(source, target, via)
             for source, missing in self._reports.items()

@@ -7,7 +7,7 @@ nobody sick. The network plays no part, so a distant member is never sick. Safet
 
 from __future__ import annotations
 
-from collections import deque
+from bisect import bisect_left
 from collections.abc import Callable, Collection, Sequence
 from enum import IntEnum
 from math import inf
@@ -69,17 +69,21 @@ class DelayLog:
 
     def __init__(self, delay_s_min: float) -> None:
         self._delay_s_min = delay_s_min
-        self._delays: deque[tuple[float, float]] = deque()
+        self._ends_s: list[float] = []
+        self._delays_s: list[float] = []
 
     def add(self, now_s: float, delay_s: float) -> None:
         """Record a delay that has just ended. One that is too short to matter in any comparison is left out."""
         if delay_s * SLOWER_FACTOR >= self._delay_s_min:
-            self._delays.append((now_s, delay_s))
-        while self._delays and self._delays[0][0] < now_s - WINDOWS_S[-1]:
-            self._delays.popleft()
+            self._ends_s.append(now_s)
+            self._delays_s.append(delay_s)
+        while self._ends_s and self._ends_s[0] < now_s - WINDOWS_S[-1]:
+            del self._ends_s[0], self._delays_s[0]
 
     def low_estimate_s(self, now_s: float) -> float:
         """Return the length of a delay that recurs and takes up much of the time, or 0 if there is none."""
+        if max(self._delays_s, default=0.0) < self._delay_s_min:
+            return 0.0
         for window_s in WINDOWS_S:
             delays = [delay_s for delay_s in self._longest_first(now_s, window_s) if delay_s >= self._delay_s_min]
             if len(delays) > 1 and sum(delays[1:]) >= DELAYED_SHARE_MIN * (window_s - delays[0]):
@@ -88,16 +92,18 @@ class DelayLog:
 
     def high_estimate_s(self, now_s: float) -> float:
         """Return the longest delay that has just happened or has recurred. It is never below the low estimate."""
-        latest, recurring = (self._longest_first(now_s, window_s) for window_s in WINDOWS_S)
-        return max(latest[:1] + recurring[1:2], default=0.0)
+        if not self._delays_s:
+            return 0.0
+        short_s, long_s = WINDOWS_S
+        return max(self._longest_first(now_s, short_s)[:1] + self._longest_first(now_s, long_s)[1:2], default=0.0)
 
     def _longest_first(self, now_s: float, window_s: float) -> list[float]:
-        return sorted((delay_s for at_s, delay_s in self._delays if at_s >= now_s - window_s), reverse=True)
+        return sorted(self._delays_s[bisect_left(self._ends_s, now_s - window_s) :], reverse=True)
 
 
 def is_much_slower(own_s: float, others_ms: Sequence[int]) -> bool:
     """Return True if a delay is much longer than that of more than half of the other members."""
-    return bool(others_ms) and own_s > SLOWER_FACTOR * median_high(others_ms) / 1000
+    return bool(own_s and others_ms) and own_s > SLOWER_FACTOR * median_high(others_ms) / 1000
 
 
 class SicknessJudge:

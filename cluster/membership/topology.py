@@ -263,6 +263,10 @@ class Topology(msgspec.Struct, frozen=True, dict=True, omit_defaults=True):
         everyone: list[RemovedMember | Member] = [*self.removed, *self.members]
         return {member.node_id: member.name for member in everyone}
 
+    def peers_of(self, node_id: int) -> list[int]:
+        """Return the ids of all other members."""
+        return list(filter(node_id.__ne__, self.by_node_id))
+
     def name_of(self, node_id: int) -> str:
         """Return the name of the current or removed member with this node id."""
         return self._names.get(node_id) or f"slot {node_id}"

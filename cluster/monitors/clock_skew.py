@@ -95,7 +95,8 @@ class ClockSkewMonitor:
         elif was_skewed:
             self._services.health.clear_flag(HealthFlag.BAD_CLOCK)
             log.warning("clock skew resolved: this node's wall clock is right again")
-        self._update_rejected_peers(assessment)
+        if assessment.wrong_ms or self._rejected:
+            self._update_rejected_peers(assessment)
 
     def _has_majority_replied(self) -> bool:
         """Return True if this node has been in contact with a majority since its wall clock last stepped."""

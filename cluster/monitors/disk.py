@@ -115,7 +115,7 @@ class DiskMonitor:
     @property
     def is_read_only(self) -> bool:
         """Return True if this node is read-only because its disk is full."""
-        return bool(self._health.flags & HealthFlag.READ_ONLY)
+        return self._health.reason_for(HealthFlag.READ_ONLY) is not None
 
     async def run(self) -> None:
         """Check the disk periodically until cancelled."""
@@ -138,7 +138,7 @@ class DiskMonitor:
 
     def check_commits(self) -> None:
         held_up_by = self._commits.blocked_by
-        was_stuck = bool(self._health.flags & HealthFlag.STUCK)
+        was_stuck = self._health.reason_for(HealthFlag.STUCK) is not None
         if held_up_by is None and self._peer_health.own_sickness is Sickness.HUNG_DISK:
             self._health.set_flag(HealthFlag.STUCK, HUNG)
             return

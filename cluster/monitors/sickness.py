@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from itertools import cycle
+from math import inf
 
 import structlog
 
@@ -78,14 +79,14 @@ class SicknessMonitor:
 
     async def run(self) -> None:
         commits, judge = self._commits, self._judge
-        now_s = self._now_s()
+        now_s, cpu_s = self._now_s(), self._cpu_s()
         for pause_s in cycle(TIMER_INTERVALS_S):
-            due_s, cpu_s, committed = now_s + pause_s, self._cpu_s(), commits.committed
+            due_s, cpu_before_s, committed = now_s + pause_s, cpu_s, commits.committed
             was_committing = commits.ticket > committed
             await asyncio.sleep(pause_s)
-            now_s = self._now_s()
+            now_s, cpu_s = self._now_s(), self._cpu_s()
             late_s = max(0.0, now_s - due_s)
-            stalled_s = max(0.0, late_s - (self._cpu_s() - cpu_s))
+            stalled_s = max(0.0, late_s - (cpu_s - cpu_before_s))
             self.on_sample(now_s, late_s, stalled_s)
             self.lag_s += LAG_WEIGHT * (late_s - self.lag_s)
             judge.process.add(now_s, stalled_s)
@@ -101,22 +102,28 @@ class SicknessMonitor:
 
     def _check(self, now_s: float, has_stalled: bool) -> None:
         services, peer_health = self._services, self._peer_health
-        members = services.topology().by_node_id
-        peer_health.forget_departed(members)
-        is_alive = services.context.transport.is_alive
-        # After a stall of this node, its peers seem to be down until it has read their messages.
-        heard = (node_id for node_id, heard_s in peer_health.last_heartbeat_s.items() if heard_s >= self._checked_s)
-        presumed = {*self._peers, *heard} if has_stalled else ()
-        peers = [node for node in members if node != services.node_id and (is_alive(node) or node in presumed)]
+        topology = services.topology()
+        peer_health.forget_departed(topology.by_node_id)
+        is_alive = self._was_alive_in_stall if has_stalled else services.context.transport.is_alive
+        peers = list(filter(is_alive, topology.peers_of(services.node_id)))
         self._peers, self._checked_s = peers, now_s
         others = [peer_health.delays[node_id] for node_id in peers if node_id in peer_health.delays]
         self._judge.judge(now_s, others, peer_health.distances.longest_s(peers), self._is_needed)
         if self._judge.sickness is not peer_health.own_sickness:
             self._change = services.tasks.keep_running(self._change, self._announce, "announce a change of sickness")
-        is_idle = self._commits.ticket == self._commits.committed and not services.health.flags & ~HealthFlag.STUCK
-        interval_s = HEARTBEAT_INTERVAL_S if self._is_some_disk_suspect(now_s, others) else IDLE_PROBE_S
-        if is_idle and now_s - self._disk_used_s >= interval_s:
+        if self._is_probe_due(now_s, others) and not services.health.flags & ~HealthFlag.STUCK:
             self.probe_disk()
+
+    def _was_alive_in_stall(self, node_id: int) -> bool:
+        """Judge a peer after a stall of this node, when all peers seem to be down until their messages are read."""
+        is_heard = self._peer_health.last_heartbeat_s.get(node_id, -inf) >= self._checked_s
+        return is_heard or node_id in self._peers or self._services.context.transport.is_alive(node_id)
+
+    def _is_probe_due(self, now_s: float, others: list[Delays | None]) -> bool:
+        unused_s = now_s - self._disk_used_s
+        if unused_s < HEARTBEAT_INTERVAL_S or self._commits.ticket > self._commits.committed:
+            return False
+        return unused_s >= IDLE_PROBE_S or self._is_some_disk_suspect(now_s, others)
 
     def _is_some_disk_suspect(self, now_s: float, others: list[Delays | None]) -> bool:
         """Return True if this node's disk and a peer's seem to differ, so that the comparison needs fresh figures."""

@@ -161,9 +161,9 @@ class StateLossDetector:
         """Record a peer's heartbeat, and return what this node knew about the peer before the peer last started."""
         node_id, boot_id = heartbeat.node_id, heartbeat.boot_id
         remembered = self.peers.state_before(node_id, boot_id)
-        if heartbeat.health_flags & HealthFlag.RECOVERING:
+        if heartbeat.health_flags & int(HealthFlag.RECOVERING):
             self.peers.note_recovering(node_id, boot_id)
-        elif heartbeat.health_flags & HealthFlag.UNVERIFIED:
+        elif heartbeat.health_flags & int(HealthFlag.UNVERIFIED):
             self.peers.note_query(node_id, heartbeat.incarnation, boot_id)
         else:
             self.peers.note_full_member(node_id, heartbeat.incarnation, boot_id, heartbeat.commit_sequence)
@@ -237,7 +237,7 @@ class StateLossDetector:
         self._apply_integrity(self.startup_check.evaluate())
 
     def _apply_integrity(self, integrity: StateIntegrity) -> None:
-        is_unverified = bool(self._health.flags & HealthFlag.UNVERIFIED)
+        is_unverified = self._health.reason_for(HealthFlag.UNVERIFIED) is not None
         if integrity is StateIntegrity.LOST:
             if not self._health.flags & HealthFlag.RECOVERING:
                 self._begin_recovery()

@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 from collections import defaultdict, deque
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 from dataclasses import dataclass
 
 from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.membership.failure_detector import HEARTBEAT_INTERVAL_S, QUIET_AFTER_INTERVALS
-from kvstore.cluster.runtime.clock import sleep_to_tick
 from kvstore.storage.ballot import BALLOT_MAX, ballot_of
 
 POLL_S = 0.1
@@ -44,20 +43,15 @@ class PeerOutages:
         for node_id in self._services.topology().by_node_id if node_ids is None else node_ids:
             self._first_missed[node_id] = min(version, self._first_missed.get(node_id, version))
 
-    async def run(self) -> None:
-        """Follow the failure detector until cancelled. The time before this node started is an outage of all peers."""
-        while True:
-            for node_id in self._services.topology().by_node_id:
-                if node_id != self._services.node_id:
-                    self._check(node_id)
-            await sleep_to_tick(self._services.context.clock, POLL_S)
+    def check(self, peers: Iterable[int], quiet: Container[int]) -> None:
+        """Follow the failure detector. The time before the first call is an outage of all peers."""
+        for node_id in peers:
+            is_alive = self._services.context.transport.is_alive(node_id)
+            self._check_peer(node_id, is_alive, not is_alive or node_id in quiet)
 
-    def _check(self, node_id: int) -> None:
-        transport = self._services.context.transport
+    def _check_peer(self, node_id: int, is_alive: bool, is_quiet: bool) -> None:
         ballots = self._services.context.ballots
         outages = self._outages[node_id]
-        is_alive = transport.is_alive(node_id)
-        is_quiet = not is_alive or transport.is_quiet(node_id)
         if is_quiet:
             self.note_missed(ballot_of(ballots.latest_ms() - (QUIET_MS if is_alive else 0), 0, 0), (node_id,))
         if not outages or not (is_alive or outages[-1].end == BALLOT_MAX):
@@ -67,5 +61,5 @@ class PeerOutages:
             latest.start = min(latest.start, self._first_missed.pop(node_id, BALLOT_MAX))
             if is_alive:
                 latest.end = ballots.ballot_at_age(0)
-        elif not is_quiet and self._first_missed.get(node_id, BALLOT_MAX) <= ballots.ballot_at_age(SUSPICION_MS):
+        elif not is_quiet and node_id in self._first_missed and self._first_missed[node_id] <= ballots.ballot_at_age(SUSPICION_MS):
             del self._first_missed[node_id]

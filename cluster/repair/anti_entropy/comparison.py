@@ -24,6 +24,8 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
+from itertools import compress
+from operator import ne
 
 import structlog
 
@@ -337,8 +339,8 @@ class ReplicaComparer:
     def _leaves_reply(self, request: CompareLeaves) -> PeerReply:
         own_sums = self._services.trees.leaf_sums(request.partition, short=request.short)
         peer_sums = unpack(request.sums, short=request.short)
-        first = request.partition * LEAVES
-        return LeavesCompared([first + index for index in range(LEAVES) if own_sums[index] != peer_sums[index]])
+        leaves = self._services.trees.leaves_of(request.partition)
+        return LeavesCompared(list(compress(leaves, map(ne, own_sums, peer_sums))))
 
     async def _reply_with_entries(self, request: CompareEntries, respond: Respond, token: int) -> None:
         try:

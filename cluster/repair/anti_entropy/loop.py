@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter, defaultdict
+from collections.abc import Container, Iterable
 from contextlib import AsyncExitStack
 
 import structlog
@@ -20,7 +21,6 @@ from kvstore.cluster.repair.anti_entropy.comparison import ComparisonResult, OnH
 from kvstore.cluster.repair.anti_entropy.peer_session import CompareRequest, PeerSession
 from kvstore.cluster.repair.anti_entropy.reconciler import REPAIR_DELAY_S, reconcile
 from kvstore.cluster.repair.anti_entropy.stats import AntiEntropyStats, ComparisonCounters
-from kvstore.cluster.runtime.clock import sleep_to_tick
 from kvstore.cluster.runtime.tasks import call_safely
 
 INTERVAL_S = 5.0
@@ -42,8 +42,8 @@ Meanwhile the peer may start a comparison itself. That helps if the peer can fet
 """
 NO_CATCH_UP_INTERVAL_S = 3_600.0
 """The longest allowed interval. It is used to turn anti-entropy off, so it turns catch-ups off too."""
-POLL_S = 0.1
-"""The time between two checks for peers that have become reachable again."""
+CATCH_UP_PAUSE_S = 0.1
+"""The time between two comparisons of a catch-up, in which the writes in flight arrive."""
 QUIET_POLLS = 3
 """A peer that is quiet in this many checks in a row may have missed writes, even if no check saw it as down."""
 CATCH_UP_COMPARISONS = 3
@@ -76,6 +76,7 @@ class AntiEntropy:
         """The latest task that compares with each peer, by node id."""
         self._failed_comparisons: dict[int, int] = {}
         self._intervals_to_skip: dict[int, int] = {}
+        self._missed_polls: Counter[int] = Counter()
         self._started_s = self._clock.monotonic_s()
 
     def handle(self, request: CompareRequest | RepairPartition, respond: Respond, token: int) -> None:
@@ -90,15 +91,10 @@ class AntiEntropy:
     async def run(self) -> None:
         """Compare with the peers periodically until cancelled. Each peer has its own task, so none delays another."""
         self._started_s = self._clock.monotonic_s()
-        if self.catches_up:
-            self._services.tasks.spawn(self._watch_peers(), "watch for peers that return")
         while True:
             await asyncio.sleep(self._interval_s * (0.75 + self._services.context.random.random() / 2))
-            for node_id in self._peers():
+            for node_id in self._services.topology().peers_of(self._services.node_id):
                 call_safely(self._start_if_due, node_id)
-
-    def _peers(self) -> list[int]:
-        return [node_id for node_id in self._services.topology().by_node_id if node_id != self._services.node_id]
 
     def _start_if_due(self, node_id: int) -> None:
         is_running = node_id in self._running and not self._running[node_id].done()
@@ -163,29 +159,24 @@ class AntiEntropy:
 
     # -- catching up after an outage ---------------------------------------------------------------------------
 
-    async def _watch_peers(self) -> None:
-        """Start a catch-up with each peer as soon as it can be compared again after an outage, until cancelled."""
+    def check_peers(self, peers: Iterable[int], quiet: Container[int]) -> None:
+        """Start a catch-up with each peer that can be compared again after an outage. Call this regularly."""
         services = self._services
-        is_readable = services.context.peer_health.is_readable
-        is_quiet = services.context.transport.is_quiet
-        missed_polls: Counter[int] = Counter()
-        while True:
-            await sleep_to_tick(services.context.clock, POLL_S)
-            for node_id in self._peers():
-                if services.health.flags or not is_readable(node_id):
-                    missed_polls[node_id] = QUIET_POLLS
-                elif is_quiet(node_id):
-                    missed_polls[node_id] += 1
-                elif missed_polls.pop(node_id, 0) >= QUIET_POLLS:
-                    if node_id in self._running:  # It may be waiting for a reply that the outage has lost.
-                        self._running[node_id].cancel()
-                    self._running[node_id] = services.tasks.spawn(self._catch_up(node_id), "catch up with a peer")
+        for node_id in peers:
+            if services.health.flags or not services.context.peer_health.is_readable(node_id):
+                self._missed_polls[node_id] = QUIET_POLLS
+            elif node_id in quiet:
+                self._missed_polls[node_id] += 1
+            elif self._missed_polls.pop(node_id, 0) >= QUIET_POLLS and self.catches_up:
+                if node_id in self._running:  # It may be waiting for a reply that the outage has lost.
+                    self._running[node_id].cancel()
+                self._running[node_id] = services.tasks.spawn(self._catch_up(node_id), "catch up with a peer")
 
     async def _catch_up(self, node_id: int) -> None:
         """Compare without delays, and then once in the ordinary way, which misses no key."""
         for _ in range(CATCH_UP_COMPARISONS):
             await self._compare_once(node_id, is_catching_up=True)
-            await asyncio.sleep(POLL_S)
+            await asyncio.sleep(CATCH_UP_PAUSE_S)
         await self._compare_with(node_id)
 
     # -- repair on request -------------------------------------------------------------------------------------
