@@ -23,7 +23,7 @@ import asyncio
 from contextlib import suppress
 from functools import partial
 from heapq import heappop, heappush
-from itertools import islice
+from itertools import filterfalse, islice
 from typing import assert_never
 
 import structlog
@@ -331,6 +331,7 @@ class LockManager:
 
     def _forget_lost_partitions(self) -> None:
         replica_ids = self._topology().replica_ids
-        for partition in list(self._collections):
-            if not self._registers.is_primary_among(replica_ids[partition]):
+        replica_sets = set(map(replica_ids.__getitem__, self._collections))
+        for lost in filterfalse(self._registers.is_primary_among, replica_sets):
+            for partition in [each for each in self._collections if replica_ids[each] == lost]:
                 set_result_once(self._collections.pop(partition), None)

@@ -8,7 +8,7 @@ A sick member (sickness.py) is only slow. It rejects nothing, and comes last in 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Container, Iterable, Sequence, Set
+from collections.abc import Callable, Collection, Iterable, Sequence, Set
 from enum import IntFlag
 
 from kvstore.cluster.membership.distances import Distances

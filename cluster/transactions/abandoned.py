@@ -14,6 +14,7 @@ from kvstore.cluster.model.intents import (
     TXN_RECORD_PREFIX,
     AllowExpiry,
     TxnAttempt,
+    WriteIntent,
     txn_record_of,
 )
 from kvstore.cluster.protocol.messages.replication import (
@@ -74,7 +75,7 @@ class AbandonedTransactions:
         """
 
         async def check() -> None:
-            is_overdue = bool(queue.waiting) and self._now_s() - queue.held_since_s > HELD_S_MAX
+            is_overdue = _blocks_others(attempt, queue) and self._now_s() - queue.held_since_s > HELD_S_MAX
             if (not is_overdue and await self._is_running(attempt, queue)) or queue.holder != attempt:
                 queue.on_checked(attempt, is_over=False)
                 return
@@ -91,13 +92,22 @@ class AbandonedTransactions:
             # If the queue is empty, stop tracking the intent. The next request for the key will find it again.
             queue.on_checked(attempt, is_over=is_resolved or not queue.waiting)
 
-        self._services.tasks.spawn(check(), "check a slow intent")
+        if self._may_skip_check(attempt, queue):
+            queue.on_checked(attempt, is_over=False)
+        else:
+            self._services.tasks.spawn(check(), "check a slow intent")
+
+    def _may_skip_check(self, attempt: TxnAttempt, queue: IntentWaitQueue) -> bool:
+        """Ask a live coordinator at doubling intervals while nothing waits, because questions add to an overload."""
+        pause_s = min(queue.asked_s - queue.held_since_s, HELD_S_MAX)
+        is_early = self._now_s() < queue.asked_s + pause_s
+        return is_early and not queue.waiting and self._context.transport.is_alive(attempt.node_id)
 
     async def _is_running(self, attempt: TxnAttempt, queue: IntentWaitQueue) -> bool:
         """Return True if a transaction's coordinator confirms in time that it is still running the given attempt.
 
-        A connected coordinator may be late while no request waits for the key, because the transaction's own large
-        values can delay its reply.
+        A connected coordinator may be late while no other request waits for the key, because load or the transaction's
+        own large values can delay its reply.
         """
         node_id = attempt.node_id
         peer_health = self._context.peer_health
@@ -114,7 +124,11 @@ class AbandonedTransactions:
             return is_heard and not queue.waiting and is_recent
         timeout_s = COORDINATOR_TIMEOUT_S + 4 * peer_health.distances.round_trip_s(node_id)  # TCP may resend a packet.
         reply = await self._services.send(node_id, IsTxnRunning(attempt.number), timeout_s)
-        return reply == TxnRunningReply(True) if isinstance(reply, TxnRunningReply) else not queue.waiting
+        if queue.holder == attempt:
+            queue.asked_s = self._now_s()
+        return (
+            reply == TxnRunningReply(True) if isinstance(reply, TxnRunningReply) else not _blocks_others(attempt, queue)
+        )
 
     async def run(self) -> None:
         """Periodically finish transactions whose coordinator failed after the commit. Runs until it is cancelled.
@@ -151,3 +165,13 @@ class AbandonedTransactions:
             is_unlocked &= isinstance(found, ReadBackResult) and not is_intent(found.record)
         if is_unlocked:
             await propose(record_key, AllowExpiry(txn_outcome.number))
+
+
+def _blocks_others(attempt: TxnAttempt, queue: IntentWaitQueue) -> bool:
+    """Return True if anything but a retry of the attempt's own request waits for the key.
+
+    A retry needs only the attempt's outcome. If it aborted a slow attempt, that one would start again and abort the
+    retry in turn.
+    """
+    changes = (write.change for write in queue.waiting)
+    return any(type(change) is not WriteIntent or change.attempt.record_key != attempt.record_key for change in changes)

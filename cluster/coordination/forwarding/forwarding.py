@@ -41,6 +41,7 @@ from kvstore.cluster.protocol.messages.replication import (
     ForwardReply,
     NoReply,
     PeerResult,
+    ReadBackResult,
     Respond,
     Unhealthy,
 )
@@ -180,6 +181,16 @@ def _report_in_doubt(batch: ChangeBatch, outcomes: Sequence[tuple[int, ChangeOut
         batch.pending(index).report(_unknown_outcome(batch, index) if is_rejected else outcome)
 
 
+def _is_latency_sample(change: Change, outcome: ChangeOutcome) -> bool:
+    """Return True for a success that shows the node's load. Some steps of a transaction wait for a locked key instead.
+
+    Without successes, admission control would take the few timeouts for the latency of all writes.
+    """
+    if type(outcome) is ReadBackResult:
+        return not change.waits if type(change) is WriteIntent else type(change) is not ReadBack
+    return type(outcome) is OperationResult
+
+
 def _send_early_reply(respond: Respond, token: int, ballot: int, epoch: int, outcome: ChangeOutcome) -> None:
     respond(token, EarlyReply(ballot, epoch, ForwardReply(outcome)))
 
@@ -232,7 +243,7 @@ class ForwardHandler:
             if written := len(outcomes) - len(others):
                 self.admission.end(took_s, is_done=True, count=written)
             for outcome in others:
-                self.admission.end(took_s, type(outcome) is OperationResult, type(outcome) is Unknown)
+                self.admission.end(took_s, _is_latency_sample(changes[0][1], outcome), type(outcome) is Unknown)
             respond(
                 token,
                 ForwardReply(outcomes[0][1]) if is_single else ForwardManyReply(list(outcomes), is_last=not count),

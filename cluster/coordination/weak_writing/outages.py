@@ -61,5 +61,9 @@ class PeerOutages:
             latest.start = min(latest.start, self._first_missed.pop(node_id, BALLOT_MAX))
             if is_alive:
                 latest.end = ballots.ballot_at_age(0)
-        elif not is_quiet and node_id in self._first_missed and self._first_missed[node_id] <= ballots.ballot_at_age(SUSPICION_MS):
+        elif (
+            not is_quiet
+            and node_id in self._first_missed
+            and self._first_missed[node_id] <= ballots.ballot_at_age(SUSPICION_MS)
+        ):
             del self._first_missed[node_id]

@@ -47,6 +47,8 @@ class IntentWaitQueue(WaitingWrites):
         self.holder: TxnAttempt | None = None
         """The transaction attempt that has locked the key."""
         self.held_since_s = 0.0
+        self.asked_s = 0.0
+        """When the latest question to a holder's coordinator, whether its transaction is running, ended."""
         self.held_bytes = 0
         """The size of the holder's intent, which contains the key's old and new value."""
 

@@ -91,10 +91,10 @@ class VirtualEnvironment(Environment):
     def _follow_with_wall_clock(self, loop: VirtualNetworkLoop) -> None:
         self._traveller = self.enter_context(time_machine.travel(WALL_START_MS / 1000, tick=False))
         selector = loop._skipping_selector
-        poll = partial(super(type(selector), selector).select, 0)
+        self.poll = partial(super(type(selector), selector).select, 0)
 
         def select(timeout: float | None = None) -> list[Any]:
-            if (events := poll()) or timeout == 0:
+            if (events := self.poll()) or timeout == 0:
                 return events
             if timeout is None:
                 raise RuntimeError("Deadlock: all tasks are waiting and no timer is set.")

@@ -27,6 +27,13 @@ PROBE_TIMEOUT_S = 0.6
 """How long a near node may take to respond to a probe. It is short enough to fail over within one second."""
 PROBE_TIMEOUT_S_MAX = 5.0
 """The probe timeout doubles after each failed probe, up to this value, because the network may just be slow."""
+SLOW_PROBE_S = 0.02
+"""A node that responds to a probe sooner than this is not busy."""
+BUSY_FACTOR = 5
+"""After a slow probe, later ones may take this many times as long, until the node serves a request quickly again.
+
+A write that leaves a busy node keeps running there, so its retry adds to the load and competes for the same keys.
+"""
 PROBE_ROUND_TRIPS = 5
 """A probe of a distant node may take this many round trips. On a new TLS connection it needs up to four."""
 LOOP_LAG_S = 0.1
@@ -123,7 +130,8 @@ class LivenessProbe:
         """Record that the node at this endpoint has just responded, to a request that took `took_s`."""
         node = self._nodes[endpoint]
         node.last_response_s = self._now_s()
-        node.probe_timeout_s = PROBE_TIMEOUT_S
+        if took_s < PROBE_TIMEOUT_S:
+            node.probe_timeout_s = PROBE_TIMEOUT_S
         node.round_trip_s = min(node.round_trip_s, took_s)
 
     def last_response_s(self, endpoint: str) -> float:
@@ -230,8 +238,12 @@ class LivenessProbe:
     async def _run_probe(self, endpoint: str, response_s: float, connect_s: float) -> KvstoreError | None:
         began_s = self._now_s()
         if (error := await self._send_probe(endpoint, response_s, connect_s)) is None:
-            took_s = self._nodes[endpoint].last_probe_duration_s = self._now_s() - began_s
+            node = self._nodes[endpoint]
+            took_s = node.last_probe_duration_s = self._now_s() - began_s
+            timeout_s = max(node.probe_timeout_s, BUSY_FACTOR * took_s)
             self.note_response(endpoint, took_s)
+            if took_s > SLOW_PROBE_S:
+                node.probe_timeout_s = min(timeout_s, PROBE_TIMEOUT_S_MAX)
         return error
 
     async def _problem_found_by(self, probe: waits.Task[KvstoreError | None], timeout_s: float) -> KvstoreError | None:

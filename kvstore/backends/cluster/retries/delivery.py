@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from kvstore.api.bodies.shared_calls import Call
+from kvstore.backends.cluster.pool.liveness_probe import PROBE_TIMEOUT_S_MAX
 from kvstore.backends.cluster.retries.retry_policy import RetryPolicy
 from kvstore.backends.cluster.transport.connection_errors import timeout_error
 from kvstore.backends.cluster.transport.messages import ExchangeResult, NodeResponse, Pending
@@ -64,7 +65,14 @@ class Delivery:
         return self._request.renews_lock or (self._request.is_renewal and deadline_s < self._policy.deadline_s)
 
     def _must_wait(self) -> bool:
-        """Return True if only this node can report the write's outcome, and it may be stopping or the only node."""
+        """Return True if the write must stay at a node that has failed a probe.
+
+        If a retry meets silence too, the cluster is probably busy, and more attempts would compete for the same keys.
+        A write that cannot be retried stays at a node that may be stopping or the only node.
+        """
+        errors = self._policy.connection_errors.values()
+        if self._policy.key is not None and any(isinstance(error, OutcomeUnknown) for error in errors):
+            return self._now_s() - self._pool.liveness.last_response_s(self._endpoint) < PROBE_TIMEOUT_S_MAX
         can_retry = self._policy.key is not None or self._request.may_repeat
         return not can_retry and (self._pool.may_be_draining(self._endpoint) or self._pool.may_be_one_node)
 

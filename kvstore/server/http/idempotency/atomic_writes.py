@@ -18,6 +18,7 @@ from kvstore.api.idempotency.fingerprints import (
 )
 from kvstore.cluster.model.intents import TxnApplied, txn_record_of
 from kvstore.cluster.model.operations import AtomicOperation
+from kvstore.cluster.protocol.versions import OUTCOME_LOOKUP_PROTOCOL
 from kvstore.cluster.transactions.outcomes import TxnCompleted, TxnKeyReused
 from kvstore.server.http.idempotency import keys
 from kvstore.server.http.idempotency.replays import NoRecord, RecordUnreadable, read_record
@@ -28,6 +29,8 @@ from kvstore.server.http.responses.problems import Problem, idempotency_key_reus
 Edits = Sequence[tuple[bytes, AtomicOperation]]
 RETRY_AGE_MS = 20
 """A first attempt normally arrives sooner than this after its request id was created. A wrong guess costs one read."""
+TXN_RETRY_AGE_MS = 700
+"""The same for the generated key of a transaction. A client waits a little longer before it leaves a silent node."""
 
 
 def fingerprints_of_write(
@@ -78,13 +81,12 @@ async def read(context: RequestContext, first_key: bytes) -> TxnKeyReused:
 
 
 async def read_if_likely_retry(context: RequestContext, edits: Edits) -> TxnKeyReused | None:
-    """Return the stored outcome of a request whose request id is old enough to be a retry, or else None.
+    """Return the stored outcome of a request whose idempotency key is old enough to be a retry, or else None.
 
     The transaction would find that outcome too, but only after it has locked its key. On a hot key, the retry would
     also abort the batch of writes that it joins, and each of them would then need a transaction of its own.
     """
-    request_id = request_ids.parse(context.request.headers.get(IDEMPOTENCY_KEY, "").strip('"'), 0)
-    if request_id is None or context.service.wall_ms() - request_id.created_ms < RETRY_AGE_MS:
+    if not _is_likely_retry(context):
         return None
     if context.params.writes_needed > context.service.view.topology.majority:  # The record proves only a majority.
         return None
@@ -92,6 +94,17 @@ async def read_if_likely_retry(context: RequestContext, edits: Edits) -> TxnKeyR
         return await read(context, min(key for key, _ in edits))
     except (NoRecord, RecordUnreadable):
         return None
+
+
+def _is_likely_retry(context: RequestContext) -> bool:
+    key = context.request.headers.get(IDEMPOTENCY_KEY, "").strip('"')
+    if created_ms := request_ids.creation_time_of(key):
+        if context.service.wall_ms() - created_ms < TXN_RETRY_AGE_MS:
+            return False
+        view = context.service.view  # A weak read at an older node misses a transaction until its keys are unlocked.
+        return not view.older_members(view.topology.by_node_id.keys(), OUTCOME_LOOKUP_PROTOCOL)
+    request_id = request_ids.parse(key, 0)
+    return request_id is not None and context.service.wall_ms() - request_id.created_ms >= RETRY_AGE_MS
 
 
 def replay(context: RequestContext, found: TxnKeyReused, fingerprints: Fingerprints | None, count: int) -> TxnCompleted:

@@ -23,6 +23,7 @@ from kvstore.cluster.protocol.messages.replication import (
     ReadRecord,
 )
 from kvstore.cluster.protocol.versions import LATEST_PROTOCOL, REQUEST_LOG_PROTOCOL
+from kvstore.cluster.transactions.abandoned import HELD_S_MAX
 from kvstore.cluster.transactions.outcomes import NotYetSupported, TransactionRequest, TxnCompleted, TxnIdempotencyKey
 from kvstore.storage.ballot import NONE
 from kvstore.storage.record import Record, is_intent
@@ -192,6 +193,35 @@ async def test_attempt_does_not_commit_if_a_write_has_replaced_one_of_its_intent
     assert isinstance(await write_new(cluster, keys), TxnCompleted)
     assert done
     assert [(await cluster.get(1, key)).record.value for key in keys] == [b"new", b"new"]
+
+
+@pytest.mark.parametrize("reply_delay_s", [0.0, 1.0])
+async def test_retry_at_another_node_waits_for_its_slow_first_attempt(reply_delay_s: float) -> None:
+    cluster, _ = await with_two_keys()
+    cluster.network.add_rule(Delivery.DELIVERED, IsTxnRunning, reply_delay_s=reply_delay_s)
+    submit = cluster.nodes[0].coordinator.submit
+    held = hold_back(cluster, CommitOrAbort)
+    (key,) = keys_with_same_replicas(cluster, 1, primary=1)
+    operations = [(key, AtomicOperation(AppendAction(b"+", "text/plain", 100)))]
+    request = TransactionRequest(operations, 2, 15.0, TxnIdempotencyKey(b"id", b"", True))
+    first = asyncio.ensure_future(cluster.nodes[0].transactions.execute(request))
+    await until(lambda: held)
+    retry = asyncio.ensure_future(cluster.nodes[2].transactions.execute(request))
+    await asyncio.sleep(HELD_S_MAX + 2)  # The clock is virtual.
+    assert not retry.done()
+    submit(held[0])
+    assert [outcome.is_replay for outcome in await asyncio.gather(first, retry)] == [False, True]
+    assert (await cluster.get(1, key)).record.value == b"old+"
+
+
+async def test_coordinator_is_asked_less_often_while_nothing_waits_for_its_keys() -> None:
+    cluster, keys = await with_two_keys()
+    hold_back(cluster, CommitOrAbort)
+    recorded = record_requests(cluster)
+    writing = asyncio.ensure_future(write_new(cluster, keys))
+    await asyncio.sleep(4.0)  # The clock is virtual.
+    assert 0 < sum(type(request) is IsTxnRunning for _, request in recorded) <= 5 * len(keys)
+    writing.cancel()
 
 
 async def test_transaction_with_a_slow_coordinator_is_aborted_only_when_a_request_waits_for_its_key() -> None:
