@@ -142,6 +142,7 @@ class LockManager:
             lock.submit(run_and_reply)
         else:
             self._services.tasks.spawn(run_and_reply(), "renew a lock")
+            self.on_idle(key)  # A renewal does not start the lock's task, which would report this.
 
     def handle_queue_request(self, request: QueueRequest, respond: Respond, token: int) -> None:
         match request:

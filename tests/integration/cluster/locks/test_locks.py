@@ -76,6 +76,15 @@ async def test_manager_discards_idle_locks_and_keeps_those_with_waiters() -> Non
     assert not [task for task in asyncio.all_tasks() if task.get_name() == "manage a lock"]
 
 
+async def test_manager_discards_a_lock_after_a_refused_renewal() -> None:
+    cluster = await form_cluster()
+    locks = cluster.nodes[0].locks
+    former_holder = LockClient(cluster, "former holder")
+    assert isinstance(await locks.renew(lock_managed_by(cluster, 0), former_holder.token, 5.0), LockNotHeld)
+    await asyncio.sleep(2 * LEASE_CHECK_S)
+    assert not locks.manager._locks
+
+
 async def test_waiter_with_another_number_of_permits_waits_without_polling() -> None:
     cluster = await form_cluster()
     lock = lock_managed_by(cluster, 0)
