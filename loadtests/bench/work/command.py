@@ -47,7 +47,7 @@ def _measure(archive: bytes | None, rows: Sequence[Row], calls: int, unit: str) 
 
 
 def _number(count: float) -> str:
-    return f"{count:,.0f}" if abs(count) >= 100 else f"{count:.2f}"
+    return f"{count:,.0f}" if abs(count) >= 100 else f"{count:.3g}"
 
 
 def _total(name: str, work: Work, base: Work | None) -> str:
