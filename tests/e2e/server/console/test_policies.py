@@ -187,6 +187,17 @@ def test_form_has_a_field_for_a_setting_of_a_later_release(page: Page) -> None:
 
 
 @pytest.mark.extended
+def test_quota_that_refuses_writes_below_its_limit_is_marked(page: Page, cluster: ClusterHarness) -> None:
+    change(cluster, "small/", bytes_max=1000)
+    until_ok(lambda: call_as_root(cluster, "PUT", kv_path("small/a"), bytes(600)))
+    assert call_as_root(cluster, "PUT", kv_path("small/b"), bytes(600)).json()["code"] == "quota-exceeded"
+    open_policies(page)
+    expect(page.get_by_text("refuses writes", exact=True)).to_be_visible()
+    change(cluster, "small/", bytes_max=10_000)
+    expect(page.get_by_text("refuses writes", exact=True)).to_be_hidden()
+
+
+@pytest.mark.extended
 def test_page_is_offered_only_to_administrators(page: Page, cluster: ClusterHarness) -> None:
     sign_in(page, create_token(cluster, "reader", "read:"))
     page.goto("/ui#policies")

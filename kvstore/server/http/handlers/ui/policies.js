@@ -8,6 +8,7 @@ import { number, size } from "./format.js";
 import { live } from "./live.js";
 import { editPolicy, prefixName, readPolicies, removePolicy } from "./policy-changes.js";
 import { settingTexts } from "./policy-settings.js";
+import { fetchProblems } from "./problems.js";
 
 /** The threshold of the alert KvstoreQuotaFills. */
 const NEARLY_FULL = 0.8;
@@ -26,21 +27,26 @@ export function policiesPage({ prefix = "" }, caller) {
     },
   };
   const remove = exclusive((policy) => removePolicy(page, policy.prefix));
-  const cells = (settings, policy) => {
+  const cells = (settings, policy, isRefusing) => {
     const action = (label, run) =>
       Object.assign(button(label, run), { ariaDescription: `The policy of ${policy.prefix || "all keys"}` });
     const quotas = settings.filter((setting) => setting.usage_field && policy[setting.name]);
     return [
       prefixName(policy.prefix),
       propertyList(settingTexts(settings, policy)),
-      quotas.length ? quotas.map((setting) => usage(setting, policy)) : note("No quota"),
+      quotas.length
+        ? [quotas.map((setting) => usage(setting, policy)), isRefusing && p(badge("bad", "refuses writes"))]
+        : note("No quota"),
       row(action("Edit", () => editPolicy(page, settings, policy)), action("Remove", () => remove(policy))),
     ];
   };
   const list = live("Policies", async () => {
-    const [{ policies, settings }, { members }] = await Promise.all([readPolicies(), get("/v1/cluster")]);
+    const reads = [readPolicies(), get("/v1/cluster"), fetchProblems()];
+    const [{ policies, settings }, { members }, problems] = await Promise.all(reads);
+    // A quota of bytes refuses writes before its usage reaches the limit.
+    const refusing = new Set(problems.filter(({ kind }) => kind === "quota-full").map((problem) => problem.prefix));
     const shown = policies.filter((policy) => policy.prefix.startsWith(prefix));
-    const rows = shown.map((policy) => cells(settings, policy));
+    const rows = shown.map((policy) => cells(settings, policy, refusing.has(policy.prefix)));
     return [
       h("div", {}, missingMembers(members)),
       row(button("New policy", () => editPolicy(page, settings), "primary")),
