@@ -30,7 +30,10 @@ Edits = Sequence[tuple[bytes, AtomicOperation]]
 RETRY_AGE_MS = 20
 """A first attempt normally arrives sooner than this after its request id was created. A wrong guess costs one read."""
 TXN_RETRY_AGE_MS = 700
-"""The same for the generated key of a transaction. A client waits a little longer before it leaves a silent node."""
+"""A transaction counts as a likely retry once its generated idempotency key is this old.
+
+A client waits slightly longer than this for a silent node before it retries at another one.
+"""
 
 
 def fingerprints_of_write(
