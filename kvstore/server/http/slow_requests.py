@@ -112,17 +112,18 @@ class RequestTracer:
         path = context.request.raw_path
         if context.admission is None and not (context.route and path.startswith((LOCKS, ELECTIONS))):
             return  # The request was rejected, or is a watch, a health check or an administrative request.
-        finished = self._with_timing(context, response)
-        exported = self._export(finished)
-        if not context.counts_as_latency:
-            return
         unlogged_count = None
-        if context.ended_s - finished.arrived_s >= self._slow_s:
+        if context.counts_as_latency and self._was_slow(context):
             self.slow_count += 1
             if self._log_limit.take(context.ended_s):
                 unlogged_count = self.slow_count - self._slow_count_at_last_log - 1
                 self._slow_count_at_last_log = self.slow_count
-        if unlogged_count is not None or (exported is not None and self._export_limit.take(context.ended_s)):
+        if unlogged_count is None and self._exporter is None:
+            return
+        finished = _FinishedRequest(context, response.status, self._arrival_s(context))
+        exported = self._export(finished)
+        may_export_details = exported is not None and context.counts_as_latency
+        if unlogged_count is not None or (may_export_details and self._export_limit.take(context.ended_s)):
             context.service.tasks.spawn(self._report(finished, exported, unlogged_count), "trace a request")
 
     async def add_trace(self, context: RequestContext, response: Response) -> Response:
@@ -133,7 +134,7 @@ class RequestTracer:
         )
         if not wants_trace or context.admission is None or response.status in (304, 400):
             return response
-        trace = await self._build_trace(self._with_timing(context, response))
+        trace = await self._build_trace(_FinishedRequest(context, response.status, self._arrival_s(context)))
         if request.method == "GET" and response.status == 200:
             response.headers = JSON_NO_STORE_HEADERS + response.headers[response.headers.rindex("KV-Receipt:") :]
             response.body = b"{}"
@@ -146,12 +147,16 @@ class RequestTracer:
         if self._exporter is not None:
             await self._exporter.close()
 
-    def _with_timing(self, context: RequestContext, response: Response) -> _FinishedRequest:
-        """Determine when a request arrived. After an event loop stall, that can be well before the node read it."""
+    def _was_slow(self, context: RequestContext) -> bool:
+        # The arrival time costs system calls, which an overloaded node would otherwise make for every request.
+        slow_if_before_s = context.ended_s - self._slow_s
+        return context.started_s <= slow_if_before_s or self._arrival_s(context) <= slow_if_before_s
+
+    def _arrival_s(self, context: RequestContext) -> float:
+        """Return when a request arrived. After an event loop stall, that can be well before the node read it."""
         may_have_waited = context.started_s < self._stall_effect_until_s
         last_data_s = monotonic() - _seconds_since_last_data(context.client) if may_have_waited else inf
-        arrived_s = last_data_s if last_data_s < context.started_s - RESOLUTION_S else context.started_s
-        return _FinishedRequest(context, response.status, arrived_s)
+        return last_data_s if last_data_s < context.started_s - RESOLUTION_S else context.started_s
 
     def _export(self, finished: _FinishedRequest) -> ExportedSpan | None:
         if self._exporter is None:
