@@ -223,36 +223,15 @@ SOAK_MINUTES ?= 30
 soak: $(VENV)/.develops
 	@$(BIN)/python -m tests.soak.real --minutes $(SOAK_MINUTES)
 
-# Compares each kind of store with the reference model ROUNDS times, and checks that the specification catches its
-# mutants, in about half an hour. Then it runs the long fault-injection tests. They take over two hours on two cores, and
-# start with a soak, random schedules of the protocol and crashes at each step of a membership change. Then, within
-# MINUTES, they run simulator seeds, check that the simulator detects deliberate bugs, and run every workload under every
-# fault on real processes. A table of results is printed at the end. For a short run:
+# Runs all long searches for violations, which take hours. After an interruption, it continues if the code is unchanged.
+# docs/design/verification.md describes its parts and variables. For a shorter run:
 # make campaign SEEDS=40 FAULTS=kill SECONDS=5 ROUNDS=1
-SEEDS ?= 10000
-JOBS ?= 2
-FAULTS ?= all
-SECONDS ?= 20
-MINUTES ?= 240
-ROUNDS ?= 8
 campaign: $(VENV)/.develops
-	@for store in file node cluster large; do $(BIN)/python -m tests.specification $$store --seeds $(ROUNDS) || exit; done
-	@for store in nodes etcd; do $(BIN)/python -m tests.specification $$store --seeds 3 --no-shrink || exit; done
-	@for store in file node cluster large nodes etcd; do \
-	  $(BIN)/python -m tests.specification namespaced-$$store --seeds 2 --no-shrink || exit; done
-	@$(BIN)/python -m tests.specification.mutants --jobs $(JOBS)
-	@$(BIN)/python -m tests.soak.virtual
-	@$(BIN)/python -m tests.disk_faults --jobs $(JOBS)
-	@$(BIN)/python -m tests.disk_faults.mutants --jobs $(JOBS)
-	@$(BIN)/python -m tests.simulation.protocol.campaign $$(( $(SEEDS) / 20 ))
-	@$(BIN)/python -m tests.simulation.crashes --jobs $(JOBS)
-	@$(BIN)/python -m tests.simulation.campaign --liveness --seeds $$(( $(SEEDS) / 5 )) --jobs $(JOBS)
-	@$(BIN)/python -m tests.simulation.campaign --mirrors --seeds $$(( $(SEEDS) / 5 )) --jobs $(JOBS)
-	@$(BIN)/python -m tests.e2e.verify.whole_campaign --seeds $(SEEDS) --jobs $(JOBS) --faults $(FAULTS) \
-	  --seconds $(SECONDS) --minutes $(MINUTES)
+	@exec $(BIN)/python -m tests.campaign $(SEEDS:%=--seeds %) $(ROUNDS:%=--rounds %) $(FAULTS:%=--faults %) \
+	  $(SECONDS:%=--seconds %) $(JOBS:%=--jobs %) $(MINUTES:%=--minutes %)
 
 clean:
-	rm -rf $(VENV) build dist *.egg-info .pytest_cache .mypy_cache .ruff_cache .import_linter_cache .hypothesis
+	rm -rf $(VENV) build dist *.egg-info .pytest_cache .mypy_cache .ruff_cache .import_linter_cache .hypothesis .campaign
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +
 
 # Some systems ship venv without pip. In that case, an existing pip installs pip into the new environment.
