@@ -1,1 +1,1 @@
-"""Code that `backup`, `restore` and `copy` share."""
+"""Code that `backup`, `restore` and `copy` share. Start with snapshot.py."""

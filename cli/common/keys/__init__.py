@@ -1,1 +1,1 @@
-"""Code for the commands that read and write keys."""
+"""Code for the commands that read and write keys. Start with requests.py."""

@@ -1,1 +1,1 @@
-"""Code that `lock` and `elect` share."""
+"""Code that `lock` and `elect` share. Start with requests.py."""

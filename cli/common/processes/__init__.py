@@ -1,1 +1,1 @@
-"""Runs and stops the user's own commands."""
+"""Runs and stops the user's own commands. Start with child_process.py."""

@@ -1,1 +1,1 @@
-"""Prints results, tables and progress."""
+"""Prints results, tables and progress. Start with output.py."""

@@ -1,1 +1,1 @@
-"""The algorithms for strong and weak writes."""
+"""The algorithms for strong and weak writes. Start with proposer.py, and then read weak_write.py."""

@@ -1,1 +1,4 @@
-"""Handles the requests that read or write one key."""
+"""Handles the requests that read or write one key.
+
+Start with kv.py, which handles gets, puts and deletes, and then read atomic_operations.py.
+"""

@@ -1,1 +1,1 @@
-"""Handles locks, elections and votes."""
+"""Handles locks, elections and votes. Start with locks.py."""
