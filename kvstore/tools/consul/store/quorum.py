@@ -8,7 +8,7 @@ from contextlib import suppress
 from kvstore.api.failures.outages import OUTAGES
 from kvstore.api.headers.rate_limits import is_rate_limited
 from kvstore.client.async_client import AsyncClient
-from kvstore.client.rate_limited import exists_without_waiting
+from kvstore.client.gateway_calls import exists_without_waiting
 from kvstore.errors import KvstoreError
 from kvstore.tools.consul.store.state_keys import StateKeys
 from kvstore.tools.consul.store.write_queue import is_outage

@@ -12,7 +12,7 @@ from contextlib import suppress
 import msgspec
 
 from kvstore.client.async_client import AsyncClient
-from kvstore.client.rate_limited import change_holders, get_for_renewal, put_as_renewal, touch_as_renewal
+from kvstore.client.gateway_calls import change_holders, get_for_renewal, put_as_renewal, touch_as_renewal
 from kvstore.errors import ConditionFailed, Unsupported
 from kvstore.tools.consul.store.state_keys import StateKeys
 from kvstore.values import Compare, Consistency, Delete, Entry, Put, Value

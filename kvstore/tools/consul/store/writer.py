@@ -15,7 +15,7 @@ from contextlib import suppress
 from dataclasses import replace
 
 from kvstore.client.async_client import AsyncClient
-from kvstore.client.rate_limited import change_holders
+from kvstore.client.gateway_calls import change_holders
 from kvstore.errors import ConditionFailed, TooLarge
 from kvstore.tools.consul.errors import GatewayError
 from kvstore.tools.consul.store import legacy_listings
