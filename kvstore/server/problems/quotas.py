@@ -11,6 +11,10 @@ from kvstore.server.problems.kinds import Kind
 
 NEARLY_FULL_PERCENT = 80
 """The threshold of the alert KvstoreQuotaFills."""
+_HISTORY_COUNTS = (
+    " Replaced and deleted values count while they are in a history, which you can shorten or erase "
+    "(docs/guides/history.md#limit-the-space)."
+)
 
 
 class QuotaState(NamedTuple):
@@ -46,14 +50,15 @@ def quota_problems(quotas: Iterable[QuotaState]) -> Iterator[StoreProblem]:
         else:
             continue
         argument = shlex.quote(prefix) if prefix.isprintable() and not prefix.startswith("-") else "PREFIX"
+        history = _HISTORY_COUNTS if unit == "bytes" else ""
         yield kind.problem(
             f"{kind.title}: the prefix {prefix!r} uses {used:,} of {limit:,} {unit}, and {effect}.",
-            f"Delete keys, or raise the limit with `kvstore policy update {argument} --{unit}-max LIMIT`.",
+            f"Delete keys, or raise the limit with `kvstore policy update {argument} --{unit}-max LIMIT`.{history}",
             prefix=prefix,
         )
 
 
 ENCLOSING_QUOTA_FULL = Kind.QUOTA_FULL.problem(
     "Quota full: a prefix that your token covers only in part refuses writes that add to it.",
-    "Delete keys, or ask an administrator of the cluster to raise the limit.",
+    "Delete keys, or ask an administrator of the cluster to raise the limit. History counts toward a limit on bytes.",
 )

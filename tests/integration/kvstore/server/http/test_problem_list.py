@@ -76,3 +76,12 @@ async def test_all_quotas_are_listed_but_only_some_are_printed(node: HttpNode) -
     status = await asyncio.to_thread(Cli([f"http://127.0.0.1:{node.port}"]), "status", KVSTORE_TOKEN=ROOT_TOKEN)
     assert sum(each["kind"] == "quota-full" for each in status.json()["problems"]) == POLICIES_MAX
     assert "Quota full: 236 more." in status.err
+
+
+async def test_advice_for_a_quota_names_the_history_only_if_that_counts(node: HttpNode) -> None:
+    await call(node, ROOT_TOKEN, "PUT", "/v1/policies?prefix=q/", keys_max=1, bytes_max=250, keep_versions=5)
+    await call(node, ROOT_TOKEN, "PUT", "/v1/kv/q/a", value="x" * 100)
+    problems = (await call(node, ROOT_TOKEN, "GET", "/v1/cluster?problems=true")).json["problems"]
+    for_keys, for_bytes = (each["action"] for each in problems if each["kind"].startswith("quota"))
+    assert "history" not in for_keys
+    assert "history" in for_bytes
