@@ -46,8 +46,17 @@ def local_problems(overview: Overview) -> Iterator[StoreProblem]:
     for candidate in overview.get("candidates", ()):
         yield Kind.WAITING_TO_JOIN.problem(
             f"{candidate['name']} ({candidate['peer']}) is waiting to join the cluster.",
-            f"To admit it, run: kvstore cluster join {candidate['name']}",
+            _admission_advice(overview, candidate["name"]),
         )
+
+
+def _admission_advice(overview: Overview, name: str) -> str:
+    """Offer a replacement while a member is down, because a join would leave that member its replicas."""
+    join = f"run: kvstore cluster join {name}"
+    if not (down := [member["name"] for member in overview["members"] if member["state"] == "down"]):
+        return f"To admit it, {join}"
+    old = down[0] if len(down) == 1 else "MEMBER"
+    return f"If it replaces {' or '.join(down)}, run `kvstore cluster replace {old} {name}`. Otherwise, {join}"
 
 
 def not_ready(name: str, reason: str, kind: Kind = Kind.MEMBER_NOT_READY) -> StoreProblem:

@@ -17,15 +17,20 @@ export async function changeInProgress(caller) {
 
 /** Show the current membership change or the result of the last one, and the nodes that are waiting to join. */
 export async function latestChange(caller) {
-  const { candidates } = await get("/v1/cluster");
+  const { candidates, members } = await get("/v1/cluster");
   const progress = isAdmin(caller) && (await get("/v1/cluster/progress"));
   const change = progress ? progress.state !== "none" && progressCard(progress) : await summaryCard();
-  return [change || note("No membership change is in progress."), waitingToJoin(candidates)];
+  return [change || note("No membership change is in progress."), waitingToJoin(candidates, members)];
 }
 
 /** Name the nodes that are waiting to join, each with the command that admits it. */
-const waitingToJoin = (candidates) =>
-  candidates.map(({ name }) => p(`${name} is waiting to join: `, code(`kvstore cluster join ${name}`)));
+function waitingToJoin(candidates, members) {
+  const down = members.filter(({ state }) => state === "down");
+  const replace = (name) => code(`kvstore cluster replace ${down.length === 1 ? down[0].name : "MEMBER"} ${name}`);
+  return candidates.map(({ name }) =>
+    p(`${name} is waiting to join: `, code(`kvstore cluster join ${name}`), down.length > 0 && [" or ", replace(name)]),
+  );
+}
 
 async function summaryCard() {
   const { moving } = await get("/v1/cluster");
