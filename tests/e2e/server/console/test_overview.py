@@ -61,3 +61,21 @@ def test_overview_shows_the_problems_of_status_until_they_are_mended(
     assert cli("delete", f"{PREFIX}a").code == 0
     expect(page.get_by_role("listitem").filter(has_text=PREFIX)).to_have_count(0)
     expect(link).to_be_focused()
+
+
+def test_failure_tolerance_counts_only_the_members_that_a_quorum_can_rely_on(page: Page) -> None:
+    def describe(links: tuple[str, ...] = (), **kinds: str) -> str:
+        members = [{"name": name, "state": "alive", "unfit": []} for name in ("n1", "n2", "n3")]
+        broken = [dict(zip(("source", "target"), link.split(">"), strict=True)) for link in links]
+        problems = [{"member": name, "kind": kind} for name, kind in kinds.items()]
+        script = """async ([cluster, problems]) =>
+            (await (await import('/ui/availability.js')).availability(cluster, problems)).text.textContent"""
+        return page.evaluate(script, [{"members": members, "broken_links": broken}, problems])
+
+    sign_in(page)
+    expect(page.get_by_text("may fail")).to_be_visible()  # The end of a sign-in cancels the requests in progress.
+    no_reserve = "The cluster still serves all keys. No more nodes may fail."
+    assert describe(n2="files-set-aside") == "1 node may fail without causing an outage."
+    assert describe(n2="disk-reads-fail") == describe(n2="list-incomplete") == no_reserve
+    assert describe(links=("n1>n2", "n2>n1")) == no_reserve
+    assert describe(n1="corrupt-records", n2="corrupt-records").startswith("Some keys may lack a quorum")

@@ -3,8 +3,23 @@
 import { get } from "./api.js";
 import { card, h, note, p } from "./dom.js";
 import { count, number } from "./format.js";
+import { fetchProblems } from "./problems.js";
 
 const NAMES_MAX = 8;
+/** A member with one of these problems may be unable to serve some keys, even if its last heartbeat was healthy. */
+const REPLICA_PROBLEMS = new Set([
+  "clock-skew",
+  "corrupt-records",
+  "data-lost",
+  "disk-full",
+  "disk-reads-fail",
+  "list-incomplete",
+  "log-in-doubt",
+  "member-down",
+  "member-not-ready",
+  "no-quorum",
+  "writes-stuck",
+]);
 
 export const isReachable = ({ state }) => state !== "down" && state !== "suspect";
 
@@ -30,20 +45,32 @@ export function assess(partitions, available) {
   };
 }
 
+/** Return the available members that a quorum can rely on if another node fails, which may be a link's relay. */
+function reliableAmong(available, problems, brokenLinks) {
+  const reliable = new Set(available);
+  for (const { kind, member } of problems) if (REPLICA_PROBLEMS.has(kind)) reliable.delete(member);
+  for (const { source, target } of brokenLinks) if (reliable.has(source)) reliable.delete(target);
+  return reliable;
+}
+
 /** Return the `tone` and the sentences that describe the availability of the cluster in a response of /v1/cluster. */
-export async function availability({ members, node, restore_unfinished: isRestoring }) {
+export async function availability(cluster, problems = []) {
+  const { members, node, restore_unfinished: isRestoring, broken_links: brokenLinks = [] } = cluster;
   const { partitions } = await get("/v1/cluster/homes");
   if (!partitions.length) return { tone: "warn", text: p(`${node} is not a member of a cluster yet.`) };
   if (isRestoring) return { tone: "bad", text: p("The cluster serves no keys, because a restore is unfinished.") };
   const available = new Set(members.filter((member) => !isUnavailable(member)).map(({ name }) => name));
-  const { spare, critical, withoutQuorum } = assess(partitions, available);
+  const { withoutQuorum } = assess(partitions, available);
   if (withoutQuorum) return { tone: "bad", text: outage(withoutQuorum, partitions, members, node) };
-  const isDegraded = available.size < members.length;
+  const reliable = reliableAmong(available, problems, brokenLinks);
+  const { spare, critical } = assess(partitions, reliable);
+  if (spare < 0) return { tone: "warn", text: p("Some keys may lack a quorum already. No more nodes may fail.") };
+  const isDegraded = reliable.size < members.length;
   const nodes = (amount) => count(amount, isDegraded ? "more node" : "node");
   const names = critical.length > NAMES_MAX ? `${critical.length} of the nodes` : critical.join(", ");
   const tolerance = spare
-    ? `${nodes(spare)} may fail.`
-    : `No ${isDegraded ? "more nodes" : "node"} may fail${critical.length < available.size ? ` among ${names}` : ""}.`;
+    ? `${nodes(spare)} may fail without causing an outage.`
+    : `No ${isDegraded ? "more nodes" : "node"} may fail${critical.length < reliable.size ? ` among ${names}` : ""}.`;
   const verdict = isDegraded && [h("b", {}, "The cluster still serves all keys."), " "];
   return { tone: isDegraded ? "warn" : "good", text: p(verdict, tolerance) };
 }
@@ -71,6 +98,6 @@ export async function outageCard() {
   const cluster = await get("/v1/cluster");
   const names = cluster.members.filter(isUnavailable).map(({ name }) => name);
   if (!names.length) return false;
-  const { tone, text } = await availability(cluster);
+  const { tone, text } = await availability(cluster, await fetchProblems());
   return card(tone, `${names.join(", ")} ${names.length > 1 ? "are" : "is"} unavailable`, text);
 }

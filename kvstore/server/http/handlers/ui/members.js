@@ -57,7 +57,7 @@ export function timeBars(times) {
 /** Sum up which nodes the list of problems concerns, and how many more may fail. */
 export async function memberFindings() {
   const [cluster, problems] = await Promise.all([fetchCluster(), fetchProblems()]);
-  const { tone, text } = await availability(cluster);
+  const { tone, text } = await availability(cluster, problems);
   const more = p(link("requests", {}, "Show latencies and round trips"));
   const states = cluster.members.flatMap((member) => {
     if (problemOf(member)) return `${member.name} is ${problemOf(member)}`;
