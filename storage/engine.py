@@ -359,6 +359,10 @@ class StorageEngine(Protocol):
         """Return all overwritten weak writes that are stored for proposing again, by (key, version)."""
 
     @property
+    def recent_read_error(self) -> str | None:
+        """A sentence about the disk error or corrupt page that a lookup or a scan met in the last minutes, or None."""
+
+    @property
     def log_truncation_reason(self) -> str | None:
         """The reason why the write-ahead log lost committed transactions, or None if no loss is known.
 

@@ -131,6 +131,10 @@ class SqliteEngine:
         return self._writer.leaf_sums.are_corrupt
 
     @property
+    def recent_read_error(self) -> str | None:
+        return self._reader.recent_read_error if self._reader else None
+
+    @property
     def log_truncation_reason(self) -> str | None:
         """The reason why the write-ahead log lost committed transactions, or None if no loss is known."""
         return self.metadata.get(LOG_TRUNCATED_METADATA, b"").decode("utf-8", "replace") or None

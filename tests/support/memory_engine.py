@@ -268,6 +268,10 @@ class MemoryEngine:
         return None
 
     @property
+    def recent_read_error(self) -> str | None:
+        return None
+
+    @property
     def leaves_are_corrupt(self) -> bool:
         return self.directory.leaves_are_corrupt
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from pathlib import Path
 
+from kvstore.api.paths import CLUSTER
 from kvstore.backends.cluster.bulk_nodes import BulkNodes
 from kvstore.backends.cluster.nodes import Nodes
 from kvstore.cli.common import signals
@@ -51,9 +52,11 @@ def restore_from(options: CliOptions, files: Sequence[Path], key_file: str | Non
         restored_keys += sum(entry.is_user_value for entry in entries)
         progress.show(f"restore: {restored_keys:,} of {total:,} keys", restored_keys, total)
 
-    async def send() -> None:
+    async def send() -> list[str]:
         async with BulkNodes(endpoints, options.credentials) as nodes:
             await restore(nodes, chain, on_written)
+            signals.state.change_status = "the backup is restored"
+            return await _down_members(nodes)
 
     with backup_errors_as_failures(), ProgressDisplay() as progress:
         chain = load_chain(files, key)
@@ -62,12 +65,16 @@ def restore_from(options: CliOptions, files: Sequence[Path], key_file: str | Non
     try:
         # Use a new progress bar, because a bar that has been full no longer estimates the remaining time.
         with backup_errors_as_failures(), ProgressDisplay() as progress:
-            signals.run(send())
+            down = signals.run(send())
     except (KvstoreError, CommandFailed) as error:
         if signals.state.change_status:
             raise _interrupted_error(error) from None
         raise
-    signals.state.change_status = "the backup is restored"
+    if down:
+        note(
+            f"kvstore: the restored keys lack their replicas on members that are down: {', '.join(down)}; start them, "
+            "or, if --members names nodes that no longer exist, run `kvstore cluster replace OLD NEW` for each"
+        )
     if not restored_keys:
         note(f"kvstore: {chain[-1].path} has no keys; if it was taken after the data was lost, restore an older backup")
     if has_tokens:
@@ -75,6 +82,14 @@ def restore_from(options: CliOptions, files: Sequence[Path], key_file: str | Non
     moment = summarize_backup(chain[-1])["moment"]
     paths = [str(backup.path) for backup in chain]
     show_fields({"files": paths, "moment": moment, "keys": restored_keys}, options.output)
+
+
+async def _down_members(nodes: Nodes) -> list[str]:
+    try:
+        overview = await nodes.get_json(CLUSTER)
+    except KvstoreError:  # The restore has succeeded, and must not be reported as interrupted.
+        return []
+    return [member["name"] for member in overview["members"] if member["state"] == "down"]
 
 
 def accept_partial_restore(options: CliOptions) -> None:

@@ -57,7 +57,7 @@ def _readiness_problems(node: NodeParts) -> Iterator[StoreProblem]:
 
 def _disk_problems(node: NodeParts) -> Iterator[StoreProblem]:
     name, disk = node.view.node_name, node.cluster.disk_monitor
-    if error := node.cluster.state_loss.scrubber.disk_error:
+    if error := node.cluster.state_loss.scrubber.disk_error or node.cluster.services.engine.recent_read_error:
         yield Kind.DISK_READS_FAIL.problem(f"Disk reads fail on {name}. {error}", member=name)
     if disk.usage.set_aside:
         cause = f"{name} has set a corrupt database aside."

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import operator
 import sqlite3
+import time
 from collections.abc import Awaitable, Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
@@ -59,6 +60,9 @@ CACHE_SHARES = (1 / 2, 7 / 16, 1 / 16)
 little.
 """
 
+READ_ERROR_KEPT_S = 300.0
+"""A failed read is reported for this long, so that a page that is read only now and then stays visible."""
+
 _JOINED_KEYS = f"SELECT count(*), {concatenated('key')} FROM ({schema.KEYS})"
 _SELECTS = {size: schema.select_records(size) for size in KEYS_PER_LOAD}
 _SELECT_HEADERS = {size: schema.select_headers(size) for size in KEYS_PER_LOAD}
@@ -74,6 +78,8 @@ class SqliteReader:
         self.inline: InlineReader | None = None
         self.has_legacy_indexes = False
         """True if the database still has the indexes of an older release (see legacy_indexes.py)."""
+        self._read_error: str | None = None
+        self._read_error_until_s = 0.0
 
     @classmethod
     async def open(cls, database: Path, cache_bytes: int, daemon_thread: WorkerThread) -> SqliteReader:
@@ -91,6 +97,15 @@ class SqliteReader:
             raise
         return reader
 
+    @property
+    def recent_read_error(self) -> str | None:
+        return self._read_error if time.monotonic() < self._read_error_until_s else None
+
+    def _note_failed_read(self, error: sqlite3.Error) -> None:
+        log_failed_read(self._database, error)
+        self._read_error = f"Disk error or corrupt page: a recent read of {self._database} failed ({error})."
+        self._read_error_until_s = time.monotonic() + READ_ERROR_KEPT_S
+
     async def load(self, keys: Sequence[bytes]) -> dict[bytes, ReplicaState | CorruptState]:
         """Return the stored state of each key, using one query for up to 64 keys."""
         found: dict[bytes, ReplicaState | CorruptState] = {}
@@ -106,7 +121,7 @@ class SqliteReader:
         except sqlite3.DatabaseError as error:
             if not is_corruption(error):
                 raise StorageError(f"Read failed for {len(keys)} keys: {error}.") from error
-            log_failed_read(self._database, error)
+            self._note_failed_read(error)
             return None
         states = {row[0]: state_of(row) for row in rows}
         if len(states) < len(rows) or not states.keys() <= set(keys):
@@ -187,7 +202,7 @@ class SqliteReader:
             return await self._scans.fetch(self._for_indexes(sql), parameters)
         except sqlite3.Error as error:
             if is_corruption(error):  # Several background tasks just try again later.
-                log_failed_read(self._database, error)
+                self._note_failed_read(error)
             start = format_key(parameters[0]) if parameters else "the first row"
             error_type = CorruptPages if is_malformed(error) else StorageError
             raise error_type(f"Listing failed for the records starting at {start}: {error}.") from error
