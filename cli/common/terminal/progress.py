@@ -32,6 +32,7 @@ class ProgressDisplay(Progress):
         self._every_s = every_s
         self._next_output_s = time.monotonic() + quiet_s
         self._has_shown_completion = True
+        self._last_line = ""
         self._bar: Bar | None = None
 
     def __enter__(self) -> ProgressDisplay:
@@ -57,7 +58,8 @@ class ProgressDisplay(Progress):
             self._bar.update(self._task, description=text, completed=done, total=total)
             if is_due:
                 self._bar.start()
-        elif is_due or (is_done and not self._has_shown_completion):
+        elif text != self._last_line and (is_due or (is_done and not self._has_shown_completion)):
+            self._last_line = text
             self._next_output_s = now_s + self._every_s
             self._has_shown_completion = is_done
             note(text)
