@@ -46,7 +46,8 @@ def shortening_warnings(before: Mapping[str, Any], after: Mapping[str, Any]) -> 
     old_grace, new_grace = (max(token.get("old_secrets_expire_at", ()), default=None) for token in (before, after))
     if is_sooner(after["expires_at"], before["expires_at"]):
         times = in_whole_seconds(f"{after['expires_at']} instead of {before['expires_at'] or 'never'}")
-        yield f"Lifetime shortened: the token {name} now expires at {times}. {advice} --expires DURATION`."
+        lifetime = "DURATION" if before["expires_at"] else "never"
+        yield f"Lifetime shortened: the token {name} now expires at {times}. {advice} --expires {lifetime}`."
     elif old_grace and is_sooner(new_grace, old_grace):
         times = in_whole_seconds(f"{new_grace} instead of {old_grace}")
         yield f"Grace period shortened: the old secrets of {name} now end at {times}. {advice} --grace DURATION`."

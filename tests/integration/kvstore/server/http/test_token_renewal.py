@@ -273,3 +273,4 @@ async def test_commands_warn_when_they_shorten_a_lifetime_or_a_grace_period(node
     }.items():
         result = await asyncio.to_thread(cli, "token", *command.split())
         assert (result.code, re.findall("(.*) shortened:", result.err)) == (0, expected), command
+        assert ("--expires never" in result.err) == ("instead of never" in result.err), command
