@@ -58,6 +58,7 @@ async def _compare(running: Sequence[MeasuredSystem], keys: int, seconds: float,
         await time_calls("single gets", [store.get for store in stores])
         await time_jobs("list with values", [store.list_values for store in stores])
         await time_jobs("count", [store.count for store in stores])
+        await time_jobs("count again", [store.count for store in stores])
         await time_jobs("backup", [partial(store.back_up, directory) for store in stores])
         await time_jobs("delete by prefix", [store.delete for store in stores])
         await time_jobs(LONGEST_TITLE, [store.list_deleted for store in stores])

@@ -19,7 +19,7 @@ def test_each_benchmark_prints_its_table(monkeypatch: pytest.MonkeyPatch) -> Non
     with fresh_cluster() as cluster:  # The benchmarks share one cluster, because starting it takes most of the time.
         for module in (systems, queue, scale, dead):
             monkeypatch.setattr(module, "fresh_cluster", lambda *_, **__: nullcontext(cluster))
-        assert len(rows_of(bulk.command, "--keys 200 --seconds 0.01")) == 8
+        assert len(rows_of(bulk.command, "--keys 200 --seconds 0.01")) == 9
         assert len(rows_of(interference.command, "--keys 200 --seconds 0.2")) == 7
         assert [row[0] for row in rows_of(queue.command, "--minutes 0.005 --queues 1")] == ["1"]
         assert [row[0] for row in rows_of(scale.command, "--keys 200 count")] == ["load", "count"]
