@@ -24,7 +24,7 @@ def test_restore_names_a_member_that_is_down(tmp_path: Path) -> None:
     assert (result.code, "members that are down: n3;" in result.err) == (0, True), result.err
 
 
-def test_status_lists_a_corrupt_page_as_soon_as_a_request_has_met_it(tmp_path: Path) -> None:
+def test_corrupt_page_is_reported_as_soon_as_a_request_has_met_it(tmp_path: Path) -> None:
     with ClusterHarness(tmp_path, 1, replicas=1) as node, kvstore.connect(node.endpoints, timeout=30) as client:
         client.batch([kvstore.Put(f"k{number}", f"value {number};" * 50) for number in range(100)])
         node.terminate("n1")  # A clean stop moves the rows from the write-ahead log into the database file.
@@ -38,5 +38,6 @@ def test_status_lists_a_corrupt_page_as_soon_as_a_request_has_met_it(tmp_path: P
                     database.seek(offset)
                     database.write(bytes(page_bytes))
         with clients_for(node) as http:
-            assert http["n1"].get("k50").status >= 500
+            error = http["n1"].get("k50").body.decode()
+        assert ("n1: disk reads fail" in error, "too busy" in error) == (True, False), error
         assert "disk-reads-fail" in {problem["kind"] for problem in Cli(node.endpoints)("status").json()["problems"]}
