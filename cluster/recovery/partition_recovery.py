@@ -98,6 +98,7 @@ class PartitionRecovery:
         self._wait_reasons: dict[int, str] = {}
         self._is_running = False
         self._must_restart = False
+        self.needs_restart = False
         self.start_lock = asyncio.Lock()
         """While this lock is held, `begin()` takes the node out of service but does not start restoring partitions."""
 
@@ -116,6 +117,11 @@ class PartitionRecovery:
                   reason=reason, partitions=len(self._health.recovering))  # fmt: skip
         self._services.tasks.spawn(self._run(), "recovery")
 
+    async def block_until_restart(self) -> None:
+        """Keep any further recovery from starting in this process, because the database cannot be recovered into."""
+        await self.start_lock.acquire()
+        self.needs_restart = True
+
     def note_peer_ballot(self, node_id: int, ballot: int, sent_s: float) -> None:
         """Record the highest ballot that a peer knows of, from its reply to a heartbeat that was sent at `sent_s`.
 
@@ -131,6 +137,8 @@ class PartitionRecovery:
 
     def _describe(self) -> str:
         """Return the message that tells operators why this node is recovering, how far it is, and what it waits for."""
+        if self.needs_restart:
+            return f"this node cannot recover until it is restarted. Cause: {self._reason}"
         done = ""
         progress = self.progress
         if progress.partitions:
@@ -172,7 +180,8 @@ class PartitionRecovery:
         for seconds in itertools.count(1):
             self._health.set_flag(HealthFlag.RECOVERING, self._describe())
             if seconds % int(REPORT_S) == 0:
-                log.warning("Recovery is still in progress", state=self._describe())
+                event = "Recovery needs a restart" if self.needs_restart else "Recovery is still in progress"
+                log.warning(event, state=self._describe())
             await asyncio.sleep(1.0)
 
     async def _recover_with_retries(self, partition: int) -> None:

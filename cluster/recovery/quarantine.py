@@ -124,7 +124,7 @@ class Quarantine:
             with suppress(OSError):
                 if self._services.engine.free_bytes()[0] < self._services.engine.disk_usage().database_bytes:
                     advice += ". The disk has no room for both, so the node will then ask you to move the corrupt one"
-        await self._recovery.start_lock.acquire()  # never released, because this database cannot be recovered into
+        await self._recovery.block_until_restart()
         self._on_state_lost(f"{reason}; {advice}")
 
     def _is_being_rewritten(self, key: bytes) -> bool:

@@ -52,7 +52,10 @@ def _readiness_problems(node: NodeParts) -> Iterator[StoreProblem]:
         kinds[health.reason_for(HealthFlag.UNVERIFIED)] = Kind.LOG_IN_DOUBT
     kinds[node.view.no_majority_reason()] = Kind.NO_QUORUM
     for reason in node.view.not_ready_reasons():
-        yield not_ready(node.view.node_name, reason, kinds.get(reason, Kind.MEMBER_NOT_READY))
+        kind = kinds.get(reason, Kind.MEMBER_NOT_READY)
+        needs_restart = kind is Kind.DATA_LOST and node.cluster.state_loss.recovery.needs_restart
+        action = "Test its disk, and restart it as described while all other members run." if needs_restart else ""
+        yield not_ready(node.view.node_name, reason, kind, action)
 
 
 def _disk_problems(node: NodeParts) -> Iterator[StoreProblem]:

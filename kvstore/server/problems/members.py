@@ -20,7 +20,7 @@ def cluster_problems(overview: Overview, reported: Collection[str] = ()) -> Iter
         if member["state"] in ("down", "suspect"):
             state = "down" if member["state"] == "down" else "unresponsive"
             yield Kind.MEMBER_DOWN.problem(f"{name} is {state}: its heartbeats do not arrive.", member=name)
-        if name not in reported:
+        if name not in reported and member["state"] != "down":  # A down member's last heartbeat is out of date.
             sickness = (member.get("sickness") or {}).get("description")
             yield from (not_ready(name, reason) for reason in member.get("unfit", ()) if reason != sickness)
     for link in overview.get("broken_links", ()):
@@ -59,8 +59,8 @@ def _admission_advice(overview: Overview, name: str) -> str:
     return f"If it replaces {' or '.join(down)}, run `kvstore cluster replace {old} {name}`. Otherwise, {join}"
 
 
-def not_ready(name: str, reason: str, kind: Kind = Kind.MEMBER_NOT_READY) -> StoreProblem:
-    return kind.problem(f"{name} is not ready: {reason.rstrip('.')}.", member=name)
+def not_ready(name: str, reason: str, kind: Kind = Kind.MEMBER_NOT_READY, action: str = "") -> StoreProblem:
+    return kind.problem(f"{name} is not ready: {reason.rstrip('.')}.", action, member=name)
 
 
 def mixed_authentication(open_nodes: Collection[str]) -> StoreProblem:

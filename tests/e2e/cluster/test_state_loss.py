@@ -14,6 +14,7 @@ import pytest
 
 from tests.e2e.cluster import node_status
 from tests.e2e.cluster.convergence import are_equal, read_records, write_all
+from tests.support.cli_runner import Cli
 from tests.support.cluster_harness import ClusterHarness, wait_until
 from tests.support.http_client import JSON, Client, until_ok
 from tests.support.readiness import unready_reason
@@ -407,6 +408,7 @@ def test_malformed_page_found_by_the_scrubber_marks_the_database_for_replacement
     cluster.restart("n3")
     corrupt_page(cluster.data("n3") / "kvstore.db")
     wait_until(lambda: "restart this node" in why_unready(cluster, "n3"), "n3 to ask for a restart")
+    assert "restart it as described" in Cli([cluster.url("n3")])("status").err
     dataset.check("n1", "n2")
     assert cluster.terminate("n3") == 0
     check_database_is_replaced(cluster, dataset)

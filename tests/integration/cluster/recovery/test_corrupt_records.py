@@ -148,6 +148,7 @@ async def test_node_with_unreadable_pages_stops_serving_until_its_directory_is_r
     await asyncio.sleep(5 * SCRUB_WAIT_S)
     assert node.health.flags == HealthFlag.RECOVERING
     assert "a page can't be read; restart this node" in node.health.reasons[0]
+    assert node.health.reasons[0].startswith("this node cannot recover until it is restarted")
     directory = await cluster.kill(2)
     with pytest.raises(DataDirectoryCorrupt, match="a page can't be read"):
         await MemoryEngine(directory).open()

@@ -43,3 +43,9 @@ def test_waiting_node_is_offered_as_the_replacement_of_a_member_that_is_down() -
     assert next(local_problems(overview)).action == "To admit it, run: kvstore cluster join n4"
     overview["members"][2]["state"] = "down"
     assert "`kvstore cluster replace n3 n4`" in next(local_problems(overview)).action
+
+
+def test_member_that_is_down_is_not_also_listed_with_its_last_known_health() -> None:
+    overview = overview_json("n1")
+    overview["members"][2] |= {"state": "down", "unfit": ["it is stopping"]}
+    assert [problem.kind for problem in cluster_problems(overview)] == ["member-down"]
