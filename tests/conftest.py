@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import fcntl
 import gc
 import os
 import signal
 import sys
+from collections.abc import Iterator
 
 import pytest
 from hypothesis import HealthCheck, settings
@@ -59,8 +61,32 @@ def pytest_configure(config: pytest.Config) -> None:
 
 
 def pytest_sessionstart() -> None:
-    """Collect garbage less often. Importing and collecting the tests creates many objects, and few of them die."""
     gc.set_threshold(GC_ALLOCATIONS)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Iterator[None]:
+    """Keep the garbage collector from scanning the collected tests and imported modules again and again.
+
+    The simulator and the in-process clusters allocate so many objects that these scans take a large part of their time.
+    """
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.collect()
+        gc.freeze()
+        gc.enable()
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_make_collect_report(collector: pytest.Collector) -> Iterator[None]:
+    """Let one worker at a time import a test module. In a new clone, the others then reuse its bytecode."""
+    if not isinstance(collector, pytest.Module):
+        return (yield)
+    with collector.path.open("rb") as source:
+        fcntl.flock(source, fcntl.LOCK_EX)
+        return (yield)
 
 
 @pytest.hookimpl(tryfirst=True)
@@ -80,12 +106,3 @@ def _is_on_another_store(item: pytest.Item) -> bool:
 def _is_on_the_fallback_loop(item: pytest.Item) -> bool:
     """Nodes run on uvloop, so of a test that runs on both event loops, `make test` keeps only that case."""
     return getattr(getattr(item, "module", None), "BOTH_LOOPS", False) and "[asyncio" in item.name
-
-
-def pytest_collection_finish() -> None:
-    """Keep the garbage collector from scanning the collected tests and imported modules again and again.
-
-    The simulator and the in-process clusters allocate so many objects that these scans take a large part of their time.
-    """
-    gc.collect()
-    gc.freeze()

@@ -11,7 +11,7 @@ from typing import Any
 from playwright.sync_api import Browser, Locator, Page, expect, sync_playwright
 
 from tests.support.cluster_harness import ClusterHarness
-from tests.support.headless_browser import require_chromium
+from tests.support.headless_browser import FLAGS, require_chromium
 from tests.support.http_client import Client, HttpResponse
 from tests.support.tokens import ROOT_TOKEN
 
@@ -39,7 +39,7 @@ def create_token(cluster: ClusterHarness, name: str, *allow: str, **fields: str)
 def launch_browser() -> Iterator[Browser]:
     chromium = require_chromium()
     with sync_playwright() as playwright:
-        yield playwright.chromium.launch(executable_path=chromium, args=["--no-proxy-server", "--disable-gpu"])
+        yield playwright.chromium.launch(executable_path=chromium, args=FLAGS)
 
 
 @contextmanager

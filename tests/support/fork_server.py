@@ -19,14 +19,24 @@ import threading
 import time
 from typing import Any, NoReturn
 
-import kvstore.cli
 import kvstore.cli.main
-import kvstore.server.node.process
 from kvstore.tools.local.node_process import die_with_parent_hook
 
 REQUEST_BYTES_MAX = 1 << 18
 TERMINAL_SIGNALS = (signal.SIGINT, signal.SIGHUP)
 """The signals that a terminal sends. The server ignores them, and restores their handlers in each child."""
+PRELOADED_PACKAGES = ("backends", "cli", "client", "server.node", "server.tls", "tools.consul")
+
+
+def preload() -> None:
+    """Import the modules that commands would otherwise import on first use."""
+    gc.disable()
+    for name in PRELOADED_PACKAGES:
+        package = importlib.import_module(f"kvstore.{name}")
+        for module in pkgutil.walk_packages(package.__path__, f"{package.__name__}."):
+            importlib.import_module(module.name)
+    gc.freeze()  # A garbage collection would write to all the memory that the children share.
+    gc.enable()
 
 
 def main() -> None:
@@ -35,9 +45,7 @@ def main() -> None:
     A request with file descriptors starts a command, and the reply is the child's pid. A request without file
     descriptors contains a pid, and the reply is the exit code of that child.
     """
-    for module in pkgutil.walk_packages(kvstore.cli.__path__, "kvstore.cli."):
-        importlib.import_module(module.name)
-    gc.freeze()  # A garbage collection would write to all the memory that the children share.
+    preload()
     previous_handlers = {number: signal.signal(number, signal.SIG_IGN) for number in TERMINAL_SIGNALS}
     die_with_server = die_with_parent_hook(os.getpid())
     requests = socket.socket(fileno=os.dup(0))

@@ -11,8 +11,18 @@ from pathlib import Path
 
 from tests.support.requirements import require_program
 
+DISABLED_FEATURES = (
+    # These render the browser's own interface and spare pages, which takes two thirds of the time to open a window.
+    *("InitialWebUI", "PreloadTopChromeWebUI", "SpareRendererForSitePerProcess", "WebUIOmniboxAimPopup"),
+    *("WebUIOmniboxFullPopup", "WebUIOmniboxPopup", "WebUIReloadButton"),
+    # Playwright disables these too, but this list replaces its own.
+    *("AimEnabled", "AvoidUnnecessaryBeforeUnloadCheckSync", "DestroyProfileOnBrowserClose", "HttpsUpgrades"),
+    *("LensOverlay", "MediaRouter", "NetworkTimeServiceQuerying", "OptimizationHints", "PaintHolding"),
+    "PreconnectToSearch",
+)
 FLAGS = (
     *("--headless", "--disable-gpu", "--no-first-run", "--no-proxy-server", "--disable-background-networking"),
+    f"--disable-features={','.join(DISABLED_FEATURES)}",
     "--host-resolver-rules=MAP *.test 127.0.0.1, MAP * ~NOTFOUND, EXCLUDE 127.0.0.1",
     *(["--no-sandbox"] if os.geteuid() == 0 else []),
 )

@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
+import atexit
+import compileall
 import json
 import os
+import shutil
 import subprocess
 import sys
+import tempfile
 from collections.abc import Sequence
 from contextlib import closing
+from functools import cache
 from pathlib import Path
 from typing import cast
 
@@ -60,13 +65,20 @@ class MixedCluster(ClusterHarness):
 
 def unpack_release(release: str, directory: Path) -> Path:
     """Unpack the source of a commit under the directory, and return its path."""
+    return shutil.copytree(_compiled_release(release), directory / "release")
+
+
+@cache
+def _compiled_release(release: str) -> Path:
+    """Compile a release once. Otherwise each node of each test would spend seconds on it."""
     git = ["git", "-C", str(ROOT)]
-    source = directory / "release"
     try:
         subprocess.run([*git, "cat-file", "-e", f"{release}^{{commit}}"], check=True)
     except (FileNotFoundError, subprocess.CalledProcessError):
         cannot_run(f"this clone does not have commit {release} (run `git fetch --unshallow`)")
-    source.mkdir()
+    source = Path(tempfile.mkdtemp(prefix="kvstore-release-"))
+    atexit.register(shutil.rmtree, source)
     archive = subprocess.check_output([*git, "archive", release, "cli", "cluster", "kvstore", "storage"])
     subprocess.run(["tar", "-x", "-C", str(source)], input=archive, check=True)
+    compileall.compile_dir(source, quiet=1)
     return source
