@@ -8,6 +8,7 @@ import logging
 import sys
 from collections import Counter
 from collections.abc import Iterator
+from itertools import islice
 
 import structlog
 
@@ -31,7 +32,8 @@ def parse_options(arguments: list[str] | None) -> argparse.Namespace:
     parser.add_argument("--no-shrink", action="store_true")
     parser.add_argument("--first", action="store_true", help="stop at the first mismatch, and do not shrink it")
     parser.add_argument("--counts", action="store_true", help="print how often each rule and result occurred")
-    parser.add_argument("--quick", action="store_true", help="in a namespace, run only the examples of `make test`")
+    parser.add_argument("--quick", action="store_true", help="in a namespace, run only what `make test-all` runs")
+    parser.add_argument("--limit", type=int, help="stop each area after this many examples, and check no minimum count")
     options = parser.parse_args(arguments)
     options.examples = (EXAMPLES if options.quick else ALL_EXAMPLES).get(options.store, {"everything": 1})
     return options
@@ -39,7 +41,7 @@ def parse_options(arguments: list[str] | None) -> argparse.Namespace:
 
 def outcomes(options: argparse.Namespace, area: str, seed: int, seen: Counter[str]) -> Iterator[Outcome]:
     if options.example is None:
-        yield from full_run(options.store, area, seed, options.examples.get(area, 1), seen)
+        yield from islice(full_run(options.store, area, seed, options.examples.get(area, 1), seen), options.limit)
     else:
         outcome = run(Example(options.store, area, options.example, tuple(options.favour)))
         seen.update(outcome.seen)
@@ -59,7 +61,8 @@ def passes(options: argparse.Namespace, area: str, seed: int) -> bool:
     print(f"{options.store}, {area}, seed {seed}: {seen['steps']} steps, {len(kinds)} kinds of mismatch", flush=True)
     if seen["undecided examples"]:
         print(f"{seen['undecided examples']} examples ended early, because the model could not judge a step.")
-    too_rare = [] if options.example is not None or kinds else list(shortfalls(options.store, area, seen))
+    is_full_run = options.example is None and options.limit is None
+    too_rare = list(shortfalls(options.store, area, seen)) if is_full_run and not kinds else []
     for each in too_rare:
         print(f"Too rare: {each.name} occurred {seen[each.name]} times instead of {each.minimum}.")
     return not (kinds or too_rare)

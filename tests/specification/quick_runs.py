@@ -1,4 +1,4 @@
-"""The runs of `make test`, which together take less than three minutes on two cores. Mutants face the same runs."""
+"""The runs of `make test-all`, which must catch every mutant. `make test` runs only their first examples."""
 
 SEED = 1
 EXAMPLES = {

@@ -43,7 +43,7 @@ def assert_all_broken(directory: Path, by_reason: dict[str, Mutant], *options: s
         assert reason in report
 
 
-def test_every_mutant_fits_the_source_and_names_a_run_of_make_test() -> None:
+def test_every_mutant_fits_the_source_and_names_an_existing_run() -> None:
     kept = load()
     assert len({mutant.name for mutant in kept}) == len(kept)
     for mutant in kept:

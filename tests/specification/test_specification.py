@@ -24,6 +24,23 @@ def run_in_process(*arguments: str) -> None:
 
 
 @pytest.mark.timeout(900)
+@pytest.mark.parametrize(
+    "arguments",
+    [
+        "file --limit=2",
+        "node --limit=1",
+        "cluster --limit=1 --area=outages --area=everything",
+        "etcd --limit=1 --area=keys --area=watches",
+        "namespaced-file --limit=1",
+    ],
+    ids=lambda arguments: arguments.split()[0],
+)
+def test_first_examples_agree_with_the_model(arguments: str) -> None:
+    run_in_process("-m", "tests.specification", *arguments.split(), "--quick", "--no-shrink")
+
+
+@pytest.mark.extended
+@pytest.mark.timeout(900)
 @pytest.mark.parametrize(("store", "part"), RUNS)
 def test_store_agrees_with_the_model(store: str, part: int) -> None:
     areas = [*EXAMPLES[store]][part :: PARTS.get(store, 1)]

@@ -1,4 +1,4 @@
-"""Runs the examples of `make test` on each mutant, and fails unless they catch all mutants.
+"""Runs the examples of `make test-all` on each mutant, and fails unless they catch all mutants.
 
 Only a wrong result counts as a catch. A programming error, a crash or a timeout proves nothing about the mutant's
 fault, so such a mutant is reported as broken.
