@@ -10,6 +10,7 @@ import pytest
 from tests.disk_faults.mutants import MUTANTS
 from tests.support.repository import ROOT
 from tests.support.requirements import cannot_run, require_program
+from tests.support.tiers import extended
 
 
 def run_module(*arguments):
@@ -20,8 +21,9 @@ def run_module(*arguments):
     assert result.returncode == 0, result.stdout + result.stderr
 
 
-def test_each_store_survives_each_kind_of_disk_fault():
-    run_module("tests.disk_faults", "--sample=60")
+@pytest.mark.parametrize("cases", [15, extended(60)])
+def test_stores_survive_a_sample_of_disk_faults(cases):
+    run_module("tests.disk_faults", f"--sample={cases}")
 
 
 def test_every_mutant_applies():

@@ -14,6 +14,7 @@ from kvstore.storage.record import Record
 from tests.simulation.options import SimulationOptions
 from tests.simulation.runner import run_seed
 from tests.simulation.world import SimulatedWorld
+from tests.support.tiers import extended
 
 SITES = SimulationOptions(clients=0, duration_s=600.0, delay_s=0.06, commit_s=0.001, anti_entropy_interval_s=60.0)
 ROUND_TRIP_S = 2.5 * SITES.delay_s  # A delay has 50% of jitter.
@@ -68,7 +69,12 @@ def run(script: Callable[[SimulatedWorld], Awaitable[None]], partitions: int = 1
 
 @pytest.mark.parametrize(
     ("partitions", "site", "cut_s", "promises", "round_trips_max"),
-    [(4, 0, 20.0, False, 10), (1_024, 2, 3.0, False, 10), (64, 1, 0.6, False, 10), (64, 2, 3.0, True, 13)],
+    [
+        (4, 0, 20.0, False, 10),
+        extended(1_024, 2, 3.0, False, 10),
+        extended(64, 1, 0.6, False, 10),
+        extended(64, 2, 3.0, True, 13),
+    ],
 )
 def test_site_catches_up_in_a_few_round_trips(
     partitions: int, site: int, cut_s: float, promises: bool, round_trips_max: int

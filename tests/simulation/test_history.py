@@ -18,11 +18,12 @@ OPTIONS = {
 
 
 @pytest.mark.parametrize("seed", quick_first(1, range(10)))
-@pytest.mark.parametrize("name", OPTIONS)
+@pytest.mark.parametrize("name", quick_first(1, OPTIONS))
 def test_entries_and_plans_match_the_changes(name: str, seed: int) -> None:
     assert run_seed(seed, OPTIONS[name]).history_outcomes["ok"] > 50, "too few operations succeeded"
 
 
+@pytest.mark.extended
 def test_rollback_of_half_a_transaction_is_caught() -> None:
     caught = catch(BY_NAME["history-time-per-key"])
     assert caught is not None

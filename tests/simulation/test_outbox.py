@@ -29,6 +29,7 @@ from tests.simulation.outbox_markers import member_is_replaced
 from tests.simulation.runner import run_seed
 from tests.simulation.scenarios import ONE_SPARE
 from tests.simulation.test_sites import HERE, LOCAL_S, Site, at_sites
+from tests.support.tiers import quick_first
 
 STORED = {
     "outbox/base/6b": bytes.fromhex("93c4016b990505c2c40137a000c0c0c0c3"),
@@ -52,11 +53,12 @@ async def heal_and_deliver(site: Site) -> None:
     await site.world.wait_until(lambda: not node_of(site).undelivered_writes().waiting, 30.0, "all is delivered")
 
 
+@pytest.mark.extended
 def test_estimates_pass_without_a_mutation() -> None:
     assert catch(replace(BY_NAME["outbox-base-forgotten"], patches=list), 4) is None
 
 
-@pytest.mark.parametrize("delay_s", [0.024, 0.06])
+@pytest.mark.parametrize("delay_s", quick_first(1, [0.024, 0.06]))
 def test_increments_are_local_and_reach_the_other_sites_within_four_round_trips(delay_s: float) -> None:
     async def script(site: Site) -> None:
         key = site.name_with_primary(1)
@@ -102,7 +104,7 @@ async def apply(site: Site, key: str, action: Any, ttl_ms: int = 0) -> None:
     assert isinstance((await site.send(lambda node: node.router.transact(request), 1)).result, TxnApplied)
 
 
-@pytest.mark.parametrize("ttl_ms", [0, 5_000, 100_000])
+@pytest.mark.parametrize("ttl_ms", quick_first(1, [0, 5_000, 100_000]))
 def test_change_is_not_late_for_a_key_that_has_outlived_its_ttl(ttl_ms: int) -> None:
     async def script(site: Site) -> None:
         keys = ("extended", "permanent", "replaced", "used")
@@ -224,7 +226,7 @@ def test_change_can_be_followed_while_its_node_is_down() -> None:
     at_sites(script)
 
 
-@pytest.mark.parametrize("host", [outbox_sessions.OWNER, outbox_sessions.BYSTANDER])
+@pytest.mark.parametrize("host", quick_first(1, [outbox_sessions.OWNER, outbox_sessions.BYSTANDER]))
 def test_cut_off_site_follows_a_change_that_its_replica_has_received(host: int) -> None:
     async def script(world) -> None:
         await outbox_sessions.cut_after_delivery(world, host, after_s=outbox_sessions.REPLICATED_S)

@@ -20,7 +20,7 @@ from kvstore.storage.ballot import version_text
 from tests.simulation.runner import run_seed
 from tests.simulation.test_sites import HERE, SETTLED_S, SITES, Site
 from tests.simulation.world import SimulatedWorld
-from tests.support.tiers import extended
+from tests.support.tiers import extended, quick_first
 
 THERE = 1
 
@@ -91,7 +91,7 @@ def keys_of(name: object, count: int = 12) -> list[str]:
 
 @pytest.mark.parametrize(
     ("nodes", "minority", "restarts"),
-    [(3, (0,), False), (3, (0,), True), extended(5, (0,), False), extended(5, (0, 3), False)],
+    [(3, (0,), False), extended(3, (0,), True), extended(5, (0,), False), extended(5, (0, 3), False)],
 )
 @pytest.mark.parametrize("repair_first", [False, True])
 def test_each_write_that_loses_to_the_other_side_is_counted_once(
@@ -140,7 +140,7 @@ def test_each_write_that_loses_to_the_other_side_is_counted_once(
     run(script, nodes=nodes, anti_entropy_interval_s=1.0 if repair_first else 20.0)
 
 
-@pytest.mark.parametrize("has_promise", [False, True])
+@pytest.mark.parametrize("has_promise", quick_first(1, [False, True]))
 @pytest.mark.parametrize(("loser", "winner"), [(HERE, THERE), (THERE, HERE)])
 def test_write_right_after_the_cut_is_counted(loser: int, winner: int, has_promise: bool) -> None:
     async def script(site: Partition) -> None:
@@ -159,7 +159,7 @@ def test_write_right_after_the_cut_is_counted(loser: int, winner: int, has_promi
     run(script)
 
 
-@pytest.mark.parametrize("nodes", [3, 5])
+@pytest.mark.parametrize("nodes", quick_first(1, [3, 5]))
 def test_ordinary_overwrites_are_not_counted(nodes: int) -> None:
     async def script(site: Partition) -> None:
         seen, same_node, same_side, healthy = map(keys_of, range(4))

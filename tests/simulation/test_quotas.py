@@ -239,7 +239,7 @@ async def cut_off_with_quota(site: Site, **settings: int) -> None:
     await asyncio.sleep(5)
 
 
-@pytest.mark.parametrize("action", [None, AppendAction(b"line", "", 100)], ids=["increment", "append"])
+@pytest.mark.parametrize("action", quick_first(1, [None, AppendAction(b"line", "", 100)]), ids=["increment", "append"])
 def test_expired_changes_free_their_space_at_a_cut_off_site(action: AppendAction | None) -> None:
     async def script(site: Site) -> None:
         await cut_off_with_quota(site, keys_max=2)

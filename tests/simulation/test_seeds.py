@@ -17,13 +17,14 @@ CHUNK = 2
 REGRESSIONS = tomllib.loads((Path(__file__).parent / "regressions.toml").read_text())["found"]
 
 
-@pytest.mark.parametrize("first", quick_first(1, range(0, SEEDS, CHUNK)))
+@pytest.mark.extended
+@pytest.mark.parametrize("first", range(0, SEEDS, CHUNK))
 def test_random_seeds_have_no_violation(first: int) -> None:
     reports: list[SeedReport] = [run_seed(seed) for seed in range(first, first + CHUNK)]
     assert sum(report.outcomes.get("ok", 0) for report in reports) > 100, "too few operations succeeded"
 
 
-@pytest.mark.parametrize("seed", quick_first(2, range(SEEDS)))
+@pytest.mark.parametrize("seed", quick_first(1, range(SEEDS)))
 def test_seed_with_mirrors_has_no_violation(seed: int) -> None:
     run_seed(seed, draw_mirror_options(seed))
 

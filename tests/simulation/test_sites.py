@@ -33,6 +33,7 @@ from tests.simulation.options import SimulationOptions
 from tests.simulation.runner import run_seed
 from tests.simulation.world import SimulatedWorld
 from tests.support.snapshot_listings import snapshot_page
+from tests.support.tiers import quick_first
 
 SITES = SimulationOptions(
     clients=0, partitions=16, duration_s=600.0, delay_s=0.03, commit_s=0.001, anti_entropy_interval_s=20.0
@@ -285,7 +286,7 @@ def test_snapshot_listing_of_a_quiet_prefix_takes_one_more_round_trip(limit: int
     at_sites(script)
 
 
-@pytest.mark.parametrize("absent_s", [1.0, 1.13, 1.27])
+@pytest.mark.parametrize("absent_s", quick_first(1, [1.0, 1.13, 1.27]))
 def test_returning_node_does_not_give_up_its_primary_role(absent_s: float) -> None:
     """For a moment, its peers still report that they cannot connect to it. Its keys would get two primaries."""
 

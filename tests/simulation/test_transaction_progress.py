@@ -27,7 +27,7 @@ from tests.simulation.world import SimulatedWorld
 from tests.support.tiers import quick_first
 
 
-@pytest.mark.parametrize("failure", FAILURE_KINDS)
+@pytest.mark.parametrize("failure", quick_first(1, FAILURE_KINDS))
 def test_coordinator_failure_at_any_step_blocks_other_clients_only_briefly(failure: str) -> None:
     run_seed(0, QUIET, script=partial(check_failures_do_not_block, failure=failure))
 
@@ -93,6 +93,7 @@ def test_throughput_of_a_hot_key_holds_under_overload() -> None:
     run_seed(0, replace(QUIET, timeout_s=1.0, delay_s=0.005, commit_s=0.01, idempotency_keys=1.0), script=script)
 
 
+@pytest.mark.extended
 def test_abandoned_transaction_records_are_closed_and_purged(monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("COMMIT_MS_MAX", "ABORT_RETENTION_MS", "OUTCOME_RETENTION_MS"):
         monkeypatch.setattr(intents, name, getattr(intents, name) // 50)

@@ -1,4 +1,4 @@
-"""The runs of `make test-all`, which must catch every mutant. `make test` runs only their first examples."""
+"""The runs of `make test-all`, which must catch every mutant. `make test` runs a sample of them."""
 
 SEED = 1
 EXAMPLES = {
@@ -23,6 +23,15 @@ EXAMPLES = {
     "namespaced-file": {"keys": 1, "history": 1, "locks": 1, "watches": 1, "quotas": 1},
 }
 """The least number of examples for each store and area."""
+
+QUICK_AREAS = {
+    "file": tuple(EXAMPLES["file"]),
+    "node": ("keys", "history", "locks", "http", "tokens", "quotas", "cache-outages", "mirrors", "policy-changes"),
+    "cluster": ("outages",),
+    "etcd": ("keys",),
+    "namespaced-file": ("keys", "locks"),
+}
+"""`make test` runs the first example of each of these areas."""
 
 WITHOUT_NAMESPACES = ("adapters", "backups", "cache-outages", "commands", "copies", "http")
 """These areas reach a store through its address, which cannot name a namespace."""

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.specification.quick_runs import EXAMPLES
+from tests.specification.quick_runs import EXAMPLES, QUICK_AREAS
 from tests.support.repository import ROOT
 
 PARTS = {"file": 2, "node": 3}
@@ -24,19 +24,14 @@ def run_in_process(*arguments: str) -> None:
 
 
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize(
-    "arguments",
-    [
-        "file --limit=2",
-        "node --limit=1",
-        "cluster --limit=1 --area=outages --area=everything",
-        "etcd --limit=1 --area=keys --area=watches",
-        "namespaced-file --limit=1",
-    ],
-    ids=lambda arguments: arguments.split()[0],
-)
-def test_first_examples_agree_with_the_model(arguments: str) -> None:
-    run_in_process("-m", "tests.specification", *arguments.split(), "--quick", "--no-shrink")
+@pytest.mark.parametrize("store", QUICK_AREAS)
+def test_first_examples_agree_with_the_model(store: str) -> None:
+    areas = (f"--area={area}" for area in QUICK_AREAS[store])
+    run_in_process("-m", "tests.specification", store, *areas, "--limit=1", "--no-shrink")
+
+
+def test_make_test_runs_every_area() -> None:
+    assert set().union(*QUICK_AREAS.values()) == set().union(*EXAMPLES.values())
 
 
 @pytest.mark.extended
@@ -47,6 +42,7 @@ def test_store_agrees_with_the_model(store: str, part: int) -> None:
     run_in_process("-m", "tests.specification", store, *(f"--area={area}" for area in areas), "--quick", "--no-shrink")
 
 
+@pytest.mark.extended
 def test_audit_leaves_an_expired_value_in_the_store() -> None:
     run_in_process("-m", "tests.specification.audit_check")
 

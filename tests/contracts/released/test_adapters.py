@@ -20,6 +20,7 @@ import kvstore.integrations.limits  # noqa: F401 - registers the storage schemes
 from kvstore.integrations.django import SessionStore
 from kvstore.integrations.testing import TemporaryCluster, TemporaryFileStore
 from tests.support.cluster_harness import clean_environment
+from tests.support.tiers import extended
 
 CACHE_ENTRIES = {
     "count": 41,
@@ -90,7 +91,7 @@ def test_rate_limit_counts_its_earlier_hits(open_sample, tmp_path, strategy, hit
     ("flags", "variables"),
     [
         (["-k", "test_file"], {}),
-        (["--setup-plan", "-p", "kvstore.integrations.pytest_plugin"], {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}),
+        extended(["--setup-plan", "-p", "kvstore.integrations.pytest_plugin"], {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}),
     ],
     ids=["entry point", "by name"],
 )

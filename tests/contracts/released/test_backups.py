@@ -22,7 +22,7 @@ from tests.contracts.released.facts import command_facts, json_facts, metric_fac
 from tests.contracts.released.pins import assert_pinned_facts_hold
 from tests.contracts.released.sample import run_ok
 from tests.support.cli_runner import Cli
-from tests.support.tiers import extended
+from tests.support.tiers import extended, quick_first
 
 pytestmark = pytest.mark.cluster
 
@@ -33,7 +33,7 @@ NODE_FLAGS = (
 CLIENT_VARIABLES = {"KVSTORE_CA": "certs/ca.pem", "KVSTORE_CERT": "certs/app.pem", "KVSTORE_KEY": "certs/app-key.pem"}
 
 
-@pytest.mark.parametrize("name", ["full.kvbackup", "incremental.kvbackup"])
+@pytest.mark.parametrize("name", quick_first(1, ["full.kvbackup", "incremental.kvbackup"]))
 def test_backup_is_restored_into_a_node_with_tls_and_tokens(open_sample, name):
     sample = open_sample("4ccdb3c")
     facts = {
@@ -84,9 +84,9 @@ def test_encrypted_backup_is_restored_only_with_its_key(open_sample):
     ("commit", "name"),
     [
         extended("32bb0d1", "full.kvbackup"),
-        ("32bb0d1", "later.kvbackup"),
+        extended("32bb0d1", "later.kvbackup"),
         ("f5cd2a7", "full.kvbackup"),
-        ("d637f23", "full.kvbackup"),
+        extended("d637f23", "full.kvbackup"),
     ],
 )
 def test_backup_restores_policies_histories_and_rate_limits(open_sample, commit, name):

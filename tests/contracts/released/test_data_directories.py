@@ -30,6 +30,7 @@ from tests.contracts.released.pins import Facts, assert_pinned_facts_hold
 from tests.contracts.released.sample import TIMEOUT, Node, run_ok
 from tests.support.cli_runner import Cli
 from tests.support.cluster_harness import wait_until
+from tests.support.tiers import extended
 
 pytestmark = pytest.mark.cluster
 
@@ -63,7 +64,9 @@ def test_cluster_of_the_first_release_keeps_its_data_and_serves_every_released_i
     assert_pinned_facts_hold("api", facts)
 
 
-@pytest.mark.parametrize("commit", ["4ccdb3c", "c600f83", "32bb0d1", "f5cd2a7", "d637f23"])
+@pytest.mark.parametrize(
+    "commit", [extended("4ccdb3c"), extended("c600f83"), extended("32bb0d1"), extended("f5cd2a7"), "d637f23"]
+)
 def test_cluster_keeps_its_members_keys_locks_tokens_and_idempotency_records(open_sample, commit):
     """In 4ccdb3c, the membership has changed, one node was killed, and one missed the last writes.
 

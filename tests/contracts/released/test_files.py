@@ -12,6 +12,7 @@ import kvstore
 from tests.contracts.released.contents import assert_includes, assert_same_keys, list_file
 from tests.contracts.released.sample import AGE_S, run_ok, unpack
 from tests.support.cli_runner import Cli
+from tests.support.tiers import extended
 
 FILE = "data/embedded.db"
 
@@ -46,7 +47,7 @@ def test_file_keeps_its_keys_events_votes_locks_and_idempotency_records(open_sam
         assert db.txn([kvstore.Incr("paid", 1)], idempotency_key="order 7") == [seen["repeated"][1]]
 
 
-@pytest.mark.parametrize("commit", ["32bb0d1", "f5cd2a7", "d637f23"])
+@pytest.mark.parametrize("commit", [extended("32bb0d1"), extended("f5cd2a7"), "d637f23"])
 def test_file_keeps_its_policies_and_histories(open_sample, commit):
     expected = open_sample(commit).expected["embedded"]
     assert_same_keys(expected["keys"], lambda: list_file(FILE), operator.eq)

@@ -24,6 +24,7 @@ from kvstore.storage.ranges import (
 from kvstore.storage.record import INTENT_TYPE, Record, ReplicaState
 from kvstore.storage.sqlite.engine import SqliteEngine
 from kvstore.storage.sqlite.ranges import columns, pieces, preparation, scanner, summary_cache
+from tests.support.tiers import extended
 
 ALL_KEYS = KeyRange(b"", END_OF_KEYS)
 KEYS = [b"\0lock/%d" % n for n in range(5)] + [f"k/{n:03}{'é' * (n % 3)}".encode() for n in range(150)]
@@ -83,7 +84,8 @@ async def write(engine, records):
 
 
 @pytest.mark.parametrize(
-    ("dead_share", "keeps_nul_bytes"), [(0.0, True), (1.0, True), (0.1, True), (0.5, False), (0.97, True)]
+    ("dead_share", "keeps_nul_bytes"),
+    [extended(0.0, True), extended(1.0, True), (0.1, True), extended(0.5, False), extended(0.97, True)],
 )
 async def test_blocks_match_the_rules_while_rows_change(database, monkeypatch, dead_share, keeps_nul_bytes):
     monkeypatch.setattr(scanner, "PIECE_ROWS", 16)

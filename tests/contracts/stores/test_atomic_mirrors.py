@@ -29,6 +29,7 @@ def test_snapshot_never_changes_and_is_shared_until_the_mirror_does(db: Client, 
         mirror.snapshot()
 
 
+@pytest.mark.extended
 def test_mirror_loads_and_advances_under_overlapping_transactions(db: Client, key: str) -> None:
     seen = []
     space = db.namespace(f"{key}/")
@@ -43,6 +44,7 @@ def test_mirror_loads_and_advances_under_overlapping_transactions(db: Client, ke
         assert_balanced(snapshot)
 
 
+@pytest.mark.extended
 def test_large_transactions_arrive_whole_and_may_replace_a_full_mirror(db: Client, key: str) -> None:
     def names(number: int) -> list[str]:
         return [f"{key}/{number}/{index:02}" for index in range(18)]
@@ -62,6 +64,7 @@ def test_large_transactions_arrive_whole_and_may_replace_a_full_mirror(db: Clien
         assert sorted(mirror) == names(1)
 
 
+@pytest.mark.extended
 def test_put_that_overwrites_one_key_does_not_overtake_the_transaction(db: Client, key: str) -> None:
     with db.mirror(key, atomic=True) as mirror:
         for number in range(1, 15):

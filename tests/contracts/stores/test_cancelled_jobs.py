@@ -135,6 +135,7 @@ def test_next_event_loop_finishes_the_cleanup(address, db, key, kind, next_call)
                 break
 
 
+@pytest.mark.quick_on("file")
 def test_release_after_its_event_loop_has_ended_is_sent_by_the_next_one(address, db, key):
     client = kvstore.connect_async(address, timeout=30)
     lock = client.lock(key, ttl=LONG_TTL)

@@ -62,6 +62,7 @@ def test_prefix_commands(cli: RunCommand, db: Client, key: str) -> None:
     assert [row["key"] for row in cli("list", key).json()["keys"]] == [key + "b"]
 
 
+@pytest.mark.quick_on("file")
 def test_txn_command_accepts_utf16_crlf_and_a_byte_order_mark(cli: RunCommand, key: str, tmp_path: Path) -> None:
     operations = [{"op": "put", "key": key, "value_base64": "NDE=", "ttl": "1h"}, {"op": "incr", "key": key}]
     text = json.dumps(

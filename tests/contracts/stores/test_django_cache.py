@@ -68,6 +68,7 @@ def test_add_touch_and_delete_report_whether_the_key_existed(cache: KvstoreCache
     assert [cache.touch("k"), "k" in cache, cache.delete("k"), "k" in cache] == [True, True, True, False]
 
 
+@pytest.mark.quick_on("file")
 def test_timeouts_of_any_size_are_accepted(cache: KvstoreCache, db: kvstore.Client) -> None:
     for timeout in (None, math.inf, 10**400, 11 * 365 * 86_400):
         cache.set("k", 1, timeout)
@@ -126,6 +127,7 @@ def test_threads_and_forked_processes_lose_no_increment(cache: KvstoreCache) -> 
     assert (child.exitcode, cache.get("n")) == (0, 15)
 
 
+@pytest.mark.quick_on("file")
 def test_clear_deletes_only_the_entries_of_its_own_cache(address: str, db: kvstore.Client) -> None:
     others = [new_cache(address, prefix) for prefix in ("a", "a/", "a:1", "/", "ab")]
     for cache in others:

@@ -83,6 +83,7 @@ def test_data_that_is_not_json_is_rejected_in_both_directions(db: Client, key: s
         next(db.list(key)).json()
 
 
+@pytest.mark.quick_on("file")
 def test_a_duration_is_seconds_a_timedelta_or_text(db: Client, key: str) -> None:
     for ttl in (3600, timedelta(hours=1), "60m", "3600", " 1h "):
         db.put(key + "put", "", ttl=ttl, timeout="30s")
@@ -137,6 +138,7 @@ async def test_get_many_reads_fewer_keys_at_once_if_the_values_are_large(
     assert [len(call.args[0]) for call in batch.call_args_list] == [4, 2, 2]
 
 
+@pytest.mark.quick_on("file")
 def test_put_many_says_whether_it_wrote_anything(db: Client, key: str) -> None:
     for bad, error in (((key + "\0", ""), kvstore.BadRequest), ((key + "n", 1), TypeError), ("ab", TypeError)):
         with pytest.raises(error):

@@ -96,6 +96,7 @@ async def test_value_above_the_size_limit_is_rejected(db: AsyncClient) -> None:
     assert len(found.value) == VALUE_BYTES_MAX
 
 
+@pytest.mark.quick_on("nodes")
 async def test_list_returns_all_keys_in_byte_order(db: AsyncClient) -> None:
     keys = [f"k/{number:04}" for number in range(1_203)] + ["k0", "ä", "K"]
     for start in range(0, len(keys), 1_000):
@@ -111,6 +112,7 @@ async def test_list_returns_all_keys_in_byte_order(db: AsyncClient) -> None:
         [entry async for entry in db.list("k\0")]
 
 
+@pytest.mark.quick_on("nodes")
 async def test_batch_has_one_result_for_each_operation(db: AsyncClient) -> None:
     old = await db.put("a", "1")
     results = await db.batch(
@@ -148,6 +150,7 @@ async def test_batch_has_one_result_for_each_operation(db: AsyncClient) -> None:
     assert await db.batch([]) == []
 
 
+@pytest.mark.quick_on("file")
 @pytest.mark.parametrize("options", [{"ttl": 0.1}, {"ttl": 3_601}, {"permits": 0}])
 async def test_lock_with_an_invalid_ttl_or_permit_count_is_rejected(db: AsyncClient, options: dict[str, float]) -> None:
     with pytest.raises(kvstore.BadRequest):

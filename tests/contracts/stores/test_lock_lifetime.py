@@ -14,6 +14,7 @@ from kvstore.backends.cluster import locks as http_locks
 from tests.support.cancellation import cancelled_at
 from tests.support.client_helpers import wait_for_waiters
 from tests.support.lock_waiters import until
+from tests.support.tiers import quick_first
 
 LONG_TTL = 3_600
 """A lease that outlasts every test, so that a leaked grant cannot go unnoticed by expiring."""
@@ -32,7 +33,7 @@ async def wait_until_free(client, name):
 
 
 @pytest.mark.quick_on("nodes")
-@pytest.mark.parametrize("when_ready", [False, True])
+@pytest.mark.parametrize("when_ready", quick_first(1, [False, True]))
 @pytest.mark.parametrize("wait", [0, math.inf])
 async def test_cancellation_at_any_await_leaks_no_grant(client, key, wait, when_ready):
     await acquire_renew_release(client.lock(key))
@@ -56,6 +57,7 @@ async def test_cancellation_at_any_await_leaks_no_grant(client, key, wait, when_
         await wait_until_free(client, f"{key}{number}")
 
 
+@pytest.mark.quick_on("nodes")
 async def test_waiter_cancelled_just_as_it_is_granted_the_lock_leaks_no_grant(address, key):
     async with kvstore.connect_async(address, timeout=30) as holder:
         for ticks in (0, 2, 8):

@@ -37,6 +37,7 @@ def test_wrapper_has_every_method_of_its_interface(interface, wrapper):
             assert [*inspect.signature(vars(wrapper)[name]).parameters] == [*inspect.signature(method).parameters]
 
 
+@pytest.mark.quick_on("file")
 def test_odd_names_stay_inside(db, key):
     app = db.namespace(key)
     for name in (names := sorted([*ODD_NAMES, key])):
@@ -137,6 +138,7 @@ def test_closing_a_namespace_ends_only_its_own_objects(db, key):
         assert kept.next(30).key == "k"
 
 
+@pytest.mark.quick_on("file")
 async def test_closing_a_client_closes_its_namespaces(client, key):
     async with client.namespace(key) as app:
         await app.put("k", "")
@@ -164,6 +166,7 @@ async def test_release_in_the_background_outlasts_its_namespace(client, key):
         assert successor.is_held
 
 
+@pytest.mark.quick_on("file")
 def test_namespace_keeps_its_parent_alive_but_not_the_reverse(address, key):
     parent = kvstore.connect(address, timeout=30)
     app, find_parent = parent.namespace(key), weakref.ref(parent)
@@ -182,6 +185,7 @@ def test_namespace_keeps_its_parent_alive_but_not_the_reverse(address, key):
         app.get("k")
 
 
+@pytest.mark.quick_on("file")
 async def test_copies_have_their_own_connections(db, client, key):
     app = db.namespace(key).namespace("n/")
     for copied in pickle.loads(pickle.dumps([app, db.namespace(f"{key}n/")])):

@@ -134,6 +134,7 @@ WRITES: dict[str, Callable[..., object]] = {
 }
 
 
+@pytest.mark.quick_on("file")
 @pytest.mark.parametrize("name", WRITES)
 def test_retry_with_the_same_idempotency_key_is_replayed(db: Client, idempotency_key: str, key: str, name: str) -> None:
     db.put(key, "1")

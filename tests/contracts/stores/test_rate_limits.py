@@ -90,6 +90,7 @@ async def test_asynchronous_storage_shares_the_limits(storage: adapter.KvstoreSt
     await shared.close()
 
 
+@pytest.mark.quick_on("file")
 def test_any_text_names_its_own_limit(storage: adapter.KvstoreStorage) -> None:
     names = ["", "a", "a\0", "a\0b", "\ud800", "a/../a", "é" * 5000, "é" * 5000 + "x"]
     names.append(storage._key("", "a\0").rpartition("/")[2])
@@ -98,6 +99,7 @@ def test_any_text_names_its_own_limit(storage: adapter.KvstoreStorage) -> None:
     assert storage.reset() == len(names)
 
 
+@pytest.mark.quick_on("file")
 def test_reset_leaves_other_keys_alone(storage: adapter.KvstoreStorage, db: kvstore.Client, key: str) -> None:
     others = [f"{key}fixed-window", f"{key}other/fixed-window/user"]
     for other in others:

@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import re
 
+import pytest
+
 from kvstore import Client
 from tests.support.repository import ROOT
 
 README = ROOT / "README.md"
 
 
+@pytest.mark.quick_on("file")
 def test_first_readme_example_runs(db: Client, address: str) -> None:
     example = re.findall(r"```python\n(.*?)```", README.read_text("utf-8"), re.DOTALL)[0]
     example, replaced = re.subn(r"connect\(.*?\)", "connect(address, timeout=30)", example)

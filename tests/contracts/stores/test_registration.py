@@ -60,6 +60,7 @@ async def test_closing_the_client_leaves_the_key_to_expire(client: AsyncClient, 
     assert db.get(key).expires_in is not None
 
 
+@pytest.mark.quick_on("file")
 @pytest.mark.parametrize("is_cancelled", [True, False])
 @pytest.mark.alone
 async def test_interrupted_start_leaves_no_key(

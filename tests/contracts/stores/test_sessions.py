@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import pytest
+
 from kvstore import Client, Delete, Get, Put
 
 
+@pytest.mark.quick_on("nodes")
 def test_session_reads_its_own_writes_and_deletes(db: Client, key: str) -> None:
     session = db.session()
     session.delete(f"{key}never")

@@ -15,6 +15,7 @@ from kvstore.cli.common.errors import ExitCode
 from tests.support.cli_runner import Cli
 from tests.support.cluster_harness import wait_until
 from tests.support.relay import CUT, Relay, http_error
+from tests.support.tiers import extended
 
 DENIED = http_error(403, '{"message": "etcdserver: permission denied"}')
 """A response that ends the retries of a call at once, so that no test waits for a timeout."""
@@ -59,6 +60,7 @@ CALLS = {
 }
 
 
+@pytest.mark.quick_on("nodes")
 @pytest.mark.parametrize("name", CALLS)
 def test_call_repeated_with_the_key_of_its_error_returns_the_first_result(db, relay, key, name):
     call, is_first_result, value = CALLS[name]
@@ -116,13 +118,13 @@ def test_vote_with_an_unknown_outcome_can_be_repeated(relay, key):
     ("command", "value"),
     [
         ("put KEY 2 --ttl 10m", "2"),
-        ("delete KEY --if-match *", None),
-        ("delete --prefix KEY", None),
-        ("incr KEY", "2"),
-        ("append KEY 2", "12"),
-        ("touch KEY --ttl 10m", "1"),
-        ("getset KEY 2", "2"),
-        ("txn -", "2"),
+        extended("delete KEY --if-match *", None),
+        extended("delete --prefix KEY", None),
+        extended("incr KEY", "2"),
+        extended("append KEY 2", "12"),
+        extended("touch KEY --ttl 10m", "1"),
+        extended("getset KEY 2", "2"),
+        extended("txn -", "2"),
     ],
 )
 def test_command_repeated_with_the_key_in_its_message_is_applied_once(db, relay, key, command, value):
@@ -144,6 +146,7 @@ def test_command_repeated_with_the_key_in_its_message_is_applied_once(db, relay,
         assert "idempotency key" not in failed.err
 
 
+@pytest.mark.quick_on("nodes")
 def test_locks_are_released_after_an_outage_that_failed_an_acquire_and_a_release(db, relay, key):
     with kvstore.connect(relay.address, timeout=1.5) as client, ThreadPoolExecutor() as threads:
         held = client.lock(f"{key}held", ttl=3600)

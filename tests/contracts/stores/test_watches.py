@@ -16,6 +16,7 @@ from tests.support.client_helpers import next_changes, next_events
 from tests.support.cluster_harness import wait_until
 
 
+@pytest.mark.quick_on("nodes")
 def test_each_write_produces_an_event(db: Client) -> None:
     with db.watch("a/", values=True) as watch, db.watch("a/é") as without_values:
         for level in ("strong", "weak", "eventual"):
@@ -33,6 +34,7 @@ def test_each_write_produces_an_event(db: Client) -> None:
         assert next_changes(watch, 2) == {("put", "a/1"), ("delete", "a/2")}
 
 
+@pytest.mark.quick_on("file")
 def test_operations_that_change_no_value_produce_no_event(db: Client, address: str) -> None:
     db.put("b/there", "1", w="all" if backend_kind(address) == "cluster" else None)
     with db.watch("") as watch:

@@ -31,6 +31,7 @@ def test_only_a_call_that_names_the_level_is_weak(address: str, key: str, idempo
         assert db.append(key, "c", consistency="weak", idempotency_key=idempotency_key).level == "strong"
 
 
+@pytest.mark.quick_on("nodes")
 def test_weak_reads_of_a_client_include_its_changes_in_order(db: Client, key: str) -> None:
     for _ in range(20):  # A client loads its routing table after ten requests.
         db.get(key)
@@ -63,6 +64,7 @@ def test_session_reads_on_after_an_estimate(db: Client, key: str) -> None:
     assert get_existing(session, key, consistency="strong").value == b"1"
 
 
+@pytest.mark.quick_on("nodes")
 def test_session_stays_in_order_when_it_is_full(db: Client, key: str) -> None:
     session = db.session(consistency="weak")
     for number in range(KEYS_MAX - 1):

@@ -24,6 +24,7 @@ from tests.support.cluster_harness import wait_until
 from tests.support.etcd import EtcdCluster, to_base64
 from tests.support.ports import PortBlock
 from tests.support.relay import CUT, Relay
+from tests.support.tiers import extended
 
 
 @pytest.fixture(scope="module")
@@ -148,6 +149,7 @@ def test_listing_that_narrows_its_range_returns_every_key(db: Client, monkeypatc
     assert [(entry.key, entry.content_type) for entry in db.list(values=True)] == [(key, "a/b") for key in keys]
 
 
+@pytest.mark.extended
 def test_listing_keeps_its_range_narrow_when_a_page_ends_at_a_range_boundary(
     db: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -179,7 +181,7 @@ def test_watch_resumes_inside_a_transaction_and_resets_after_compaction(etcd: Et
         assert (next_changes(watch), watch.resets) == ({("put", "b")}, 1)
 
 
-@pytest.mark.parametrize(("fault", "recovery"), [("kill", "start"), ("pause", "resume")])
+@pytest.mark.parametrize(("fault", "recovery"), [("kill", "start"), extended("pause", "resume")])
 def test_requests_locks_and_watches_survive_the_loss_of_the_leader(
     etcd: EtcdCluster, fault: str, recovery: str
 ) -> None:

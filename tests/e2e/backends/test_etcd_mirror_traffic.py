@@ -90,6 +90,7 @@ def test_write_does_not_make_etcd_read_the_prefix(etcd: EtcdCluster, db: kvstore
         assert PREFIX_READ not in relay.from_clients
 
 
+@pytest.mark.extended
 def test_mirror_stops_receiving_heavy_writes_to_other_keys(etcd: EtcdCluster, db: kvstore.Client) -> None:
     with relayed_mirror(etcd) as (relay, mirror):
         for number in range(12):
@@ -182,6 +183,7 @@ LOST_AND_LATER_WRITES = {
 }
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("writes", ["repeated-writes", pytest.param("lower-revision", marks=pytest.mark.extended)])
 @pytest.mark.parametrize("backup_has_leases", [False, pytest.param(True, marks=pytest.mark.extended)])
 def test_sync_is_exact_after_a_restore(tmp_path: Path, writes: str, backup_has_leases: bool) -> None:

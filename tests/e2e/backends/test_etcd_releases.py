@@ -121,6 +121,7 @@ async def test_watch_continues_when_an_expired_login_is_reported_as_permission_d
     assert (other_release.denies_next_watch, written.receipt.n) == (False, 1)
 
 
+@pytest.mark.extended
 async def test_large_backlog_of_changes_arrives_in_whole_revisions(etcd: EtcdCluster, db: Client) -> None:
     start = int(db.put("start", "").version, 16)
     for number in range(5):  # etcd cuts its response after 2 MiB, which is inside the second transaction.

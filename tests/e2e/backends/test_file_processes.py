@@ -176,6 +176,7 @@ def test_register_update_is_atomic_across_processes(workers: Workers) -> None:
     file.close()
 
 
+@pytest.mark.extended
 def test_vote_never_has_two_winners(workers: Workers) -> None:
     for _ in range(WORKERS):
         workers.start("vote")

@@ -71,6 +71,7 @@ async def assert_fenced(db, key, fence):
         await db.put(key, "late", fence=fence)
 
 
+@pytest.mark.quick_on("file")
 async def test_short_lived_clients_forget_locks_and_tokens_whatever_the_clock_does(store, monkeypatch):
     monkeypatch.setattr("kvstore.backends.file.sweeper.STEP_ROWS", 4)
     monkeypatch.setattr("kvstore.backends.engines.sweeper.STEP_KEYS", 4)
@@ -89,6 +90,7 @@ async def test_short_lived_clients_forget_locks_and_tokens_whatever_the_clock_do
         await assert_fenced(db, "order/9", stale)
 
 
+@pytest.mark.quick_on("file")
 async def test_holders_keep_their_tokens_for_months(store):
     async with store.connect() as db:
         stale = await delete_under_lock(db, "own", permits=2)

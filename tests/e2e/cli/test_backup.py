@@ -297,6 +297,7 @@ def test_keep_days_keeps_every_recent_backup_and_keep_is_the_minimum(
         assert report["removed"] == [file_name(removed_ms)]
 
 
+@pytest.mark.extended
 def test_backup_directory_limits_chains_keeps_data_after_an_empty_backup_and_reports_corruption(
     single_node: ClusterHarness, tmp_path: Path
 ) -> None:

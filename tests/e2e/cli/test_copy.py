@@ -19,7 +19,7 @@ from kvstore.storage.shared_file.changes import CHANGES_KEPT
 from tests.support.cli_runner import Cli
 from tests.support.cluster_harness import ClusterHarness, wait_until
 from tests.support.etcd import EtcdCluster
-from tests.support.tiers import quick_first
+from tests.support.tiers import extended
 
 
 @pytest.fixture
@@ -95,6 +95,7 @@ def test_keys_pass_through_files_clusters_and_backups_unchanged(
         assert contents(single_node.endpoints[0]) == contents(old)
 
 
+@pytest.mark.extended
 def test_resumed_copy_deletes_only_the_keys_that_it_copied(cli: Cli, files: tuple[str, str]) -> None:
     old, new = files
     write(old, *(Put(key, "1") for key in ("same", "changed", "deleted", "taken over")))
@@ -122,7 +123,7 @@ def checkpoint(cli: Cli, files: tuple[str, str], tmp_path: Path) -> Path:
     return path
 
 
-@pytest.mark.parametrize("header", [b"", b"KVCOPYCP0000001\n"], ids=["unnumbered", "version 1"])
+@pytest.mark.parametrize("header", [extended(b""), b"KVCOPYCP0000001\n"], ids=["unnumbered", "version 1"])
 def test_copy_resumes_from_the_checkpoint_of_an_earlier_release(
     cli: Cli, files: tuple[str, str], checkpoint: Path, header: bytes
 ) -> None:
@@ -185,7 +186,8 @@ def test_source_and_target_have_separate_tokens_and_rejected_keys_are_reported(
     assert "refuses 'large'" in result.err
 
 
-@pytest.mark.parametrize("changes", quick_first(1, [300, CHANGES_KEPT + 1]))
+@pytest.mark.extended
+@pytest.mark.parametrize("changes", [300, CHANGES_KEPT + 1])
 def test_follow_copies_the_changes_that_it_missed_while_paused(cli: Cli, files: tuple[str, str], changes: int) -> None:
     old, new = files
     write(old, Put("deleted", "1"))

@@ -47,7 +47,7 @@ def move_jobs(address: str, count: int) -> None:
     fill(address, "jobs/done/", count)
 
 
-@pytest.mark.parametrize("target", quick_first(2, STORES), indirect=True)
+@pytest.mark.parametrize("target", quick_first(1, STORES), indirect=True)
 def test_standby_gets_a_source_that_is_above_its_limits(cli: Cli, main: Source, target: Source) -> None:
     fill(main.writable, "jobs/", 5, 100)
     for store in (main, target):
@@ -63,7 +63,8 @@ def test_standby_gets_a_source_that_is_above_its_limits(cli: Cli, main: Source, 
     assert cli("copy", main.address, target.address, *STANDBY, "--into-promoted").code == 0
 
 
-@pytest.mark.parametrize("target", quick_first(1, STORES[:2]), indirect=True)
+@pytest.mark.extended
+@pytest.mark.parametrize("target", STORES[:2], indirect=True)
 def test_history_that_only_the_standby_has_refuses_nothing(cli: Cli, main: Source, target: Source) -> None:
     limit(main.writable, keep_versions=10, bytes_max=350)
     with following(cli, main.address, target.address, *STANDBY) as copy, kvstore.connect(main.writable) as client:
@@ -118,6 +119,7 @@ def test_copy_succeeds_if_its_result_fits(cli: Cli, main: Source, target: Source
     assert contents(target.address) == contents(main.address)
 
 
+@pytest.mark.extended
 def test_follower_catches_up_only_after_the_quota_is_raised(main: Source, target: Source, tmp_path: Path) -> None:
     limit(target.writable, keys_max=2)
     with monitored_copy(tmp_path, main.address, target.address) as copy:
@@ -202,6 +204,7 @@ def test_policy_without_settings_is_left_out(cli: Cli, main: Source, target: Sou
         assert cli("copy", *stores, "--policies", "--check").code == 0
 
 
+@pytest.mark.extended
 def test_follower_stops_if_its_new_token_may_read_fewer_keys(tmp_path: Path) -> None:
     for name in ("root", "from"):
         (tmp_path / name).write_text(ROOT_TOKEN)

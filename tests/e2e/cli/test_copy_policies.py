@@ -175,6 +175,7 @@ def test_size_limit_of_the_target_applies_unless_it_is_copied(cli: Cli, files: t
     assert (policies(new), contents(new)) == (policies(old), contents(old))
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("source_kind", ["file", pytest.param("cluster", marks=pytest.mark.extended)])
 def test_follower_brings_later_changes_of_the_policies(
     cli: Cli, files: tuple[str, str], source_kind: str, request: pytest.FixtureRequest

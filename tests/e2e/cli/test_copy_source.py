@@ -77,7 +77,7 @@ def paused(copy: subprocess.Popen[bytes]) -> Iterator[None]:
     copy.send_signal(signal.SIGCONT)
 
 
-@pytest.mark.parametrize("main", quick_first(2, WITH_MARKS + WITHOUT_MARKS), indirect=True)
+@pytest.mark.parametrize("main", quick_first(1, WITH_MARKS + WITHOUT_MARKS), indirect=True)
 def test_running_copy_stops_at_an_erased_source_and_stays_stopped(
     cli: Cli, main: Source, standby: str, tmp_path: Path
 ) -> None:
@@ -95,7 +95,8 @@ def test_running_copy_stops_at_an_erased_source_and_stays_stopped(
     assert contents(standby).keys() == {"app/a", "app/other"}
 
 
-@pytest.mark.parametrize("main", quick_first(1, [*WITH_MARKS[1:], "read-only etcd"]), indirect=True)
+@pytest.mark.extended
+@pytest.mark.parametrize("main", [*WITH_MARKS[1:], "read-only etcd"], indirect=True)
 def test_repeated_copy_stops_at_an_older_state_that_later_writes_hide(cli: Cli, main: Source, standby: str) -> None:
     assert cli("copy", main.address, standby, *MIRROR).code == 0
     main.save()
@@ -178,6 +179,7 @@ def test_source_of_a_plain_copy_is_remembered_only_while_the_copy_is_unfinished(
         assert contents(target).keys() == {"app/a", "app/b", "app/c", "app/d"}
 
 
+@pytest.mark.extended
 def test_checkpoint_of_an_earlier_release_is_not_resumed_from_an_empty_source(
     cli: Cli, main: Source, standby: str
 ) -> None:

@@ -37,7 +37,7 @@ def delete_all_keys(store: Source) -> None:
 
 
 @pytest.mark.parametrize("target", quick_first(1, ["file", "node", "etcd", "older cluster"]), indirect=True)
-@pytest.mark.parametrize("lose_data", quick_first(2, [Source.put_back, delete_all_keys, Source.erase]))
+@pytest.mark.parametrize("lose_data", quick_first(1, [Source.put_back, delete_all_keys, Source.erase]))
 def test_copy_of_an_idle_source_fills_the_target_again(cli: Cli, main: Source, target: Source, lose_data) -> None:
     with following(cli, main.address, target.address) as copy:
         target.save()
@@ -48,7 +48,8 @@ def test_copy_of_an_idle_source_fills_the_target_again(cli: Cli, main: Source, t
         assert "copying all keys again" in finish(copy)
 
 
-@pytest.mark.parametrize("target", quick_first(1, ["file", "node"]), indirect=True)
+@pytest.mark.extended
+@pytest.mark.parametrize("target", ["file", "node"], indirect=True)
 def test_copy_that_is_told_to_finish_first_restores_keys_and_policies(cli: Cli, main: Source, target: Source) -> None:
     with kvstore.connect(main.writable) as client:
         client.set_policy("app/", keep_versions=5)

@@ -73,6 +73,7 @@ def test_create_key_alone_is_the_name_of_a_backup(source: Cli, tmp_path: Path, m
     assert not Backup(tmp_path / "create-key").is_encrypted
 
 
+@pytest.mark.extended
 def test_rotation_keeps_backups_that_have_another_key(source: Cli, tmp_path: Path) -> None:
     directory = tmp_path / "backups"
     old_key, key = new_key(tmp_path / "old"), new_key(tmp_path / "new")

@@ -12,6 +12,7 @@ import pytest
 
 from kvstore.cli.common.errors import ExitCode
 from tests.support.cluster_harness import clean_environment, kvstore_command
+from tests.support.tiers import quick_first
 
 
 @contextmanager
@@ -75,7 +76,9 @@ def test_unreachable_node_exits_5() -> None:
     assert f"{gone} is not ready: no response" in result.stderr
 
 
-@pytest.mark.parametrize("address", ["ftp://127.0.0.1:7001", "http://127.0.0.1:99999", "http://n1:7001/v1", "http://"])
+@pytest.mark.parametrize(
+    "address", quick_first(1, ["ftp://127.0.0.1:7001", "http://127.0.0.1:99999", "http://n1:7001/v1", "http://"])
+)
 def test_invalid_address_is_a_usage_error(address: str) -> None:
     result = health(address)
 

@@ -192,6 +192,7 @@ def test_expired_keys_unrelated_files_and_a_corrupt_manifest_are_reported(
     assert "notes.txt: line 1" in rejected.err
 
 
+@pytest.mark.extended
 def test_full_disk_is_reported_and_the_next_export_resumes(
     cli: Cli, clients: dict[str, Client], tmp_path: Path, prefix: str
 ) -> None:
@@ -295,6 +296,7 @@ def test_two_exports_cannot_write_to_the_same_directory(cli: Cli, tmp_path: Path
     assert "another export" in result.err
 
 
+@pytest.mark.extended
 def test_key_gives_way_to_a_directory_that_is_listed_on_a_later_page(cli: Cli, tmp_path: Path) -> None:
     store = f"file:{tmp_path / 'store.db'}"
     with connect(store) as client:
@@ -307,6 +309,7 @@ def test_key_gives_way_to_a_directory_that_is_listed_on_a_later_page(cli: Cli, t
     assert cli("import", str(target), "--endpoints", store).json() == {"stored": 1, "unchanged": 1_001, "failed": []}
 
 
+@pytest.mark.extended
 def test_import_compares_more_values_than_fit_into_one_response_and_skips_an_invalid_key(
     cli: Cli, tmp_path: Path, prefix: str
 ) -> None:

@@ -17,6 +17,7 @@ from tests.support.cli_runner import Cli, wait_for_stderr
 from tests.support.cluster_harness import kvstore_command
 from tests.support.etcd import EtcdCluster
 from tests.support.requirements import require_program
+from tests.support.tiers import quick_first
 
 
 @pytest.fixture
@@ -80,7 +81,9 @@ def test_csv_options_imply_the_format_and_are_checked(cli: Cli, store: Path) -> 
     assert contents(store) == {"a": b"1,5"}
 
 
-@pytest.mark.parametrize("bad", ["no value", "k" * 2_000 + "=1", "large=" + "x" * (VALUE_BYTES_MAX + 1)], ids=len)
+@pytest.mark.parametrize(
+    "bad", quick_first(1, ["no value", "k" * 2_000 + "=1", "large=" + "x" * (VALUE_BYTES_MAX + 1)]), ids=len
+)
 def test_bad_line_stops_the_import_after_the_lines_before_it(cli: Cli, store: Path, bad: str) -> None:
     text = f"a=1\nb=2\n{bad}\nc=3\n".encode()
     checked = cli("import", "-", "--dry-run", stdin=text)

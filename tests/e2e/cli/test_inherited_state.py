@@ -14,6 +14,7 @@ import pytest
 import kvstore
 from tests.support.cli_runner import Cli, wait_for_stderr
 from tests.support.cluster_harness import kvstore_command, wait_until
+from tests.support.tiers import extended, quick_first
 
 
 def ignore_children():
@@ -53,7 +54,7 @@ def start(tmp_path):
     return started
 
 
-@pytest.mark.parametrize(("script", "code"), [("exit 0", 0), ("exit 42", 42), ("kill -TERM $$", 143)])
+@pytest.mark.parametrize(("script", "code"), [extended("exit 0", 0), ("exit 42", 42), extended("kill -TERM $$", 143)])
 def test_lock_run_exits_with_the_code_of_its_command(start, script, code):
     with start("lock", "run", "l", "--", "sh", "-c", script, setup=ignore_children_and_block_signals) as process:
         assert (process.communicate(timeout=60), process.returncode) == ((b"", b""), code)
@@ -80,7 +81,7 @@ def test_dev_reports_how_a_node_exited_and_stops_on_sigterm(start, tmp_path, por
         assert dev.wait(60) == 0
 
 
-@pytest.mark.parametrize("command", [("lock", "run", "l"), ("watch", "k", "--initial")])
+@pytest.mark.parametrize("command", quick_first(1, [("lock", "run", "l"), ("watch", "k", "--initial")]))
 def test_command_may_change_its_working_directory(start, tmp_path, command):
     (tmp_path / "other").mkdir()
     (tmp_path / "app.token").write_text("a-token")

@@ -176,6 +176,7 @@ def test_endpoints_option_works_in_any_position_and_dead_endpoints_are_skipped(c
     assert unreachable("get", "k", "--endpoints", alive).out == b"v"
 
 
+@pytest.mark.extended
 def test_list_fetches_pages_up_to_its_limit(cli: Cli, tmp_path: Path) -> None:
     for number in range(1005):
         (tmp_path / f"{number:04}").write_bytes(b"%d" % number)

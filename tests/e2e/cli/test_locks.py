@@ -19,6 +19,7 @@ import pytest
 from kvstore.cli.common.processes.process_trees import descendants
 from tests.support.cli_runner import Cli
 from tests.support.cluster_harness import ClusterHarness, clean_environment, is_running, kvstore_command, wait_until
+from tests.support.tiers import quick_first
 
 
 @dataclass(frozen=True)
@@ -101,6 +102,7 @@ def runs(tmp_path: Path) -> Iterator[Runs]:
 # -- single commands ------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.quick_on("nodes")
 def test_lock_is_acquired_denied_to_others_renewed_shown_and_released(cli: Cli, name: str) -> None:
     first = cli("lock", "acquire", name, "--owner", "worker-7", "--ttl", "30s")
     assert first.code == 0, first.err
@@ -132,6 +134,7 @@ def test_lock_token_can_be_passed_without_appearing_in_the_process_list(cli: Cli
     assert cli("lock", "release", name).code == 2
 
 
+@pytest.mark.quick_on("file")
 def test_locks_are_listed_by_prefix(cli: Cli, name: str) -> None:
     for part in ("b", "a"):
         assert cli("lock", "acquire", f"{name}/{part}", "--owner", part).code == 0
@@ -145,6 +148,7 @@ def test_locks_are_listed_by_prefix(cli: Cli, name: str) -> None:
     assert len(table) == 3
 
 
+@pytest.mark.quick_on("file")
 def test_waiter_acquires_the_lock_when_the_lease_expires(cli: Cli, name: str) -> None:
     first = cli("lock", "acquire", name, "--ttl", "1s").json()
     second = cli("lock", "acquire", name, "--wait", "30s")
@@ -153,6 +157,7 @@ def test_waiter_acquires_the_lock_when_the_lease_expires(cli: Cli, name: str) ->
     assert cli("lock", "renew", name, first["token"]).code == 4
 
 
+@pytest.mark.quick_on("file")
 def test_semaphore_admits_as_many_holders_as_it_has_permits(cli: Cli, name: str) -> None:
     tokens = {cli("lock", "acquire", name, "--permits", "2", "--ttl", "5m").json()["token"] for _ in range(2)}
     assert len(tokens) == 2
@@ -163,6 +168,7 @@ def test_semaphore_admits_as_many_holders_as_it_has_permits(cli: Cli, name: str)
     assert cli("lock", "acquire", name, "--permits", "2").code == 0
 
 
+@pytest.mark.quick_on("file")
 def test_vote_has_one_winner(cli: Cli, name: str) -> None:
     assert cli("vote", name).code == 3
     first = cli("vote", name, "anna", "--value", '{"port": 7}').json()
@@ -174,6 +180,7 @@ def test_vote_has_one_winner(cli: Cli, name: str) -> None:
     assert cli("vote", name, "chloe", "--value", "no json").code == 2
 
 
+@pytest.mark.quick_on("file")
 def test_leader_stays_elected_until_it_resigns(cli: Cli, name: str) -> None:
     assert cli("elect", "leader", name).code == 3
     lease = cli("elect", "campaign", name, "--candidate", "anna", "--ttl", "5m").json()
@@ -212,6 +219,7 @@ def test_invalid_arguments_exit_2(cli: Cli, name: str) -> None:
     assert cli("lock", "show", name).code == 3
 
 
+@pytest.mark.extended
 def test_unreachable_cluster_exits_8() -> None:
     unreachable = Cli(["http://127.0.0.1:1"])
     for arguments in (
@@ -288,7 +296,7 @@ def test_run_renews_the_lease_while_the_command_runs(cli: Cli, name: str, runs: 
 
 
 @file_only
-@pytest.mark.parametrize("signum", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP])
+@pytest.mark.parametrize("signum", quick_first(1, [signal.SIGINT, signal.SIGTERM, signal.SIGHUP]))
 def test_run_forwards_signals_to_the_command(cli: Cli, name: str, runs: Runs, signum: signal.Signals) -> None:
     script = f"trap 'exit 3' {signum.name[3:]}; echo $$ > {runs.path('pid')}; while :; do sleep 0.05; done"
     run = runs.start(cli, name, "--", "sh", "-c", script)
@@ -299,6 +307,7 @@ def test_run_forwards_signals_to_the_command(cli: Cli, name: str, runs: Runs, si
     assert cli("lock", "show", name).code == 3
 
 
+@pytest.mark.quick_on("file")
 def test_signal_cancels_the_wait_for_the_lock(cli: Cli, name: str, runs: Runs) -> None:
     token = cli("lock", "acquire", name, "--ttl", "5m").json()["token"]
     run = runs.start(cli, name, "--wait", "1m", "--", "touch", runs.path("ran"))
@@ -391,6 +400,7 @@ while [ ! -e {runs.path("go")} ]; do sleep 0.05; done
     assert "412 fenced" in run.stderr.read().decode()
 
 
+@pytest.mark.extended
 def test_read_under_run_fences_off_the_previous_holder(cluster_cli: Cli, name: str, runs: Runs) -> None:
     """Both holders read the same value, so the paused one must not write a result that is based on it."""
     assert cluster_cli("put", f"{name}/key", "5").code == 0
@@ -508,6 +518,7 @@ def test_ctrl_c_reaches_the_command_and_the_enclosing_script_once_each(
     assert cluster_cli("lock", "show", name).code == 3
 
 
+@pytest.mark.extended
 def test_signal_from_another_process_is_forwarded_at_a_terminal(cluster_cli: Cli, name: str, tmp_path: Path) -> None:
     (tmp_path / "handler.py").write_text(SIGINT_HANDLER_SCRIPT)
     run = kvstore_command("lock", "run", name, "--", sys.executable, str(tmp_path / "handler.py"))
@@ -518,6 +529,7 @@ def test_signal_from_another_process_is_forwarded_at_a_terminal(cluster_cli: Cli
     assert terminal.output.count("heard") == 1
 
 
+@pytest.mark.extended
 def test_losing_the_lock_kills_descendants_at_a_terminal(cluster_cli: Cli, name: str, tmp_path: Path) -> None:
     """At a terminal, the command has no process group of its own."""
     script = tmp_path / "starts.sh"
@@ -549,6 +561,7 @@ def test_lock_is_shown_as_a_table_at_a_terminal(cluster_cli: Cli, name: str) -> 
     assert [line.split() for line in terminal.output.splitlines()][:2] == [["name", name], ["owner", "me"]]
 
 
+@pytest.mark.quick_on("file")
 def test_break_with_a_fence_removes_only_the_holder_that_has_it(cli: Cli, name: str) -> None:
     lease = cli("lock", "acquire", name, "--owner", "stuck").json()
     refused = cli("lock", "break", name, "--fence", str(lease["fence"] - 1))

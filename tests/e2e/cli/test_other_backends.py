@@ -36,6 +36,7 @@ def test_data_commands_work_on_etcd_and_on_a_file(cli: Cli, tmp_path: Path) -> N
     assert cli("health").code == ExitCode.DONE
 
 
+@pytest.mark.quick_on("file")
 def test_cluster_only_command_is_rejected_with_an_alternative(cli: Cli) -> None:
     result = cli("status")
     assert result.code == ExitCode.USAGE
@@ -43,6 +44,7 @@ def test_cluster_only_command_is_rejected_with_an_alternative(cli: Cli) -> None:
     assert "`kvstore health`" in result.err
 
 
+@pytest.mark.quick_on("file")
 def test_status_says_whether_the_store_is_promoted(cli: Cli) -> None:
     assert cli("incr", "creates-the-file").code == ExitCode.DONE
     for command in ("promote", "demote"):
@@ -69,6 +71,7 @@ def test_verify_uses_every_etcd_member_and_removes_its_keys(etcd: EtcdCluster, t
     assert cli("count", "verify/").out == b"0\n"
 
 
+@pytest.mark.extended
 def test_verify_detects_an_endpoint_that_belongs_to_another_etcd_cluster(etcd: EtcdCluster, tmp_path: Path) -> None:
     with EtcdCluster(tmp_path / "other", 1) as other:
         cli = Cli([f"etcd://{etcd.hosts[0]},{other.hosts[0]}"])

@@ -63,6 +63,7 @@ def test_every_copy_stops_until_the_store_is_demoted(cli: Cli, main: Source, tar
     assert contents(target.address).keys() == {"app/a", "app/new"}
 
 
+@pytest.mark.quick_on("file")
 @pytest.mark.parametrize("target", STORES, indirect=True)
 def test_store_itself_rejects_the_write_of_a_copy_that_has_passed_its_last_check(cli: Cli, target: Source) -> None:
     write(target.writable, Put("old", "1"))
@@ -94,7 +95,8 @@ def test_store_itself_rejects_the_write_of_a_copy_that_has_passed_its_last_check
     assert contents(target.address).keys() == {"old"}
 
 
-@pytest.mark.parametrize("target", quick_first(1, ["node", "etcd"]), indirect=True)
+@pytest.mark.extended
+@pytest.mark.parametrize("target", ["node", "etcd"], indirect=True)
 def test_copy_that_missed_a_promotion_and_its_end_compares_all_keys(cli: Cli, main: Source, target: Source) -> None:
     with following(cli, main.address, target.address, "--delete") as copy:
         with paused(copy):
@@ -152,6 +154,7 @@ def test_copy_of_release_0_3_does_not_start_and_stops_at_a_cluster(
     assert subprocess.run(command, check=False, **options).returncode == 0
 
 
+@pytest.mark.extended
 def test_recommended_copy_back_writes_to_a_main_store_that_is_promoted(cli: Cli, main: Source, target: Source) -> None:
     assert cli("promote", main.address).code == 0
     main.save()

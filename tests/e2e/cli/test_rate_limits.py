@@ -96,7 +96,7 @@ def test_command_waits_for_the_rate_limit(nodes: ClusterHarness, command: str, t
     assert result.code == 0, result.err
 
 
-@pytest.mark.parametrize("command", quick_first(2, ["get k", "top --once", "put k v", "watch k", "export -"]))
+@pytest.mark.parametrize("command", quick_first(1, ["get k", "top --once", "put k v", "watch k", "export -"]))
 def test_command_names_a_rate_limit_that_outlasts_its_timeout(nodes: ClusterHarness, command: str) -> None:
     token = new_token(nodes, 1)
     overdraw(nodes, token, 500)
@@ -138,6 +138,7 @@ def test_bulk_command_finishes_although_one_batch_uses_the_rate_of_a_whole_timeo
     assert (result.code, admin.count("bulk/")) == (0, keys), result.err
 
 
+@pytest.mark.extended
 def test_gateway_renews_sessions_and_reports_no_outage(nodes: ClusterHarness) -> None:
     token = new_token(nodes, 2)
     with GatewayProcess([nodes.url("n1")], KVSTORE_TOKEN=token) as gateway:

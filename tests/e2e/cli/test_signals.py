@@ -13,15 +13,16 @@ import pytest
 import kvstore
 from tests.support.cli_runner import Cli
 from tests.support.cluster_harness import kvstore_command
+from tests.support.tiers import extended
 
 
 @pytest.mark.parametrize(
     ("arguments", "signum", "message"),
     [
         (("put", "k", "v"), signal.SIGINT, "interrupted by SIGINT; the outcome of the write of 'k' is unknown"),
-        (("lock", "acquire", "l"), signal.SIGTERM, "the outcome of acquiring the lock 'l' for 10 s is unknown"),
-        (("get", "k"), signal.SIGINT, ""),
-        (("lock", "run", "l", "--", "true"), signal.SIGTERM, ""),
+        extended(("lock", "acquire", "l"), signal.SIGTERM, "the outcome of acquiring the lock 'l' for 10 s is unknown"),
+        extended(("get", "k"), signal.SIGINT, ""),
+        extended(("lock", "run", "l", "--", "true"), signal.SIGTERM, ""),
     ],
 )
 def test_interrupted_command_reports_an_unknown_outcome_only_for_writes(
@@ -44,8 +45,8 @@ def test_interrupted_command_reports_an_unknown_outcome_only_for_writes(
     ("arguments", "message"),
     [
         (("export", "-"), b"The output is incomplete."),
-        (("list", "--values"), b""),
-        (("watch", "--initial", "--values"), b""),
+        extended(("list", "--values"), b""),
+        extended(("watch", "--initial", "--values"), b""),
     ],
 )
 def test_first_signal_stops_a_command_whose_reader_has_stalled(
@@ -69,6 +70,7 @@ def shell(cli: Cli, script: str, *arguments: str) -> subprocess.CompletedProcess
     return subprocess.run(command, capture_output=True, check=False, text=True, timeout=60, env=cli.environment())
 
 
+@pytest.mark.extended
 def test_command_works_with_closed_standard_streams(cli: Cli, tmp_path: Path) -> None:
     assert shell(cli, '"$@" >&-', "put", "closed", "v").returncode == 0
     assert cli("get", "closed").out == b"v"
@@ -84,6 +86,7 @@ def test_closed_stdin_is_an_error_and_not_an_empty_value(cli: Cli) -> None:
     assert "Cannot read standard input: Bad file descriptor. Nothing was written." in result.stderr
 
 
+@pytest.mark.extended
 def test_full_stdout_error_reports_that_the_write_was_applied(cli: Cli) -> None:
     full = shell(cli, '"$@" >/dev/full', "put", "full", "v")
     assert full.returncode == 1

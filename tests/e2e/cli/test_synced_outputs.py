@@ -106,15 +106,15 @@ def unsynced(work: Path) -> set[Path]:
     [
         "token rotate shop --out secret",
         extended("token create new > secret"),
-        "certs n1 --out new/certs",
+        extended("certs n1 --out new/certs"),
         "backup create-key key",
-        "backup --to new/backups",
-        "export new/keys --prefix few/",
-        "export new/keys --prefix many/",
-        "export keys.jsonl.gz",
-        "export /dev/stdout >> keys",
-        "get few/a --file link",
-        "copy $KVSTORE_ENDPOINTS copy.db --prefix few/",
+        extended("backup --to new/backups"),
+        extended("export new/keys --prefix few/"),
+        extended("export new/keys --prefix many/"),
+        extended("export keys.jsonl.gz"),
+        extended("export /dev/stdout >> keys"),
+        extended("get few/a --file link"),
+        extended("copy $KVSTORE_ENDPOINTS copy.db --prefix few/"),
         extended("copy $KVSTORE_ENDPOINTS copy.kvbackup"),
         extended("--file new.db put a 1"),
         extended("verify --time 1s --workload register --data new/runs > report"),
@@ -142,8 +142,8 @@ def test_pipes_are_not_synced(cli: Cli, work: Path) -> None:
     ("line", "first_failure", "message"),
     [
         ("export keys --prefix many/", 1, "Cannot sync keys"),
-        ("export keys.jsonl", 2, "It was written"),
-        ("get few/a > value", 1, "Cannot write to standard output"),
+        extended("export keys.jsonl", 2, "It was written"),
+        extended("get few/a > value", 1, "Cannot write to standard output"),
         extended("export keys.jsonl", 1, "was not changed"),
         extended("get few/a --file value", 2, "It was written"),
         extended("backup all.kvbackup", 2, "It was written"),
@@ -158,6 +158,7 @@ def test_failed_sync_fails_the_command(cli: Cli, work: Path, line: str, first_fa
     assert "Unexpected" not in result.stderr
 
 
+@pytest.mark.extended
 def test_failed_sync_loses_no_secret(cli: Cli, work: Path) -> None:
     old = cli("token", "create", "till").out.decode().strip()
     rotate = "token rotate till --grace 0 --out secret"

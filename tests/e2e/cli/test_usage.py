@@ -88,10 +88,12 @@ def test_etcd_reports_each_kind(etcd: EtcdCluster) -> None:
     assert counts(Cli([etcd.address]), "old") == {"expired": 1}
 
 
+@pytest.mark.extended
 def test_cluster_with_more_nodes_than_replicas_counts_each_key_once(cluster: ClusterHarness) -> None:
     check_filled(as_root(cluster), history=3)
 
 
+@pytest.mark.extended
 def test_metrics_count_the_keys_of_every_replica(cluster: ClusterHarness) -> None:
     def stored_bytes(name: str) -> float:
         with closing(Client(cluster.http_address(name))) as client:
@@ -116,6 +118,7 @@ def test_invalid_parameter_is_rejected(cluster: ClusterHarness, query: str) -> N
     assert call_with_token(cluster, "n1", ROOT_TOKEN, "GET", f"/v1/usage?{query}").status == 400
 
 
+@pytest.mark.extended
 def test_one_replica_suffices_and_members_that_hold_back_tombstones_are_named(cluster: ClusterHarness) -> None:
     cli = as_root(cluster)
     cluster.kill("n2")

@@ -68,6 +68,7 @@ def test_tokens_flag_needs_a_local_cluster(tmp_path: Path) -> None:
     assert "--tokens needs --local" in result.err
 
 
+@pytest.mark.extended
 def test_terminated_run_leaves_no_process(tmp_path: Path) -> None:
     process = Cli([]).started("verify", "--local", "--time", "60s", "--data", str(tmp_path), "--faults", "none")
     wait_until(lambda: len(node_pids(tmp_path)) == 3, "three nodes to run")
@@ -77,6 +78,7 @@ def test_terminated_run_leaves_no_process(tmp_path: Path) -> None:
     assert not node_pids(tmp_path)
 
 
+@pytest.mark.extended
 def test_nodes_die_when_the_run_is_killed(tmp_path: Path) -> None:
     process = Cli([]).started("verify", "--local", "--time", "60s", "--data", str(tmp_path), "--faults", "disk-full")
     wait_until(lambda: len(node_pids(tmp_path)) >= 3, "three nodes to run")

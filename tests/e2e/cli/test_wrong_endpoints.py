@@ -11,6 +11,7 @@ import pytest
 
 from kvstore.cli.common.errors import ExitCode
 from tests.support.cluster_harness import clean_environment, kvstore_command
+from tests.support.tiers import extended
 
 
 class Website(BaseHTTPRequestHandler):
@@ -43,10 +44,10 @@ def website() -> Iterator[str]:
     ("command", "code", "message"),
     [
         (["get", "k"], ExitCode.UNKNOWN, "not a kvstore node"),
-        (["get", "none"], ExitCode.UNREACHABLE, "not a kvstore node"),
-        (["put", "k", "v"], ExitCode.UNKNOWN, "not a kvstore node"),
-        (["--endpoints=https://{}", "status"], ExitCode.UNREACHABLE, "use http://"),
-        (["--endpoints={}/v1/kv", "status"], ExitCode.USAGE, "without a path"),
+        extended(["get", "none"], ExitCode.UNREACHABLE, "not a kvstore node"),
+        extended(["put", "k", "v"], ExitCode.UNKNOWN, "not a kvstore node"),
+        extended(["--endpoints=https://{}", "status"], ExitCode.UNREACHABLE, "use http://"),
+        extended(["--endpoints={}/v1/kv", "status"], ExitCode.USAGE, "without a path"),
     ],
     ids=str,
 )

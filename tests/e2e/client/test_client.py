@@ -40,6 +40,7 @@ def restart_and_wait(cluster: ClusterHarness, clients: dict[str, Client], name: 
 # -- keys and values -----------------------------------------------------------------------------------------------
 
 
+@pytest.mark.extended
 async def test_sent_values_are_freed_without_the_garbage_collector(cluster3: ClusterHarness) -> None:
     """Large requests create few objects, so a restore can send a gigabyte between two collections."""
     batches, value_bytes = 20, 200_000
@@ -139,6 +140,7 @@ def test_writes_continue_while_a_node_is_killed(
     restart_and_wait(cluster3, clients, "n1")
 
 
+@pytest.mark.extended
 def test_paused_node_blocks_no_request(cluster3: ClusterHarness, clients: dict[str, Client]) -> None:
     """Only non-idempotent requests that reached the paused node may have an unknown outcome. Later ones succeed."""
     calls: list[Callable[[kvstore.Client, str], object]] = [
@@ -176,6 +178,7 @@ def test_paused_node_blocks_no_request(cluster3: ClusterHarness, clients: dict[s
     wait_all_alive(clients)
 
 
+@pytest.mark.extended
 @pytest.mark.alone
 async def test_paused_node_does_not_delay_lock_waiters(cluster3: ClusterHarness, clients: dict[str, Client]) -> None:
     """All waiters have been waiting at n1 for some seconds when it is paused, and n1 manages half of the locks."""
@@ -212,6 +215,7 @@ def alive_nodes(client: Client) -> set[str]:
     return {name for name, state in client.states().items() if state == "alive"}
 
 
+@pytest.mark.extended
 def test_strong_requests_fail_without_quorum_and_eventual_ones_succeed(
     cluster3: ClusterHarness, clients: dict[str, Client]
 ) -> None:
@@ -285,6 +289,7 @@ async def test_cancelled_waiter_is_skipped(cluster3: ClusterHarness) -> None:
         await next_lock.release()
 
 
+@pytest.mark.extended
 async def test_lock_stays_held_when_the_node_that_granted_it_is_killed(
     cluster3: ClusterHarness, clients: dict[str, Client]
 ) -> None:

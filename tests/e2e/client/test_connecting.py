@@ -172,6 +172,7 @@ def run_command(node, endpoints, *arguments):
 # -- slow name servers -----------------------------------------------------------------------------------------------
 
 
+@pytest.mark.quick_on("async")
 async def test_calls_pass_over_a_name_that_does_not_resolve(connect, node, names):
     await each_call_on_a_new_client(connect, ["http://slow.test:7001", node.url])
 
@@ -196,6 +197,7 @@ async def test_ip_address_needs_no_lookup(connect, node, names):
     assert names.asked == []
 
 
+@pytest.mark.quick_on("sync")
 @pytest.mark.parametrize("fault", ["slow", "failing"])
 async def test_last_addresses_are_used_while_the_name_server_is_out(connect, node, names, ports, fault):
     names.addresses["store.test"] = HOSTS[:1]
@@ -253,6 +255,7 @@ async def test_calls_leave_an_address_that_hangs_after_it_has_worked(connect, no
             await read(client)
 
 
+@pytest.mark.quick_on("sync")
 async def test_calls_pass_over_an_address_that_drops_packets(connect, node, names, ports):
     with dropping_packets(HOSTS[0], ports.base), Relay(node.address, at=(HOSTS[2], ports.base)):
         await each_call_on_a_new_client(connect, f"https://store.test:{ports.base}")
@@ -311,12 +314,14 @@ async def test_calls_reach_distant_nodes(connect, node, scheme, addresses):
         await each_call_on_a_new_client(connect, urls)
 
 
+@pytest.mark.extended
 def test_command_reaches_distant_nodes(node):
     with Relay(node.address, FAR_S) as first, Relay(node.address, FAR_S) as second:
         urls = [relay.address.replace("http", "https") for relay in (first, second)]
         assert run_command(node, urls, "incr", "from-afar", "--timeout=1m").strip() == b"1"
 
 
+@pytest.mark.quick_on("sync")
 @pytest.mark.parametrize("call", [write, read, lock, watch])
 async def test_node_that_drops_packets_does_not_hold_up_the_retries_at_another(connect, node, ports, call):
     with dropping_packets("127.0.0.1", ports.base), socket.create_server(("127.0.0.1", ports.base + 1)) as restarting:

@@ -138,7 +138,7 @@ def programs(request: pytest.FixtureRequest, python: str, store: str, tmp_path: 
     return Programs(executable, address, tmp_path)
 
 
-@cases(SYNC_RELEASING, "client_thread", "file_transaction", "last_exit_handler")
+@cases(SYNC_RELEASING, "client_thread")
 def test_closing_releases_all_leases(programs: Programs, situation: str) -> None:
     programs.run_cleanly("sync_closing.py", situation)
     assert programs.remaining_leases() == []
@@ -149,7 +149,7 @@ def test_closing_too_late_for_a_release_neither_hangs_nor_fails(programs: Progra
     programs.run_cleanly("sync_closing.py", situation)
 
 
-@cases(ASYNC_RELEASING, "generator_at_end_of_run", "other_thread")
+@cases(ASYNC_RELEASING, "generator_at_end_of_run")
 def test_async_closing_releases_all_leases(programs: Programs, situation: str) -> None:
     programs.run_cleanly("async_closing.py", situation)
     assert programs.remaining_leases() == []
@@ -160,7 +160,7 @@ def test_async_closing_too_late_for_a_release_neither_hangs_nor_fails(programs: 
     programs.run_cleanly("async_closing.py", situation)
 
 
-@cases(MOCKED_TIME, "freezegun-moving-use-sync", "freezegun-moving-use-async")
+@cases(MOCKED_TIME, "freezegun-moving-use-sync")
 def test_calls_timeouts_leases_and_watches_work_under_mocked_time(programs: Programs, situation: str) -> None:
     programs.run_cleanly("mocked_time.py", situation)
     assert programs.remaining_leases() == []

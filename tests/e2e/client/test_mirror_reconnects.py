@@ -12,6 +12,7 @@ from tests.e2e.client.test_mirror_faults import connect, token_command
 from tests.support.cluster_harness import ClusterHarness, wait_until
 from tests.support.mirrors import texts
 from tests.support.relay import Relay, http_error
+from tests.support.tiers import quick_first
 from tests.support.tokens import ROOT_TOKEN
 
 STORED = {f"app/open/{number}": f"{number:0200}" for number in range(2_000)}
@@ -58,7 +59,7 @@ def listed(client: kvstore.Client, prefix: str) -> dict[str, str | None]:
     return {entry.key: entry.text for entry in client.list(prefix, values=True)}
 
 
-@pytest.mark.parametrize("view", ["whole prefix", "namespace", "restricted token"])
+@pytest.mark.parametrize("view", quick_first(1, ["whole prefix", "namespace", "restricted token"]))
 def test_only_changes_are_transferred(cluster: ClusterHarness, db: kvstore.Client, relay: Relay, view: str) -> None:
     def change() -> None:
         db.put_many({"app/open/1": b"", f"app/open/é {view}": "added", "app/secret": "new"})
@@ -80,6 +81,7 @@ def test_only_changes_are_transferred(cluster: ClusterHarness, db: kvstore.Clien
         assert mirror[f"{prefix}open/4"] is unchanged
 
 
+@pytest.mark.extended
 def test_many_changes_arrive_in_several_responses(db: kvstore.Client, relay: Relay) -> None:
     with connect(relay.address) as client:
         mirror = client.mirror("app/")

@@ -38,6 +38,7 @@ def failures(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     return recorded
 
 
+@pytest.mark.quick_on("cluster")
 async def test_pause_is_not_a_failure_of_the_store(address: str, failures: list[str], caplog) -> None:
     caplog.set_level(logging.INFO, "kvstore.client")
     async with AsyncExitStack() as stack:

@@ -15,6 +15,7 @@ from tests.support.cli_runner import Cli
 from tests.support.cluster_harness import ClusterHarness
 from tests.support.relay import Relay, http_error
 from tests.support.scripted_node import Respond, ScriptedNode, serve_nodes
+from tests.support.tiers import quick_first
 
 AFTER_FORWARDING = {
     **{str(status): http_error(status) for status in (404, 408, 409, 412, 429, 499, 502, 503, 507)},
@@ -30,7 +31,7 @@ def relay(cluster3: ClusterHarness) -> Iterator[Relay]:
         yield relay
 
 
-@pytest.mark.parametrize("response", AFTER_FORWARDING)
+@pytest.mark.parametrize("response", quick_first(2, AFTER_FORWARDING))
 def test_write_is_unknown_without_an_idempotency_key_and_is_retried_with_one(relay: Relay, response: str) -> None:
     key = secrets.token_hex()
     with kvstore.connect(relay.address, timeout=30, idempotent=False) as client:

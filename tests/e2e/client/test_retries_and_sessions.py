@@ -14,6 +14,7 @@ from kvstore.api.headers.sessions import KEYS_MAX
 from tests.support.cluster_harness import ClusterHarness, wait_until
 from tests.support.faulty_links import ProxiedCluster
 from tests.support.relay import Relay
+from tests.support.tiers import quick_first
 
 
 @pytest.fixture(scope="module")
@@ -22,6 +23,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterHarness
         yield linked
 
 
+@pytest.mark.extended
 def test_each_increment_is_applied_once_while_a_node_is_paused(cluster: ProxiedCluster) -> None:
     with kvstore.connect(cluster.endpoints, timeout=60, routing=False) as client, ThreadPoolExecutor(4) as threads:
         sums = threads.map(client.incr, ["hits"] * 60)
@@ -57,7 +59,7 @@ async def test_retry_with_the_idempotency_key_resolves_an_unknown_outcome(
         assert (await response.json())["value"] == 1
 
 
-@pytest.mark.parametrize("key", [None, "mine"])
+@pytest.mark.parametrize("key", quick_first(1, [None, "mine"]))
 async def test_batch_whose_response_is_lost_is_applied_once(relay: Relay, key: str | None) -> None:
     relay.fail_after_write()
     async with kvstore.connect(relay.address, timeout=30) as client:
@@ -80,6 +82,7 @@ async def test_lock_whose_grant_response_is_lost_is_acquired_without_waiting_for
         assert (await client.lock_info("lost")).fence == lock.fence
 
 
+@pytest.mark.extended
 def test_node_that_cannot_reach_its_peers_does_not_block_the_keys_it_is_primary_for(cluster: ProxiedCluster) -> None:
     for other in cluster.others("n1"):
         cluster.cut_one_way("n1", other)
@@ -92,6 +95,7 @@ def test_node_that_cannot_reach_its_peers_does_not_block_the_keys_it_is_primary_
     cluster.wait_ready()
 
 
+@pytest.mark.extended
 def test_session_never_reads_from_a_replica_that_is_behind_it(cluster: ProxiedCluster) -> None:
     keys = ["written", "deleted", "seen deleted", "seen deleted in a transaction", "beyond the session's key limit"]
     with kvstore.connect(cluster.url("n1"), timeout=30) as client:

@@ -94,6 +94,7 @@ async def test_routed_writes_reach_their_primaries_without_forwarding(
     assert unrouted > WRITES / 2
 
 
+@pytest.mark.extended
 @settings(max_examples=50)
 @given(key=st.text(st.characters(exclude_characters="\0", exclude_categories=["Cs"]), min_size=1, max_size=100))
 def test_client_and_nodes_agree_on_the_primary_of_a_key(cluster5: ClusterHarness, key: str) -> None:
@@ -107,6 +108,7 @@ def test_client_and_nodes_agree_on_the_primary_of_a_key(cluster5: ClusterHarness
     assert table.endpoint_for(Destination(key.encode(), False)) in replicas
 
 
+@pytest.mark.extended
 async def test_routed_read_goes_to_a_replica_and_returns_the_written_value(cluster5: ClusterHarness) -> None:
     async with routed_client(cluster5.endpoints) as client:
         for level, number in itertools.product(("strong", "weak"), range(60)):
@@ -119,6 +121,7 @@ async def test_routed_read_goes_to_a_replica_and_returns_the_written_value(clust
             assert found.receipt.coordinator in _replica_names(cluster5, key)
 
 
+@pytest.mark.extended
 async def test_transaction_goes_to_the_primary_of_its_lowest_key(cluster3: ClusterHarness) -> None:
     async with routed_client(cluster3.endpoints) as client:
         before = forwarded_writes(cluster3)
@@ -141,6 +144,7 @@ def _replica_names(cluster: ClusterHarness, key: str) -> list[str]:
     return names
 
 
+@pytest.mark.extended
 async def test_locks_votes_and_fencing_work_with_routing(cluster3: ClusterHarness) -> None:
     async with routed_client(cluster3.endpoints) as client:
         for number in range(12):
@@ -268,6 +272,7 @@ def relays(cluster3: ClusterHarness) -> Iterator[list[Relay]]:
         yield [stack.enter_context(Relay(url)) for url in cluster3.endpoints]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("flags", "is_routed"), [([], True), (["--no-routing"], False)])
 def test_transfer_requests_the_routing_table_unless_routing_is_disabled(
     relays: list[Relay], tmp_path: Path, flags: list[str], is_routed: bool

@@ -120,6 +120,7 @@ assert client.get("late/n").text == "300"
 """
 
 
+@pytest.mark.extended
 @pytest.mark.alone
 @pytest.mark.parametrize(
     "patch", ["from gevent import monkey; monkey.patch_all()", "import eventlet; eventlet.monkey_patch()"]
@@ -158,6 +159,7 @@ def test_watch_works_over_tls(node: SecuredNode) -> None:
         client.watch()
 
 
+@pytest.mark.extended
 def test_ca_certificate_without_key_usage_is_trusted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     require_program("openssl")
 

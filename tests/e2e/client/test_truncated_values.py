@@ -82,6 +82,7 @@ def get(request, authority):
     return get_sync if request.param == "sync" else lambda url, timeout=60: asyncio.run(get_async(url, timeout))
 
 
+@pytest.mark.quick_on("sync")
 @pytest.mark.parametrize("kept_bytes", [0, 3])
 @pytest.mark.parametrize("ending", ["tcp", "tls alert", "tls without alert"])
 def test_truncated_value_is_read_again(node, authority, get, ending, kept_bytes):

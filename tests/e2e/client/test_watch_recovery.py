@@ -96,6 +96,7 @@ def follow(watch: kvstore.Watch, mirror: dict[str, str], expected: dict[str, str
             return event
 
 
+@pytest.mark.quick_on("node")
 @pytest.mark.parametrize("snapshot", [False, extended(True)])
 def test_rollback_resets_watches_and_fails_sessions(backend: Backend, snapshot: bool) -> None:
     good = {"app/changed": "good", "app/deleted": "good"}
@@ -127,6 +128,7 @@ def test_rollback_resets_watches_and_fails_sessions(backend: Backend, snapshot: 
             assert resumed.resets == 1
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("backend", ["etcd"], indirect=True)
 def test_watch_resets_when_a_restored_etcd_reuses_a_version(backend: Backend) -> None:
     with kvstore.connect(backend.address, timeout=30) as db:
@@ -177,6 +179,7 @@ def test_outage_is_reported_to_the_application_and_in_the_log(
         assert next_events(unlimited)[0].key == "app/key"
 
 
+@pytest.mark.quick_on("file")
 def test_read_of_an_absent_key_at_a_version_the_store_never_had_raises_version_lost(backend: Backend) -> None:
     with kvstore.connect(backend.address, timeout=30) as db:
         db.put("key", "")
@@ -274,8 +277,8 @@ def test_paused_mirror_is_never_stale_even_if_a_restore_reuses_its_version(backe
             process.send_signal(signal.SIGCONT)
 
 
-@pytest.mark.quick_on("file")
-@pytest.mark.parametrize("situation", ["fork", extended("fork_without_hooks"), extended("fork_with_async_client")])
+@pytest.mark.extended
+@pytest.mark.parametrize("situation", ["fork", "fork_without_hooks", "fork_with_async_client"])
 def test_mirror_works_in_the_child_and_the_parent_of_a_fork(backend: Backend, situation: str) -> None:
     with mirroring_process(backend, situation):
         pass

@@ -15,6 +15,7 @@ from kvstore.tls.authority import Authority
 from tests.support.cli_runner import Cli
 from tests.support.cluster_harness import ClusterHarness, clean_environment, is_running, wait_until
 from tests.support.etcd import EtcdCluster
+from tests.support.tiers import quick_first
 
 IMITATION = str(Path(__file__).with_name("imitated_windows"))
 APPLICATION = """
@@ -65,16 +66,19 @@ def test_application_uses_a_cluster_without_loading_the_storage_engine(node: dic
     assert on_windows("-c", APPLICATION, node["KVSTORE_ENDPOINTS"], **node).stdout.split() == []
 
 
+@pytest.mark.extended
 def test_application_uses_etcd_without_loading_the_storage_engine(tmp_path: Path) -> None:
     with EtcdCluster(tmp_path, 1) as etcd:
         assert on_windows("-c", APPLICATION, etcd.address).stdout.split() == []
 
 
+@pytest.mark.extended
 def test_application_creates_and_reopens_a_file(tmp_path: Path) -> None:
     for _ in range(2):
         assert "sqlite3" in on_windows("-c", APPLICATION, f"file:{tmp_path}/my app#1.db").stdout
 
 
+@pytest.mark.extended
 def test_commands_read_and_write_local_files(node: dict[str, str], tmp_path: Path) -> None:
     def kvstore(*arguments: object) -> str:
         return on_windows("-m", "kvstore", *arguments, **node).stdout
@@ -96,6 +100,7 @@ def test_lock_run_passes_on_the_fence_and_the_exit_code(node: dict[str, str]) ->
     assert int(on_windows("-m", "kvstore", "lock", "run", "job", "--", *command, code=42, **node).stdout) > 0
 
 
+@pytest.mark.extended
 def test_watch_runs_a_command_and_kills_it_when_terminated(node: dict[str, str]) -> None:
     on_windows("-m", "kvstore", "put", "watched/key", "value", **node)
     script = "import os, sys, time; print(os.getpid(), sys.stdin.read(), flush=True); time.sleep(600)"
@@ -115,7 +120,9 @@ def test_help_lists_every_command() -> None:
     assert [line.split()[0] for line in listed.splitlines()] == ["Commands:", *COMMANDS]
 
 
-@pytest.mark.parametrize("command", ["serve --name n1", "dev", "demo", "check data", "export out", "verify --local"])
+@pytest.mark.parametrize(
+    "command", quick_first(1, ["serve --name n1", "dev", "demo", "check data", "export out", "verify --local"])
+)
 def test_posix_only_command_reports_that_it_needs_linux_or_macos(command: str) -> None:
     (line,) = on_windows("-m", "kvstore", *command.split(), code=2).stderr.splitlines()
     assert "needs Linux or macOS" in line

@@ -62,6 +62,7 @@ def check_n1_rejects_writes(clients: dict[str, Client], words: str) -> None:
     assert clients["n2"].get("refused").status == 404
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("offset_ms", "words"), [(HOUR_MS, "s ahead of n2"), (-HOUR_MS, "s behind n2")], ids=["ahead", "behind"]
 )

@@ -100,6 +100,7 @@ def test_copy_with_other_member_addresses_fails_to_start_and_suggests_new_cluste
         assert "add --new-cluster on every node" in log
 
 
+@pytest.mark.extended
 def test_copy_that_connects_to_the_original_members_is_rejected(
     original: ClusterHarness, load: BackgroundLoad, tmp_path: Path
 ) -> None:

@@ -166,6 +166,7 @@ def test_strong_write_is_immediately_visible_through_every_node(
             assert [(entry["value"], entry["version"]) for entry in page] == [(str(number), written.version)]
 
 
+@pytest.mark.extended
 def test_version_is_unchanged_by_repairs_and_restarts(cluster3: ClusterHarness, clients: dict[str, Client]) -> None:
     written = {level: clients["n1"].put(f"etag/{level}", b"value", consistency=level, w=2) for level in LEVELS}
     for victim in cluster3.names:
@@ -183,7 +184,7 @@ def test_version_is_unchanged_by_repairs_and_restarts(cluster3: ClusterHarness, 
                     assert (read.status, read.body, read.version) == (200, b"value", response.version)
 
 
-@pytest.mark.parametrize("level", LEVELS)
+@pytest.mark.parametrize("level", quick_first(1, LEVELS))
 def test_read_repairs_a_replica_that_missed_a_write(
     cluster3: ClusterHarness, clients: dict[str, Client], level: str
 ) -> None:
@@ -197,7 +198,7 @@ def test_read_repairs_a_replica_that_missed_a_write(
     wait_until(lambda: len(set(clients["n1"].replica_versions(key))) == 1, "equal replicas")
 
 
-@pytest.mark.parametrize("level", ["weak", "eventual"])
+@pytest.mark.parametrize("level", quick_first(1, ["weak", "eventual"]))
 def test_read_repair_replaces_a_strong_write_with_a_later_weak_write(
     cluster3: ClusterHarness, clients: dict[str, Client], level: str
 ) -> None:

@@ -10,7 +10,8 @@ from tests.support.tiers import quick_first
 from tests.support.write_stream import WriteStream, check_strong, check_weak
 
 
-@pytest.mark.parametrize("victim", quick_first(1, ["n1", "n2", "n3"]))
+@pytest.mark.extended
+@pytest.mark.parametrize("victim", ["n1", "n2", "n3"])
 def test_strong_requests_succeed_while_one_of_three_nodes_is_down(
     cluster3: ClusterHarness, clients: dict[str, Client], victim: str
 ) -> None:

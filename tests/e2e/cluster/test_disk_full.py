@@ -183,6 +183,7 @@ def test_deletes_work_on_a_full_disk_and_free_enough_space_for_writes(
     until_ok(lambda: n1.put("after", value, w=3, timeout=TIMEOUT))
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("leave", [DISK_BYTES // 40, 0], ids=["below the reserve", "no free space"])
 def test_node_starts_on_a_full_disk_and_serves_reads(
     cluster: SmallDiskCluster, clients: dict[str, Client], leave: int
@@ -312,6 +313,7 @@ def check_n1_exited(cluster: ClusterHarness, words: str) -> None:
         future.close()
 
 
+@pytest.mark.extended
 def test_node_exits_when_a_disk_write_fails(normal_cluster: ClusterHarness) -> None:
     """The write fails because of a file size limit (EFBIG), not because the disk is full."""
     client = Client(normal_cluster.http_address("n2"))
@@ -323,6 +325,7 @@ def test_node_exits_when_a_disk_write_fails(normal_cluster: ClusterHarness) -> N
     check_n1_exited(normal_cluster, "disk I/O error")
 
 
+@pytest.mark.extended
 def test_node_exits_when_a_disk_write_fails_even_if_it_cannot_write_its_log(normal_cluster: ClusterHarness) -> None:
     """Logs are often on the same disk. A node that kept running would report ready but reject every request."""
     client = Client(normal_cluster.http_address("n2"))

@@ -118,6 +118,7 @@ def test_key_tracks_fencing_tokens_separately_for_each_lock(clients: dict[str, C
     check_fenced(clients, "both", other)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("level", ["strong", "weak", "eventual"])
 @pytest.mark.parametrize("writer", ["n1", "n2", "n3"])
 def test_unfenced_write_delete_or_expiry_keeps_the_fencing_token(
@@ -168,6 +169,7 @@ def test_internal_lock_keys_cannot_be_listed_or_read(clients: dict[str, Client])
         assert client.call("GET", "/v1/kv/%00lock%2Funseen").status == 400
 
 
+@pytest.mark.extended
 def test_fencing_token_survives_a_crash_of_all_nodes(cluster3: ClusterHarness, clients: dict[str, Client]) -> None:
     grants = grant_twice(clients["n1"], "killed")
     write_with_both_tokens(clients["n1"], "killed/key", grants)

@@ -28,6 +28,7 @@ def clients5(cluster5: ClusterHarness) -> Iterator[dict[str, Client]]:
         yield opened
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "options",
     [
@@ -54,7 +55,7 @@ def _check_placement(clients: dict[str, Client]) -> None:
     assert set(zones.values()) in ({""}, {"a", "b", "c"})
 
 
-@pytest.mark.parametrize("level", LEVELS)
+@pytest.mark.parametrize("level", quick_first(1, LEVELS))
 def test_any_node_serves_any_key(clients5: dict[str, Client], level: str) -> None:
     for number, key in enumerate(KEYS[:10]):
         names = list(clients5)
@@ -74,7 +75,8 @@ def test_any_node_serves_any_key(clients5: dict[str, Client], level: str) -> Non
             assert client.get(key, consistency=level, r=2).status == 404
 
 
-@pytest.mark.parametrize("level", quick_first(1, LEVELS))
+@pytest.mark.extended
+@pytest.mark.parametrize("level", LEVELS)
 def test_listings_are_complete_and_sorted(clients5: dict[str, Client], level: str) -> None:
     prefix = f"list/{level}/"
     keys = sorted((f"{prefix}{name}" for name in [*map(str, range(40)), "Z", "a", "ä", "€", "🦆", "_", "%", "a/b"]),
@@ -104,6 +106,7 @@ def _list_keys(client: Client, prefix: str, level: str, limit: int) -> list[str]
         query["after"] = page["next"]
 
 
+@pytest.mark.extended
 def test_with_two_nodes_down_only_keys_with_a_majority_serve_strong_requests(
     cluster5: ClusterHarness, clients5: dict[str, Client]
 ) -> None:

@@ -80,6 +80,7 @@ def test_every_member_accepts_writes_after_a_forced_recovery(tmp_path, nodes, co
         cluster.wait_ready(*cluster.others(dead))
 
 
+@pytest.mark.extended
 def test_databases_that_are_put_back_lose_no_write_that_the_intact_member_has_missed(tmp_path: Path) -> None:
     guide = (Path(__file__).parents[3] / "docs/guides/troubleshooting.md").read_text()
     commands = guide.split("### Put a database back")[1].split("```")[1].removeprefix("sh")

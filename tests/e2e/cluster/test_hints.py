@@ -10,7 +10,6 @@ from tests.e2e.cluster.convergence import read_records
 from tests.e2e.cluster.node_status import metric
 from tests.support.cluster_harness import ClusterHarness, wait_until
 from tests.support.http_client import JSON, Client, until_ok
-from tests.support.tiers import quick_first
 
 KEYS = [f"hinted/{number}" for number in range(50)]
 
@@ -56,7 +55,8 @@ def test_hints_survive_a_crash_of_their_node_and_are_delivered(tmp_path: Path) -
         assert metric(clients["n1"], "kvstore_hints_delivered_total") == len(written)
 
 
-@pytest.mark.parametrize("shutdown", quick_first(1, ["killed", "stopped"]))
+@pytest.mark.extended
+@pytest.mark.parametrize("shutdown", ["killed", "stopped"])
 def test_eventual_write_with_all_replicas_down_is_stored_as_a_hint_and_delivered(tmp_path: Path, shutdown: str) -> None:
     with ClusterHarness(tmp_path, 5) as cluster:
         clients = {name: Client(cluster.http_address(name)) for name in cluster.names}

@@ -12,6 +12,7 @@ import pytest
 
 from tests.support.cluster_harness import ClusterHarness, wait_until
 from tests.support.http_client import LEVELS, Client, NoResponse, wait_all_alive
+from tests.support.tiers import quick_first
 
 UNUSUAL_KEYS = ["%", "%41", "_", "__", "A", "AB", "a", "ab", "aB", "a/b", "a//b", "ä", "ÿ", "\u07ff", "\uffff",
                 "\U0010ffff", "\U0010ffff\U0010ffff", "+", " ", "a b", "\n", "\x7f", "..", "~"]  # fmt: skip
@@ -39,7 +40,7 @@ def unusual_keys(cluster3: ClusterHarness) -> list[str]:
     return sorted(UNUSUAL_KEYS, key=str.encode)
 
 
-@pytest.mark.parametrize("level", LEVELS)
+@pytest.mark.parametrize("level", quick_first(1, LEVELS))
 @pytest.mark.parametrize("prefix", ["", "%", "_", "A", "a", "a/", "ä", "\uffff", "\U0010ffff", "aB", "none", "\x7f"])
 def test_prefix_matches_bytes_without_wildcards_or_case_folding(
     clients: dict[str, Client], unusual_keys: list[str], prefix: str, level: str
@@ -49,7 +50,7 @@ def test_prefix_matches_bytes_without_wildcards_or_case_folding(
         assert list_keys(client, f"odd/{prefix}", consistency=level) == expected
 
 
-@pytest.mark.parametrize("level", LEVELS)
+@pytest.mark.parametrize("level", quick_first(1, LEVELS))
 @pytest.mark.parametrize("limit", [1, 2, 5, len(UNUSUAL_KEYS), len(UNUSUAL_KEYS) + 1])
 def test_pages_have_no_gaps_or_duplicates(
     clients: dict[str, Client], unusual_keys: list[str], limit: int, level: str
@@ -201,6 +202,7 @@ def test_strong_listings_and_reads_never_go_back_during_weak_writes(
             future.result()
 
 
+@pytest.mark.extended
 def test_listings_succeed_while_one_node_is_paused_or_down(
     cluster3: ClusterHarness, clients: dict[str, Client]
 ) -> None:

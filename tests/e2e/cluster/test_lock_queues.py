@@ -11,6 +11,7 @@ import pytest
 
 from tests.support.cluster_harness import ClusterHarness
 from tests.support.lock_waiters import LockClients, lock_managers_of, until
+from tests.support.tiers import quick_first
 
 
 async def test_lock_is_granted_to_waiters_in_request_order(cluster3: ClusterHarness) -> None:
@@ -118,7 +119,7 @@ async def test_a_thousand_waiters_can_queue_without_disk_writes(cluster3: Cluste
         assert len(set(locks.granted)) == len(locks.granted)
 
 
-@pytest.mark.parametrize("wait_first", [True, False])
+@pytest.mark.parametrize("wait_first", quick_first(1, [True, False]))
 async def test_queue_keeps_its_order_when_the_lock_manager_crashes(cluster3: ClusterHarness, wait_first: bool) -> None:
     lock = f"queue/{wait_first}"
     manager, *others = lock_managers_of(cluster3, lock)

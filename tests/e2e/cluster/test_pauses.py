@@ -49,7 +49,7 @@ def test_strong_requests_fail_immediately_without_a_majority(cluster3: ClusterHa
     assert "majority" in (unready_reason(host, int(port)) or "")
 
 
-@pytest.mark.parametrize("level", ["weak", "eventual"])
+@pytest.mark.parametrize("level", quick_first(1, ["weak", "eventual"]))
 def test_weak_and_eventual_requests_succeed_without_a_majority(n1_alone: Client, level: str) -> None:
     for number in range(12):  # These keys have promises from earlier strong writes.
         read = n1_alone.get(f"alone/{number}", consistency=level)
@@ -84,6 +84,7 @@ def test_one_paused_node_blocks_no_write(cluster3: ClusterHarness, clients: dict
     wait_all_alive(clients)
 
 
+@pytest.mark.extended
 def test_rejected_write_never_becomes_visible(cluster3: ClusterHarness, clients: dict[str, Client]) -> None:
     keys = [f"refused/{number}" for number in range(6)]
     versions = {key: clients["n1"].put(key, b"before").version for key in keys}
@@ -105,6 +106,7 @@ def test_rejected_write_never_becomes_visible(cluster3: ClusterHarness, clients:
     wait_all_alive(clients)
 
 
+@pytest.mark.extended
 def test_writes_succeed_after_a_paused_primary_resumes(cluster3: ClusterHarness, clients: dict[str, Client]) -> None:
     """The primary's earlier promises are void, because other nodes have used higher ballots during the pause."""
     client = clients["n1"]
@@ -121,7 +123,8 @@ def test_writes_succeed_after_a_paused_primary_resumes(cluster3: ClusterHarness,
     wait_all_alive(clients)
 
 
-@pytest.mark.parametrize("primary", quick_first(1, ["n2", "n3"]))
+@pytest.mark.extended
+@pytest.mark.parametrize("primary", ["n2", "n3"])
 def test_paused_primary_never_applies_an_increment_twice(
     cluster3: ClusterHarness, clients: dict[str, Client], primary: str
 ) -> None:
@@ -174,6 +177,7 @@ def _read_counter(client: Client, key: str) -> int:
     return int(read.body) if read.status == 200 else -1
 
 
+@pytest.mark.extended
 def test_requests_forwarded_to_a_paused_primary_do_not_wait_for_their_timeout(
     cluster3: ClusterHarness, clients: dict[str, Client]
 ) -> None:

@@ -85,6 +85,7 @@ def test_a_getset_is_applied_once_and_its_retries_get_the_previous_value(
         assert client.get("swapped").text == "later"
 
 
+@pytest.mark.extended
 def test_retry_is_reported_as_not_applied_only_if_the_request_log_proves_it(tmp_path: Path) -> None:
     def status_and_outcome(line: str, key: str, body: bytes | None, **headers: str) -> tuple[int, str]:
         response = send(cluster, "n1", line, key, body, **headers)
@@ -109,6 +110,7 @@ def test_retry_is_reported_as_not_applied_only_if_the_request_log_proves_it(tmp_
             assert raised.value.idempotency_key == key
 
 
+@pytest.mark.extended
 def test_results_survive_a_crash_of_all_nodes(tmp_path: Path) -> None:
     with ClusterHarness(tmp_path) as cluster:
         key = new_request_id(cluster)

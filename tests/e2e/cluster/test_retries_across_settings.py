@@ -15,6 +15,8 @@ from tests.support.http_client import JSON, Client, until_ok, wait_all_alive
 LARGE = b"x" * 100_000
 LARGE_STRONG_FLAGS = ("--value-bytes-max=2MiB", "--consistency=strong")
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory):

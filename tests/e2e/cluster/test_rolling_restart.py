@@ -8,6 +8,7 @@ from tests.support.cluster_harness import ClusterHarness
 from tests.support.steady_load import SteadyLoad
 
 
+@pytest.mark.extended
 @pytest.mark.alone
 def test_rolling_restart_causes_no_client_errors(cluster3: ClusterHarness) -> None:
     load = SteadyLoad(cluster3)

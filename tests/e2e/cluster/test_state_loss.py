@@ -18,7 +18,6 @@ from tests.support.cli_runner import Cli
 from tests.support.cluster_harness import ClusterHarness, wait_until
 from tests.support.http_client import JSON, Client, until_ok
 from tests.support.readiness import unready_reason
-from tests.support.tiers import quick_first
 
 KEYS = 120
 PAGE_BYTES = 4096
@@ -135,6 +134,7 @@ def flip_bit(path: Path, offset: int) -> None:
 # -- data directories ----------------------------------------------------------------------------------------
 
 
+@pytest.mark.extended
 def test_node_with_an_empty_data_directory_recovers_before_it_votes(cluster: ClusterHarness, dataset: Dataset) -> None:
     cluster.kill("n2", "n3")
     shutil.rmtree(cluster.data("n3"))
@@ -359,7 +359,8 @@ def corrupt_page_and_hash_trees(database: Path) -> None:
     corrupt_page(database)
 
 
-@pytest.mark.parametrize("damage_database", quick_first(1, [cut_in_half, corrupt_page_and_hash_trees]))
+@pytest.mark.extended
+@pytest.mark.parametrize("damage_database", [cut_in_half, corrupt_page_and_hash_trees])
 def test_unreadable_database_is_moved_aside_and_recovered_from_replicas(
     cluster: ClusterHarness, dataset: Dataset, damage_database: Callable[[Path], None]
 ) -> None:

@@ -27,6 +27,7 @@ from tests.support.http_client import (
     until_ok,
     wait_all_alive,
 )
+from tests.support.tiers import quick_first
 
 CLOCK_OFFSETS_MS = {"n1": -2_000, "n2": 0, "n3": 2_000}
 TIMEOUT = "20s"
@@ -63,7 +64,7 @@ def list_entries(client: Client, prefix: str, level: str) -> list[dict[str, Any]
     return keys
 
 
-@pytest.mark.parametrize("level", LEVELS)
+@pytest.mark.parametrize("level", quick_first(1, LEVELS))
 @pytest.mark.parametrize("name", CLOCK_OFFSETS_MS)
 def test_reads_and_listings_report_the_remaining_ttl(clients: dict[str, Client], name: str, level: str) -> None:
     key = f"lasting/{level}/{name}"
@@ -96,6 +97,7 @@ def test_expired_value_never_reappears_through_any_node(clients: dict[str, Clien
         assert (swap.status, swap.json()["version"]) == (412, None)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("name", CLOCK_OFFSETS_MS)
 @pytest.mark.parametrize("primary", CLOCK_OFFSETS_MS)
 def test_create_succeeds_through_any_node_once_one_node_has_reported_the_expiry(
@@ -112,6 +114,7 @@ def test_create_succeeds_through_any_node_once_one_node_has_reported_the_expiry(
         assert "kv-expires-in" not in response.headers
 
 
+@pytest.mark.extended
 def test_expired_value_stays_expired_after_node_crashes(cluster3: ClusterHarness, clients: dict[str, Client]) -> None:
     key = "killed/short"
     lasting = "killed/long"

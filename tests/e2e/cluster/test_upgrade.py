@@ -30,6 +30,14 @@ def cluster(tmp_path: Path) -> Iterator[MixedCluster]:
         yield mixed
 
 
+def test_rolling_upgrade_from_the_previous_release_and_its_rollback_keep_all_data(tmp_path: Path) -> None:
+    with MixedCluster(tmp_path, unpack_release("d637f23", tmp_path), "kvstore") as cluster:
+        before = write_every_kind(cluster)
+        for name in (*cluster.names, "n1"):
+            cluster.switch_release(name)
+            assert read_every_kind(cluster, name) == before
+
+
 @pytest.mark.extended
 @pytest.mark.timeout(300)
 def test_upgrade_can_be_rolled_back_until_the_first_membership_change(cluster: MixedCluster) -> None:

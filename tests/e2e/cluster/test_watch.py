@@ -25,6 +25,7 @@ from tests.support.client_helpers import next_changes
 from tests.support.cluster_harness import ClusterHarness, wait_until
 from tests.support.faulty_links import ProxiedCluster
 from tests.support.headless_browser import browsing
+from tests.support.tiers import extended
 from tests.support.tokens import ROOT_TOKEN, call_with_token
 
 Events = Iterator[dict[str, Any]]
@@ -65,6 +66,7 @@ def watching(cluster: ClusterHarness, node: str, query: str, after: str = "", to
         yield events()
 
 
+@pytest.mark.extended
 def test_watches_do_not_count_towards_connection_or_request_limits(cluster: ProxiedCluster, db: kvstore.Client) -> None:
     with ExitStack() as stack:
         streams = [stack.enter_context(watching(cluster, "n3", f"many/{number}/")) for number in range(50)]
@@ -101,6 +103,7 @@ def test_watch_resumed_at_any_node_delivers_the_missed_events(cluster: ProxiedCl
                 seen.add((event["key"], event["kind"]))
 
 
+@pytest.mark.extended
 def test_partitioned_node_ends_its_streams_and_the_client_fails_over(
     cluster: ProxiedCluster, db: kvstore.Client
 ) -> None:
@@ -118,6 +121,7 @@ def test_partitioned_node_ends_its_streams_and_the_client_fails_over(
         assert next_changes(watch) == {("put", "cut/alone")}
 
 
+@pytest.mark.extended
 def test_watch_command_prints_events_or_runs_a_program_for_each(cluster: ProxiedCluster, db: kvstore.Client) -> None:
     cli = Cli(cluster.endpoints)
     script = 'echo "$KVSTORE_EVENT_KIND $KVSTORE_EVENT_KEY $(cat)"; exit 1'
@@ -143,6 +147,7 @@ def test_watch_command_prints_events_or_runs_a_program_for_each(cluster: Proxied
             mistaken.terminate()
 
 
+@pytest.mark.extended
 def test_watch_command_with_exact_ignores_longer_keys(cluster: ProxiedCluster, db: kvstore.Client) -> None:
     with Cli(cluster.endpoints).started("watch", "exact/a", "--exact") as watch:
         try:
@@ -206,7 +211,7 @@ def test_an_event_source_is_told_to_retry_while_its_node_has_no_quorum(
 
 @pytest.mark.parametrize(
     ("number", "script"),
-    [(signal.SIGTERM, "sleep 600 & echo started; wait"), (signal.SIGKILL, "echo started; exec sleep 600")],
+    [(signal.SIGTERM, "sleep 600 & echo started; wait"), extended(signal.SIGKILL, "echo started; exec sleep 600")],
 )
 def test_program_run_by_the_watch_command_is_stopped_with_it(
     cluster: ProxiedCluster, db: kvstore.Client, number: int, script: str
@@ -219,6 +224,7 @@ def test_program_run_by_the_watch_command_is_stopped_with_it(
     assert watch.returncode in (128 + number, -number)
 
 
+@pytest.mark.extended
 def test_stream_continues_on_a_remaining_member_and_ends_on_a_leaving_member(tmp_path: Path) -> None:
     with (
         ClusterHarness(tmp_path) as nodes,
@@ -272,6 +278,7 @@ def test_watch_respects_token_permissions_and_survives_a_restart_and_a_join(tmp_
             assert changes == {("delete", "apple"), ("put", "app/2")}
 
 
+@pytest.mark.extended
 def test_unclosed_watch_prints_nothing_when_the_program_exits(cluster: ProxiedCluster) -> None:
     program = "import gc, kvstore, sys; db = kvstore.connect(sys.argv[1]); db.watch('x/').next(0.01); gc.collect()"
     result = subprocess.run([sys.executable, "-c", program, cluster.url("n1")], capture_output=True, check=True)

@@ -11,6 +11,7 @@ import kvstore
 from tests.support.cluster_harness import ClusterHarness, wait_until
 
 
+@pytest.mark.extended
 def test_touch_does_not_restore_a_value_that_was_replaced_on_a_stopped_node(tmp_path: Path) -> None:
     with ClusterHarness(tmp_path) as cluster, kvstore.connect(cluster.endpoints, timeout=30) as client:
         for key in ("replaced", "deleted"):

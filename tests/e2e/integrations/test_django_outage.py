@@ -14,10 +14,10 @@ from kvstore.integrations.django import KvstoreCache
 from tests.support.cluster_harness import ClusterHarness, clean_environment, wait_until
 from tests.support.cut_off_site import FAULTS, cut_off_n1, sites_with_offline_token
 from tests.support.repository import ROOT
-from tests.support.tiers import quick_first
 
 
-@pytest.mark.parametrize("mode", quick_first(1, ["threads", "gevent"]))
+@pytest.mark.extended
+@pytest.mark.parametrize("mode", ["threads", "gevent"])
 def test_site_and_its_forked_worker_outlast_a_hung_node(tmp_path: Path, mode: str) -> None:
     with ClusterHarness(tmp_path, 1, replicas=1) as cluster:
         site = ["-m", "tests.e2e.integrations.django_site_in_outage", mode, cluster.url("n1"), str(cluster.pid("n1"))]
@@ -54,6 +54,7 @@ def test_missing_quorum_is_an_outage_only_for_the_calls_that_need_one(tmp_path: 
             cache._connection.close()
 
 
+@pytest.mark.extended
 def test_cachalot_axes_and_sessions_are_right_after_a_worker_is_killed_in_an_outage(tmp_path: Path) -> None:
     with ClusterHarness(tmp_path, 1, replicas=1) as cluster:
         site = [sys.executable, "-m", "tests.e2e.integrations.django_site_with_libraries", str(tmp_path)]

@@ -99,7 +99,8 @@ def test_another_worker_never_uses_an_outdated_entry_and_keeps_its_own_writes(si
     assert site.other_host.get_many(keys) == {"set": 3, "add": 3}
 
 
-@pytest.mark.parametrize("delayed_request", quick_first(1, [1, 2]))
+@pytest.mark.extended
+@pytest.mark.parametrize("delayed_request", [1, 2])
 def test_a_slow_repair_keeps_a_newer_value(site, delayed_request):
     site.other_host.set("k", "old")
     with site.outage():

@@ -136,6 +136,7 @@ def test_invalid_request_gets_the_documented_status_and_problem_document(
         assert document["version"] is None
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "key", ["a/../b", "../../etc/passwd", "a//b", "/", "a+b", "100%", "%2F", "\U0001f600", "a b", "?x=1", "#", "a\nb"]
 )

@@ -44,6 +44,7 @@ class PipedNode(ClusterHarness):
         os.close(self._pipe)
 
 
+@pytest.mark.extended
 def test_node_serves_and_stops_while_nobody_reads_its_log(tmp_path):
     with PipedNode(tmp_path) as cluster:
         for _ in range(600):  # Their log lines exceed the 64 KiB that a pipe holds.
@@ -52,6 +53,7 @@ def test_node_serves_and_stops_while_nobody_reads_its_log(tmp_path):
         assert cluster.terminate("n1") == 0
 
 
+@pytest.mark.extended
 def test_audit_lines_are_queued_and_then_counted_as_lost_while_the_disk_hangs(tmp_path):
     audit = tmp_path / "audit"
     with ClusterHarness(tmp_path, 1, replicas=1, flags=["--audit-log", str(audit)], disk_faults=True) as cluster:

@@ -66,6 +66,7 @@ def page(browser: Browser, cluster: ProxiedCluster) -> Iterator[Page]:
         yield opened
 
 
+@pytest.mark.extended
 def test_limited_token_sees_only_its_keys_as_escaped_text_until_it_is_revoked(
     page: Page, cluster: ProxiedCluster
 ) -> None:
@@ -144,6 +145,7 @@ def test_keys_that_are_not_valid_url_paths_are_created_and_deleted(page: Page, c
         assert call_as_root(cluster, "GET", kv_path(key)).status == 404
 
 
+@pytest.mark.extended
 def test_new_key_keeps_the_invisible_characters_of_its_folder(page: Page, cluster: ProxiedCluster) -> None:
     sign_in(page)
     page.goto("/ui#new?" + urlencode({"prefix": "two\nlines/"}))
@@ -427,6 +429,7 @@ def test_only_administrators_see_requests_and_rejections_by_token(page: Page, cl
     expect(cells).to_have_text(["noisy", "2/s", re.compile(r"^[1-9]"), re.compile(r"^[1-9]")])
 
 
+@pytest.mark.extended
 def test_unhealthy_majority_is_not_shown_as_a_lost_quorum(page: Page) -> None:
     def describe(state: str, unfit: list[str]) -> str:
         members = [{"name": "n1", "state": "self", "unfit": []}]
@@ -445,6 +448,7 @@ def test_unhealthy_majority_is_not_shown_as_a_lost_quorum(page: Page) -> None:
     assert "have no quorum" in describe("down", [])
 
 
+@pytest.mark.extended
 def test_failure_tolerance_follows_the_placement_of_partitions(page: Page) -> None:
     def assess(available: str, *partitions: str) -> list[Any]:
         """Assess partitions that are written as one letter for each replica, with `>` before the future replicas."""

@@ -15,6 +15,7 @@ import pytest
 
 from tests.support.cluster_harness import ClusterHarness
 from tests.support.http_client import JSON, Client, HttpResponse
+from tests.support.tiers import quick_first
 
 MIB = 1 << 20
 KEYS = [f"large/{number:02}" for number in range(40)]
@@ -64,6 +65,7 @@ def test_requests_load_only_a_few_large_values_at_a_time(node: ClusterHarness) -
     assert peak_mib(node) - before < 120
 
 
+@pytest.mark.extended
 def test_versions_that_a_transaction_creates_count_towards_its_limits(node: ClusterHarness) -> None:
     put = {"op": "put", "key": "log", "value": "x" * 3 * MIB}
     append = {"op": "append", "key": "log", "value": "y"}
@@ -83,7 +85,7 @@ def test_a_retry_gets_the_first_response_although_the_values_have_grown(node: Cl
     assert call(node, "GET", "/v1/kv/count").body == b"1"
 
 
-@pytest.mark.parametrize("path", ["/v1/txn", "/v1/batch"])
+@pytest.mark.parametrize("path", quick_first(1, ["/v1/txn", "/v1/batch"]))
 def test_size_limit_counts_value_bytes_and_not_their_json_encoding(node: ClusterHarness, path: str) -> None:
     value = "\0" * (3 * MIB - 2) + '\\"'
     key = f"zeros{path}"

@@ -82,6 +82,7 @@ def read_values(client: Client, numbers: list[int]) -> dict[int, str | None]:
     return values
 
 
+@pytest.mark.extended
 def test_overload_applies_acknowledged_writes_only_and_the_cluster_recovers(
     limited_cluster: ClusterHarness,
 ) -> None:

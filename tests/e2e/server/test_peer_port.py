@@ -30,6 +30,7 @@ from kvstore.cluster.link.handshake import (
 from kvstore.cluster.protocol.versions import REBALANCING_PROTOCOL
 from tests.support.cluster_harness import ClusterHarness, wait_until
 from tests.support.http_client import Client
+from tests.support.tiers import extended
 
 SECRET = b"a secret of some length that all three nodes know"
 NONCE = bytes(16)
@@ -306,7 +307,7 @@ def test_garbage_after_the_handshake_closes_the_connection(
     ("flags", "reason"),
     [
         (["--cluster-secret-file", "{directory}/other-secret"], "cluster secret"),
-        (["--replicas", "2"], "belongs to another cluster"),
+        extended(["--replicas", "2"], "belongs to another cluster"),
     ],
     ids=["secret", "replicas"],
 )

@@ -16,7 +16,8 @@ from tests.support.http_client import LEVELS, Client, NoResponse, kv_path, until
 from tests.support.tiers import quick_first
 
 
-@pytest.mark.parametrize("level", quick_first(1, LEVELS))
+@pytest.mark.extended
+@pytest.mark.parametrize("level", LEVELS)
 def test_versions_keep_increasing_across_crashes(
     cluster3: ClusterHarness, clients: dict[str, Client], level: str
 ) -> None:
@@ -32,6 +33,7 @@ def test_versions_keep_increasing_across_crashes(
     assert seen == sorted(set(seen))
 
 
+@pytest.mark.extended
 def test_versions_keep_increasing_when_all_nodes_crash_at_once(
     cluster3: ClusterHarness, clients: dict[str, Client]
 ) -> None:
@@ -85,6 +87,7 @@ def n3_stopped(cluster3: ClusterHarness, clients: dict[str, Client]) -> Iterator
     assert clients["n3"].get("folder", consistency="weak").body == b"kept"
 
 
+@pytest.mark.extended
 def test_data_directory_of_another_node_is_rejected(n3_stopped: ClusterHarness) -> None:
     code, stderr = serve(n3_stopped, "n1", data=str(n3_stopped.data("n3")))
     assert code == 1
@@ -92,6 +95,7 @@ def test_data_directory_of_another_node_is_rejected(n3_stopped: ClusterHarness) 
     assert "Traceback" not in stderr
 
 
+@pytest.mark.extended
 def test_data_directory_of_another_cluster_is_rejected(n3_stopped: ClusterHarness) -> None:
     code, stderr = serve(n3_stopped, "n3", cluster_name="another")
     assert code == 1
@@ -99,6 +103,7 @@ def test_data_directory_of_another_cluster_is_rejected(n3_stopped: ClusterHarnes
     assert "Traceback" not in stderr
 
 
+@pytest.mark.extended
 def test_second_process_on_the_same_data_directory_is_rejected(
     cluster3: ClusterHarness, clients: dict[str, Client]
 ) -> None:
@@ -110,6 +115,7 @@ def test_second_process_on_the_same_data_directory_is_rejected(
     assert clients["n2"].put("still", b"there").status == 200
 
 
+@pytest.mark.extended
 def test_port_in_use_is_reported_without_a_traceback(cluster3: ClusterHarness, tmp_path: Path) -> None:
     code, stderr = serve(cluster3, "n2", data=str(tmp_path / "fresh"))
     assert code == 1

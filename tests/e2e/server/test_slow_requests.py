@@ -148,6 +148,7 @@ def test_slow_replica_is_blamed_only_if_the_request_waited_for_it(cluster3: Prox
     assert ("disk", "n3") in [(share["cause"], share["node"]) for share in failed.json()["spent"]]
 
 
+@pytest.mark.extended
 @pytest.mark.alone
 def test_trace_of_a_multi_step_request_has_no_spans_of_other_requests(
     cluster3: ProxiedCluster, clients: Clients
@@ -197,6 +198,7 @@ def test_spans_join_the_trace_of_the_application(cluster3: ProxiedCluster, clien
     assert "private" not in str(Collector.spans)
 
 
+@pytest.mark.extended
 def test_slow_request_log_is_rate_limited_and_skips_lock_waits_with_an_unresponsive_collector(tmp_path: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as unresponsive:
         flags = ["--slow-request-s", "0", "--otlp-endpoint", f"http://127.0.0.1:{unresponsive.getsockname()[1]}"]

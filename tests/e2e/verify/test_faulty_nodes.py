@@ -155,6 +155,7 @@ def test_mirror_workload_is_skipped_without_mirrors(node: ClusterHarness, tmp_pa
     assert "skipped mirror: not supported by the store" in result.err
 
 
+@pytest.mark.extended
 def test_correct_node_is_valid_and_the_run_deletes_its_keys(node: ClusterHarness, tmp_path: Path) -> None:
     with FaultyNode(node.url("n1"), "none") as correct:
         result = verify(correct.url, tmp_path, "all")
@@ -178,6 +179,7 @@ def test_keep_option_keeps_the_keys(node: ClusterHarness, tmp_path: Path) -> Non
     assert listed["keys"]
 
 
+@pytest.mark.extended
 def test_keys_outside_the_run_are_not_touched(node: ClusterHarness, tmp_path: Path) -> None:
     cli = Cli(node.endpoints)
     assert cli("put", "verify", "mine").code == ExitCode.DONE

@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 
-from kvstore.cluster import heartbeats
+from kvstore.cluster import heartbeats, node
 from kvstore.cluster.locks import manager
-from kvstore.cluster.monitors import disk
+from kvstore.cluster.monitors import disk, sickness
 from tests.support.virtual_time import VirtualTimeLoop
 
 REAL_TIME_MODULES = {"test_link.py"}
@@ -23,10 +23,12 @@ def pytest_asyncio_loop_factories(item: pytest.Item) -> dict[str, Callable[[], a
 
 @pytest.fixture
 def slow_background_checks(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Make nodes send heartbeats and check leases and disk space less often, for tests that cover virtual minutes."""
+    """Make nodes send heartbeats and run their periodic checks less often, for tests that cover virtual minutes."""
     monkeypatch.setattr(heartbeats, "HEARTBEAT_INTERVAL_S", 1.0)
     monkeypatch.setattr(manager, "LEASE_CHECK_S", 2.0)
     monkeypatch.setattr(disk, "INTERVAL_S", 2.0)
+    monkeypatch.setattr(node, "POLL_S", 1.0)
+    monkeypatch.setattr(sickness, "TIMER_INTERVALS_S", (0.5,))
 
 
 @pytest.fixture(autouse=True)

@@ -79,7 +79,7 @@ async def verify_batches(directory: Path) -> tuple[int, int]:
         await engine.close()
 
 
-@pytest.mark.parametrize("wait_for", quick_first(2, [1, 40, 333]))
+@pytest.mark.parametrize("wait_for", quick_first(1, [1, 40, 333]))
 async def test_acknowledged_writes_survive_sigkill(
     start_child: Callable[..., Child], tmp_path: Path, wait_for: int
 ) -> None:
@@ -217,7 +217,7 @@ async def test_write_queued_behind_a_failed_commit_is_rejected(tmp_path: Path) -
     await engine.close()
 
 
-@pytest.mark.parametrize("wait_for", quick_first(2, [1, 60, 250]))
+@pytest.mark.parametrize("wait_for", quick_first(1, [1, 60, 250]))
 async def test_leaf_sums_and_hints_match_the_rows_after_sigkill(
     start_child: Callable[..., Child], tmp_path: Path, wait_for: int
 ) -> None:

@@ -54,6 +54,7 @@ def test_write_ahead_log_never_fills_the_disk(tmp_path: Path) -> None:
     assert lines == [f"acknowledged {number}" for number in range(1, 100)]
 
 
+@pytest.mark.extended
 def test_deletes_succeed_on_a_disk_that_another_program_has_filled(tmp_path: Path) -> None:
     """The deleted values are larger than the space available for the log, and the engine restarts between rounds."""
     lines = run_on_small_disk(f'for _ in 1 2 3; do {CHILD} delete_on_full_disk "$2"; done', "32m", tmp_path)

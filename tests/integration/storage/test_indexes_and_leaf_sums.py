@@ -13,6 +13,7 @@ from kvstore.storage.sqlite import indexes, schema
 from kvstore.storage.sqlite.journals import leaf_sums
 from tests.integration.storage.database_files import open_engine, run_sql, write_database
 from tests.support.engine_directories import accepted
+from tests.support.tiers import extended
 
 HASH_SPACE = 1 << 32
 
@@ -114,7 +115,7 @@ async def test_corrupt_row_is_listed_with_its_readable_fields(tmp_path: Path) ->
 # The sums of the hash tree leaves.
 
 
-@pytest.mark.parametrize("restart_every", [1, 7, 1_000])
+@pytest.mark.parametrize("restart_every", [extended(1), 7, extended(1_000)])
 async def test_flushing_the_leaf_journal_loses_no_sum(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, restart_every: int
 ) -> None:

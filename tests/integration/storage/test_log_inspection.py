@@ -169,7 +169,8 @@ def test_lost_page_cache_page_in_the_last_transaction_is_not_corruption(log: Wri
         assert log.check(log.overwritten(start, bytes(PAGE_BYTES)), BATCHES - 1) is None
 
 
-@pytest.mark.parametrize("byte_order", quick_first(1, ["little", "big"]))
+@pytest.mark.extended
+@pytest.mark.parametrize("byte_order", ["little", "big"])
 def test_flipped_bits_in_an_uncommitted_transaction_are_not_corruption(log: WriteAheadLog, byte_order: str) -> None:
     """The transaction was never acknowledged, even if a flipped bit makes one of its frames look like a commit."""
     log = with_new_checksums(log, {}, byte_order)
@@ -193,7 +194,9 @@ def test_every_flipped_bit_in_the_log_header_is_detected(log: WriteAheadLog) -> 
             assert f"at least {BATCHES} transactions that had been committed: its header is invalid" in reason
 
 
-@pytest.mark.parametrize("where", ["first frame", "middle", "commit", "start of the last transaction", "last"])
+@pytest.mark.parametrize(
+    "where", quick_first(1, ["first frame", "middle", "commit", "start of the last transaction", "last"])
+)
 def test_flipped_bit_in_each_frame_header_field_is_detected(log: WriteAheadLog, where: str) -> None:
     middle = log.commits[BATCHES // 2]
     frame = {
@@ -211,6 +214,7 @@ def test_flipped_bit_in_each_frame_header_field_is_detected(log: WriteAheadLog, 
         assert f"at least {lost} transaction" in reason
 
 
+@pytest.mark.extended
 @settings(max_examples=100)
 @given(data=st.data())
 def test_flipped_bit_anywhere_in_the_log_is_detected(log: WriteAheadLog, data: st.DataObject) -> None:
@@ -338,6 +342,7 @@ def connection(tmp_path: Path) -> Iterator[sqlite3.Connection]:
     connection.close()
 
 
+@pytest.mark.extended
 def test_stale_frames_from_before_a_log_reset_are_ignored(tmp_path: Path, connection: sqlite3.Connection) -> None:
     for _ in range(10):
         commit(connection, 5)
@@ -458,7 +463,7 @@ def with_new_checksums(log: WriteAheadLog, sizes: dict[int, int], byte_order: st
     return WriteAheadLog(log.database, bytes(rebuilt), log._scratch)
 
 
-@pytest.mark.parametrize("byte_order", ["little", "big"])
+@pytest.mark.parametrize("byte_order", quick_first(1, ["little", "big"]))
 def test_inspection_supports_both_byte_orders(log: WriteAheadLog, byte_order: str) -> None:
     rebuilt = with_new_checksums(log, {}, byte_order)
     assert (rebuilt.content == log.content) == (byte_order == sys.byteorder)

@@ -355,7 +355,7 @@ async def test_journalled_writes_survive_a_kill(tmp_path: Path) -> None:
     await engine.close()
 
 
-@pytest.mark.parametrize("seed", quick_first(2, range(6)))
+@pytest.mark.parametrize("seed", quick_first(1, range(6)))
 async def test_leaf_sums_are_recovered_from_either_journal(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int
 ) -> None:

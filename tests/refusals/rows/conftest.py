@@ -9,7 +9,7 @@ from tests.refusals.deployment import Deployment
 from tests.specification.stores.virtual import VirtualEnvironment
 from tests.support.tiers import extended
 
-QUICK_COLUMNS = ("byte-quota", "outdated-secret", "no-node")
+QUICK_COLUMNS = ("byte-quota",)
 
 
 @pytest.fixture(params=[name if name in QUICK_COLUMNS else extended(name) for name in COLUMNS])

@@ -67,7 +67,7 @@ class ForgetsThatItWasSent(FastPathProposer):
     "proposer", [FastPathProposer, PlainPromiseProposer, SummaryComparingProposer, UnpreparedProposer]
 )
 @pytest.mark.parametrize("preset", PRESETS)
-@with_seeds(6, SEEDS)
+@with_seeds(2, SEEDS)
 def test_fast_path_schedules_are_linearizable_and_converge(preset: str, proposer: type[Proposer], seeds: range) -> None:
     for seed in seeds:
         assert is_correct(seed, PRESETS[preset], Rules(proposer=proposer)), f"{preset}: seed {seed}"

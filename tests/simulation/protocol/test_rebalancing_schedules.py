@@ -7,6 +7,7 @@ import pytest
 from kvstore.cluster.membership.topology import ChangePhase
 from tests.simulation.protocol.linearizability import is_linearizable
 from tests.simulation.protocol.rebalancing_model import PRESETS, RebalancingModel, RebalancingRules, is_correct
+from tests.support.tiers import quick_first
 
 SEEDS = 25
 MUTANTS = {
@@ -26,7 +27,7 @@ MUTANTS = {
 MUTANT_SEEDS_MAX = 5_000
 
 
-@pytest.mark.parametrize("preset", PRESETS)
+@pytest.mark.parametrize("preset", quick_first(3, PRESETS))
 def test_schedules_are_linearizable_during_rebalancing(preset: str) -> None:
     done = 0
     aborted = 0

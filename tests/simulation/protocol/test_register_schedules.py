@@ -29,7 +29,7 @@ SEEDS = 100
 
 
 @pytest.mark.parametrize("preset", PRESETS)
-@with_seeds(25, SEEDS)
+@with_seeds(10, SEEDS)
 def test_schedules_are_linearizable_and_converge(preset: str, seeds: range) -> None:
     for seed in seeds:
         assert is_correct(seed, PRESETS[preset], Rules()), f"{preset}: seed {seed}"

@@ -26,7 +26,7 @@ SEEDS = 150
 
 
 @pytest.mark.parametrize("preset", PRESETS)
-@with_seeds(40, SEEDS)
+@with_seeds(15, SEEDS)
 def test_schedules_with_state_loss_are_linearizable_and_converge(preset: str, seeds: range) -> None:
     for seed in seeds:
         assert is_correct(seed, PRESETS[preset], Rules()), f"{preset}: seed {seed}"

@@ -17,6 +17,7 @@ from kvstore.cli.main import COMMANDS
 from kvstore.errors import NoNodeReachable, OutcomeUnknown
 from tests.support.cli_runner import Cli
 from tests.support.repository import ROOT
+from tests.support.tiers import quick_first
 from tests.unit.cli.all_commands import commands
 
 
@@ -74,7 +75,8 @@ def test_help_lists_every_option_that_has_no_variable() -> None:
 
 
 @pytest.mark.parametrize(
-    "arguments", [["--help"], ["serve", "--help"], ["dev", "--help"], ["lock", "run", "--help"], ["demo", "--help"]]
+    "arguments",
+    quick_first(2, [["--help"], ["serve", "--help"], ["dev", "--help"], ["lock", "run", "--help"], ["demo", "--help"]]),
 )
 def test_help_does_not_import_slow_libraries(arguments: list[str]) -> None:
     script = f"""

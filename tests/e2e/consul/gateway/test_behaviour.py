@@ -32,6 +32,7 @@ def block_on(gateway, threads, query) -> Future[ConsulResponse]:
     return waiter
 
 
+@pytest.mark.quick_on("file")
 def test_both_apis_share_keys_and_versions(gateway, client, folder):
     key = f"{folder}a"
     assert gateway.put(f"kv/{key}?flags={2**64 - 1}&cas=0", b"\xff one") is True
@@ -96,6 +97,7 @@ def test_a_placeholder_session_id_is_an_unknown_session(gateway, folder, session
     assert gateway.send("PUT", f"kv/{folder}key?acquire={session}").body.startswith(b"invalid session")
 
 
+@pytest.mark.quick_on("file")
 @pytest.mark.parametrize(("lock_delay", "allowance_s"), [("0s", 90), ("60s", 30)])
 def test_a_session_lives_twice_its_ttl_plus_the_allowance_that_its_lock_delay_leaves(
     endpoints, client, lock_delay, allowance_s
@@ -126,6 +128,7 @@ def test_a_session_expires_by_itself(gateway):
     wait_until(lambda: gateway.get(f"session/info/{session}").json() == [], "the session has expired")
 
 
+@pytest.mark.quick_on("file")
 def test_the_end_of_a_session_wakes_waiters_and_starts_the_lock_delay(gateway, other_gateway, threads, folder):
     key = f"{folder}leader"
     holder, successor = gateway.new_session(LockDelay="500ms"), gateway.new_session()
@@ -140,6 +143,7 @@ def test_the_end_of_a_session_wakes_waiters_and_starts_the_lock_delay(gateway, o
     assert gateway.entry(key)["LockIndex"] == 2
 
 
+@pytest.mark.quick_on("file")
 def test_a_new_gateway_releases_keys_and_counts_the_delay_from_the_end_of_the_session(endpoints, client, folder):
     flags = (*SHORT_SESSIONS, "--state-prefix", f"{folder}state/")
     with GatewayProcess(endpoints, *flags) as killed:
@@ -155,6 +159,7 @@ def test_a_new_gateway_releases_keys_and_counts_the_delay_from_the_end_of_the_se
         assert [gateway.put(f"kv/{folder}{number}?acquire={successor}") for number in range(2)] == [True, False]
 
 
+@pytest.mark.quick_on("file")
 @pytest.mark.parametrize("query", ["a", "?recurse"])
 def test_a_read_never_shows_an_ended_holder_even_before_a_sweep(gateway, client, folder, query):
     session = gateway.new_session()
@@ -164,6 +169,7 @@ def test_a_read_never_shows_an_ended_holder_even_before_a_sweep(gateway, client,
     assert "Session" not in gateway.get(f"kv/{folder}{query}").json()[0]
 
 
+@pytest.mark.quick_on("file")
 def test_a_gateway_with_another_state_prefix_leaves_a_lock_alone(gateway, endpoints, folder):
     session = gateway.new_session()
     assert gateway.put(f"kv/{folder}keys/leader?acquire={session}") is True
@@ -229,6 +235,7 @@ def test_a_transaction_with_the_most_operations_is_accepted(gateway, folder):
     assert gateway.get(f"kv/{folder}?keys").json() == sorted(keys)
 
 
+@pytest.mark.quick_on("file")
 def test_callers_can_neither_see_nor_change_the_state_keys(endpoints, client, folder):
     state = f"{folder}m/state/"
     with GatewayProcess(endpoints, "--state-prefix", state) as gateway:
@@ -263,6 +270,7 @@ def test_many_sessions_that_end_together_are_swept_despite_garbage_in_the_state(
     wait_until(lambda: client.count(folder) == 0, "the sweeper has deleted the keys")
 
 
+@pytest.mark.extended
 def test_sessions_end_on_etcd_despite_its_shortest_ttl_and_its_small_transactions(tmp_path):
     with EtcdCluster(tmp_path, 1, ["--max-txn-ops=16"]) as etcd, GatewayProcess([etcd.address], *SHORT_SESSIONS) as api:
         session = api.new_session(LockDelay="100ms")

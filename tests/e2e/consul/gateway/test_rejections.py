@@ -82,6 +82,7 @@ def test_a_malformed_request_is_rejected_and_not_logged(gateway):
     assert CALLER_TOKEN not in gateway.log()
 
 
+@pytest.mark.extended
 async def test_unread_responses_are_bounded_and_their_callers_are_disconnected(monkeypatch):
     monkeypatch.setattr(sending, "UNSENT_BYTES_MAX", 1)
     monkeypatch.setattr(sending, "CHUNK_TIMEOUT_S", 3600)

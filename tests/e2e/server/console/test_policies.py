@@ -106,6 +106,7 @@ def test_policy_is_created_changed_and_removed(page: Page, cluster: ClusterHarne
     assert stored(cluster) == {}
 
 
+@pytest.mark.extended
 def test_question_covers_a_hidden_parent_and_is_repeated_if_that_changes(page: Page, cluster: ClusterHarness) -> None:
     change(cluster, "org/", keep_versions=20)
     open_policies(page, create_token(cluster, "child", "admin:org/child"))
@@ -151,6 +152,7 @@ def test_concurrent_changes_keep_the_focus_and_are_not_overwritten(page: Page, c
     expect(page.get_by_role("alertdialog")).to_contain_text("changed meanwhile")
 
 
+@pytest.mark.extended
 def test_lost_response_is_unknown_until_a_repetition_succeeds(
     page: Page, cluster: ClusterHarness, relay: Relay
 ) -> None:
@@ -221,6 +223,7 @@ def test_page_works_without_tokens_beside_members_of_release_0_4(browser: Browse
         assert stored(mixed) == {"a/": {"keys_max": 5}}
 
 
+@pytest.mark.extended
 def test_only_a_quota_can_be_relaxed_with_a_member_down(page: Page, cluster: ClusterHarness, admin_token: str) -> None:
     change(cluster, "team/history/", keep_versions=5)
     change(cluster, "team/quota/", keys_max=1)

@@ -23,7 +23,6 @@ from tests.support.console import (
     sign_in,
 )
 from tests.support.relay import CUT, Relay, http_error
-from tests.support.tiers import extended
 from tests.support.tokens import ROOT_TOKEN, call_with_token
 
 
@@ -115,6 +114,7 @@ def test_token_is_created_extended_rotated_and_revoked(
     assert not re.search(f"{first}|{second}".encode(), relay.from_clients)
 
 
+@pytest.mark.extended
 def test_own_token_is_rotated_without_losing_the_secret_and_revoked_after_a_warning(
     page: Page, cluster: ClusterHarness, name: str
 ) -> None:
@@ -150,7 +150,8 @@ def test_secret_is_gone_after_leaving_the_page(page: Page, cluster: ClusterHarne
         assert_gone(page, secret)
 
 
-@pytest.mark.parametrize("response", [CUT, extended(http_error(502))], ids=["cut", "proxy-error"])
+@pytest.mark.extended
+@pytest.mark.parametrize("response", [CUT, http_error(502)], ids=["cut", "proxy-error"])
 def test_lost_response_is_an_unknown_outcome(
     page: Page, cluster: ClusterHarness, relay: Relay, name: str, response: bytes
 ) -> None:

@@ -87,7 +87,7 @@ def expiry_ms_of(cluster: Cluster, key: bytes) -> int:
 
 
 @pytest.mark.parametrize("primary", quick_first(1, NODES))
-@pytest.mark.parametrize("writer", NODES)
+@pytest.mark.parametrize("writer", quick_first(2, NODES))
 @pytest.mark.parametrize(("level", "step_ms"), [*((level, STEP_MS) for level in Level), (Level.STRONG, 2 * STEP_MS)])
 async def test_strong_reads_never_return_a_value_after_it_expired(
     primary: int, writer: int, level: Level, step_ms: int
@@ -139,7 +139,7 @@ async def test_weak_reads_use_the_clock_of_the_coordinator(skewed: Cluster) -> N
         assert [await list_keys(skewed, via, level) for via in NODES] == [[key], [], []]
 
 
-@pytest.mark.parametrize("via", NODES)
+@pytest.mark.parametrize("via", quick_first(1, NODES))
 @pytest.mark.parametrize("primary", NODES)
 async def test_create_succeeds_on_any_node_once_the_expiry_was_reported(
     skewed: Cluster, via: int, primary: int
@@ -206,7 +206,7 @@ async def test_deleting_an_expired_value_succeeds(skewed: Cluster) -> None:
     assert [await read_value(skewed, node_id, key) for node_id in NODES] == [None] * 3
 
 
-@pytest.mark.parametrize("level", list(Level))
+@pytest.mark.parametrize("level", quick_first(1, list(Level)))
 async def test_write_without_ttl_removes_the_expiry(skewed: Cluster, level: Level) -> None:
     key = skewed.key_with_primary(ON_TIME)
     await put_version(skewed, AHEAD, key, b"short", ttl_ms=TTL_MS)

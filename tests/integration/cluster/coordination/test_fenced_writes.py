@@ -38,6 +38,7 @@ from tests.integration.cluster.lock_clients import LockClient
 from tests.integration.cluster.replica_helpers import assert_hash_trees_match_rows, copy_directory, wait_until_recovered
 from tests.integration.cluster.request_helpers import store_granted_fences
 from tests.support.in_process_cluster import Cluster, Delivery, form_cluster, until
+from tests.support.tiers import quick_first
 
 INTERVAL_S = 1.0
 PURGE_WAIT_S = PURGE_AFTER_S + 4 * PASS_INTERVAL_S
@@ -345,7 +346,7 @@ async def miss_fenced_write(cluster: Cluster, node_id: int) -> None:
     assert isinstance(await cluster.put(via, b"another key", b"heard by all", needed=3), WriteOk)
 
 
-@pytest.mark.parametrize("missed", [0, 1, 2])
+@pytest.mark.parametrize("missed", quick_first(1, [0, 1, 2]))
 @pytest.mark.parametrize("loses_state", [0, 1, 2])
 @pytest.mark.parametrize("is_older", [False, True])
 async def test_recovery_loses_no_fence(missed: int, loses_state: int, is_older: bool) -> None:

@@ -30,7 +30,6 @@ from tests.integration.cluster.lock_clients import Connection, LockClient, lock_
 from tests.integration.cluster.locks.lock_schedules import Violation, run_schedule
 from tests.support.in_process_cluster import ROUND_TRIP_S, Cluster, Delivery, form_cluster, until
 from tests.support.memory_engine import MemoryDirectory
-from tests.support.tiers import quick_first
 
 LONG_TTL_S = 60.0
 SEEDS = 4
@@ -513,7 +512,8 @@ async def test_concurrent_vote_on_all_nodes_has_one_winner() -> None:
         assert sum(outcome.is_new for outcome in voted) == 1
 
 
-@pytest.mark.parametrize("seed", quick_first(1, range(SEEDS)))
+@pytest.mark.extended
+@pytest.mark.parametrize("seed", range(SEEDS))
 async def test_lock_has_at_most_one_holder_under_random_network_faults(seed: int) -> None:
     await run_schedule(seed)
 

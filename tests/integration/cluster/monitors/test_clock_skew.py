@@ -33,6 +33,7 @@ from kvstore.cluster.runtime.tasks import poll_until
 from kvstore.storage.ballot import NONE, ballot_of
 from kvstore.storage.record import Record
 from tests.support.in_process_cluster import Cluster, Delivery, form_cluster
+from tests.support.tiers import quick_first
 from tests.support.virtual_time import WALL_START_MS
 
 KEY = b"key"
@@ -90,7 +91,7 @@ async def test_node_with_a_bad_clock_rejects_writes_until_the_clock_is_corrected
     assert abs(skewed.ballots.now_ms() - clock.wall_ms()) <= 1
 
 
-@pytest.mark.parametrize("step_ms", [3_000, -3_000])
+@pytest.mark.parametrize("step_ms", quick_first(1, [3_000, -3_000]))
 async def test_clock_step_within_the_limit_does_not_interrupt_requests(step_ms: int) -> None:
     cluster = await form_cluster()
     for number in range(60):
@@ -157,7 +158,7 @@ async def test_isolated_node_does_not_flag_its_clock() -> None:
     assert all(not node.health.flags & HealthFlag.BAD_CLOCK for node in cluster.nodes)
 
 
-@pytest.mark.parametrize("step_ms", [HOUR_MS, -HOUR_MS])
+@pytest.mark.parametrize("step_ms", quick_first(1, [HOUR_MS, -HOUR_MS]))
 @pytest.mark.parametrize("step_after_s", [0, 15])
 @pytest.mark.parametrize("is_corrected_first", [True, False])
 async def test_cut_off_node_takes_weak_writes_after_its_clock_steps(
@@ -246,7 +247,7 @@ async def accept_and_restart(cluster: Cluster, record: Record, *node_ids: int) -
     await wait_for_heartbeats()
 
 
-@pytest.mark.parametrize("via", [0, 1, 2])
+@pytest.mark.parametrize("via", quick_first(1, [0, 1, 2]))
 @pytest.mark.parametrize("level", LEVELS)
 @pytest.mark.parametrize("weak", [True, False])
 async def test_future_record_can_be_read_overwritten_and_deleted(weak: bool, level: Level, via: int) -> None:

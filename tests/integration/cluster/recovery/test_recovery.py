@@ -39,6 +39,7 @@ from tests.integration.cluster.recovery.recovery_helpers import (
 )
 from tests.integration.cluster.replica_helpers import assert_hash_trees_match_rows, copy_directory, wait_until_recovered
 from tests.support.in_process_cluster import MANY_KEYS, Delivery, form_cluster, until
+from tests.support.tiers import quick_first
 from tests.support.virtual_time import WALL_START_MS
 
 # -- A lost or outdated data directory ---------------------------------------------------------------------------------
@@ -123,7 +124,7 @@ async def test_truncated_log_triggers_recovery_even_if_no_peer_notices_a_loss() 
     assert directory.log_truncation_reason is None
 
 
-@pytest.mark.parametrize("in_doubt", [1, 2, 3])
+@pytest.mark.parametrize("in_doubt", quick_first(1, [1, 2, 3]))
 async def test_nodes_in_doubt_about_their_logs_wait_for_all_members_and_need_no_operator(in_doubt: int) -> None:
     cluster = await filled_cluster()
     directories = [await cluster.kill(node_id) for node_id in range(3)]

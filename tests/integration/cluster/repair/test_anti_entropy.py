@@ -121,7 +121,7 @@ def add_row_index(node: Node, keys: Iterable[bytes]) -> None:
     node.engine.rows = rows  # type: ignore[method-assign]
 
 
-@pytest.mark.parametrize("count", [1, 100])
+@pytest.mark.parametrize("count", quick_first(1, [1, 100]))
 @pytest.mark.parametrize("newer", [(0,), (1,), (2,), (0, 2)])
 async def test_newer_records_reach_all_replicas(count: int, newer: tuple[int, ...]) -> None:
     """Records move in both directions, whichever replica starts the comparison."""
@@ -314,7 +314,8 @@ async def test_replicas_converge_despite_lost_messages() -> None:
     await until(partial(all_hold, cluster, records), 120)
 
 
-@pytest.mark.parametrize("kind", quick_first(1, [Accept, CompareLeaves, CompareEntries, ReadRecord]))
+@pytest.mark.extended
+@pytest.mark.parametrize("kind", [Accept, CompareLeaves, CompareEntries, ReadRecord])
 @pytest.mark.parametrize("is_detected", [True, False])
 async def test_peer_that_dies_during_repair_does_not_block_other_peers(
     monkeypatch: pytest.MonkeyPatch, kind: type, is_detected: bool
@@ -642,6 +643,7 @@ async def test_stats_report_the_sync_status_of_partitions() -> None:
     assert first.totals.record_bytes > 100
 
 
+@pytest.mark.extended
 async def test_anti_entropy_backs_off_from_a_peer_that_cannot_be_repaired() -> None:
     cluster = await form_with_anti_entropy()
     cluster.network.add_rule(Delivery.UNSENT, Accept, target=2)

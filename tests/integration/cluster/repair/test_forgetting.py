@@ -33,6 +33,7 @@ from kvstore.cluster.replica import fenced_rows
 from kvstore.storage.request_log import RequestId
 from tests.integration.cluster.lock_clients import LockClient, lock_managed_by
 from tests.support.in_process_cluster import Delivery, form_cluster
+from tests.support.tiers import quick_first
 
 pytestmark = pytest.mark.usefixtures("slow_background_checks")
 
@@ -70,7 +71,7 @@ async def assert_refused(cluster, fence):
             assert outcome.fence > fence.number
 
 
-@pytest.mark.parametrize("days_back", [0, 5])
+@pytest.mark.parametrize("days_back", quick_first(1, [0, 5]))
 async def test_lock_and_token_are_forgotten_after_a_day_whatever_the_clocks_do(days_back):
     cluster = await form_cluster()
     stale, last = await use_once(cluster), await use_once(cluster)

@@ -30,6 +30,7 @@ from kvstore.storage.ballot import NONE, ballot_of, unix_ms_of
 from kvstore.storage.record import Record
 from tests.integration.cluster.replica_helpers import copy_directory
 from tests.support.in_process_cluster import Cluster, Delivery, form_cluster, until
+from tests.support.tiers import quick_first
 
 pytestmark = pytest.mark.usefixtures("slow_background_checks")
 
@@ -198,7 +199,7 @@ LATE_ACCEPTS: dict[str, Callable[[Record], Accept]] = {
 }
 
 
-@pytest.mark.parametrize("kind", LATE_ACCEPTS)
+@pytest.mark.parametrize("kind", quick_first(1, LATE_ACCEPTS))
 async def test_accept_older_than_a_purged_deletion_is_rejected(kind: str) -> None:
     """Read repair, anti-entropy and hinted handoff can all send such accepts."""
     cluster = await form_cluster()
@@ -212,6 +213,7 @@ async def test_accept_older_than_a_purged_deletion_is_rejected(kind: str) -> Non
     assert has_row(cluster, b"key") == [False] * 3
 
 
+@pytest.mark.extended
 async def test_accept_older_than_a_purged_deletion_is_rejected_after_a_restart() -> None:
     cluster = await form_cluster()
     old, _ = await write_delete_and_purge(cluster)
@@ -221,6 +223,7 @@ async def test_accept_older_than_a_purged_deletion_is_rejected_after_a_restart()
     assert await is_absent(cluster, b"key")
 
 
+@pytest.mark.extended
 async def test_displaced_write_older_than_a_purged_deletion_is_dropped() -> None:
     """Such a write can come from a restored copy of a data directory."""
     cluster = await form_cluster()
@@ -244,6 +247,7 @@ async def test_hint_older_than_a_purged_deletion_is_dropped() -> None:
     assert has_row(cluster, b"key") == [False] * 3
 
 
+@pytest.mark.extended
 async def test_forwarded_merge_older_than_a_purged_deletion_leaves_the_key_absent() -> None:
     cluster = await form_cluster()
     old, _ = await write_delete_and_purge(cluster)
@@ -290,6 +294,7 @@ async def test_member_that_is_down_blocks_gc_until_it_catches_up() -> None:
     assert await is_absent(cluster, b"key")
 
 
+@pytest.mark.extended
 async def test_non_replica_member_that_is_down_blocks_gc() -> None:
     """That member may hold an old displaced write."""
     cluster = await form_cluster(4)
@@ -418,6 +423,7 @@ async def test_write_above_an_open_barrier_does_not_break_it() -> None:
     assert cluster.values_on_disk(b"key") == [b"new"] * 3
 
 
+@pytest.mark.extended
 async def test_displaced_write_below_an_open_barrier_breaks_it() -> None:
     cluster = await form_cluster()
     early = cluster.nodes[1].ballots.next_ballot()
@@ -503,6 +509,7 @@ async def test_interrupted_purge_is_completed_through_anti_entropy() -> None:
     assert gc_watermarks_of(cluster, b"key") == [watermark] * 3
 
 
+@pytest.mark.extended
 async def test_replica_that_restarts_before_its_purge_purges_with_the_next_watermark() -> None:
     cluster = await form_cluster(anti_entropy_interval_s=5.0)
     passes = [node.tombstone_gc.run_pass for node in cluster.nodes]
@@ -626,6 +633,7 @@ async def test_corrupt_record_blocks_gc() -> None:
     assert not reply.is_clear
 
 
+@pytest.mark.extended
 async def test_old_copy_of_a_data_directory_does_not_restore_a_purged_key() -> None:
     """The copy has the value but not the deletion. The node detects its state loss and learns the watermark."""
     cluster = await form_cluster(anti_entropy_interval_s=5.0)
@@ -642,6 +650,7 @@ async def test_old_copy_of_a_data_directory_does_not_restore_a_purged_key() -> N
     assert await is_absent(cluster, b"key")
 
 
+@pytest.mark.extended
 async def test_paused_member_that_seems_alive_blocks_gc() -> None:
     cluster = await form_cluster()
     await put(cluster, 0, b"key", b"old")
@@ -657,6 +666,7 @@ async def test_paused_member_that_seems_alive_blocks_gc() -> None:
     assert has_row(cluster, b"key") == [False] * 3
 
 
+@pytest.mark.extended
 async def test_replica_that_misses_the_purge_request_purges_through_anti_entropy() -> None:
     cluster = await form_cluster(anti_entropy_interval_s=5.0)
     key = cluster.key_with_primary(0)

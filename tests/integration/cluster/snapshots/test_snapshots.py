@@ -32,6 +32,7 @@ async def test_members_resume_commits_by_themselves_if_the_resume_request_is_los
         await taking
 
 
+@pytest.mark.extended
 async def test_idle_snapshot_is_dropped() -> None:
     cluster = await form_cluster()
     await cluster.nodes[0].snapshots.take()

@@ -33,6 +33,7 @@ from tests.support.scripted_node import (
     reserve_unreachable_url,
     serve_nodes,
 )
+from tests.support.tiers import quick_first
 
 
 class CurrentNode(ScriptedNode):
@@ -125,7 +126,9 @@ def test_client_works_after_an_exception_at_any_point_of_a_request(serve, error)
         assert not client._async._store._nodes._blocking_requests
 
 
-@pytest.mark.parametrize("call", [lambda db: db.incr("n"), lambda db: list(db.list())], ids=["write", "listing"])
+@pytest.mark.parametrize(
+    "call", quick_first(1, [lambda db: db.incr("n"), lambda db: list(db.list())]), ids=["write", "listing"]
+)
 def test_file_is_unlocked_after_an_exception_at_any_point_of_a_call(tmp_path, call):
     path = tmp_path / "app.db"
     with kvstore.open(path) as db, ThreadPoolExecutor(1) as thread:

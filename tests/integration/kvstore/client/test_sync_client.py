@@ -32,6 +32,7 @@ from tests.support.scripted_node import (
     problem,
     reserve_unreachable_url,
 )
+from tests.support.tiers import quick_first
 
 THREADS = 16
 
@@ -248,12 +249,14 @@ def run_without_errors(program: str) -> None:
     assert not process.stderr or is_gevent_warning, process.stderr
 
 
+@pytest.mark.quick_on("os.fork")
 @FORKS
 def test_forked_processes_use_their_own_connections(serve: Serve, fork: str) -> None:
     node = ScriptedNode(lambda request: VALUE if request.method == "GET" else WRITTEN)
     run_without_errors(FORKING_PROGRAM.replace("FORK", fork).replace("OPEN", f"kvstore.connect({serve(node)!r})"))
 
 
+@pytest.mark.quick_on("os.fork")
 @FORKS
 def test_forked_child_takes_its_own_locks_and_leaves_those_of_its_parent(tmp_path: Path, fork: str) -> None:
     locked = """
@@ -341,14 +344,17 @@ def test_async_client_works_in_successive_event_loops_but_not_in_two_at_once(ser
 
 @pytest.mark.parametrize(
     "usage",
-    [
-        "client = kvstore.connect(URLS); client.get('k')",
-        """
+    quick_first(
+        1,
+        [
+            "client = kvstore.connect(URLS); client.get('k')",
+            """
 threads = [threading.Thread(target=lambda: kvstore.connect(URLS).get("k")) for _ in range(20)]
 for thread in threads: thread.start()
 for thread in threads: thread.join()
 """,
-    ],
+        ],
+    ),
     ids=["one", "one in each thread"],
 )
 def test_program_that_never_closes_its_clients_exits_without_warnings(serve: Serve, usage: str) -> None:

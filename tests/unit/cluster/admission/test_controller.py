@@ -51,6 +51,7 @@ def test_few_closed_loop_clients_are_not_rejected_by_a_slow_server(clients: int,
     assert not server.rejected_s
 
 
+@pytest.mark.extended
 @settings(max_examples=20)
 @given(st.floats(1.3, 8.0), st.sampled_from([1_500.0, 3_000.0]))
 def test_overload_keeps_throughput_high_and_latency_bounded(load_factor: float, rate: float) -> None:

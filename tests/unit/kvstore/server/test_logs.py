@@ -11,6 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvstore.cluster.model.keys import KEY_CHARACTERS_MAX, escape_key
+from tests.support.tiers import quick_first
 
 SCRIPT = """
 import logging, structlog
@@ -50,7 +51,9 @@ input()
 """
 
 
-@pytest.mark.parametrize("setup", ["", "import os; os.set_blocking(2, False)"], ids=["blocking", "non-blocking"])
+@pytest.mark.parametrize(
+    "setup", quick_first(1, ["", "import os; os.set_blocking(2, False)"]), ids=["blocking", "non-blocking"]
+)
 def test_lines_that_an_unread_pipe_cannot_take_are_dropped_and_reported_in_place(setup: str) -> None:
     command = [sys.executable, "-c", setup + SCRIPT.format(level="info", log_format="json") + FLOOD]
     pipe = subprocess.PIPE
@@ -90,7 +93,7 @@ def test_piped_logs_are_one_json_object_per_line_on_stderr() -> None:
     assert "sesame" not in json.dumps(events)
 
 
-@pytest.mark.parametrize("log_format", ["json", "console"])
+@pytest.mark.parametrize("log_format", quick_first(1, ["json", "console"]))
 def test_tracebacks_show_no_variables(log_format: str) -> None:
     shown = run_script("info", log_format).stderr
     assert "ZeroDivisionError" in shown

@@ -13,6 +13,7 @@ from kvstore.cluster.model.requests import ListOk, ListRequest, ReplicasUnavaila
 from kvstore.cluster.protocol.messages.replication import Prepare, Scan, ScanReply, Unhealthy
 from kvstore.storage.engine import ScanPage
 from tests.support.in_process_cluster import Cluster, Delivery, form_cluster, until
+from tests.support.tiers import quick_first
 
 pytestmark = pytest.mark.usefixtures("slow_background_checks")
 
@@ -44,7 +45,7 @@ def listed_keys(listed: object) -> Sequence[bytes]:
     return [entry.key for entry in listed.entries]
 
 
-@pytest.mark.parametrize("level", LEVELS)
+@pytest.mark.parametrize("level", quick_first(1, LEVELS))
 async def test_quarantined_record_is_listed_by_another_replica(level: Level) -> None:
     cluster = await with_corrupt_records(2)
     listed = await cluster.page(2, b"key-", level=level)
@@ -59,7 +60,7 @@ async def test_quarantined_record_is_listed_by_another_replica(level: Level) -> 
     assert listed.replicas == ("n2",)
 
 
-@pytest.mark.parametrize("level", [Level.WEAK, Level.EVENTUAL])
+@pytest.mark.parametrize("level", quick_first(1, [Level.WEAK, Level.EVENTUAL]))
 async def test_listing_fails_when_no_replica_has_an_intact_record(level: Level) -> None:
     cluster = await with_corrupt_records(1, 2)
     cluster.network.cut_off(0)
@@ -88,7 +89,7 @@ async def test_replica_serves_only_pages_without_a_corrupt_record() -> None:
     assert not await can_scan(b"", None, 100)
 
 
-@pytest.mark.parametrize("level", [Level.WEAK, Level.EVENTUAL])
+@pytest.mark.parametrize("level", quick_first(1, [Level.WEAK, Level.EVENTUAL]))
 async def test_later_page_with_a_corrupt_record_comes_from_another_replica(level: Level) -> None:
     cluster = await with_corrupt_records(2)
     found: list[bytes] = []

@@ -64,7 +64,7 @@ def run_older_release(cluster, node_id, monkeypatch):
 
 
 @pytest.mark.parametrize(
-    ("count", "fault"), [(3, ""), extended(3, "missed"), extended(5, ""), (5, "missed"), (3, "older")]
+    ("count", "fault"), [(3, ""), extended(3, "missed"), extended(5, ""), extended(5, "missed"), extended(3, "older")]
 )
 async def test_ranges_directions_and_delimiters_match_a_model(count, fault, monkeypatch):
     rng = random.Random(f"{count} {fault}")

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 
+import pytest
+
 from kvstore.cluster.coordination.driver import OnOutcome
 from kvstore.cluster.coordination.weak_writing.displaced_writes import (
     CONCURRENT_MERGES_MAX,
@@ -105,6 +107,7 @@ async def test_merge_whose_submit_raises_is_retried() -> None:
     assert set(cluster.values_on_disk(b"key")) == {b"kept"}
 
 
+@pytest.mark.extended
 async def test_merges_run_back_to_back_at_the_concurrency_limit() -> None:
     cluster = await form_cluster()
     keys = [b"%d" % number for number in range(4 * CONCURRENT_MERGES_MAX)]

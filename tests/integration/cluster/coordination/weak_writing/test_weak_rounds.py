@@ -15,6 +15,7 @@ from kvstore.storage.ballot import NONE
 from kvstore.storage.keyspace import partition_of
 from tests.support.in_process_cluster import MANY_KEYS, ROUND_TRIP_S, Cluster, Delivery, form_cluster
 from tests.support.message_recorder import RecordedRequests, batched_accepts, record_requests
+from tests.support.tiers import quick_first
 
 KEYS = MANY_KEYS[:12]
 
@@ -208,7 +209,7 @@ async def test_weak_write_is_readable_at_once_on_its_coordinator() -> None:
         assert found.record.value == b"new"
 
 
-@pytest.mark.parametrize("delivery", [Delivery.UNSENT, Delivery.LOST])
+@pytest.mark.parametrize("delivery", quick_first(1, [Delivery.UNSENT, Delivery.LOST]))
 @pytest.mark.parametrize("needed", [1, 2])
 async def test_hint_is_stored_for_a_replica_that_fails_during_the_round(delivery: Delivery, needed: int) -> None:
     """The replica was considered alive when the round started, and the round is never resent."""

@@ -255,7 +255,8 @@ async def test_callback_that_fails_synchronously_does_not_lose_other_outcomes() 
     assert len(reported) == 20
 
 
-@pytest.mark.parametrize("seed", quick_first(1, range(15)))
+@pytest.mark.extended
+@pytest.mark.parametrize("seed", range(15))
 async def test_batches_keep_their_guarantees_under_random_faults(seed: int) -> None:
     """The faults are lost messages, stalled disks and small caches.
 
@@ -357,7 +358,7 @@ async def disk_contents(node: Node) -> tuple[object, ...]:
     return directory.states, directory.displaced_writes, sums
 
 
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize("seed", quick_first(3, range(12)))
 async def test_replica_decides_batched_accepts_exactly_as_single_accepts(seed: int) -> None:
     """The accepts include repeated keys, weak records that get displaced, and outdated ballots."""
     random = Random(seed)

@@ -75,6 +75,7 @@ async def test_competing_clients_win_about_equally_often() -> None:
     assert waits_s[-1] < 10 * waits_s[len(waits_s) // 2]
 
 
+@pytest.mark.extended
 async def test_client_that_sends_no_queue_ticket_also_wins() -> None:
     assert min(len(client.waits_s) for client in await run_clients(1, sends_ticket=False)) > 0
 

@@ -7,6 +7,8 @@ import os
 import time
 from random import Random
 
+import pytest
+
 import kvstore
 from tests.specification.stores.targets import Cluster
 from tests.specification.stores.virtual import VirtualEnvironment
@@ -17,6 +19,7 @@ SLOWDOWN = 20
 """A transaction then takes several seconds, and a node can be silent for longer than the timeout of a probe."""
 
 
+@pytest.mark.extended
 def test_every_transaction_is_confirmed_and_applied_once() -> None:
     with VirtualEnvironment() as environment:
         environment.replace(os, "urandom", Random(1).randbytes)

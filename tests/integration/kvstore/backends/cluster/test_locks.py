@@ -51,6 +51,7 @@ async def test_unlimited_wait_is_split_into_requests_of_at_most_ten_minutes():
     assert [500 < parse_duration(request.json()["wait"]) <= 600 for request in node.requests] == [True] * 3
 
 
+@pytest.mark.extended
 async def test_retry_pause_does_not_overflow_after_more_than_a_thousand_failures(monkeypatch):
     monkeypatch.setattr(retry_policy, "BACKOFF", retry_policy.BACKOFF._replace(max_s=0.0))
     node = ScriptedNode(*[UNAVAILABLE] * 1_030, LONG_GRANT)

@@ -185,7 +185,7 @@ async def test_parsed_headers_are_checked_against_each_query_string(node: HttpNo
         assert node.records[b"new"].expires_at_ms == 0
 
 
-@pytest.mark.parametrize("seed", quick_first(4, range(12)))
+@pytest.mark.parametrize("seed", quick_first(1, range(12)))
 async def test_responses_match_requests_however_the_bytes_are_split(node: HttpNode, seed: int) -> None:
     random = Random(seed)
     stream = await connect(node)

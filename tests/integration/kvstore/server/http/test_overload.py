@@ -14,6 +14,7 @@ from kvstore.server.http.admission.loop_lag import LAG_INTERVAL_S, LAG_SAMPLES, 
 from kvstore.server.http.connections import send_buffers
 from tests.integration.kvstore.server.http.in_process_node import HttpNode, StartNode
 from tests.integration.kvstore.server.http.probes import metric, wait_until
+from tests.support.tiers import quick_first
 
 PUT = b"PUT /v1/kv/%s HTTP/1.1\r\nHost: localhost\r\nContent-Length: 1\r\n\r\nx"
 
@@ -223,7 +224,7 @@ async def test_concurrent_bodies_are_rejected_once_they_exceed_the_byte_limit(st
     await wait_until(lambda: metric(node, "kvstore_body_bytes_in_flight") == 0)
 
 
-@pytest.mark.parametrize("path", ["/v1/kv/large?timeout=30s", "/v1/kv?values=true&timeout=30s"])
+@pytest.mark.parametrize("path", quick_first(1, ["/v1/kv/large?timeout=30s", "/v1/kv?values=true&timeout=30s"]))
 async def test_oldest_slow_readers_are_disconnected_when_unread_responses_exceed_the_limit(
     start_node: StartNode, monkeypatch: pytest.MonkeyPatch, path: str
 ) -> None:

@@ -102,6 +102,7 @@ async def test_lock_ttl_and_wait_accept_exactly_the_described_values(
         assert (response.status == 201) is (re.search(schema["pattern"], text) is not None), text
 
 
+@pytest.mark.extended
 @pytest.mark.cluster
 def test_every_example_in_the_reference_gets_the_documented_response(tmp_path: Path) -> None:
     """The examples run in page order against a new cluster. Each JSON response must have the documented fields."""

@@ -83,6 +83,7 @@ def test_page_shows_a_lane_per_process_and_numbers_the_conflicting_operations(tm
     assert result["cut"] == 0
 
 
+@pytest.mark.extended
 def test_operations_can_be_navigated_by_keyboard(tmp_path: Path) -> None:
     result = evaluate_in_browser(
         """
@@ -109,6 +110,7 @@ def test_operations_can_be_navigated_by_keyboard(tmp_path: Path) -> None:
     assert result["lit"] == 1
 
 
+@pytest.mark.extended
 def test_buttons_filter_the_operations_and_switch_to_a_time_axis(tmp_path: Path) -> None:
     result = evaluate_in_browser(
         """

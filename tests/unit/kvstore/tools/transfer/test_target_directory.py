@@ -106,6 +106,7 @@ def read_export(directory: Path) -> dict[str, StoredValue]:
     return imported
 
 
+@pytest.mark.quick_on("plain")
 def test_every_key_round_trips_with_its_content_type_and_expiry(directory: Path) -> None:
     values = {
         key: StoredValue(key.encode(), (OCTET_STREAM, "text/plain")[index % 2], (None, None, SOON)[index % 3])

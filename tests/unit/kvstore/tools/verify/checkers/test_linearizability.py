@@ -388,6 +388,7 @@ def test_stale_read_after_many_weak_and_unknown_writes_is_found(versions: bool) 
     assert [op.kind for op in check_result.findings[0].operations] == ["put", "put", "read"]
 
 
+@pytest.mark.extended
 def test_lost_update_after_thousands_of_operations_is_found() -> None:
     """A plain search would try every combination of the writes with an unknown outcome."""
     events = SimulatedRegister(random.Random(0), processes=12, values=4, kinds=STRONG_KINDS, unknown=0.02).run(6000)
