@@ -546,8 +546,8 @@ async def test_busy_database_is_not_reported_as_corruption(
         await engine.scrub(0, 10)
 
 
-_INTACT_DATABASE: list[bytes] = []
-"""Caches the bytes of the intact database across the examples of the Hypothesis test below."""
+_INTACT_FILES: dict[str, bytes] = {}
+"""Caches the intact data directory across the examples of the Hypothesis test below."""
 
 
 @pytest.mark.extended
@@ -557,13 +557,13 @@ async def test_any_flipped_bit_in_rows_or_indexes_is_found_or_harmless(
     tmp_path_factory: pytest.TempPathFactory, data: st.DataObject
 ) -> None:
     """A load never returns wrong data, and the scrub reports every key that no longer loads correctly."""
-    if not _INTACT_DATABASE:
+    if not _INTACT_FILES:
         source = await write_database(tmp_path_factory.mktemp("intact"), StorageBatch(STATES))
         database = sqlite3.connect(source)
         database.execute("VACUUM")  # The emptied journal page still contains stale copies of the keys.
         database.close()
-        _INTACT_DATABASE.append(source.read_bytes())
-    content = bytearray(_INTACT_DATABASE[0])
+        _INTACT_FILES.update({path.name: path.read_bytes() for path in source.parent.iterdir()})
+    content = bytearray(_INTACT_FILES["kvstore.db"])
     pages = [page for page in range(0, len(content), PAGE_BYTES) if content[page] in (TABLE_LEAF, INDEX_LEAF)]
     page = data.draw(
         st.sampled_from([page for page in pages if b"that is long enough" in content[page : page + PAGE_BYTES]])
@@ -572,7 +572,8 @@ async def test_any_flipped_bit_in_rows_or_indexes_is_found_or_harmless(
     bit = data.draw(st.integers(0, 7))
     content[byte] ^= 1 << bit
     directory = tmp_path_factory.mktemp("flipped")
-    (directory / "kvstore.db").write_bytes(content)
+    for name, stored in (_INTACT_FILES | {"kvstore.db": content}).items():
+        (directory / name).write_bytes(stored)
     engine = await open_engine(directory)
     loaded = await engine.load(list(STATES))
     wrong = {key for key, state in loaded.items() if state != STATES[key]}
