@@ -15,8 +15,8 @@ from functools import partial
 
 from msgspec.structs import replace
 
-from kvstore.api.bodies.copy_state import Lineage, Mark
-from kvstore.errors import KvstoreError
+from kvstore.api.bodies.copy_state import Lineage, Mark, TokenMark
+from kvstore.errors import KvstoreError, OutcomeUnknown
 from kvstore.tools.copy.checkpoint import CopyCheckpoint
 from kvstore.tools.copy.copy_back import find_refill
 from kvstore.tools.copy.endpoint import StoreEndpoint
@@ -28,6 +28,10 @@ from kvstore.tools.copy.source_records import VERSION, SourceRecord, SourceRecor
 ONCE = "once"
 """The value of --accept-source if it is given without one."""
 ALWAYS = "always"
+_MARK_UNCONFIRMED = (
+    "Source unavailable: FROM did not confirm the mark with which this copy records its position. "
+    "No key in FROM was changed. Check that FROM is up and has a quorum."
+)
 _PROBLEMS = {
     Verdict.REPLACED: "is not the store that TO was copied from, or has lost its data",
     Verdict.REWOUND: "has gone back to an earlier state",
@@ -211,18 +215,23 @@ class SourceGuard:
 
     async def _next_position(self) -> Position:
         """Check the source, add a mark to it if possible, and return its current position."""
-        state = self._source.copy_state
         witnesses = self._witnesses
         previous = self._record.position
-        lineage = await state.lineage(None if self._reads_file_once else previous.mark, previous.token_mark)
+        lineage = await self._marked_lineage(None if self._reads_file_once else previous.mark, previous.token_mark)
         await self._verify(lineage)
         if _has_lost(lineage, previous.mark):  # Someone has deleted all keys of etcd.
             previous = Position(Mark(previous.mark.copy_id))
-            lineage = await state.lineage(previous.mark)
+            lineage = await self._marked_lineage(previous.mark)
             await self._verify(replace(lineage, marks=None))
         if self._reads_file_once:  # The marks that the file has may be older than the record.
             lineage = replace(lineage, marks=None)
         return await position_of(self._source, lineage, previous, witnesses)
+
+    async def _marked_lineage(self, mark_after: Mark | None, token_mark: TokenMark | None = None) -> Lineage:
+        try:
+            return await self._source.copy_state.lineage(mark_after, token_mark)
+        except OutcomeUnknown as error:  # The usual message would suggest that a write to the user's keys is in doubt.
+            raise OutcomeUnknown(_MARK_UNCONFIRMED, code=error.code, status=error.status) from error
 
     async def _verify(self, lineage: Lineage) -> None:
         verdict = await judge(self._source, lineage, self._record.position)

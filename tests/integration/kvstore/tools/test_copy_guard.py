@@ -9,7 +9,8 @@ from typing import Any
 
 import pytest
 
-from kvstore import AsyncClient, Put
+from kvstore import AsyncClient, OutcomeUnknown, Put
+from kvstore.api.bodies.copy_state import Lineage, Mark
 from kvstore.backends.file.store import FileStore
 from kvstore.tools.copy.checkpoint import CopyCheckpoint
 from kvstore.tools.copy.copier import Copier
@@ -46,3 +47,24 @@ async def test_source_that_is_overwritten_between_two_pages_deletes_nothing(
             with pytest.raises(SourceChanged):
                 await Copier(source, target, checkpoint, report, deletes=True).run()
         assert await standby.count("") == 3
+
+
+async def test_source_that_dies_during_a_mark_puts_no_key_in_doubt(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def lose_marks(_state: object, mark_after: Mark | None = None, *_: object) -> Lineage:
+        if mark_after is not None:
+            raise OutcomeUnknown("Outcome unknown: the write was sent.")
+        return Lineage()
+
+    def give_up(error: Exception) -> None:
+        raise error
+
+    stores = [FileStore(tmp_path / "main.db"), FileStore(tmp_path / "standby.db")]
+    source, target = (StoreEndpoint(store, "", 60, give_up) for store in stores)
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
+    monkeypatch.setattr(type(source.copy_state), "lineage", lose_marks)
+    async with AsyncClient(stores[0]), AsyncClient(stores[1]):
+        guard = SourceGuard(source, ["main"], SourceRecords(target, ["standby"], print), CopyReport(print, print))
+        with closing(CopyCheckpoint()) as checkpoint, pytest.raises(OutcomeUnknown, match="No key in FROM was changed"):
+            await guard.identify(None, checkpoint, is_lasting=True)
