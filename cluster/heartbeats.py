@@ -145,6 +145,7 @@ class Heartbeats:
             minority_wait_ms=self.minority_writes.longest_wait_ms(),
             missing_links=self.links.missing_at(self.services.node_id),
             delays=self.sickness_monitor.delays(),
+            has_read_errors=self.services.engine.recent_read_error is not None,
         )
         respond(token, reply)
 
@@ -162,6 +163,7 @@ class Heartbeats:
             self._update_peer(node_id, reply.protocol)
             self.restore.merge(reply.restore_state)
             self._ballots.catch_up(reply.expired_until_ms)
+            self._peer_health.has_read_errors[node_id] = reply.has_read_errors
             self.links.record(node_id, reply.missing_links)
             if reply.minority_wait_ms is not None:
                 self.ballot_expiry.note_report(node_id, sent_s, reply.minority_wait_ms)

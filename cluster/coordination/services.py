@@ -72,7 +72,7 @@ class NodeServices:
         down = topology.names(self.down_members(topology))
         return f". {describe_absent_members(down)}" if down else ""
 
-    def describe_unhealthy(self, node_ids: Collection[int]) -> str:
+    def describe_unhealthy(self, node_ids: Collection[int], with_read_errors: Collection[int] = ()) -> str:
         """Say why each of these members cannot accept writes. Return "" unless one of them is up but unhealthy."""
         topology = self.topology()
         flags = self.context.peer_health.flags | {self.node_id: self.health.flags}
@@ -80,7 +80,9 @@ class NodeServices:
         up = sorted(topology.by_node_id.keys() & set(node_ids) - down)
         hung = [node_id for node_id in up if self.context.peer_health.sickness_of(node_id) is Sickness.HUNG_DISK]
         flags_by_name = ((topology.name_of(node_id), flags.get(node_id, HealthFlag(0))) for node_id in up)
-        return describe_unhealthy(flags_by_name, topology.names(down), topology.names(hung))
+        return describe_unhealthy(
+            flags_by_name, topology.names(down), topology.names(hung), topology.names(with_read_errors)
+        )
 
     def are_all_members_up(self) -> bool:
         return not self.down_members(self.topology())

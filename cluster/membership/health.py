@@ -129,6 +129,8 @@ class PeerHealth:
         """The most recent health flags of each peer, by node id."""
         self.delays: dict[int, Delays | None] = {}
         """The most recent delays of each peer, by node id. A peer of an older release reports None."""
+        self.has_read_errors: dict[int, bool] = {}
+        """Whether a disk read has recently failed on each peer, by node id. Older releases do not report this."""
         self.has_hidden_member = False
         """True if a peer reaches a member that this node cannot reach, not even through a relay."""
         self.poorly_connected: set[int] = set()

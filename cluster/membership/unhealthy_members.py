@@ -19,8 +19,13 @@ _CAUSES = {
 }
 
 
-def describe_unhealthy(up: Iterable[tuple[str, HealthFlag]], down: Collection[str], hung: Collection[str]) -> str:
-    """Return a text such as "n1, n2: full disk; n3: unreachable", or "" if all members that are up accept writes."""
+def describe_unhealthy(
+    up: Iterable[tuple[str, HealthFlag]],
+    down: Collection[str],
+    hung: Collection[str],
+    with_read_errors: Collection[str] = (),
+) -> str:
+    """Return a text such as "n1, n2: full disk; n3: unreachable", or "" if all members that are up are healthy."""
     names_by_cause: defaultdict[str, list[str]] = defaultdict(list)
     for name, flags in up:
         # A completely full disk sets STUCK too.
@@ -28,6 +33,8 @@ def describe_unhealthy(up: Iterable[tuple[str, HealthFlag]], down: Collection[st
         for flag in shown & WRITE_BLOCKING_FLAGS:
             is_hung = flag is HealthFlag.STUCK and name in hung
             names_by_cause["hung disk" if is_hung else _CAUSES.get(flag, "unhealthy")].append(name)
+        if name in with_read_errors:
+            names_by_cause["disk reads fail"].append(name)
     if names_by_cause and down:
         names_by_cause["unreachable"] = list(down)
     return "; ".join(f"{_list(names)}: {cause}" for cause, names in names_by_cause.items())

@@ -72,6 +72,8 @@ class HeartbeatReply(msgspec.Struct, frozen=True, array_like=True, gc=False, tag
     """See MissingLinks in membership/links.py."""
     delays: Delays | None = None
     """Older nodes do not say."""
+    has_read_errors: bool = False
+    """True if a disk read has recently failed on the replying node. It only explains errors, and affects no routing."""
 
 
 class Heartbeat(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=10):

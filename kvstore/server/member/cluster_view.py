@@ -123,7 +123,7 @@ class ClusterView:
         cluster = self._cluster
         if for_s < OUTAGE_SHOWS_S or self.topology.change is not None or cluster.broken_links():
             return False
-        return not cluster.services.engine.recent_read_error and all(
+        return not self._members_with_read_errors() and all(
             cluster.peer_health.is_writable(node_id)
             and node_id not in cluster.peer_health.sick
             and (node_id == self.node_id or not cluster.transport.is_quiet(node_id))
@@ -133,8 +133,12 @@ class ClusterView:
     def describe_unhealthy(self) -> str:
         """Say why members cannot serve requests. Return "" unless a member is up but unhealthy."""
         services = self._cluster.services
-        own_disk = f"{self.node_name}: disk reads fail" if services.engine.recent_read_error else ""
-        return "; ".join(filter(None, (own_disk, services.describe_unhealthy(self.topology.by_node_id))))
+        return services.describe_unhealthy(self.topology.by_node_id, self._members_with_read_errors())
+
+    def _members_with_read_errors(self) -> list[int]:
+        own = {self.node_id: self._cluster.services.engine.recent_read_error is not None}
+        has_errors = self._cluster.peer_health.has_read_errors | own
+        return [node_id for node_id in self.topology.by_node_id if has_errors.get(node_id)]
 
     def _member_view(self, node_id: int) -> MemberView:
         member = self.topology.by_node_id[node_id]

@@ -82,6 +82,11 @@ def test_heartbeats_are_decoded_with_delays() -> None:
         assert msgspec.msgpack.decode(bytes.fromhex(sample), type=type(message)) == message
 
 
+def test_heartbeat_reply_is_decoded_with_read_errors() -> None:
+    reply = msgspec.msgpack.decode(bytes.fromhex("9f1d010200c000c300140000c080c0c3"), type=HeartbeatReply)
+    assert reply == HeartbeatReply(1, 2, protocol=20, has_read_errors=True)
+
+
 def test_batched_prepares_are_decoded_with_and_without_summaries() -> None:
     for sample, message in {
         "9209919302c4016b08": PrepareMany([Prepare(b"k", 8)]),

@@ -25,19 +25,20 @@ def test_restore_names_a_member_that_is_down(tmp_path: Path) -> None:
 
 
 def test_corrupt_page_is_reported_as_soon_as_a_request_has_met_it(tmp_path: Path) -> None:
-    with ClusterHarness(tmp_path, 1, replicas=1) as node, kvstore.connect(node.endpoints, timeout=30) as client:
+    with ClusterHarness(tmp_path, 2, replicas=2) as cluster, kvstore.connect(cluster.endpoints, timeout=30) as client:
         client.batch([kvstore.Put(f"k{number}", f"value {number};" * 50) for number in range(100)])
-        node.terminate("n1")  # A clean stop moves the rows from the write-ahead log into the database file.
-        node.spawn("n1")
-        node.wait_ready("n1")
-        with (node.data("n1") / "kvstore.db").open("r+b") as database:
+        cluster.terminate("n1")  # A clean stop moves the rows from the write-ahead log into the database file.
+        cluster.spawn("n1")
+        cluster.wait_ready("n1")
+        with (cluster.data("n1") / "kvstore.db").open("r+b") as database:
             content = database.read()
             page_bytes = int.from_bytes(content[16:18])
             for offset in range(0, len(content), page_bytes):
                 if b"value 50;" in content[offset : offset + page_bytes]:
                     database.seek(offset)
                     database.write(bytes(page_bytes))
-        with clients_for(node) as http:
+        with clients_for(cluster) as http:
             error = http["n1"].get("k50").body.decode()
+            wait_until(lambda: b"n1: disk reads fail" in http["n2"].get("k50").body, "n2 to name the disk of n1")
         assert ("n1: disk reads fail" in error, "too busy" in error) == (True, False), error
-        assert "disk-reads-fail" in {problem["kind"] for problem in Cli(node.endpoints)("status").json()["problems"]}
+        assert "disk-reads-fail" in {problem["kind"] for problem in Cli(cluster.endpoints)("status").json()["problems"]}
