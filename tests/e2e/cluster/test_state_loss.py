@@ -392,12 +392,13 @@ def test_commit_that_hits_a_malformed_page_marks_the_database_for_replacement(
     cluster.node_flags["n3"] = ["--scrub-period-s", "1000"]
     cluster.restart("n3")
     wait_until(lambda: metric(cluster, "n3", "kvstore_scrubbed_rows_total") >= KEYS, "n3's only scrub to finish")
+    dataset.check("n3")  # This caches the records. n3 would refuse to write a key whose record it cannot read.
     corrupt_page(cluster.data("n3") / "kvstore.db")
     dataset.write("n1")
     assert cluster.exit_code("n3") == 1
     last = cluster.log("n3").splitlines()[-1]
     assert "malformed" in last
-    assert last.endswith("At its next start, the node moves this database aside and recovers from other replicas")
+    assert "If the damage is still there at its next start, the node moves this database aside" in last
     check_database_is_replaced(cluster, dataset)
 
 
