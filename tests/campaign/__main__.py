@@ -25,8 +25,10 @@ def main() -> int | str:
     parser.add_argument("--jobs", type=int, default=2, help="number of steps that run at once")
     parser.add_argument("--minutes", type=float, default=720, help="time after which this run stops")
     options = parser.parse_args()
-    if options.jobs < 1 or min(options.seeds, options.rounds, options.seconds) < 0:
-        parser.error("--jobs must be at least 1, and no number may be negative")
+    if not (options.jobs > 0 and options.seconds > 0 and options.minutes > 0):
+        parser.error("--jobs, --seconds and --minutes must be positive")
+    if options.seeds < 0 or options.rounds < 0:
+        parser.error("--seeds and --rounds must not be negative")
     try:
         parse_fault_kinds(options.faults)
     except ValueError as error:
