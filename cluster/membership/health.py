@@ -204,9 +204,10 @@ class PeerHealth:
             self.sick.pop(node_id, None)
 
     def forget_departed(self, members: Iterable[int]) -> None:
-        """Forget the delays and the sickness of nodes that have left the cluster."""
+        """Forget the delays, the sickness and the read errors of nodes that have left the cluster."""
         for node_id in self.delays.keys() - members:
             del self.delays[node_id]
+            self.has_read_errors.pop(node_id, None)
             self.sick.pop(node_id, None)
 
     def sickness_of(self, node_id: int) -> Sickness:
