@@ -53,6 +53,14 @@ def token_command(cluster: ClusterHarness, *arguments: str) -> str:
     return result.out.decode().strip()
 
 
+def read_error(mirror: kvstore.Mirror) -> str:
+    try:
+        mirror.get("app/key")
+    except kvstore.Unavailable as error:
+        return str(error)
+    return ""
+
+
 @pytest.mark.parametrize("fault", ["hung", "killed", "cut off"])
 def test_mirror_moves_to_another_node_or_raises(cluster: ProxiedCluster, db: kvstore.Client, fault: str) -> None:
     fail, repair = {
@@ -124,9 +132,8 @@ def test_mirror_follows_the_rotation_and_revocation_of_its_token(
         token_command(cluster, "revoke", "app")
         for mirror in (bounded, unbounded):
             wait_until(lambda mirror=mirror: isinstance(mirror._follower.error, kvstore.NotAllowed), "the revocation")
-        wait_until(lambda: bounded.age > BOUND_S, "the mirror to age")
-        with pytest.raises(kvstore.Unavailable, match="token"):
-            bounded.get("app/key")
+        # A revocation takes up to 5 s to reach every node, and until then the mirror can connect again.
+        wait_until(lambda: "token" in read_error(bounded), "reads to fail because of the token")
         assert texts(unbounded) == {"app/key": "new"}
 
 

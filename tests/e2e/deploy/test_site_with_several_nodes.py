@@ -34,6 +34,7 @@ def check_own_writes(client: kvstore.Client, prefix: str) -> None:
     assert [entry.key for entry in client.list(prefix)] == keys
 
 
+@pytest.mark.alone  # HAProxy moves a client to the other node if one health check takes 500 ms.
 def test_clients_with_offline_tokens_see_their_weak_writes_also_after_restarts(tmp_path: Path) -> None:
     (tmp_path / "root.token").write_text(ROOT_TOKEN)
     authority = Authority(tmp_path / "certs")

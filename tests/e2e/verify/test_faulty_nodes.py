@@ -48,6 +48,8 @@ async def findings_for(node: ClusterHarness, bug: str, workload: str, directory:
     injections = 4 if bug in {"two-holders", "no-compare"} else INJECTIONS  # Their chances are slow to come.
     if bug == "torn-mirror":  # The first events only repeat what the mirrors have listed.
         injections *= 10
+    if bug == "lost-event":  # A watch may skip versions, so only the loss of a key's last event is a violation.
+        injections *= 20
 
     async def run_steps(workload: Workload, worker: WorkloadClient) -> None:
         while faulty.injections < injections:
