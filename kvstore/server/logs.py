@@ -15,17 +15,26 @@ import logging
 import os
 import select
 import sys
+import time
+from collections import defaultdict
 from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import dataclass
+from math import inf
 from typing import Any, TextIO, cast
 
 import structlog
+from structlog.typing import EventDict
 
 from kvstore.server.config.node_config import NodeConfig
 from kvstore.server.line_queue import LineQueue
+from kvstore.storage import io_errors
 
 FLUSH_TIMEOUT_S = 1.0
 """How long an exiting process waits for its last log lines to be written."""
+REPEATS_MAX = 20
+REPEAT_PERIOD_S = 10.0
+"""An error is logged at most REPEATS_MAX times in this period, because a bad disk fails every read of a page."""
 
 
 def configure(config: NodeConfig) -> None:
@@ -48,14 +57,17 @@ def configure(config: NodeConfig) -> None:
     structlog.contextvars.bind_contextvars(node=config.name)
     sys.stderr = cast(TextIO, QueuedStderr(sys.stderr, render_loss))
     atexit.register(flush)
+    repeats = _RepeatLimit()
     structlog.configure(
-        processors=[*shared, renderer],
+        processors=[repeats.filter_event, *shared, renderer],
         wrapper_class=structlog.make_filtering_bound_logger(level),
         logger_factory=structlog.WriteLoggerFactory(sys.stderr),
         cache_logger_on_first_use=True,
     )
     handler = logging.StreamHandler(sys.stderr)
-    handler.setFormatter(structlog.stdlib.ProcessorFormatter(processor=renderer, foreign_pre_chain=shared))
+    handler.addFilter(repeats.filter_record)
+    foreign_chain = [structlog.stdlib.ExtraAdder(["more"]), *shared]
+    handler.setFormatter(structlog.stdlib.ProcessorFormatter(processor=renderer, foreign_pre_chain=foreign_chain))
     logging.basicConfig(handlers=[handler], level=max(level, logging.WARNING), force=True)
 
 
@@ -68,6 +80,41 @@ def flush() -> None:
 def lost_lines() -> int:
     """Return the number of log lines that this process could not write."""
     return sys.stderr.queue.dropped_lines + sys.stderr.failed_lines if isinstance(sys.stderr, QueuedStderr) else 0
+
+
+@dataclass
+class _Repeats:
+    period_end_s: float = -inf
+    logged: int = 0
+    suppressed: int = 0
+
+
+class _RepeatLimit:
+    """Suppresses errors that repeat too often. The next line with the same message counts them in the field `more`."""
+
+    def __init__(self) -> None:
+        self._by_message: defaultdict[str, _Repeats] = defaultdict(_Repeats)
+        """The messages are constants of the source code, which bounds their number."""
+
+    def filter_event(self, _logger: object, _level: str, event: EventDict) -> EventDict:
+        if "error" in event and not self._admit(event["event"], event):
+            raise structlog.DropEvent
+        return event
+
+    def filter_record(self, record: logging.LogRecord) -> bool:
+        return record.name != io_errors.log.name or self._admit(record.msg, vars(record))
+
+    def _admit(self, message: str, fields: EventDict) -> bool:
+        repeats = self._by_message[message]
+        if (now_s := time.monotonic()) >= repeats.period_end_s:
+            if repeats.suppressed:
+                fields["more"] = repeats.suppressed
+            repeats = self._by_message[message] = _Repeats(now_s + REPEAT_PERIOD_S)
+        if repeats.logged >= REPEATS_MAX:
+            repeats.suppressed += 1
+            return False
+        repeats.logged += 1
+        return True
 
 
 class QueuedStderr(io.TextIOBase):

@@ -71,8 +71,24 @@ def test_lines_that_an_unread_pipe_cannot_take_are_dropped_and_reported_in_place
     assert reported == lost > 0
 
 
-def run_script(level: str, log_format: str) -> subprocess.CompletedProcess[str]:
-    command = [sys.executable, "-c", SCRIPT.format(level=level, log_format=log_format)]
+REPEATED_ERRORS = """
+import time
+from kvstore.storage.io_errors import log_failed_read
+for now_s in [0] * 500 + [10, 10]:
+    time.monotonic = lambda: now_s
+    log.error("cannot read records from disk", error="malformed")
+    log_failed_read("kvstore.db", OSError("malformed"))
+"""
+
+
+def test_each_repeated_error_is_logged_twenty_times_in_ten_seconds_and_the_rest_is_counted() -> None:
+    events = [json.loads(line) for line in run_script("info", "json", REPEATED_ERRORS).stderr.splitlines()]
+    for message in ("cannot read records", "Disk error"):
+        assert [event.get("more") for event in events if message in event["event"]] == [*[None] * 20, 480, None]
+
+
+def run_script(level: str, log_format: str, ending: str = "") -> subprocess.CompletedProcess[str]:
+    command = [sys.executable, "-c", SCRIPT.format(level=level, log_format=log_format) + ending]
     return subprocess.run(command, capture_output=True, text=True, check=True)
 
 
