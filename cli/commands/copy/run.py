@@ -54,7 +54,7 @@ HISTORY_LEFT_NOTICE = (
     "new cluster with `kvstore restore`"
 )
 RETRY_NOTICE_INTERVAL_S = 5.0
-"""The minimum time between two messages about retries, so that an outage does not flood the terminal."""
+"""The minimum time between two messages about one store, so that an outage does not flood the terminal."""
 
 
 class CopyJob:
@@ -99,7 +99,7 @@ class CopyJob:
         """
         with ProgressDisplay() as self._progress:
             self._report = CopyReport(self._progress.show, self._progress.print_line, follows=self.follows)
-            self._next_retry_notice_s = 0.0
+            self._next_retry_notice_s: dict[str, float] = {}
             try:
                 signals.run(self._run())
             except SourceChanged as error:
@@ -158,8 +158,8 @@ class CopyJob:
         """Open a cluster, engine or file, and check that it responds. Raises CommandFailed if it does not."""
 
         def on_retry(error: Exception) -> None:
-            if monotonic() > self._next_retry_notice_s:
-                self._next_retry_notice_s = monotonic() + RETRY_NOTICE_INTERVAL_S
+            if monotonic() > self._next_retry_notice_s.get(location.role, 0.0):
+                self._next_retry_notice_s[location.role] = monotonic() + RETRY_NOTICE_INTERVAL_S
                 self._progress.print_line(f"retrying a request to {location.role}: {error}")
 
         only_reads = self.only_checks or (location is self.source and not self.follows)
@@ -276,7 +276,8 @@ class CopyJob:
         async with guarding_source(guard, self.source, source):
             if self.follows:
                 follower = Follower(source, copier, target_guard, on_caught_up)
-                checks = (guard.check_while_idle, target_guard.check_promotion)
+                checks = [guard.check_while_idle, target_guard.check_promotion]
+                checks += [source.report_outage, copier.target.report_outage]
                 async with self._serving_metrics(follower):
                     await self._follow(follower, checking_during(lambda: follower.run(start_over), checks))
             else:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import socket
 import time
 from collections.abc import Iterator
@@ -121,6 +122,24 @@ def test_lag_grows_while_etcd_is_down(tmp_path: Path) -> None:
         copy.assert_lag_grows()
         source.restart(0)
         copy.wait_until_current()
+
+
+def test_idle_copy_without_metrics_names_each_store_that_is_down(tmp_path: Path) -> None:
+    cli = Cli([], {"XDG_STATE_HOME": str(tmp_path)})
+    with (
+        ClusterHarness(tmp_path / "source", 1, replicas=1) as source,
+        ClusterHarness(tmp_path / "target", 1, replicas=1) as target,
+        cli.started("copy", *source.endpoints, *target.endpoints, "--follow") as process,
+    ):
+        try:
+            assert any(line.startswith(b"caught up") for line in process.stderr)
+            source.kill("n1")
+            target.kill("n1")
+            roles = set()
+            while roles != {b"FROM", b"TO"}:
+                roles.update(re.findall(rb"^retrying a request to (\w+)", next(process.stderr)))
+        finally:
+            process.kill()
 
 
 def test_busy_metrics_port_is_reported_before_anything_is_copied(tmp_path: Path) -> None:
