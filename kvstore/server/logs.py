@@ -66,7 +66,7 @@ def configure(config: NodeConfig) -> None:
     )
     handler = logging.StreamHandler(sys.stderr)
     handler.addFilter(repeats.filter_record)
-    foreign_chain = [structlog.stdlib.ExtraAdder(["more"]), *shared]
+    foreign_chain: list[structlog.typing.Processor] = [structlog.stdlib.ExtraAdder(["more"]), *shared]
     handler.setFormatter(structlog.stdlib.ProcessorFormatter(processor=renderer, foreign_pre_chain=foreign_chain))
     logging.basicConfig(handlers=[handler], level=max(level, logging.WARNING), force=True)
 
