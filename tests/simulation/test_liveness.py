@@ -35,6 +35,7 @@ PASSING = (
     ("hung commits", 885),
     ("some broken links", 1165),  # A first replica has a single link, and one healthy member has no route to it.
     ("starved process", 1910),  # A starved coordinator keeps locking a key for its transaction.
+    (EQUALLY_SLOW, 433),  # A transaction's first attempt displaces a weak write on all replicas.
 )
 
 

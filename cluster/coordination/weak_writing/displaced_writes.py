@@ -230,13 +230,24 @@ class DisplacedWrites:
         if committed is not None and self._is_deferred(key, record):
             self.superseded.on_rejected(key, record.version, committed.value_version)
         # If a majority already had the write, nothing was proposed, and the replica that rejected it still lacks it.
-        if (committed is not None and committed.version == record.version) or self._would_vanish(key, record, outcome):
+        was_committed = committed is not None and committed.version == record.version
+        if (was_committed and self._may_need_repair(key, record)) or self._would_vanish(key, record, outcome):
             self._propose(key, FORCED_READ_BACK, partial(self._on_repaired, key, record.version))
             self._finish(key, NONE)
         else:
             self._finish(key, record.version)
         if on_merged is not None and isinstance(outcome, WriteOk):
             on_merged(outcome)
+
+    def _may_need_repair(self, key: bytes, record: Record) -> bool:
+        """Only a write's coordinator stores it for other replicas. Any other node just needs its own to have it.
+
+        A transaction's intent displaces a weak write on all replicas, and each repair holds up the key for two rounds.
+        """
+        if node_id_of(record.version) == self._services.node_id:
+            return True
+        state = self._services.replica.peek(key)
+        return state is None or state.version < record.version
 
     def _would_vanish(self, key: bytes, record: Record, outcome: WriteOk | ReadBackResult) -> bool:
         """Return True if this node's weak reads show a merged write only because it is still stored as deferred."""

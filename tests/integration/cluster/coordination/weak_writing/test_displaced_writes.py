@@ -14,6 +14,7 @@ from kvstore.cluster.coordination.weak_writing.displaced_writes import (
     MERGE_TIMEOUT_S,
     stored_size,
 )
+from kvstore.cluster.model.changes import FORCED_READ_BACK
 from kvstore.cluster.model.requests import ReadOk, TimedOut, WriteOk
 from kvstore.cluster.protocol.messages.replication import Accept, Change, Prepare, ReadRecord
 from kvstore.storage.record import Record
@@ -146,6 +147,20 @@ async def test_merge_reaches_the_rejecting_replica_even_if_a_majority_has_the_wr
     await asyncio.sleep(2 * INTERVAL_S)
     assert cluster.values_on_disk(b"key") == [b"value"] * 3
     assert cluster.nodes[1].engine.directory.displaced_writes == {}
+
+
+async def test_write_that_all_replicas_have_displaced_is_repaired_only_by_its_coordinator() -> None:
+    cluster = await form_cluster()
+    ballot = cluster.nodes[1].ballots.next_ballot()
+    record = Record(ballot, ballot, True, b"value")
+    nodes = [cluster.nodes[node_id] for node_id in range(3)]
+    repairs = [SubmitCounter(node.context, only=FORCED_READ_BACK) for node in nodes]
+    for node_id, node in enumerate(nodes):
+        await cluster.send(node_id, Accept(b"key", record, 0))
+        node.replica.states.store_displaced(b"key", record, lambda: None)
+    await asyncio.sleep(3 * INTERVAL_S)
+    assert [counter.started for counter in repairs] == [0, 1, 0]
+    assert [node.engine.directory.displaced_writes for node in nodes] == [{}] * 3
 
 
 async def test_oldest_displaced_write_is_tracked_per_partition() -> None:
