@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import socket
-from collections.abc import Coroutine, Mapping
+from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, closing, nullcontext, suppress
+from functools import partial
 from pathlib import Path
-from time import monotonic
 from typing import Any
 
 import click
@@ -16,6 +16,7 @@ from kvstore.api.bodies.copy_state import PROMOTED
 from kvstore.api.settings.addresses import HostPort
 from kvstore.backends.file.store import FileStore
 from kvstore.cli.commands.copy import advice
+from kvstore.cli.commands.copy.outages import OutageNotices
 from kvstore.cli.commands.copy.preconditions import guarding_source, rejects_token, require_policy_access
 from kvstore.cli.common import signals
 from kvstore.cli.common.backups.files import check_backups, summarize_backup
@@ -53,8 +54,6 @@ HISTORY_LEFT_NOTICE = (
     "the backup has policies or history; to get both back, copy it without --prefix into a new file, or load it into a "
     "new cluster with `kvstore restore`"
 )
-RETRY_NOTICE_INTERVAL_S = 5.0
-"""The minimum time between two messages about one store, so that an outage does not flood the terminal."""
 
 
 class CopyJob:
@@ -99,7 +98,7 @@ class CopyJob:
         """
         with ProgressDisplay() as self._progress:
             self._report = CopyReport(self._progress.show, self._progress.print_line, follows=self.follows)
-            self._next_retry_notice_s: dict[str, float] = {}
+            self._outage_checks: list[Callable[[], Awaitable[None]]] = []
             try:
                 signals.run(self._run())
             except SourceChanged as error:
@@ -156,14 +155,11 @@ class CopyJob:
 
     async def _open_store(self, location: CopyLocation, stack: AsyncExitStack) -> StoreEndpoint:
         """Open a cluster, engine or file, and check that it responds. Raises CommandFailed if it does not."""
-
-        def on_retry(error: Exception) -> None:
-            if monotonic() > self._next_retry_notice_s.get(location.role, 0.0):
-                self._next_retry_notice_s[location.role] = monotonic() + RETRY_NOTICE_INTERVAL_S
-                self._progress.print_line(f"retrying a request to {location.role}: {error}")
-
+        notices = OutageNotices(location.role, self._progress.print_line)
         only_reads = self.only_checks or (location is self.source and not self.follows)
-        endpoint = StoreEndpoint(location.create_store(only_reads=only_reads), self.prefix, self.timeout_s, on_retry)
+        store = location.create_store(only_reads=only_reads)
+        endpoint = StoreEndpoint(store, self.prefix, self.timeout_s, notices.on_retry)
+        self._outage_checks.append(partial(notices.check, endpoint))
         stack.push_async_callback(endpoint.store.close)
         try:
             with no_response_as_unreachable():
@@ -276,8 +272,7 @@ class CopyJob:
         async with guarding_source(guard, self.source, source):
             if self.follows:
                 follower = Follower(source, copier, target_guard, on_caught_up)
-                checks = [guard.check_while_idle, target_guard.check_promotion]
-                checks += [source.report_outage, copier.target.report_outage]
+                checks = (guard.check_while_idle, target_guard.check_promotion, *self._outage_checks)
                 async with self._serving_metrics(follower):
                     await self._follow(follower, checking_during(lambda: follower.run(start_over), checks))
             else:

@@ -75,7 +75,6 @@ class StoreEndpoint:
             self.last_retry_s = monotonic()
             on_retry(error)
 
-        self._on_retry = on_retry
         self.last_retry_s = -inf
         self.store = store
         self.prefix = prefix
@@ -117,15 +116,6 @@ class StoreEndpoint:
     async def ping(self) -> None:
         """Check that the store serves strong reads, without retries. A listing needs a quorum of every partition."""
         await self.store.page(self.prefix, None, 1, CallOptions("strong"))
-
-    async def report_outage(self) -> None:
-        """Call `on_retry` if the store is down. An idle copy has no other request whose retry would show that."""
-        try:
-            await self.ping()
-        except OUTAGES as error:
-            self._on_retry(error)
-        except KvstoreError:
-            pass  # The guards handle a rejected token and a replaced store.
 
     async def first_lasting_keys(self, limit: int) -> list[str]:
         """Return those of the first `limit` keys that have no TTL, without retries."""

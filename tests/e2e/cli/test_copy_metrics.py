@@ -138,6 +138,8 @@ def test_idle_copy_without_metrics_names_each_store_that_is_down(tmp_path: Path)
             roles = set()
             while roles != {b"FROM", b"TO"}:
                 roles.update(re.findall(rb"^retrying a request to (\w+)", next(process.stderr)))
+            target.restart("n1")
+            assert b"TO responds again\n" in process.stderr
         finally:
             process.kill()
 
