@@ -13,7 +13,15 @@ from collections.abc import Callable
 import structlog
 
 from kvstore.cluster.link.dialler_handshake import DiallingConnection
-from kvstore.cluster.link.frames import EncodedItems, Outbox, PeerProtocolError, RequestFrame, decode_replies, encode
+from kvstore.cluster.link.frames import (
+    EncodedItems,
+    Outbox,
+    PeerProtocolError,
+    ReplyFrame,
+    RequestFrame,
+    decode_replies,
+    encode,
+)
 from kvstore.cluster.link.handshake import (
     HANDSHAKE_TIMED_OUT,
     HANDSHAKE_TIMEOUT_S,
@@ -28,8 +36,11 @@ from kvstore.cluster.link.resolver import resolve
 from kvstore.cluster.link.span_recorder import RecordedWait
 from kvstore.cluster.link.tls import TlsConnectionError, TlsLayer, connect
 from kvstore.cluster.membership.topology import Member, Topology, encode_topology
+from kvstore.cluster.protocol.messages.heartbeats import HeartbeatReply
 from kvstore.cluster.protocol.messages.replication import (
     STREAMED_REPLIES,
+    Accepted,
+    AcceptedMany,
     NoReply,
     PeerRequest,
     PeerResult,
@@ -76,6 +87,14 @@ _STOPPING = "This node is shutting down"
 log = structlog.get_logger()
 
 
+def shows_that_requests_arrive(replies: ReplyFrame) -> bool:
+    """Return True if the frame has a kind of reply that a peer sends promptly.
+
+    Other replies, such as that to a lock waiter, can leave a peer long after a firewall has begun to drop its requests.
+    """
+    return any(isinstance(reply, HeartbeatReply | WrongEpoch | Accepted | AcceptedMany) for _, reply in replies.items)
+
+
 class PeerDialler:
     """Keeps one outgoing connection to a peer open, and sends requests over it."""
 
@@ -84,14 +103,14 @@ class PeerDialler:
         peer: Member,
         local: LocalNode,
         *,
-        on_heard: Callable[[int], None],
+        on_heard: Callable[[int, bool], bool],
         on_up: Callable[[int, NodeIdentity], str | None],
         on_down: Callable[[int], None],
     ) -> None:
         self.peer = peer
         self._local = local
         self._on_heard = on_heard
-        """Gets the peer's node id whenever data arrives from it."""
+        """Is told of all data from the peer, and whether it ends a suspicion. Returns False if a suspicion remains."""
         self._on_up = on_up
         """Is called at the end of the handshake, and returns the reason to reject the peer, or None."""
         self._on_down = on_down
@@ -173,7 +192,7 @@ class PeerDialler:
         if reason is not None:
             return reason
         self._connection = connection
-        self._on_heard(self.peer.node_id)
+        self._on_heard(self.peer.node_id, True)
         self._logged_reason = ""
         log.info("connected to peer", peer=self.peer.name)
         try:
@@ -259,6 +278,7 @@ class _OutgoingConnection(DiallingConnection):
         self._local = dialler._local
         self._only_identifies = only_identifies
         self._last_number = 0
+        self._is_suspected = False
         self._in_flight: dict[int, tuple[OnReply, RecordedWait | None]] = {}
         self.outbox = Outbox(self._local.ticks, self._send)
         self._sent_topology: Topology | None = None
@@ -295,14 +315,19 @@ class _OutgoingConnection(DiallingConnection):
         dialler.rejection = ""
         self.is_ready = True
         self.ready.set_result(None)
-        dialler._on_heard(dialler.peer.node_id)
+        self._end_suspicion()
+
+    def _end_suspicion(self) -> None:
+        self._is_suspected = False
+        self._dialler._on_heard(self._node_id, True)
 
     def data_received(self, data: bytes) -> None:
-        # Part of a frame also shows that the peer is alive. On a slow network the rest may take a while.
         if self.is_ready:
             self.heard_s = self._local.clock.monotonic_s()
-            self._dialler._on_heard(self._node_id)
+            self._is_suspected = not self._dialler._on_heard(self._node_id, False)
         super().data_received(data)
+        if self._is_suspected and self._buffer:  # On a slow network, the rest of a frame may take a while.
+            self._end_suspicion()
 
     def frame_received(self, frame: bytes | bytearray) -> None:
         if not self.is_ready:
@@ -311,6 +336,8 @@ class _OutgoingConnection(DiallingConnection):
         node_id = self._node_id
         replies = decode_replies(frame)
         self._local.on_replies(node_id, replies.boot, replies.commit_sequence)
+        if self._is_suspected and shows_that_requests_arrive(replies):
+            self._end_suspicion()
         for number, reply in replies.items:
             if type(reply) is WrongEpoch:
                 self._local.receive_topology(reply.topology)

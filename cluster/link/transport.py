@@ -225,10 +225,13 @@ class PeerTransport:
         """Return True if there is an open connection to the node, even if the node has stopped replying."""
         return node_id == self.node_id or (node_id in self._diallers and self._diallers[node_id].is_up)
 
-    def _on_heard(self, node_id: int) -> None:
-        self.detector.record_activity(node_id, self._clock.monotonic_s())
-        if node_id not in self._alive:
+    def _on_heard(self, node_id: int, ends_suspicion: bool) -> bool:
+        is_alive = ends_suspicion or node_id in self._alive
+        if is_alive:
+            self.detector.record_activity(node_id, self._clock.monotonic_s())
+        if ends_suspicion:
             self.refresh_liveness()
+        return is_alive
 
     def _on_down(self, node_id: int) -> None:
         self.detector.forget(node_id)

@@ -32,7 +32,15 @@ from kvstore.cluster.link.discovery import DISCOVERY_TIMEOUT_S, DiscoveryFailure
 from kvstore.cluster.link.frames import ReplyFrame, RequestFrame, decode_replies, decode_requests, encode
 from kvstore.cluster.link.handshake import NodeIdentity
 from kvstore.cluster.link.local_node import LocalNode
-from kvstore.cluster.link.outgoing import NOT_SENT, REPLY_LOST, RETRY_S_MAX, RETRY_S_MIN, SILENCE_S_MAX, OnReply
+from kvstore.cluster.link.outgoing import (
+    NOT_SENT,
+    REPLY_LOST,
+    RETRY_S_MAX,
+    RETRY_S_MIN,
+    SILENCE_S_MAX,
+    OnReply,
+    shows_that_requests_arrive,
+)
 from kvstore.cluster.membership.failure_detector import HEARTBEAT_INTERVAL_S, FailureDetector
 from kvstore.cluster.membership.topology import Member, Topology, encode_topology
 from kvstore.cluster.node import ClusterNode
@@ -337,8 +345,9 @@ class SimulatedConnection:
         node_id = self._node_id
         network.trace.frame(network.loop.time(), self._target.host, self._source.host, frame)
         self.last_reply_s = network.loop.time()
-        self._source.note_activity(node_id)
         replies = decode_replies(frame)
+        if self._source.is_alive(node_id) or shows_that_requests_arrive(replies):
+            self._source.note_activity(node_id)
         self._source.process.node.state_loss.peers.note_commit_sequence(node_id, replies.boot, replies.commit_sequence)
         for number, reply in replies.items:
             if type(reply) is WrongEpoch:

@@ -36,6 +36,7 @@ PASSING = (
     ("some broken links", 1165),  # A first replica has a single link, and one healthy member has no route to it.
     ("starved process", 1910),  # A starved coordinator keeps locking a key for its transaction.
     (EQUALLY_SLOW, 433),  # A transaction's first attempt displaces a weak write on all replicas.
+    ("one-way links", 1764),  # A member that receives nothing still sends late replies.
 )
 
 

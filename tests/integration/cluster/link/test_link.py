@@ -90,6 +90,7 @@ class LinkedPair:
         self.topology = TOPOLOGY
         self.requests: list[tuple[PeerRequest, Respond, int]] = []
         self.downs: list[int] = []
+        self.is_alive = False
         self.rejections: dict[str, str] = {}
         """The reason to reject a peer's writes, by peer name."""
         self.commit_position = (7, 100)
@@ -114,6 +115,10 @@ class LinkedPair:
             on_replies=lambda *position: self.events.append(position),
         )
 
+    def _on_heard(self, _: int, ends_suspicion: bool) -> bool:
+        self.is_alive |= ends_suspicion
+        return self.is_alive
+
     async def listen(self) -> int:
         await self.listener.start(HOST, 0)
         assert self.listener._server is not None
@@ -123,7 +128,7 @@ class LinkedPair:
         dialler = PeerDialler(
             Member("a", 0, host, port),
             self._local_node("b", lambda: self.topology),
-            on_heard=lambda _: None,
+            on_heard=self._on_heard,
             on_up=lambda _, __: None,
             on_down=self.downs.append,
         )
@@ -177,6 +182,25 @@ async def test_listener_that_skips_authentication_is_not_trusted(pair: LinkedPai
             await asyncio.sleep(0.005)
     assert all(b"private" not in data for data in received)
     assert set(replies) == {NoReply(sent=False)}
+
+
+@pytest.mark.parametrize(
+    ("reply", "is_alive"),
+    [
+        (ForwardReply(ReadBackResult(None, ())), False),
+        (Accepted(True), True),
+        (ForwardReply(ReadBackResult(Record(5, 5, False, bytes(1 << 20)), ())), True),
+    ],
+    ids=["late", "prompt", "in parts"],
+)
+async def test_reply_that_may_be_late_does_not_end_a_suspicion(pair: LinkedPair, reply, is_alive) -> None:
+    dialler = await pair.connect()
+    pair.is_alive = False
+    pair.on_request = lambda _, __, respond, token: respond(token, reply)
+    replies: list[PeerResult] = []
+    dialler.send(READ, lambda _, result: replies.append(result))
+    await until(lambda: replies == [reply])
+    assert pair.is_alive == is_alive
 
 
 async def test_rejected_peer_can_still_read_and_send_heartbeats(pair: LinkedPair) -> None:
