@@ -32,5 +32,6 @@ def test_every_mutant_applies():
 
 
 @pytest.mark.extended
-def test_sweep_catches_every_mutant():
-    run_module("tests.disk_faults.mutants")
+@pytest.mark.parametrize("name", [mutant.name for mutant in MUTANTS])
+def test_sweep_catches_the_mutant(name):
+    run_module("tests.disk_faults.mutants", name)

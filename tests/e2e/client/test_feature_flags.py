@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import sys
 import threading
+import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
 from http.client import HTTPConnection
+from math import inf
 from pathlib import Path
 
 import psutil
@@ -42,12 +44,14 @@ class Visitor:
         self._percent_min = percent
         """The percentage that every worker has reached, and that all later workers must therefore have."""
         self._percents: dict[int, int] = {}
+        self._waiting_since_s = inf
         self.page = ""
         self.stopped = threading.Event()
         self.visits = threads.submit(self._visit)
 
     def _visit(self) -> None:
-        while not self.stopped.wait(0.05):
+        # Visits slow down during a long wait for a flag. Otherwise each worker could retire before the other is ready.
+        while not self.stopped.wait(max(0.05, (time.monotonic() - self._waiting_since_s) / 20)):
             percent_min = self._percent_min
             with closing(HTTPConnection("127.0.0.1", self._port, timeout=30)) as connection:
                 connection.request("GET", "/")
@@ -65,7 +69,9 @@ class Visitor:
         return {child.pid for child in self._server.children()}
 
     def wait_for_flag(self, percent: int) -> None:
+        self._waiting_since_s = time.monotonic()
         self.wait_until(lambda: set(map(self._percents.get, self._workers())) == {percent}, f"the flag at {percent}%")
+        self._waiting_since_s = inf
         self._percent_min = percent
 
     def wait_for_new_workers(self) -> None:

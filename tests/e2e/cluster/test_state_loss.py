@@ -181,8 +181,8 @@ def test_outdated_node_waits_for_the_only_peer_that_can_detect_the_loss(
     """n1 missed writes that n3 has lost, so a majority of n1 and n3 would return stale values."""
     assert cluster.terminate("n3") == 0
     shutil.copytree(cluster.data("n3"), tmp_path / "copy")
+    cluster.kill("n1")  # It must not see the commits that n3 makes at its next start.
     cluster.restart("n3")
-    cluster.kill("n1")
     dataset.write("n2", at_once=True)  # One batch, so that n2 has no time to record n3's progress.
     cluster.kill("n2", "n3")
     shutil.rmtree(cluster.data("n3"))
