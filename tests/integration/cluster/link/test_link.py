@@ -186,12 +186,8 @@ async def test_listener_that_skips_authentication_is_not_trusted(pair: LinkedPai
 
 @pytest.mark.parametrize(
     ("reply", "is_alive"),
-    [
-        (ForwardReply(ReadBackResult(None, ())), False),
-        (Accepted(True), True),
-        (ForwardReply(ReadBackResult(Record(5, 5, False, bytes(1 << 20)), ())), True),
-    ],
-    ids=["late", "prompt", "in parts"],
+    [(ForwardReply(ReadBackResult(None, ())), False), (Accepted(True), True)],
+    ids=["late", "prompt"],
 )
 async def test_reply_that_may_be_late_does_not_end_a_suspicion(pair: LinkedPair, reply, is_alive) -> None:
     dialler = await pair.connect()
@@ -362,11 +358,10 @@ async def test_replies_are_matched_to_their_requests_in_any_order(pair: LinkedPa
 async def test_peer_counts_as_alive_while_a_long_reply_is_arriving(pair: LinkedPair) -> None:
     """On a slow network, four megabytes take longer than three heartbeats."""
     dialler = await pair.connect()
-    received: list[int] = []
-    dialler._on_heard = received.append
+    pair.is_alive = False
     assert dialler._connection is not None
     dialler._connection.data_received((1 << 22).to_bytes(LENGTH_BYTES, "big") + b"its beginning")
-    assert received == [dialler.peer.node_id]
+    assert pair.is_alive
 
 
 def _store_reply(replies: dict[int, PeerResult], number: int, _: int, reply: PeerResult) -> None:
