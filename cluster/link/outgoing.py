@@ -90,7 +90,7 @@ log = structlog.get_logger()
 def shows_that_requests_arrive(replies: ReplyFrame) -> bool:
     """Return True if the frame has a kind of reply that a peer sends promptly.
 
-    Other replies, such as that to a lock waiter, can leave a peer long after a firewall has begun to drop its requests.
+    The reply to a forwarded write or a lock request can leave a peer seconds after requests have stopped reaching it.
     """
     return any(isinstance(reply, HeartbeatReply | WrongEpoch | Accepted | AcceptedMany) for _, reply in replies.items)
 
