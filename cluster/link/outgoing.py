@@ -110,7 +110,10 @@ class PeerDialler:
         self.peer = peer
         self._local = local
         self._on_heard = on_heard
-        """Is told of all data from the peer, and whether it ends a suspicion. Returns False if a suspicion remains."""
+        """Is called when data arrives, and returns True if the peer counts as alive.
+
+        Its arguments are the peer's node id, and whether the data may mark a suspected peer as alive again.
+        """
         self._on_up = on_up
         """Is called at the end of the handshake, and returns the reason to reject the peer, or None."""
         self._on_down = on_down

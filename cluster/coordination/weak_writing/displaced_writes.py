@@ -240,9 +240,10 @@ class DisplacedWrites:
             on_merged(outcome)
 
     def _may_need_repair(self, key: bytes, record: Record) -> bool:
-        """Only a write's coordinator stores it for other replicas. Any other node just needs its own to have it.
+        """Return True if this node coordinated the write, or if its own replica may lack it.
 
-        A transaction's intent displaces a weak write on all replicas, and each repair holds up the key for two rounds.
+        Only the coordinator stores a write that another replica has rejected. Other nodes avoid needless repairs,
+        because a transaction displaces a weak write on all replicas, and each repair blocks the key for two rounds.
         """
         if node_id_of(record.version) == self._services.node_id:
             return True
