@@ -39,6 +39,7 @@ from kvstore.cluster.link.handshake import (
 from kvstore.cluster.link.incoming import PeerListener
 from kvstore.cluster.link.local_node import LocalNode, OnRequest
 from kvstore.cluster.link.outgoing import PeerDialler
+from kvstore.cluster.link.transport import PeerTransport, send_request
 from kvstore.cluster.membership.topology import Member, Topology, initial_topology
 from kvstore.cluster.model.changes import Merge, PutChange
 from kvstore.cluster.protocol.messages.heartbeats import Heartbeat
@@ -140,6 +141,16 @@ class LinkedPair:
         await until(lambda: dialler.is_up)
         return dialler
 
+    async def connect_transport(self) -> PeerTransport:
+        """Connect node `b` through a transport, which adds the failure detector."""
+        self.listener = PeerListener(self._local_node("a", lambda: topology), lambda _, __, decided: decided(None))
+        topology = initial_topology("c", {"a": (HOST, await self.listen()), "b": (HOST, 2)}, {}, 2, 4)
+        transport = PeerTransport(self._local_node("b", lambda: topology), self.tasks)
+        await transport.start(HOST, 0, 1)
+        await transport.stop()  # This closes only the listener, which node `a` does not dial.
+        await until(lambda: transport.is_connected(0))
+        return transport
+
     async def start_fake_peer(
         self, serve: Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]
     ) -> int:
@@ -190,13 +201,11 @@ async def test_listener_that_skips_authentication_is_not_trusted(pair: LinkedPai
     ids=["late", "prompt"],
 )
 async def test_reply_that_may_be_late_does_not_end_a_suspicion(pair: LinkedPair, reply, is_alive) -> None:
-    dialler = await pair.connect()
-    pair.is_alive = False
+    transport = await pair.connect_transport()
+    await until(lambda: not transport.is_alive(0))  # The pair sends no heartbeats.
     pair.on_request = lambda _, __, respond, token: respond(token, reply)
-    replies: list[PeerResult] = []
-    dialler.send(READ, lambda _, result: replies.append(result))
-    await until(lambda: replies == [reply])
-    assert pair.is_alive == is_alive
+    assert await send_request(transport, 0, READ, TIMEOUT_S) == reply
+    assert transport.is_alive(0) == is_alive
 
 
 async def test_rejected_peer_can_still_read_and_send_heartbeats(pair: LinkedPair) -> None:
