@@ -13,6 +13,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress
+from math import inf
 from pathlib import Path
 from typing import NamedTuple
 
@@ -98,7 +99,7 @@ class Keyring:
         """Maps Authorization headers to their callers, so that a known access token is not hashed again. The cache is
         cleared when any token changes.
         """
-        self._valid_until_s = float("-inf")
+        self._valid_until_s = -inf
         self._valid_until_ms = 0
         self._waiters: list[asyncio.Future[bool]] = []
         self._refresh_requested = asyncio.Event()
@@ -161,11 +162,15 @@ class Keyring:
         self._set_tokens(saved.tokens)
         await self._refresh()  # A token may have been revoked while the node was down.
 
-    def request_refresh(self) -> asyncio.Future[bool]:
-        """Request an early reload of the access token table. Return a future that is True if the reload succeeds."""
-        self._waiters.append(self._loop.create_future())
+    def request_refresh(self, timeout_s: float = inf) -> asyncio.Future[bool]:
+        """Request an early reload of the access token table. Return a future that is True if it succeeds in time."""
+        waiter: asyncio.Future[bool] = self._loop.create_future()
+        if timeout_s < inf:
+            timer = self._loop.call_later(timeout_s, set_result_once, waiter, False)
+            waiter.add_done_callback(lambda _: timer.cancel())
+        self._waiters.append(waiter)
         self._refresh_requested.set()
-        return self._waiters[-1]
+        return waiter
 
     async def run(self) -> None:
         """Reload the root token and the token table periodically and on request, until cancelled."""

@@ -131,6 +131,8 @@ class SiteRules(WriteRules):
         for method, *given, options in self.dice.sample(calls, 3):
             result = self.call(method, *given, **options, timeout=TIMEOUT_S)
             self.compare(f"{method.__name__} without a quorum", refusal, result)
+        for _ in range(2):  # The second vote arrives while the node pauses between two reads of the tokens.
+            self.compare("vote with a short timeout", refusal, self.call(client.vote, key, "x", timeout=TIMEOUT_S / 10))
 
     @step("Session.get", when=is_cut_off, weight=2)
     def move_session_to_site(self) -> None:

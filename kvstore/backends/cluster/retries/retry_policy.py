@@ -136,8 +136,9 @@ class RetryPolicy:
         """Return False if another attempt would probably be cut off by the deadline, which would make its outcome
         unknown, or make a rate limit look like a node that does not respond.
         """
-        is_known_to_have_failed = self.key is not None and self.error is not None and not self.may_be_applied
-        needs_margin = is_known_to_have_failed or self._current_rate_limit() is not None
+        is_known_to_have_failed = self.error is not None and not self.may_be_applied
+        needs_known_outcome = self.key is not None or not (self.request.is_read or self.request.is_lease_update)
+        needs_margin = (is_known_to_have_failed and needs_known_outcome) or self._current_rate_limit() is not None
         needed_s = min(KEYED_ATTEMPT_S_MIN, self.timeout_s / 10) if needs_margin else ATTEMPT_S_MIN
         return self.remaining_s() >= needed_s
 

@@ -11,6 +11,7 @@ from base64 import b64decode
 from collections.abc import Callable
 from dataclasses import dataclass
 from enum import Enum, auto
+from math import inf
 from typing import Any, NamedTuple, Protocol
 
 from aiohttp import hdrs
@@ -28,7 +29,7 @@ from kvstore.server.auth.tokens import SECRET
 from kvstore.server.config.node_config import NodeConfig
 from kvstore.server.http.access.identification import identity_header
 from kvstore.server.http.parsing.conditions import IDEMPOTENCY_KEY, KV_FENCE, fence_from_headers
-from kvstore.server.http.parsing.parameters import QueryParams, QueryParser
+from kvstore.server.http.parsing.parameters import QueryParams, QueryParser, timeout_in_query
 from kvstore.server.http.request_types import AnyRequest
 from kvstore.server.http.responses.problems import Problem
 from kvstore.server.member.cluster_view import ClusterView
@@ -329,7 +330,9 @@ class AccessControl:
         The exception is TokenRefreshNeeded if the request can still wait for the reload, and a 503 error otherwise.
         """
         if context.token_refresh_succeeded is None and context.route is None:
-            return TokenRefreshNeeded(self.keyring.request_refresh())
+            # A node with a fresh table always waits. Otherwise, guesses with a short timeout would not count as wrong.
+            timeout_s = inf if self.keyring.is_fresh(self._wall_ms()) else timeout_in_query(context.query)
+            return TokenRefreshNeeded(self.keyring.request_refresh(timeout_s))
         self.failures["unconfirmed"] += 1
         return Problem(
             "quorum-unavailable",
