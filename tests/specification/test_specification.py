@@ -43,6 +43,11 @@ def test_store_agrees_with_the_model(store: str, part: int) -> None:
 
 
 @pytest.mark.extended
+def test_example_ends_although_renewals_leave_no_quiet_period() -> None:
+    run_in_process("-m", "tests.specification", "cluster", "--area=locks", "--example=62001", "--no-shrink")
+
+
+@pytest.mark.extended
 def test_audit_leaves_an_expired_value_in_the_store() -> None:
     run_in_process("-m", "tests.specification.audit_check")
 

@@ -47,7 +47,10 @@ class RegistrationRules(WriteRules):
             self.check(lambda: self.model.unregister(expected), registration.close)
             self.compare("is_registered", False, registration.is_registered)
 
-    def disconnect(self) -> None:
+    def stop_renewals(self) -> None:
         self.settle()
         self.unregister()
+
+    def disconnect(self) -> None:
+        self.stop_renewals()
         super().disconnect()
