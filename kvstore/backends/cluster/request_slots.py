@@ -12,12 +12,12 @@ from collections.abc import Callable
 from itertools import takewhile
 from math import inf
 
-from kvstore.backends.cluster.retries.retry_policy import KEYED_ATTEMPT_S_MIN, RetryPolicy
+from kvstore.backends.cluster.retries.retry_policy import WRITE_ATTEMPT_S_MIN, RetryPolicy
 from kvstore.backends.scheduling import timers, waits
 from kvstore.errors import KvstoreError, Overloaded, ReadTimedOut
 
 RESERVED_SHARE = 0.2
-"""A call keeps this fraction of its timeout for its request, but no more than KEYED_ATTEMPT_S_MIN."""
+"""A call keeps this fraction of its timeout for its request, but no more than WRITE_ATTEMPT_S_MIN."""
 FAILURES_PER_TICK = 16
 """How many waiting calls fail in one event loop iteration. Thousands at once would hold up the requests in progress."""
 SLACK_S_PER_CALL = 0.000_005
@@ -138,7 +138,7 @@ async def wait_for_blocking_slot(requests: dict[RetryPolicy, None], policy: Retr
 
 
 def _wait_until_s(policy: RetryPolicy) -> float:
-    return policy.deadline_s - min(RESERVED_SHARE * policy.timeout_s, KEYED_ATTEMPT_S_MIN)
+    return policy.deadline_s - min(RESERVED_SHARE * policy.timeout_s, WRITE_ATTEMPT_S_MIN)
 
 
 def _too_many_requests_error(policy: RetryPolicy, limit: int) -> KvstoreError:

@@ -52,9 +52,9 @@ BACKOFF = BackoffSchedule(first_s=0.05, max_s=1.0, jitter=(0.5, 1.0))
 """The pauses before a node that failed is tried again. A cluster routes around a lost node in about a second."""
 ATTEMPT_S_MIN = 0.005
 """No attempt starts with less time remaining than this, because its response could not arrive in time."""
-KEYED_ATTEMPT_S_MIN = 1.0
-"""An attempt with an idempotency key gets at least this long, because cutting it short makes its outcome unknown."""
-RATE_LIMIT_SLACK_S = BACKOFF.max_s + KEYED_ATTEMPT_S_MIN
+WRITE_ATTEMPT_S_MIN = 1.0
+"""The time that an attempt of a write should get, because cutting it short makes its outcome unknown."""
+RATE_LIMIT_SLACK_S = BACKOFF.max_s + WRITE_ATTEMPT_S_MIN
 """How long after its Retry-After a rate limit still explains a timeout. By then, a retry would have had a response."""
 OPEN_ENDED_SHARE = 0.7
 """The fraction of its timeout after which a count or a prefix delete counts as slow, and is sent again.
@@ -139,7 +139,7 @@ class RetryPolicy:
         is_known_to_have_failed = self.error is not None and not self.may_be_applied
         needs_known_outcome = self.key is not None or not (self.request.is_read or self.request.is_lease_update)
         needs_margin = (is_known_to_have_failed and needs_known_outcome) or self._current_rate_limit() is not None
-        needed_s = min(KEYED_ATTEMPT_S_MIN, self.timeout_s / 10) if needs_margin else ATTEMPT_S_MIN
+        needed_s = min(WRITE_ATTEMPT_S_MIN, self.timeout_s / 10) if needs_margin else ATTEMPT_S_MIN
         return self.remaining_s() >= needed_s
 
     def attempt_deadline_s(self) -> float:
@@ -149,7 +149,7 @@ class RetryPolicy:
         half_s = (self.deadline_s - self._now_s()) / 2
         is_split = self.request.may_repeat and not (self.request.wait_s or self.request.renews_lock)
         if self.key or self.request.change_id:
-            is_split = half_s >= KEYED_ATTEMPT_S_MIN
+            is_split = half_s >= WRITE_ATTEMPT_S_MIN
         if is_split and self.request.is_open_ended:
             return self._now_s() + 2 * half_s * OPEN_ENDED_SHARE
         return self.deadline_s - half_s if is_split else self.deadline_s
