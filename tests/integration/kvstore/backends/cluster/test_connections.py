@@ -31,12 +31,13 @@ OK = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok"
 class RawNode:
     """A server that sends the next bytes of its script for each request, or disconnects if the next entry is None.
 
-    The server responds to liveness probes unless `is_paused` is set.
+    Like a paused process, it holds liveness probes while `running` is cleared, and responds to them when it resumes.
     """
 
     def __init__(self, script: list[bytes | None]) -> None:
         self.script = script
-        self.is_paused = False
+        self.running = asyncio.Event()
+        self.running.set()
         self.requests: list[str] = []
         """The request lines that arrived."""
         self.got_request = asyncio.Event()
@@ -52,7 +53,8 @@ class RawNode:
                 await reader.readexactly(int(lengths[0]) if lengths else 0)
                 if LIVE in lines[0]:
                     self.got_probe.set()
-                    writer.write(b"" if self.is_paused else OK)
+                    await self.running.wait()
+                    writer.write(OK)
                     continue
                 self.requests.append(lines[0])
                 self.got_request.set()
@@ -60,7 +62,7 @@ class RawNode:
                 if response is None:
                     break
                 writer.write(response)
-        except (asyncio.IncompleteReadError, asyncio.CancelledError):
+        except (asyncio.IncompleteReadError, ConnectionError, asyncio.CancelledError):
             pass  # The client disconnected, or the test has ended.
         finally:
             writer.close()
@@ -83,8 +85,10 @@ async def raw_node(*script: bytes | None, host: str = "127.0.0.1") -> AsyncItera
     server = await asyncio.start_server(node.serve, host, 0)
     async with server:
         node.url = f"http://{host}:{server.sockets[0].getsockname()[1]}"
-        yield node
-        server.close()
+        try:
+            yield node
+        finally:
+            node.running.set()  # The server waits for its connections to close.
 
 
 def http_response(status: int, body: str) -> bytes:
@@ -160,13 +164,13 @@ async def test_write_is_sent_only_to_a_node_that_passes_the_liveness_probe() -> 
         raw_node(OK, OK) as other,
         NodesWithoutRetries([paused.url, other.url]) as client,
     ):
-        paused.is_paused = True
+        paused.running.clear()
         assert (await client.request("PUT", "/v1/kv/k", body=b"v", timeout_s=60)).endpoint == other.url
         assert paused.requests == []
-        paused.is_paused = False
+        paused.running.set()
         writing = asyncio.create_task(client.request("PUT", "/v1/kv/k", body=b"v", timeout_s=60, only=paused.url))
         await paused.got_request.wait()
-        paused.is_paused = True
+        paused.running.clear()
         start_s = time.monotonic()
         with pytest.raises(OutcomeUnknown, match="stopped responding"):
             await writing
@@ -195,7 +199,7 @@ async def test_node_that_closes_new_connections_counts_as_alive(unreachable_url:
 
 async def test_close_fails_a_write_that_waits_for_a_probe_instead_of_cancelling_it(unreachable_url: str) -> None:
     async with raw_node() as paused:
-        paused.is_paused = True
+        paused.running.clear()
         async with NodesWithoutRetries([paused.url, unreachable_url]) as client:
             writing = asyncio.create_task(client.request("PUT", "/v1/kv/k", body=b"v", timeout_s=60))
             await paused.got_probe.wait()
