@@ -362,6 +362,14 @@ async def test_repeated_wrong_tokens_are_delayed_but_valid_tokens_are_not(
     await secured_node.server.stop(0)  # Do not wait for the delayed responses.
 
 
+async def test_guessed_token_counts_as_wrong_however_short_the_timeout_is(secured_node: HttpNode) -> None:
+    guesses = 3
+    for _ in range(guesses):
+        response = await secured_node.request("GET", "/v1/kv/k?timeout=1ms", headers=bearer(new_secret()))
+        assert response.status == 401
+    assert metric(secured_node, 'kvstore_auth_failures_total{reason="wrong"}') == guesses
+
+
 async def test_observer_ends_when_its_token_is_revoked(secured_node: HttpNode) -> None:
     token = await create_token(secured_node, "lock:jobs/", name="observer")
     async with kvstore.connect_async(f"http://127.0.0.1:{secured_node.port}", token=token) as client:
