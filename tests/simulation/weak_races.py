@@ -86,7 +86,9 @@ class RaceClient(SimulatedClient):
     ) -> None:
         """Send the weak write, and register it with the world if these operations must not undo it."""
         start = self.loop.time()
-        n = self.n
+        process = self.world.machines[host].process
+        # A node computes `w=quorum` from its own topology, which may still have more replicas than the newest one.
+        n = max(self.n, process.topology.n) if process else self.n
         outcome = await self.put(host, key, value and value.encode(), Level.WEAK, needed)
         if not isinstance(outcome, WriteOk) or outcome.version < old_version:  # Its node's clock may be behind.
             return
