@@ -45,6 +45,14 @@ RESUME_FACTOR = 1.25
 
 The margin keeps a node at the limit from switching back and forth.
 """
+GRACE_PERIOD_S = 2.0
+"""For this long after a node has become read-only, its replica still stores the writes that are already running.
+
+A write whose accept is refused can only time out with an unknown outcome. The period covers the heartbeat that tells
+the other coordinators, and both Paxos phases of a write that they began just before it.
+"""
+GRACE_RESERVE_FRACTION = 0.5
+"""The fraction of the reserve that writes in the grace period must leave free, so that deletes still have space."""
 RECLAIM_AFTER_FULL_S = 60.0
 """For this long after a disk was full, freed space is still returned at once, because more is probably being freed."""
 USAGE_INTERVAL_S = 1.0
@@ -99,6 +107,7 @@ class DiskMonitor:
         self._reclaimer = SpaceReclaimer(services, NEARLY_FULL_INTERVAL_S, URGENT_STEP_BYTES)
         self._is_nearly_full = False
         self._reclaim_until_s = float("-inf")
+        self._grace_until_s = float("-inf")
         self.reserve_bytes = reserve_bytes
         """The node becomes read-only below this much free space, or below 5% of the disk if that is less."""
         self._logged_error = ""
@@ -171,6 +180,7 @@ class DiskMonitor:
         self._committed = self._commits.committed
 
     def _check_free_space(self) -> None:
+        self._health.finishes_running_writes = False
         try:
             self.free_bytes, total = self._engine.free_bytes()
         except OSError as error:
@@ -193,6 +203,11 @@ class DiskMonitor:
         self._reclaim_until_s = self._now_s() + RECLAIM_AFTER_FULL_S
         self._reclaimer.start()
         was_read_only = self.is_read_only
+        if not was_read_only:
+            self._grace_until_s = self._now_s() + GRACE_PERIOD_S
+            self._measured_s = None  # The last measurement is from before the disk filled.
+        has_grace_space = self.free_bytes > reserve * GRACE_RESERVE_FRACTION
+        self._health.finishes_running_writes = has_grace_space and self._now_s() < self._grace_until_s
         reason = self._describe_full_disk(total, reserve * RESUME_FACTOR)
         self._health.set_flag(HealthFlag.READ_ONLY, reason)
         if is_out_of_space:

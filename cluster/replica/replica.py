@@ -243,12 +243,12 @@ class Replica:
         """
         if type(request) is ReadRecord and request.allows_unverified and self._health.serves_weak_alone:
             return None
-        needs_no_space = type(request) is Prepare
-        if type(request) is Accept:
+        needs_space = False
+        if type(request) is Accept and not self._health.finishes_running_writes:
             held = self.peek(request.key)
-            needs_no_space = not needs_disk_space(request.key, request.record, None if held is None else held.record)
+            needs_space = needs_disk_space(request.key, request.record, None if held is None else held.record)
         partition = self._trees.partition_of(request.key)
-        return self._health.partition_rejection(partition, type(request) is ReadRecord, not needs_no_space)
+        return self._health.partition_rejection(partition, type(request) is ReadRecord, needs_space)
 
     def _attach_barriers(self) -> None:
         self._hooks.decide_accept = self._accept_with_barriers

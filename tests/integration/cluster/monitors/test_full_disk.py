@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterable
 from contextlib import asynccontextmanager
 from unittest.mock import AsyncMock
 
@@ -20,9 +20,10 @@ from kvstore.cluster.model.requests import (
     ConditionKind,
     NoDiskSpace,
     ReadOk,
+    ReplicasUnavailable,
     WriteOk,
 )
-from kvstore.cluster.monitors.disk import INTERVAL_S, RESERVE_BYTES, RESUME_FACTOR
+from kvstore.cluster.monitors.disk import GRACE_PERIOD_S, INTERVAL_S, RESERVE_BYTES, RESUME_FACTOR
 from kvstore.cluster.protocol.messages.heartbeats import Heartbeat
 from kvstore.cluster.protocol.messages.replication import (
     Accept,
@@ -51,10 +52,23 @@ async def full_disk(cluster: Cluster, node_id: int, free: int = RESERVE_BYTES - 
     """Leave only `free` bytes on the node's disk for the duration of the block."""
     directory = cluster.nodes[node_id].engine.directory
     directory.bytes_free = free
-    await asyncio.sleep(2 * INTERVAL_S + HEARTBEATS_S)
+    await asyncio.sleep(2 * INTERVAL_S + GRACE_PERIOD_S)
     yield
     directory.bytes_free = directory.bytes_total
     await asyncio.sleep(2 * INTERVAL_S + HEARTBEATS_S)
+
+
+def fill_now(cluster: Cluster, node_ids: Iterable[int], free: int = RESERVE_BYTES - 1) -> None:
+    """Make the nodes find their disks full, before any heartbeat can tell their peers."""
+    for node_id in node_ids:
+        cluster.nodes[node_id].engine.directory.bytes_free = free
+        cluster.nodes[node_id].disk_monitor.check()
+
+
+async def takes_a_value(cluster: Cluster, node_id: int) -> bool:
+    ballot = cluster.nodes[node_id].ballots.next_ballot()
+    reply = await cluster.send(node_id, Accept(KEY, Record(ballot, ballot, True, b"value"), NONE))
+    return not isinstance(reply, Unhealthy)
 
 
 async def test_node_with_a_full_disk_serves_reads_and_rejects_writes() -> None:
@@ -69,8 +83,7 @@ async def test_node_with_a_full_disk_serves_reads_and_rejects_writes() -> None:
             assert isinstance(read, ReadOk)
             assert read.record is not None
             assert read.record.value == b"before"
-        ballot = cluster.nodes[0].ballots.next_ballot()
-        assert isinstance(await cluster.send(0, Accept(KEY, Record(ballot, ballot, True, b"refused"), NONE)), Unhealthy)
+        assert not await takes_a_value(cluster, 0)
         for via, level in ((1, Level.STRONG), (2, Level.WEAK), (1, Level.EVENTUAL)):
             for key in (KEY, cluster.key_with_primary(0), cluster.key_with_primary(1)):
                 written = await cluster.put(via, key, b"through others", level=level, needed=2)
@@ -84,6 +97,42 @@ async def test_node_with_a_full_disk_serves_reads_and_rejects_writes() -> None:
     for level in LEVELS:
         written = await cluster.put(0, KEY, b"after", level=level, needed=3)
         assert isinstance(written, WriteOk)
+
+
+@pytest.mark.parametrize("count", [1, 3])
+async def test_running_write_finishes_although_all_disks_become_full(count: int) -> None:
+    cluster = await form_cluster(count, replicas=count)
+    key = cluster.key_with_primary(0)
+    await cluster.put(0, KEY, b"makes the primary reserve ballots on disk", level=Level.WEAK, needed=count)
+    for node in cluster.nodes:
+        node.disk_ready.clear()  # This holds the write between its prepare and its accept.
+    written = asyncio.ensure_future(cluster.put(0, key, b"running", condition=Condition(ConditionKind.IF_ABSENT)))
+    await until(lambda: all((state := node.replica.peek(key)) and state.promised for node in cluster.nodes))
+    fill_now(cluster, range(count))
+    for node in cluster.nodes:
+        node.disk_ready.set()
+    assert isinstance(await written, WriteOk)
+    assert isinstance(await cluster.put(0, KEY, b"new"), NoDiskSpace)
+
+
+@pytest.mark.parametrize("level", [Level.STRONG, Level.WEAK])
+async def test_write_finishes_if_its_coordinator_has_not_heard_that_a_majority_is_full(level: Level) -> None:
+    cluster = await form_cluster()
+    key = cluster.key_with_primary(0)
+    fill_now(cluster, (1, 2))
+    assert isinstance(await cluster.put(0, key, b"unaware", level=level, needed=2), WriteOk)
+    await wait_for_heartbeats()
+    assert isinstance(await cluster.put(0, key, b"aware", level=level, needed=2), ReplicasUnavailable)
+
+
+async def test_grace_period_leaves_half_of_the_reserve_for_deletes() -> None:
+    cluster = await form_cluster()
+    fill_now(cluster, [0], free=RESERVE_BYTES // 2 + 1)
+    assert await takes_a_value(cluster, 0)
+    fill_now(cluster, [0], free=RESERVE_BYTES // 2)
+    assert not await takes_a_value(cluster, 0)
+    fill_now(cluster, [0])
+    assert await takes_a_value(cluster, 0), "a checkpoint takes space only for a moment"
 
 
 @pytest.mark.parametrize("kind", [ConditionKind.ALWAYS, ConditionKind.IF_VERSION])
@@ -186,6 +235,12 @@ async def test_read_only_flag_does_not_flap_at_the_reserve() -> None:
         node.engine.directory.bytes_free = RESERVE_BYTES
         await asyncio.sleep(2 * INTERVAL_S)
         assert not node.health.flags
+
+
+async def test_first_report_of_a_full_disk_has_the_current_size_of_the_database() -> None:
+    cluster = await form_cluster()
+    fill_now(cluster, [0])
+    assert "The database takes 1048512.0 MiB" in cluster.nodes[0].health.reason_for(HealthFlag.READ_ONLY)
 
 
 async def test_small_disk_reserves_five_percent() -> None:
