@@ -169,6 +169,7 @@ async def test_write_is_sent_only_to_a_node_that_passes_the_liveness_probe() -> 
         assert paused.requests == []
         paused.running.set()
         writing = asyncio.create_task(client.request("PUT", "/v1/kv/k", body=b"v", timeout_s=60, only=paused.url))
+        writing.add_done_callback(lambda _: paused.got_request.set())  # A write that fails unsent must end the wait.
         await paused.got_request.wait()
         paused.running.clear()
         start_s = time.monotonic()
