@@ -228,7 +228,7 @@ soak: $(VENV)/.develops
 # make campaign SEEDS=40 FAULTS=kill SECONDS=5 ROUNDS=1
 campaign: $(VENV)/.develops
 	@exec $(BIN)/python -m tests.campaign $(SEEDS:%=--seeds %) $(ROUNDS:%=--rounds %) $(FAULTS:%=--faults %) \
-	  $(SECONDS:%=--seconds %) $(JOBS:%=--jobs %) $(MINUTES:%=--minutes %)
+	  $(SECONDS:%=--seconds %) $(JOBS:%=--jobs %) $(MINUTES:%=--minutes %) $(ONLY:%=--only '%')
 
 clean:
 	rm -rf $(VENV) build dist *.egg-info .pytest_cache .mypy_cache .ruff_cache .import_linter_cache .hypothesis .campaign

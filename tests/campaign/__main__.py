@@ -24,6 +24,7 @@ def main() -> int | str:
     parser.add_argument("--seconds", type=float, default=20, help="time for each of those faults")
     parser.add_argument("--jobs", type=int, default=2, help="number of steps that run at once")
     parser.add_argument("--minutes", type=float, default=720, help="time after which this run stops")
+    parser.add_argument("--only", action="append", default=[], metavar="PATTERN", help="run only the matching steps")
     options = parser.parse_args()
     if not (options.jobs > 0 and options.seconds > 0 and options.minutes > 0):
         parser.error("--jobs, --seconds and --minutes must be positive")
@@ -35,7 +36,7 @@ def main() -> int | str:
         parser.error(str(error))
     steps = list(all_steps(options))
     try:
-        return asyncio.run(run_campaign(Path(__file__).parents[2], steps, options.jobs, options.minutes))
+        return asyncio.run(run_campaign(Path(__file__).parents[2], steps, options.jobs, options.minutes, options.only))
     except CampaignError as error:
         return str(error)
 

@@ -11,6 +11,7 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from fnmatch import fnmatchcase
 from itertools import groupby
 from pathlib import Path
 
@@ -38,12 +39,18 @@ class Step:
         return f"{self.part} {self.subject}".replace(" ", "-")
 
 
-async def run_campaign(checkout: Path, steps: Sequence[Step], jobs: int, minutes: float) -> ExitCode:
-    """Run until all steps have a result, the time is up or a signal arrives. Then print the report."""
+async def run_campaign(
+    checkout: Path, steps: Sequence[Step], jobs: int, minutes: float, patterns: Sequence[str] = ()
+) -> ExitCode:
+    """Run until all steps have a result, the time is up or a signal arrives. Then print the report.
+
+    With `patterns`, only the steps whose names match one of them run, but the report still covers all steps.
+    """
+    chosen = {step for pattern in patterns or ["*"] for step in _matching(steps, pattern)}
     with open_results(checkout) as results:
         remaining = [step for step in steps if results.verdict(step.name) is None]
         print(f"Revision {results.revision}: {len(remaining)} of {len(steps)} steps remain.", flush=True)
-        work = asyncio.create_task(_run_steps(remaining, results, jobs))
+        work = asyncio.create_task(_run_steps([step for step in remaining if step in chosen], results, jobs))
         for number in STOP_SIGNALS:
             # nohup ignores SIGHUP. SIGINT always needs a handler, or the steps could inherit that it is ignored.
             if number == signal.SIGINT or signal.getsignal(number) != signal.SIG_IGN:
@@ -51,6 +58,12 @@ async def run_campaign(checkout: Path, steps: Sequence[Step], jobs: int, minutes
         with suppress(TimeoutError, asyncio.CancelledError):
             await asyncio.wait_for(work, 60 * minutes)
         return _report(steps, results)
+
+
+def _matching(steps: Sequence[Step], pattern: str) -> list[Step]:
+    if matching := [step for step in steps if fnmatchcase(step.name, pattern)]:
+        return matching
+    raise CampaignError(f"No step matches {pattern!r}. A step has a name such as {steps[-1].name}.")
 
 
 async def _run_steps(steps: Sequence[Step], results: Results, jobs: int) -> None:
@@ -113,7 +126,7 @@ def _report(steps: Sequence[Step], results: Results) -> ExitCode:
         if verdict in (Verdict.VIOLATED, Verdict.FAILED):
             print(f"{verdict.upper()}: {results.log(step.name, verdict)}")
     if None in verdicts.values():
-        print("The campaign is incomplete. Run the same command again to continue it.")
+        print("The campaign is incomplete. Run the same command again, without ONLY, to continue it.")
     if passed.total() == len(steps):
         print(f"All steps passed on revision {results.revision}.")
         return ExitCode.DONE

@@ -27,8 +27,8 @@ sys.exit({"violates": 9, "fails": 1}.get(name, 0))
 CAMPAIGN = """
 import asyncio, pathlib, sys
 from tests.campaign.runner import Step, run_campaign
-steps = [Step("part", name, f"step {name}") for name in sys.argv[3:]]
-sys.exit(asyncio.run(run_campaign(pathlib.Path(sys.argv[1]), steps, 1, float(sys.argv[2]))))
+steps = [Step("part", name, f"step {name}") for name in sys.argv[4:]]
+sys.exit(asyncio.run(run_campaign(pathlib.Path(sys.argv[1]), steps, 1, float(sys.argv[2]), sys.argv[3].split())))
 """
 
 
@@ -55,13 +55,13 @@ class Checkout:
     def add_module(self):
         (self.path / "new.py").touch()
 
-    def start(self, *steps, minutes=10):
-        command = [sys.executable, "-c", CAMPAIGN, self.path, str(minutes), *steps]
+    def start(self, *steps, minutes=10, only=""):
+        command = [sys.executable, "-c", CAMPAIGN, self.path, str(minutes), only, *steps]
         root = Path(__file__).parents[2]
         return subprocess.Popen(command, cwd=root, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
 
-    def run(self, *steps, minutes=10):
-        return finish(self.start(*steps, minutes=minutes))
+    def run(self, *steps, **options):
+        return finish(self.start(*steps, **options))
 
     def start_and_hold(self, held, *steps):
         (self.path / f"hold-{held}").touch()
@@ -155,6 +155,23 @@ def test_time_limit_leaves_the_campaign_incomplete(checkout):
 
     assert code == 1
     assert "incomplete" in output
+
+
+@pytest.mark.extended
+def test_selected_steps_leave_the_campaign_incomplete_until_the_others_have_run(checkout):
+    code, output = checkout.run("a1", "a2", "b", "c", only="part-a* part-c")
+
+    assert (code, checkout.started()) == (1, ["a1", "a2", "c"])
+    assert "3 of 4 steps passed" in output
+    assert (checkout.run("a1", "a2", "b", "c")[0], checkout.started()) == (0, ["a1", "a2", "c", "b"])
+
+
+@pytest.mark.extended
+def test_pattern_that_matches_no_step_is_refused(checkout):
+    code, output = checkout.run("a", only="part-a typo")
+
+    assert (code, checkout.started()) == (1, [])
+    assert "No step matches 'typo'" in output
 
 
 @pytest.mark.extended
