@@ -14,6 +14,11 @@ from pathlib import Path
 NAMED_FILES_MAX = 8
 """The most files that a message names. One corruption leaves up to five, and any number of corruptions can occur."""
 
+WRITE_AMPLIFICATION = 2.5
+"""The disk space that a byte of a value needs until its checkpoint: in the log, the database and partly used pages."""
+RESERVE_FILE_BYTES = 1024 * 1024
+"""The minimum size of the file that reserves disk space, except on very small disks."""
+
 
 @dataclass(frozen=True, slots=True)
 class DiskUsage:

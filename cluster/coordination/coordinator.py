@@ -56,6 +56,10 @@ from kvstore.storage.keyspace import slices_of
 
 BATCHED_VALUE_BYTES_MAX = 16 * 1024
 """A put with a larger value is forwarded in its own message, so that it does not delay the rest of its batch."""
+NO_SPACE_FOR_VALUE = (
+    "Disk full: this node has too little free space for this value and the writes that are in progress. "
+    "Delete keys or enlarge the disk"
+)
 
 
 class Coordinator:
@@ -65,6 +69,7 @@ class Coordinator:
         self._services = services
         self._context = services.context
         self._health = services.health
+        self._space = services.replica.space
         self._topology = services.topology
         self._own_id = services.node_id
         self._weak_writer = weak_writer
@@ -140,7 +145,7 @@ class Coordinator:
         batch = self.track(ChangeBatch(_puts_of(requests, now_ms), first.needed, deadline_s, on_outcomes))
         batch.above = first.above
         indexes: Sequence[int] = range(len(requests))
-        if self._health.flags:
+        if self._health.flags or self._space.is_low:
             rejections = {
                 index: rejection for index in indexes if (rejection := self._check_request(requests[index])) is not None
             }
@@ -187,7 +192,10 @@ class Coordinator:
     def _check_request(self, request: WriteRequest) -> NoDiskSpace | ReplicasUnavailable | None:
         """A history is written outside a transaction only to make it smaller, which frees space."""
         needs_disk_space = request.value is not None and not request.key.startswith(HISTORY_PREFIX)
-        return self.check_writable(request.needed, needs_disk_space=needs_disk_space)
+        rejection = self.check_writable(request.needed, needs_disk_space=needs_disk_space)
+        if rejection is None and needs_disk_space and not self._space.fits(len(request.value or b"")):
+            return NoDiskSpace(NO_SPACE_FOR_VALUE)
+        return rejection
 
     def check_writable(self, needed: int, *, needs_disk_space: bool) -> NoDiskSpace | ReplicasUnavailable | None:
         """Return the rejection for a write if this node is too unhealthy to coordinate it, and None otherwise.

@@ -51,8 +51,8 @@ GRACE_PERIOD_S = 2.0
 A write whose accept is refused can only time out with an unknown outcome. The period covers the heartbeat that tells
 the other coordinators, and both Paxos phases of a write that they began just before it.
 """
-GRACE_RESERVE_FRACTION = 0.5
-"""The fraction of the reserve that writes in the grace period must leave free, so that deletes still have space."""
+KEPT_FRACTION = 0.25
+"""The fraction of the reserve that running writes must leave free for deletes (replica/space_budget.py)."""
 RECLAIM_AFTER_FULL_S = 60.0
 """For this long after a disk was full, freed space is still returned at once, because more is probably being freed."""
 USAGE_INTERVAL_S = 1.0
@@ -103,6 +103,7 @@ class DiskMonitor:
         self._engine = services.engine
         self._commits = services.commits
         self._health = services.health
+        self._space = services.replica.space
         self._peer_health = services.context.peer_health
         self._reclaimer = SpaceReclaimer(services, NEARLY_FULL_INTERVAL_S, URGENT_STEP_BYTES)
         self._is_nearly_full = False
@@ -184,11 +185,14 @@ class DiskMonitor:
         try:
             self.free_bytes, total = self._engine.free_bytes()
         except OSError as error:
+            self._space.update(float("inf"))
             if (message := f"cannot determine the free disk space: {error}") != self._logged_error:
                 self._logged_error = message
                 log.error(message)
             return
         reserve = reserve_for(total, self.reserve_bytes)
+        self._space.kept_bytes = reserve * KEPT_FRACTION
+        self._space.update(self.free_bytes)
         needed = reserve * RESUME_FACTOR if self.is_read_only else reserve
         self._is_nearly_full = self.free_bytes < reserve * NEARLY_FULL_FACTOR
         is_out_of_space = isinstance(self._commits.blocked_by, OutOfDiskSpace)
@@ -206,8 +210,7 @@ class DiskMonitor:
         if not was_read_only:
             self._grace_until_s = self._now_s() + GRACE_PERIOD_S
             self._measured_s = None  # The last measurement is from before the disk filled.
-        has_grace_space = self.free_bytes > reserve * GRACE_RESERVE_FRACTION
-        self._health.finishes_running_writes = has_grace_space and self._now_s() < self._grace_until_s
+        self._health.finishes_running_writes = self._now_s() < self._grace_until_s
         reason = self._describe_full_disk(total, reserve * RESUME_FACTOR)
         self._health.set_flag(HealthFlag.READ_ONLY, reason)
         if is_out_of_space:

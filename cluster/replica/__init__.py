@@ -2,5 +2,5 @@
 
 Start with replica.py, which handles reads, prepares and accepts. states.py keeps the cache, the next group commit and
 the hash trees consistent with each other. barriers.py, watermarks.py, partition_operations.py and purging.py support
-tombstone garbage collection.
+tombstone garbage collection. space_budget.py keeps values from filling the disk completely.
 """

@@ -45,6 +45,7 @@ from kvstore.cluster.replica.barriers import Barriers
 from kvstore.cluster.replica.loading import RecordLoader
 from kvstore.cluster.replica.partition_operations import PartitionOperations
 from kvstore.cluster.replica.record_cache import CacheEntry
+from kvstore.cluster.replica.space_budget import SpaceBudget
 from kvstore.cluster.replica.state_restorer import StateRestorer
 from kvstore.cluster.replica.states import KeyStates, StateChange
 from kvstore.cluster.runtime.ballot_clock import BallotClock
@@ -74,6 +75,7 @@ class Replica:
         self.barriers = Barriers(self._attach_barriers)
         """The barriers that guard old records against late writes while tombstones are garbage-collected."""
         self.states = states
+        self.space = SpaceBudget(engine, states.commits)
         self._cache = self.states.cache
         self._loader = RecordLoader(engine, self.states, tasks, handle=self.handle)
         self.weak_accepts = [0] * states.trees.partitions
@@ -134,6 +136,7 @@ class Replica:
         flags = self._health.flags
         credible_max = self._clock.credible_max
         decide = self._hooks.decide_accept or self._acceptor.accept
+        lacks_space = self._lacks_space
         ticket = self._commits.open_batch
         keys = list(map(_key_of, accepts))
         try:
@@ -143,7 +146,7 @@ class Replica:
                     continue
                 record = accept.record
                 ballot = accept.next_ballot if accept.next_ballot > record.ballot else record.ballot
-                if ballot >= credible_max or (flags and self._rejection_reason(accept)):
+                if ballot >= credible_max or (flags and self._rejection_reason(accept)) or lacks_space(accept, entry):
                     omitted.append(index)
                     continue
                 if ballot > highest:  # noqa: PLR1730 - calling max() for each key takes several times as long
@@ -250,6 +253,17 @@ class Replica:
         partition = self._trees.partition_of(request.key)
         return self._health.partition_rejection(partition, type(request) is ReadRecord, needs_space)
 
+    def _lacks_space(self, accept: Accept, entry: CacheEntry) -> bool:
+        """Charge the values that an accept would write to the space budget. Return True if they do not fit."""
+        record = accept.record
+        held = entry.state.record
+        size = len(record.value or b"")
+        if held is not None and held.weak and self._acceptor.displaces(held, record):
+            size += len(held.value or b"")  # Even a delete must keep a copy of the weak write that it displaces.
+        if not size or self.space.charge(size):
+            return False
+        return needs_disk_space(accept.key, record, held) or not self.space.charge(size, is_essential=True)
+
     def _attach_barriers(self) -> None:
         self._hooks.decide_accept = self._accept_with_barriers
 
@@ -303,6 +317,8 @@ class Replica:
             return Unhealthy("Invalid ballot: it is more than a year ahead, so the proposer's clock is wrong")
         self._clock.absorb(highest)
         if type(request) is Accept:
+            if self._lacks_space(request, entry):
+                return Unhealthy("Disk full: this node has too little free space for the value")
             if request.record.weak and request.record.ballot == request.record.version:
                 self.weak_accepts[self._trees.partition_of(request.key)] += 1
             decision = (self._hooks.decide_accept or self._acceptor.accept)(state, request)

@@ -52,5 +52,5 @@ def _save_time() -> None:
     primary_handoff.HOLD_S = primary_handoff.POLL_S = 0.02
     sickness.TIMER_INTERVALS_S = (0.5,)
     file.IDENTIFY_RETRY_S = 0
-    reserve.BYTES_MIN = 8 << 10
+    reserve.RESERVE_FILE_BYTES = 8 << 10
     schema.LOG_INDEX_BYTES = 36 << 10

@@ -283,10 +283,11 @@ class FaultInjector:
 
     async def _full_disk(self, random: Random) -> None:
         machine = self._random_machine(random)
-        # Only the last amount is enough for the grace period, in which running writes finish.
-        free = (0, 0, RESERVE_BYTES // 2, RESERVE_BYTES - 1)[int(4 * random.random())]
-        self._record(f"the disk of {machine.name} is {'almost' if free else 'completely'} full", "full disk")
-        machine.directory.bytes_free = free
+        is_completely_full = random.random() < 0.5
+        self._record(
+            f"the disk of {machine.name} is {'completely' if is_completely_full else 'almost'} full", "full disk"
+        )
+        machine.directory.bytes_free = 0 if is_completely_full else RESERVE_BYTES // 2
         await self._sleep(random.expovariate(1 / 4.0))
         machine.directory.bytes_free = PLENTY_BYTES
 

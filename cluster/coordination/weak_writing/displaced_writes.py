@@ -19,7 +19,7 @@ from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.coordination.weak_writing.outages import POLL_S
 from kvstore.cluster.coordination.weak_writing.pending_versions import PendingVersions
 from kvstore.cluster.coordination.weak_writing.superseded_writes import SupersededWrites
-from kvstore.cluster.model.changes import FORCED_READ_BACK, Merge
+from kvstore.cluster.model.changes import FORCED_READ_BACK, READ_BACK, Merge
 from kvstore.cluster.model.requests import WriteOk
 from kvstore.cluster.protocol.messages.replication import (
     Change,
@@ -32,7 +32,7 @@ from kvstore.cluster.protocol.messages.replication import (
 from kvstore.cluster.runtime.clock import sleep_to_tick
 from kvstore.cluster.runtime.tasks import call_safely
 from kvstore.storage.ballot import NONE, node_id_of, unix_ms_of
-from kvstore.storage.record import Record
+from kvstore.storage.record import Record, is_intent
 
 INTERVAL_S = 0.5
 """The pause between attempts to re-propose weak writes that replicas rejected or overwrote. Such a write is usually
@@ -206,7 +206,28 @@ class DisplacedWrites:
         records = self._records[key] = self._records.pop(key)
         record = records[max(records)]
         self._retrying[key] = stored_size(key, record)
-        self._merge(key, record)
+        if record.value is not None and self._is_majority_full(key):
+            self._propose(key, READ_BACK, partial(self._on_read_back, key, record))
+        else:
+            self._merge(key, record)
+
+    def _is_majority_full(self, key: bytes) -> bool:
+        """Return True if only full disks keep the key's replicas from taking a value."""
+        topology = self._topology()
+        writable = partial(self._context.peer_health.writable, topology.replicas_of(key))
+        votes = topology.votes_of(key)
+        return votes(writable()) < topology.majority <= votes(writable(needs_space=False))
+
+    def _on_read_back(self, key: bytes, record: Record, outcome: ChangeOutcome) -> None:
+        """Drop a write that cannot be merged for lack of space if it is superseded, as its merge would have done.
+
+        A strong delete displaces a weak value, so the delete frees no space until this copy is gone.
+        """
+        committed = outcome.record if isinstance(outcome, ReadBackResult) else None
+        if committed is not None and not is_intent(committed) and Merge(record).is_superseded_by(committed):
+            self._on_merge_outcome(key, record, None, outcome)
+        else:
+            self._finish(key, None)
 
     def _merge(self, key: bytes, record: Record, on_merged: OnMerged | None = None) -> None:
         self._propose(key, Merge(record), partial(self._on_merge_outcome, key, record, on_merged))

@@ -92,6 +92,7 @@ class HintedHandoff:
         self._context = services.context
         self._engine = services.engine
         self._commits = services.commits
+        self._space = services.replica.space
         self._tasks = services.tasks
         self._partition_of = services.trees.partition_of
         self._displaced = displaced
@@ -136,7 +137,7 @@ class HintedHandoff:
         """Store a hint for the target nodes, and call `on_stored` once it is on disk. Return False if there is no
         space.
         """
-        if not self._make_space(key, record):
+        if not (self._space.charge(len(record.value or b"")) and self._make_space(key, record)):
             return False
         self._last_number += 1
         number = self._last_number

@@ -6,11 +6,12 @@ import sqlite3
 from contextlib import suppress
 
 from kvstore.storage.disk_faults import wait_for_disk
+from kvstore.storage.disk_usage import RESERVE_FILE_BYTES
 from kvstore.storage.engine import OutOfDiskSpace, RetryableWriteError
 from kvstore.storage.sqlite import schema
 from kvstore.storage.sqlite.data_directory import DataDirectory
 from kvstore.storage.sqlite.errors import primary_code, rollback_on_error
-from kvstore.storage.sqlite.writing.reserve import BYTES_MIN, DiskReserve
+from kvstore.storage.sqlite.writing.reserve import DiskReserve
 
 
 class Checkpointer:
@@ -94,9 +95,9 @@ class Checkpointer:
         its size, because another program could otherwise take the freed space.
         """
         keeps_file_size = (
-            self._directory.free_bytes()[0] < BYTES_MIN
+            self._directory.free_bytes()[0] < RESERVE_FILE_BYTES
             and self._directory.log.exists()
-            and self._directory.log.stat().st_size <= BYTES_MIN
+            and self._directory.log.stat().st_size <= RESERVE_FILE_BYTES
         )
         wait_for_disk()
         mode = "RESTART" if keeps_file_size else "TRUNCATE"

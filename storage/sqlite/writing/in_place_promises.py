@@ -12,19 +12,35 @@ from __future__ import annotations
 import sqlite3
 from collections.abc import Iterable
 
+from kvstore.storage.disk_usage import WRITE_AMPLIFICATION
 from kvstore.storage.record import ReplicaState
 from kvstore.storage.sqlite import schema
+from kvstore.storage.sqlite.data_directory import DataDirectory
 from kvstore.storage.sqlite.rows import CHECKSUM, record_row
 
 VALUE_BYTES_MIN = 4_096
 """On a full disk, a Paxos promise is updated in place only if the value is this large. Smaller rows are cheap to
 rewrite.
 """
+UNCHECKED_BYTES_MAX = 64 << 10
+"""A commit with fewer bytes of values fits into the reserve file, so it need not measure the free space first."""
+MARGIN_BYTES = 64 << 20
+"""Rewrites must leave this much space free, because the writes that are queued behind them count on it."""
 TRIES_MAX = 64
 """How many ballots to try in search of one whose row checksum takes as many bytes as the old checksum.
 
 The row can then be updated in place. Each ballot has a chance of about one half.
 """
+
+
+def lacks_space_to_rewrite(states: Iterable[tuple[bytes, ReplicaState]], directory: DataDirectory) -> bool:
+    """Return True if the disk may be too full to write these values to the log, and then to checkpoint them.
+
+    A failed commit would show that too late. SQLite allocates the new pages of a value before it frees the old ones, so
+    a rewrite can fit into the log and still leave no space for the checkpoint.
+    """
+    size = sum([len(state.record.value or b"") for _, state in states if state.record is not None])
+    return size > UNCHECKED_BYTES_MAX and size * WRITE_AMPLIFICATION + MARGIN_BYTES > directory.free_bytes()[0]
 
 
 def in_place_promise_statements(

@@ -10,12 +10,11 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
+from kvstore.storage.disk_usage import RESERVE_FILE_BYTES
 from kvstore.storage.io_errors import optional_write
 
 PIECE_BYTES = 256 * 1024
 """How much of the reserved disk space is released at a time when the disk is full."""
-BYTES_MIN = 1024 * 1024
-"""The minimum size of the file that reserves disk space, except on very small disks."""
 DISK_SHARE_DIVISOR = 32
 """On a small disk, the minimum reserved disk space is capped at the disk's size divided by this number."""
 
@@ -43,7 +42,7 @@ class DiskReserve:
         if self._file is None:
             return False
         disk = os.fstatvfs(self._file)
-        wanted = max(pending_growth, min(BYTES_MIN, disk.f_blocks * disk.f_frsize // DISK_SHARE_DIVISOR))
+        wanted = max(pending_growth, min(RESERVE_FILE_BYTES, disk.f_blocks * disk.f_frsize // DISK_SHARE_DIVISOR))
         if self._size > wanted:
             os.ftruncate(self._file, wanted)
             self._size = wanted

@@ -41,7 +41,7 @@ from kvstore.storage.sqlite.schema import Statement
 from kvstore.storage.sqlite.scrub import repair_rows
 from kvstore.storage.sqlite.writing.checkpoints import Checkpointer
 from kvstore.storage.sqlite.writing.connection_guard import ConnectionGuard
-from kvstore.storage.sqlite.writing.in_place_promises import in_place_promise_statements
+from kvstore.storage.sqlite.writing.in_place_promises import in_place_promise_statements, lacks_space_to_rewrite
 from kvstore.storage.sqlite.writing.lost_commits import LostCommitCheck
 from kvstore.storage.sqlite.writing.reserve import DiskReserve
 from kvstore.storage.sqlite.writing.startup import checksum_error, prepare_database, verify_after_log_truncation
@@ -130,20 +130,30 @@ class SqliteWriter:
                 execute = partial(connection.execute, *statements[0])
             else:
                 execute = partial(self._execute_all, connection, statements, batch, plan)
+                if lacks_space_to_rewrite(plan.direct, self._directory):
+                    execute = self._with_promises_in_place(connection, batch, plan) or execute
             try:
                 self._run_transaction(connection, execute)
             except OutOfDiskSpace:
-                in_place = in_place_promise_statements(connection, plan.direct)
-                if not in_place:
+                if (in_place := self._with_promises_in_place(connection, batch, plan)) is None:
                     raise
-                direct = [(key, state) for key, state in plan.direct if key not in in_place]
-                statements = [*batch_statements(batch, replace(plan, direct=direct), self.shard), *in_place.values()]
-                self._run_transaction(connection, partial(self._execute_all, connection, statements, batch, plan))
+                self._run_transaction(connection, in_place)
             self._shard_position += len(plan.flushed) + len(plan.direct)
             self.leaf_sums.on_committed(batch, in_state_journal=bool(plan.encoded), flush=bool(plan.obsolete_up_to))
             self._note_commit()
             self._checkpointer.checkpoint_if_due(connection)
             return sequence
+
+    def _with_promises_in_place(
+        self, connection: sqlite3.Connection, batch: StorageBatch, plan: CommitPlan
+    ) -> Callable[[], object] | None:
+        """Return a transaction that rewrites no large value for a promise, or None if the batch has no such row."""
+        in_place = in_place_promise_statements(connection, plan.direct)
+        if not in_place:
+            return None
+        direct = [(key, state) for key, state in plan.direct if key not in in_place]
+        statements = [*batch_statements(batch, replace(plan, direct=direct), self.shard), *in_place.values()]
+        return partial(self._execute_all, connection, statements, batch, plan)
 
     def _execute_all(
         self, connection: sqlite3.Connection, statements: Sequence[Statement], batch: StorageBatch, plan: CommitPlan

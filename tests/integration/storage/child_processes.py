@@ -169,6 +169,23 @@ async def delete_on_full_disk(directory: Path) -> None:
     os.kill(os.getpid(), signal.SIGKILL)
 
 
+async def promise_on_nearly_full_disk(directory: Path) -> None:
+    """Promise ballots for a large value on a disk that has space for its copy in the log, but not for a checkpoint."""
+    record = Record(5, 5, False, os.urandom(4 << 20))
+    engine = SqliteEngine(directory / "data")
+    await engine.open()
+    await engine.write(StorageBatch({b"large": ReplicaState(5, record)}))
+    await engine.close()
+    engine = SqliteEngine(directory / "data")
+    await engine.open()
+    (directory / "ballast").write_bytes(bytes(engine.free_bytes()[0] - (5 << 20)))
+    for promised in range(10, 100, 10):  # Some of these change the length of the row's checksum.
+        await engine.write(StorageBatch({b"large": ReplicaState(promised, record)}))
+    await engine.write(StorageBatch({b"large": ReplicaState(200, Record(200, 200, False, None))}))
+    report("deleted")
+    await engine.close()
+
+
 def has_value(state: ReplicaState) -> bool:
     return state.record is not None and state.record.value is not None
 
@@ -281,6 +298,7 @@ if __name__ == "__main__":
         "overwrite": overwrite,
         "verify_after_full_disk": verify_after_full_disk,
         "delete_on_full_disk": delete_on_full_disk,
+        "promise_on_nearly_full_disk": promise_on_nearly_full_disk,
     }
     counted_tasks = {"write": write, "write_and_hold": write_and_hold}
     asyncio.run(counted_tasks[task](directory, int(sys.argv[3])) if task in counted_tasks else tasks[task](directory))

@@ -61,6 +61,10 @@ def test_deletes_succeed_on_a_disk_that_another_program_has_filled(tmp_path: Pat
     assert lines == ["left 12", "left 4", "left 0"]
 
 
+def test_promises_for_a_large_value_leave_space_to_delete_it(tmp_path: Path) -> None:
+    assert run_on_small_disk(f'{CHILD} promise_on_nearly_full_disk "$2"', "16m", tmp_path) == ["deleted"]
+
+
 async def test_disk_space_for_the_log_index_is_allocated_at_startup(tmp_path: Path) -> None:
     engine = SqliteEngine(tmp_path)
     await engine.open()

@@ -23,15 +23,18 @@ from kvstore.cluster.model.requests import (
     ReplicasUnavailable,
     WriteOk,
 )
-from kvstore.cluster.monitors.disk import GRACE_PERIOD_S, INTERVAL_S, RESERVE_BYTES, RESUME_FACTOR
+from kvstore.cluster.monitors.disk import GRACE_PERIOD_S, INTERVAL_S, KEPT_FRACTION, RESERVE_BYTES, RESUME_FACTOR
 from kvstore.cluster.protocol.messages.heartbeats import Heartbeat
 from kvstore.cluster.protocol.messages.replication import (
     Accept,
+    Accepted,
+    AcceptMany,
     Prepare,
     ReadRecord,
     Unhealthy,
 )
 from kvstore.storage.ballot import NONE
+from kvstore.storage.disk_usage import WRITE_AMPLIFICATION
 from kvstore.storage.engine import OutOfDiskSpace
 from kvstore.storage.record import Record
 from tests.integration.cluster.lock_clients import LockClient
@@ -63,6 +66,10 @@ def fill_now(cluster: Cluster, node_ids: Iterable[int], free: int = RESERVE_BYTE
     for node_id in node_ids:
         cluster.nodes[node_id].engine.directory.bytes_free = free
         cluster.nodes[node_id].disk_monitor.check()
+
+
+def free_bytes_for(value_bytes: int) -> int:
+    return int(RESERVE_BYTES * KEPT_FRACTION + value_bytes * WRITE_AMPLIFICATION)
 
 
 async def takes_a_value(cluster: Cluster, node_id: int) -> bool:
@@ -125,14 +132,79 @@ async def test_write_finishes_if_its_coordinator_has_not_heard_that_a_majority_i
     assert isinstance(await cluster.put(0, key, b"aware", level=level, needed=2), ReplicasUnavailable)
 
 
-async def test_grace_period_leaves_half_of_the_reserve_for_deletes() -> None:
+async def test_running_writes_leave_a_part_of_the_reserve_for_deletes() -> None:
     cluster = await form_cluster()
-    fill_now(cluster, [0], free=RESERVE_BYTES // 2 + 1)
-    assert await takes_a_value(cluster, 0)
-    fill_now(cluster, [0], free=RESERVE_BYTES // 2)
+    fill_now(cluster, [0], free=free_bytes_for(0))
     assert not await takes_a_value(cluster, 0)
-    fill_now(cluster, [0])
+    cluster.nodes[0].engine.directory.bytes_free = free_bytes_for(100)
     assert await takes_a_value(cluster, 0), "a checkpoint takes space only for a moment"
+
+
+@pytest.mark.parametrize("is_batched", [False, True])
+async def test_replica_queues_no_more_values_than_its_disk_can_take(is_batched: bool) -> None:
+    cluster = await form_cluster()
+    node = cluster.nodes[0]
+    value = bytes(8 << 20)
+    fill_now(cluster, [0], free=free_bytes_for(3 * len(value)))
+    assert not node.health.flags
+    node.disk_ready.clear()
+    ballot = node.ballots.next_ballot()
+    accepts = [Accept(b"%d" % number, Record(ballot, ballot, True, value), NONE) for number in range(5)]
+    for request in [AcceptMany(accepts)] if is_batched else accepts:
+        (node.replica.handle_accepts if is_batched else node.replica.handle)(request, lambda *_: None, 0)
+        await asyncio.sleep(INTERVAL_S)  # The free space does not show the waiting values yet.
+    node.disk_ready.set()
+    await until(lambda: not node.commits.backlog)
+    assert [cluster.values_on_disk(accept.key)[0] is not None for accept in accepts] == [True] * 3 + [False] * 2
+
+
+@pytest.mark.parametrize("level", LEVELS)
+async def test_value_that_does_not_fit_is_rejected_before_it_is_proposed(level: Level) -> None:
+    cluster = await form_cluster()
+    for node in cluster.nodes:
+        node.disk_monitor.reserve_bytes = 1000
+    fill_now(cluster, range(3), free=10_000)
+    assert isinstance(await cluster.put(0, KEY, bytes(5_000), level=level), NoDiskSpace)
+    assert isinstance(await cluster.put(0, KEY, bytes(1_000), level=level), WriteOk)
+
+
+@pytest.mark.parametrize("is_delete", [False, True], ids=["proposed again", "displaced by a delete"])
+@pytest.mark.parametrize(("size", "reply_type"), [(400_000, Accepted), (500_000, Unhealthy)])
+async def test_full_disk_copies_a_value_only_if_the_reserve_file_can_take_it(
+    is_delete: bool, size: int, reply_type: type
+) -> None:
+    cluster = await form_cluster()
+    ballots = cluster.nodes[0].ballots
+    held = Record(version := ballots.next_ballot(), version, is_delete, bytes(size))
+    await cluster.send(0, Accept(KEY, held, NONE))
+    async with full_disk(cluster, 0, free=1):
+        ballot = ballots.next_ballot(version)
+        record = Record(ballot, ballot, False, None) if is_delete else held.with_ballot(ballot, False)
+        assert isinstance(await cluster.send(0, Accept(KEY, record, NONE)), reply_type)
+
+
+async def test_full_disks_drop_a_displaced_write_only_if_it_is_superseded() -> None:
+    cluster = await form_cluster()
+    await cluster.put(0, b"deleted", b"weak", level=Level.WEAK, needed=3)
+    await cluster.put(0, b"older", b"strong", needed=3)
+    node = cluster.nodes[0]
+    async with full_disk(cluster, 0), full_disk(cluster, 1), full_disk(cluster, 2):
+        newer = Record(version := node.ballots.next_ballot(), version, True, b"newer")
+        node.replica.states.store_displaced(b"older", newer, lambda: None)
+        assert isinstance(await cluster.put(0, b"deleted", None, needed=3), WriteOk)
+        await asyncio.sleep(10)
+        waiting = [each.displaced_writes.keys_and_versions() for each in cluster.nodes]
+        assert waiting == [{(b"older", version)}, set(), set()]
+    await until(lambda: cluster.values_on_disk(b"older").count(b"newer") >= 2)
+
+
+async def test_hint_that_does_not_fit_is_not_stored() -> None:
+    cluster = await form_cluster(down=[2])
+    node = cluster.nodes[0]
+    node.disk_monitor.reserve_bytes = 1000
+    fill_now(cluster, [0], free=10_000)
+    record = Record(ballot := node.ballots.next_ballot(), ballot, True, bytes(3_000))
+    assert [node.hints.add(key, record, (2,), False, lambda: None) for key in (b"a", b"b")] == [True, False]
 
 
 @pytest.mark.parametrize("kind", [ConditionKind.ALWAYS, ConditionKind.IF_VERSION])

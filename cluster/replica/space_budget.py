@@ -1,0 +1,63 @@
+"""Limits the values that a node takes on to those for which its disk still has space.
+
+Periodic checks of the free space cannot do that alone, because more than the reserve can arrive between two of them.
+If those values then fill the write-ahead log, no space is left for the checkpoint that would empty it, and even deletes
+cannot commit. So each value is charged before it is queued, and stays charged until its commit shows in the free space.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from math import inf
+
+from kvstore.storage.disk_usage import RESERVE_FILE_BYTES, WRITE_AMPLIFICATION
+from kvstore.storage.engine import StorageEngine
+from kvstore.storage.group_commit import GroupCommit
+
+LOW_BYTES = 64 << 20
+"""Above this budget, coordinators need not check the sizes of values. It is four times the largest possible request."""
+
+
+class SpaceBudget:
+    """Counts down the bytes of values that the disk can take.
+
+    An *essential* write is one that a full disk still takes (protocol/disk_full.py). It may also use `kept_bytes` and
+    the storage engine's reserve file.
+    """
+
+    def __init__(self, engine: StorageEngine, commits: GroupCommit) -> None:
+        self._engine = engine
+        self._commits = commits
+        self.kept_bytes = 0.0
+        """The free disk space that only essential writes may use."""
+        self.is_low = False
+        self._left_bytes = inf
+        self._overdraft_bytes = 0.0
+        self._charged: defaultdict[int, int] = defaultdict(int)
+        """The bytes that were charged for each commit. update() removes the finished commits."""
+
+    def update(self, free_bytes: float) -> None:
+        """Compute the budget from the free disk space."""
+        committed = self._commits.committed
+        self._charged = defaultdict(int, {ticket: size for ticket, size in self._charged.items() if ticket > committed})
+        kept_bytes = min(self.kept_bytes, free_bytes)
+        self._left_bytes = (free_bytes - kept_bytes) / WRITE_AMPLIFICATION - sum(self._charged.values())
+        self._overdraft_bytes = (kept_bytes + RESERVE_FILE_BYTES) / WRITE_AMPLIFICATION
+        self.is_low = self._left_bytes < LOW_BYTES
+
+    def fits(self, size: int, *, is_essential: bool = False) -> bool:
+        """Return True if the disk has space for a value. The disk is measured again before the answer is no."""
+        if size > self._left_bytes:
+            try:
+                self.update(self._engine.free_bytes()[0])
+            except OSError:  # The disk monitor reports the error.
+                self.update(inf)
+        return not size or size <= self._left_bytes + (self._overdraft_bytes if is_essential else 0)
+
+    def charge(self, size: int, *, is_essential: bool = False) -> bool:
+        """Take the space for a value of the next commit. Return False, and take nothing, if it does not fit."""
+        if size > self._left_bytes and not self.fits(size, is_essential=is_essential):
+            return False
+        self._left_bytes -= size
+        self._charged[self._commits.open_batch] += size
+        return True
