@@ -192,7 +192,10 @@ class DiskMonitor:
             return
         reserve = reserve_for(total, self.reserve_bytes)
         self._space.kept_bytes = reserve * KEPT_FRACTION
-        self._space.update(self.free_bytes)
+        self._space.update(self.free_bytes if reserve else float("inf"))  # A reserve of 0 asks to use every byte.
+        if self._space.was_exhausted:
+            self._space.was_exhausted = False
+            self._reclaim_until_s = self._now_s() + RECLAIM_AFTER_FULL_S
         needed = reserve * RESUME_FACTOR if self.is_read_only else reserve
         self._is_nearly_full = self.free_bytes < reserve * NEARLY_FULL_FACTOR
         is_out_of_space = isinstance(self._commits.blocked_by, OutOfDiskSpace)

@@ -136,7 +136,6 @@ class Replica:
         flags = self._health.flags
         credible_max = self._clock.credible_max
         decide = self._hooks.decide_accept or self._acceptor.accept
-        lacks_space = self._lacks_space
         ticket = self._commits.open_batch
         keys = list(map(_key_of, accepts))
         try:
@@ -146,7 +145,7 @@ class Replica:
                     continue
                 record = accept.record
                 ballot = accept.next_ballot if accept.next_ballot > record.ballot else record.ballot
-                if ballot >= credible_max or (flags and self._rejection_reason(accept)) or lacks_space(accept, entry):
+                if ballot >= credible_max or (flags and self._rejection_reason(accept)):
                     omitted.append(index)
                     continue
                 if ballot > highest:  # noqa: PLR1730 - calling max() for each key takes several times as long
@@ -154,7 +153,7 @@ class Replica:
                 if record.weak and record.ballot == record.version:
                     self.weak_accepts[self._trees.partition_of(key)] += 1
                 before = entry.state
-                decision = decide(before, accept)
+                decision = self._charge(accept, before, decide(before, accept))
                 if decision.state is not before:  # Update now, as the next accept may be for the same key.
                     entry.state = decision.state
                     entry.ticket = ticket
@@ -253,16 +252,17 @@ class Replica:
         partition = self._trees.partition_of(request.key)
         return self._health.partition_rejection(partition, type(request) is ReadRecord, needs_space)
 
-    def _lacks_space(self, accept: Accept, entry: CacheEntry) -> bool:
-        """Charge the values that an accept would write to the space budget. Return True if they do not fit."""
-        record = accept.record
-        held = entry.state.record
-        size = len(record.value or b"")
-        if held is not None and held.weak and self._acceptor.displaces(held, record):
-            size += len(held.value or b"")  # Even a delete must keep a copy of the weak write that it displaces.
-        if not size or self.space.charge(size):
-            return False
-        return needs_disk_space(accept.key, record, held) or not self.space.charge(size, is_essential=True)
+    def _charge(self, accept: Accept, before: ReplicaState, decision: AcceptorDecision) -> AcceptorDecision:
+        """Charge what the decision writes to the space budget. Return it, or a rejection if the values do not fit."""
+        size = len(accept.record.value or b"")
+        if decision.displaced is not None:  # Even a delete must keep a copy of the weak write that it displaces.
+            size += len(decision.displaced.value or b"")
+        if decision.state is before or self.space.charge(size):
+            return decision
+        is_essential = not needs_disk_space(accept.key, accept.record, before.record)
+        if is_essential and self.space.charge(size, is_essential=True):
+            return decision
+        return AcceptorDecision(before, Unhealthy("Disk full: this node has too little free space for the value"))
 
     def _attach_barriers(self) -> None:
         self._hooks.decide_accept = self._accept_with_barriers
@@ -317,11 +317,10 @@ class Replica:
             return Unhealthy("Invalid ballot: it is more than a year ahead, so the proposer's clock is wrong")
         self._clock.absorb(highest)
         if type(request) is Accept:
-            if self._lacks_space(request, entry):
-                return Unhealthy("Disk full: this node has too little free space for the value")
             if request.record.weak and request.record.ballot == request.record.version:
                 self.weak_accepts[self._trees.partition_of(request.key)] += 1
             decision = (self._hooks.decide_accept or self._acceptor.accept)(state, request)
+            decision = self._charge(request, state, decision)
         else:
             decision = self._acceptor.prepare(state, request)
         if decision.state is not state:

@@ -16,6 +16,8 @@ from kvstore.storage.group_commit import GroupCommit
 
 LOW_BYTES = 64 << 20
 """Above this budget, coordinators need not check the sizes of values. It is four times the largest possible request."""
+ROW_WASTE_BYTES_MAX = 2_048
+"""A row can leave as much of its page unused as it fills, up to half of the page."""
 
 
 class SpaceBudget:
@@ -31,6 +33,8 @@ class SpaceBudget:
         self.kept_bytes = 0.0
         """The free disk space that only essential writes may use."""
         self.is_low = False
+        self.was_exhausted = False
+        """Set when a value exceeds the budget. The disk monitor resets it, and frees unused database space."""
         self._left_bytes = inf
         self._overdraft_bytes = 0.0
         self._charged: defaultdict[int, int] = defaultdict(int)
@@ -41,23 +45,33 @@ class SpaceBudget:
         committed = self._commits.committed
         self._charged = defaultdict(int, {ticket: size for ticket, size in self._charged.items() if ticket > committed})
         kept_bytes = min(self.kept_bytes, free_bytes)
-        self._left_bytes = (free_bytes - kept_bytes) / WRITE_AMPLIFICATION - sum(self._charged.values())
+        highest = (free_bytes - kept_bytes) / WRITE_AMPLIFICATION - self._charged.get(self._commits.open_batch, 0)
+        lowest = (free_bytes - kept_bytes) / WRITE_AMPLIFICATION - sum(self._charged.values())
+        # The free space shows an unknown part of the running commit, so the count stands if it is within these bounds.
+        self._left_bytes = max(lowest, min(self._left_bytes, highest))
         self._overdraft_bytes = (kept_bytes + RESERVE_FILE_BYTES) / WRITE_AMPLIFICATION
         self.is_low = self._left_bytes < LOW_BYTES
 
-    def fits(self, size: int, *, is_essential: bool = False) -> bool:
+    def fits(self, value_bytes: int, *, is_essential: bool = False) -> bool:
         """Return True if the disk has space for a value. The disk is measured again before the answer is no."""
+        size = _row_bytes(value_bytes)
         if size > self._left_bytes:
             try:
                 self.update(self._engine.free_bytes()[0])
             except OSError:  # The disk monitor reports the error.
                 self.update(inf)
+            self.was_exhausted |= size > self._left_bytes
         return not size or size <= self._left_bytes + (self._overdraft_bytes if is_essential else 0)
 
-    def charge(self, size: int, *, is_essential: bool = False) -> bool:
+    def charge(self, value_bytes: int, *, is_essential: bool = False) -> bool:
         """Take the space for a value of the next commit. Return False, and take nothing, if it does not fit."""
-        if size > self._left_bytes and not self.fits(size, is_essential=is_essential):
+        size = _row_bytes(value_bytes)
+        if size > self._left_bytes and not self.fits(value_bytes, is_essential=is_essential):
             return False
         self._left_bytes -= size
         self._charged[self._commits.open_batch] += size
         return True
+
+
+def _row_bytes(value_bytes: int) -> int:
+    return 2 * value_bytes if value_bytes < ROW_WASTE_BYTES_MAX else value_bytes + ROW_WASTE_BYTES_MAX

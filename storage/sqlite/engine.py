@@ -163,7 +163,7 @@ class SqliteEngine:
             self.commit_sequence = self._writer.commit_sequence
             self.metadata, self._writer.metadata = self._writer.metadata, {}
             self.leaves = self._writer.leaf_sums.current()
-            self._journal.scale_to(self._directory.pages_in_database())
+            self._scale_journal()
             if not self._journal.is_empty:
                 self._flusher.start_idle_timer()
             self._reader = await SqliteReader.open(self._directory.database, self._reader_cache_bytes, self._thread)
@@ -459,6 +459,11 @@ class SqliteEngine:
         self._usable_reader()
         return await self._in_thread(partial(self._writer.reclaim, bytes_max, spare_share), self._record_failure)
 
+    def _scale_journal(self) -> None:
+        self._journal.scale_to(self._directory.pages_in_database())
+        with contextlib.suppress(OSError):
+            self._journal.limit_to(self._directory.free_bytes()[0])
+
     def free_bytes(self) -> tuple[int, int]:
         """Return the available and the total bytes of the disk that holds the data directory."""
         return self._directory.free_bytes()
@@ -525,7 +530,7 @@ class SqliteEngine:
             self._journal.on_committed(plan)
             self._update_range_summaries(batch, plan, summary_changes)
             if plan.obsolete_up_to:
-                self._journal.scale_to(self._directory.pages_in_database())
+                self._scale_journal()
             if self._flusher.timer is None and not self._journal.is_empty:
                 self._flusher.start_idle_timer()
             elif plan.encoded:

@@ -66,6 +66,8 @@ SORTED_RUN_KEYS = 2_048
 """New keys are sorted in runs of this length. A flush then only merges the runs, which blocks the event loop less."""
 FLUSH_BYTES = 16 * 1024 * 1024
 """The state journal is flushed to the table when it reaches this many bytes. This bounds its memory use."""
+FREE_SPACE_SHARE = 1 / 32
+"""The journal is flushed earlier if it reaches this share of the free disk space, so that its rows still fit."""
 FLUSH_STEP = 1_024
 """The most rows that one transaction copies from the journal to the table, unless the flush falls behind the writes.
 
@@ -237,6 +239,10 @@ class StateJournal:
     def scale_to(self, database_pages: int) -> None:
         """Adjust the number of keys at which a flush starts to the size of the database (see FLUSH_ROWS_MAX)."""
         self._rows_max = max(FLUSH_ROWS, min(database_pages, FLUSH_ROWS_MAX)) * self.jitter
+
+    def limit_to(self, free_bytes: int) -> None:
+        """Adjust the size at which a flush starts to the free disk space (see FREE_SPACE_SHARE)."""
+        self._bytes_max = min(FLUSH_BYTES, free_bytes * FREE_SPACE_SHARE) * self.jitter
 
     def note_table_read(self) -> None:
         """Let the next small transactions write their rows directly, because a query may need them again soon."""

@@ -73,6 +73,7 @@ class Checkpointer:
         elif pages >= schema.WAL_CHECKPOINT_PAGES or self._commits_since_checkpoint >= schema.WAL_CHECKPOINT_COMMITS:
             with suppress(OutOfDiskSpace):
                 self._run(connection, "PASSIVE")
+                self.refill_reserve()  # This returns the space that was held for the checkpoint.
 
     def _run(self, connection: sqlite3.Connection, mode: str) -> bool:
         """Run one checkpoint, and return False if it was blocked. Raises OutOfDiskSpace or sqlite3.Error."""

@@ -104,7 +104,7 @@ def test_node_with_a_full_disk_is_read_only_until_space_is_freed(
     pid = cluster.pid("n1")
     for number in range(10):
         until_ok(lambda number=number: n2.put(f"key/{number}", b"before", w=3, timeout=TIMEOUT))
-    cluster.fill(leave=DISK_BYTES // 40)
+    cluster.fill(leave=DISK_BYTES // 100)  # With a quarter of the reserve, n1 would store values for two more seconds.
     wait_until(lambda: "Disk full: this node has" in unready_reasons(n1), "n1 to report a full disk")
     for level in LEVELS:
         rejected = n1.put("key/0", b"x", consistency=level)

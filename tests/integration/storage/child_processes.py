@@ -186,6 +186,18 @@ async def promise_on_nearly_full_disk(directory: Path) -> None:
     await engine.close()
 
 
+async def journal_on_small_disk(directory: Path) -> None:
+    """Write small values until a tenth of the disk is free, and then flush the journal."""
+    engine = SqliteEngine(directory / "data")
+    await engine.open()
+    state = ReplicaState(5, Record(5, 5, False, bytes(1_000)))
+    while (space := engine.free_bytes())[0] > space[1] // 10:
+        await engine.write(StorageBatch({b"%d/%d" % (engine.commit_sequence, index): state for index in range(50)}))
+    await engine._flusher.flush()
+    report("flushed" if engine.free_bytes()[0] else "full")
+    await engine.close()
+
+
 def has_value(state: ReplicaState) -> bool:
     return state.record is not None and state.record.value is not None
 
@@ -298,6 +310,7 @@ if __name__ == "__main__":
         "overwrite": overwrite,
         "verify_after_full_disk": verify_after_full_disk,
         "delete_on_full_disk": delete_on_full_disk,
+        "journal_on_small_disk": journal_on_small_disk,
         "promise_on_nearly_full_disk": promise_on_nearly_full_disk,
     }
     counted_tasks = {"write": write, "write_and_hold": write_and_hold}

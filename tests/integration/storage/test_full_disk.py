@@ -65,6 +65,10 @@ def test_promises_for_a_large_value_leave_space_to_delete_it(tmp_path: Path) -> 
     assert run_on_small_disk(f'{CHILD} promise_on_nearly_full_disk "$2"', "16m", tmp_path) == ["deleted"]
 
 
+def test_journal_on_a_small_disk_leaves_space_for_its_flush(tmp_path: Path) -> None:
+    assert run_on_small_disk(f'{CHILD} journal_on_small_disk "$2"', "16m", tmp_path) == ["flushed"]
+
+
 async def test_disk_space_for_the_log_index_is_allocated_at_startup(tmp_path: Path) -> None:
     engine = SqliteEngine(tmp_path)
     await engine.open()

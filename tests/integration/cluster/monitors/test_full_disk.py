@@ -145,7 +145,7 @@ async def test_replica_queues_no_more_values_than_its_disk_can_take(is_batched: 
     cluster = await form_cluster()
     node = cluster.nodes[0]
     value = bytes(8 << 20)
-    fill_now(cluster, [0], free=free_bytes_for(3 * len(value)))
+    fill_now(cluster, [0], free=free_bytes_for(7 * len(value) // 2))
     assert not node.health.flags
     node.disk_ready.clear()
     ballot = node.ballots.next_ballot()
@@ -156,6 +156,20 @@ async def test_replica_queues_no_more_values_than_its_disk_can_take(is_batched: 
     node.disk_ready.set()
     await until(lambda: not node.commits.backlog)
     assert [cluster.values_on_disk(accept.key)[0] is not None for accept in accepts] == [True] * 3 + [False] * 2
+
+
+async def test_budget_counts_a_value_once() -> None:
+    cluster = await form_cluster()
+    node = cluster.nodes[0]
+    size = 16 << 20
+    fill_now(cluster, [0], free=free_bytes_for(5 * size // 2))
+    node.disk_ready.clear()
+    accept = Accept(KEY, Record(ballot := node.ballots.next_ballot(), ballot, True, bytes(size)), NONE)
+    for _ in range(3):  # The duplicates write nothing.
+        node.replica.handle(accept, lambda *_: None, 0)
+        await asyncio.sleep(INTERVAL_S)
+    fill_now(cluster, [0], free=node.engine.directory.bytes_free - 2 * size)  # The running commit takes its space.
+    assert node.replica.space.fits(size)
 
 
 @pytest.mark.parametrize("level", LEVELS)
@@ -203,7 +217,7 @@ async def test_hint_that_does_not_fit_is_not_stored() -> None:
     node = cluster.nodes[0]
     node.disk_monitor.reserve_bytes = 1000
     fill_now(cluster, [0], free=10_000)
-    record = Record(ballot := node.ballots.next_ballot(), ballot, True, bytes(3_000))
+    record = Record(ballot := node.ballots.next_ballot(), ballot, True, bytes(1_500))
     assert [node.hints.add(key, record, (2,), False, lambda: None) for key in (b"a", b"b")] == [True, False]
 
 
