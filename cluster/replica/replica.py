@@ -257,7 +257,7 @@ class Replica:
         size = len(accept.record.value or b"")
         if decision.displaced is not None:  # Even a delete must keep a copy of the weak write that it displaces.
             size += len(decision.displaced.value or b"")
-        if decision.state is before or self.space.charge(size):
+        if not size or decision.state is before or self.space.charge(size):
             return decision
         is_essential = not needs_disk_space(accept.key, accept.record, before.record)
         if is_essential and self.space.charge(size, is_essential=True):
