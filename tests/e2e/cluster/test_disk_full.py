@@ -7,9 +7,9 @@ import os
 import re
 import resource
 import shlex
-import signal
 import subprocess
 from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
@@ -341,33 +341,29 @@ def test_node_exits_when_a_disk_write_fails_even_if_it_cannot_write_its_log(norm
 
 def test_node_exits_when_fsync_fails(normal_cluster: ClusterHarness) -> None:
     """After a failed fsync the kernel may drop the unwritten pages, so a retry could succeed although data was lost."""
-    require_program("strace")
     client = Client(normal_cluster.http_address("n2"))
     until_ok(lambda: client.put("before", b"value", w=3, timeout=TIMEOUT))
-    tracing = subprocess.Popen(
-        [
-            *("strace", "-f", "-qq", "-o", "/dev/null", "-p", str(normal_cluster.pid("n1"))),
-            *("-e", "trace=fsync,fdatasync", "-e", "inject=fsync,fdatasync:error=EIO"),
-        ],
-        stderr=subprocess.PIPE,
-    )
-    try:
-        wait_until(lambda: tracing.poll() is not None or is_traced(normal_cluster.pid("n1")), "strace to attach")
-        if tracing.poll() is not None:
-            assert tracing.stderr is not None
-            cannot_run(f"strace can't trace here: {tracing.stderr.read().decode().strip()}")
+    with failing_syncs(normal_cluster.pid("n1")):
         for number in range(4):
             until_ok(lambda number=number: client.put(f"during/{number}", b"value", timeout=TIMEOUT))
         assert normal_cluster.exit_code("n1") == EXIT_FAILED
-    finally:
-        if tracing.poll() is None:
-            tracing.send_signal(signal.SIGTERM)
-        tracing.wait()
-        client.close()
+    client.close()
     check_n1_exited(normal_cluster, "disk I/O error")
 
 
-def is_traced(pid: int) -> bool:
-    """Return whether a tracer is attached to every thread of the process."""
-    tasks = list(Path(f"/proc/{pid}/task").iterdir())
-    return all("TracerPid:\t0\n" not in (task / "status").read_text() for task in tasks)
+@contextmanager
+def failing_syncs(pid: int) -> Iterator[None]:
+    """Make every sync of the process fail with EIO.
+
+    strace's first line tells whether it has attached to all threads. Polling /proc would race with a node's short-lived
+    threads, and with its exit after a background sync.
+    """
+    command = [require_program("strace"), "-f", "-o", os.devnull, "-p", str(pid)]
+    command += ["-e", "trace=fsync,fdatasync", "-e", "inject=fsync,fdatasync:error=EIO"]
+    with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as strace:
+        try:
+            if f"Process {pid} attached" not in (line := strace.stderr.readline()):
+                cannot_run(f"strace can't trace here: {line.strip()}")
+            yield
+        finally:
+            strace.terminate()
