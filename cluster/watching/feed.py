@@ -26,7 +26,7 @@ from kvstore.cluster.watching.events import (
     purged_tombstone,
     rank_of,
 )
-from kvstore.cluster.watching.expiries import LOOKAHEAD_S, ExpiryScheduler
+from kvstore.cluster.watching.expiries import CLOCK_JUMP_MS, LOOKAHEAD_S, ExpiryScheduler
 from kvstore.cluster.watching.log_tailer import LogTailer
 from kvstore.cluster.watching.peer_requests import READS_AT_ONCE, UNAVAILABLE_AFTER_S, WatchRequester
 from kvstore.cluster.watching.subscriber_index import SubscriberIndex, covering_prefixes
@@ -83,6 +83,8 @@ class EventFeed:
         """The monotonic time at which the watch event feed last had a subscriber."""
         self._searched_s = self._began_s
         """When the last search for expiring values started."""
+        self._searched_ms = requester.now_ms()
+        """The same moment as a Unix time."""
         self._joining = 0
         self.stop_reason: str | None = None
         self.on_undecided: Callable[[int, bytes], None] = lambda node_id, key: None
@@ -136,6 +138,7 @@ class EventFeed:
         try:
             while (reason := self._reason_to_stop()) is None:
                 self._read_overdue()
+                self._check_clock()
                 self.expiries.read_due()
                 if self._requester.now_s() > self._searched_s + LOOKAHEAD_S / 2:
                     self._search_expiries()
@@ -164,8 +167,21 @@ class EventFeed:
     def _search_expiries(self) -> None:
         if not self._joining:
             self.tailer.prefixes = covering_prefixes(self.subscribers.by_prefix)
-        self._searched_s = self._requester.now_s()
-        self.expiries.search(self.tailer.prefixes, self._requester.now_ms())
+        self._searched_s, self._searched_ms = self._requester.now_s(), self._requester.now_ms()
+        self.expiries.search(self.tailer.prefixes, self._searched_ms)
+
+    def _check_clock(self) -> None:
+        """Reset the watches if the cluster's time has jumped, and search the time that it has skipped.
+
+        After a jump forward, values can be purged before they are read. After a jump back, expired values can return.
+        The search is needed too, because a client may list the keys on a node whose clock has not jumped yet.
+        """
+        expected_ms = self._searched_ms + int(1000 * (self._requester.now_s() - self._searched_s))
+        if abs(self._requester.now_ms() - expected_ms) > CLOCK_JUMP_MS:
+            for subscriber in self.subscribers.all():
+                subscriber.reset("expiries may have been missed because the clocks have jumped")
+            self.expiries.search(self.tailer.prefixes, self._searched_ms)
+            self._search_expiries()
 
     def _on_gap(self) -> None:
         """Tell all watch subscribers that they may have missed events."""
