@@ -41,6 +41,8 @@ SPANS_MAX = 8
 """The number of spans that a head remembers. Repeating a rollback needs only one."""
 EXPIRY_TOLERANCE_MS = 1_000
 """Expiry times that differ by no more than this count as equal, because a rollback can only send a relative TTL."""
+CLOCK_JUMP_MS = 10_000
+"""A clock that is further behind an earlier entry has been set back. The nodes' clocks can differ by less."""
 _NAME_BYTES_MAX = 960
 """A longer key is cut to this length and followed by its hash, so that the name of its history is a valid key."""
 
@@ -90,6 +92,8 @@ class Entry(Struct, frozen=True, array_like=True):
     is_registration: bool = False
     is_renewed: bool = False
     """True if the next entry is a touch or a registration's renewal of this value. Releases before 0.5 drop this."""
+    clock_ms: int = 0
+    """The clock's time, if `time_ms` had to be far later to follow other entries. Releases before 0.5 drop this."""
 
     @classmethod
     def of(cls, record: Record, time_ms: int, author: Author | None = None) -> Entry:
@@ -331,9 +335,10 @@ class PreparedChange(NamedTuple):
     written: frozenset[bytes]
     """The names of the values that are written with the change."""
 
-    def finish(self, time_ms: int, coverage: Coverage, *, may_page: bool = True) -> tuple[Writes, bool]:
+    def finish(self, time_ms: int, now_ms: int, coverage: Coverage, *, may_page: bool = True) -> tuple[Writes, bool]:
         """Return the remaining writes, and whether they add leftovers. `time_ms` is at least `history.last_ms`."""
-        full = self.history._with_newest(replace(self.entry, time_ms=time_ms))  # noqa: SLF001
+        clock_ms = now_ms if time_ms > now_ms + CLOCK_JUMP_MS else 0
+        full = self.history._with_newest(replace(self.entry, time_ms=time_ms, clock_ms=clock_ms))  # noqa: SLF001
         had_leftovers = full.has_leftovers
         history = replace(full, has_leftovers=False).trimmed(coverage, time_ms)
         dropped = [full.value_key(entry) for entry in full.entries[len(history.entries) :] if entry.has_value_key]

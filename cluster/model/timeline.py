@@ -16,6 +16,7 @@ from kvstore.cluster.model import ownership
 from kvstore.cluster.model.coverage import FOREVER, Coverage
 from kvstore.cluster.model.gaps import Gap
 from kvstore.cluster.model.history import (
+    CLOCK_JUMP_MS,
     Before,
     Entry,
     History,
@@ -152,6 +153,8 @@ class Timeline:
 
     def _state_at(self, at_ms: int, written_ms: int) -> _State | None:
         """Return the key's state at a time, or None if it is unknown. Versions up to `written_ms` existed by then."""
+        if self._may_be_misdated(at_ms):
+            return None
         relation, tombstone_ms = self._last_relation
         following = Entry(0, max(self._now_ms, at_ms), None, before=relation, tombstone_ms=tombstone_ms)
         for entry in self._stored:
@@ -188,6 +191,19 @@ class Timeline:
         if has_no_trace and at_ms < first_ms and coverage.knows_all_since(first_ms, span.until_ms):
             return _State(None, "before-policy")
         return None
+
+    def _may_be_misdated(self, at_ms: int) -> bool:
+        """Return True if the first change that is dated after the time may have happened before it.
+
+        That is so if a clock showed a much earlier time afterwards. Nothing tells which of the two clocks was wrong.
+        """
+        later = [entry for entry in self._stored if entry.time_ms > at_ms]
+        clocks_ms = [entry.clock_ms or entry.time_ms for entry in later]
+        if len(later) == len(self._stored):
+            clocks_ms += [span.until_ms for span in self.history.unchanged if span.since_ms <= at_ms < span.until_ms]
+        if not clocks_ms:
+            return False
+        return clocks_ms[-1] <= at_ms or min(self._now_ms, *clocks_ms) < clocks_ms[-1] - CLOCK_JUMP_MS
 
     def _may_split_transaction(self, at_ms: int) -> bool:
         """Return True if release 0.2 may have put this key's part of a transaction after the time, and the rest before.

@@ -92,7 +92,8 @@ class HistoryTransaction(Transaction):
 
     def _add_entry(self, change: PreparedChange, recording: Recording, time_ms: int) -> Writes:
         history = change.history
-        added, has_leftovers = change.finish(time_ms, recording.coverage[history.key], may_page=recording.may_page)
+        coverage = recording.coverage[history.key]
+        added, has_leftovers = change.finish(time_ms, recording.now_ms(), coverage, may_page=recording.may_page)
         if has_leftovers:
             recording.keys_with_leftovers.add(history.key)
         if None in added.values():

@@ -6,6 +6,7 @@ from functools import cache
 
 from tests.specification.machine import Machine
 from tests.specification.rules.backups import BackupRules
+from tests.specification.rules.clocks import ClockRules
 from tests.specification.rules.commands import CommandRules
 from tests.specification.rules.consul import ConsulRules
 from tests.specification.rules.copies import CopyRules
@@ -49,6 +50,7 @@ AREAS = {
     "tokens": (TokenRenewalRules,),
     "quotas": (QuotaRules, RestartRules),
     "policy-changes": (PolicyChangeRules,),
+    "clocks": (ClockRules,),
     "everything": (
         *(RollbackRules, RetryRules, WeakChangeRules, ListingRules, LockRules, WatchRules, RegistrationRules),
         *(TransferRules, BackupRules, RestartRules),

@@ -5,6 +5,7 @@ EXAMPLES = {
     "file": {
         **{"keys": 8, "history": 8, "locks": 4, "watches": 4, "copies": 3, "backups": 2, "everything": 2},
         **{"adapters": 15, "consul": 5, "commands": 10, "quotas": 3, "forgetting": 2, "mirrors": 2},
+        "clocks": 1,
     },
     "node": {
         **{"keys": 10, "history": 9, "locks": 5, "watches": 5, "copies": 3, "backups": 3, "everything": 2},
@@ -12,11 +13,13 @@ EXAMPLES = {
         "cache-outages": 1,
         "mirrors": 2,
         "policy-changes": 2,
+        "clocks": 1,
     },
     "cluster": {
         **{"keys": 2, "outages": 5, "history": 2, "locks": 2, "forgetting": 1, "watches": 1, "everything": 1},
         "mirrors": 1,
         "policy-changes": 1,
+        "clocks": 1,
     },
     "large": {"keys": 2, "everything": 1},
     "etcd": {"keys": 3, "locks": 2, "watches": 2, "copies": 1, "mirrors": 1},

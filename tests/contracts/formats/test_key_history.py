@@ -74,13 +74,13 @@ def test_internal_keys_of_a_history_keep_their_names() -> None:
 def test_formats_of_release_0_3_are_pinned() -> None:
     assert (History.decode(b"", PAGED_HEAD), decode_page(PAGE)) == (HEAD, (ENTRY,))
     head, table = msgpack.decode(PAGED_HEAD), msgpack.decode(POLICIES_WITH_PERIODS)
-    head[4][0].append(None)  # Quotas have added fields, which that release ignores.
-    head[1][0].append(False)
+    head[4][0].append(None)  # Later releases have added fields, which that release ignores.
+    head[1][0] += [False, 0]
     table["by_prefix"][b""] |= {"keys_max": 0, "bytes_max": 0}
     assert (HEAD.encode(), TABLE.encode()) == (msgpack.encode(head), msgpack.encode(table))
     erased = History.decode(b"", ERASED_HEAD)
     erased_head = msgpack.decode(ERASED_HEAD)
-    erased_head[1][0].append(False)
+    erased_head[1][0] += [False, 0]
     assert (erased.entries, erased.since_ms, HEAD.erased().encode()) == ((), T_MS, msgpack.encode(erased_head))
     assert PolicyTable.decode(POLICIES_WITH_PERIODS) == TABLE
     assert HEAD.page_key(HEAD.pages[0]) == HEAD.value_prefix + b"0000000000000006-page"
@@ -93,5 +93,11 @@ def test_formats_of_quotas_are_pinned() -> None:
 
 
 def test_renewed_entry_is_pinned() -> None:
-    page, pinned = (Entry(7, 1, None, 1, b"v", is_renewed=True),), bytes.fromhex("919c0701c001c40176a000c4000000c2c3")
+    pinned = bytes.fromhex("919c0701c001c40176a000c4000000c2c3")
+    assert decode_page(pinned) == (Entry(7, 1, None, 1, b"v", is_renewed=True),)
+
+
+def test_entry_after_a_clock_correction_is_pinned() -> None:
+    page = (Entry(7, 9, None, 1, b"v", is_renewed=True, clock_ms=5),)
+    pinned = bytes.fromhex("919d0709c001c40176a000c4000000c2c305")
     assert (decode_page(pinned), msgpack.encode(page)) == (page, pinned)
