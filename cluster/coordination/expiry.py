@@ -14,8 +14,8 @@ from kvstore.storage.record import Record, is_intent
 
 
 def is_expired(context: ProtocolContext, record: Record | None) -> bool:
-    """Return True if the record has a TTL that has expired according to this node's clock."""
-    return record is not None and record.expires_at_ms > 0 and record.is_expired(context.ballots.now_ms())
+    """Return True if the record has a TTL that has expired by this node's estimate of the cluster's time."""
+    return record is not None and record.expires_at_ms > 0 and record.is_expired(context.ballots.cluster_time_ms())
 
 
 def needs_read_back(context: ProtocolContext, record: Record | None) -> bool:

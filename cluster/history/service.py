@@ -40,7 +40,7 @@ class HistoryService:
         self._policies = policies
         self._keys = keys
         self._now_s = services.context.clock.monotonic_s
-        self.now_ms = services.context.ballots.now_ms
+        self.now_ms = services.context.ballots.cluster_time_ms
         self.cleaner = HistoryCleaner(services, policies, self._keys)
 
     async def entries(

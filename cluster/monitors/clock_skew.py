@@ -10,6 +10,8 @@ and its ballots do not follow a large step anyway.
 
 from __future__ import annotations
 
+from statistics import median
+
 import structlog
 
 from kvstore.cluster.coordination.services import NodeServices
@@ -49,6 +51,7 @@ class ClockSkewMonitor:
         """
         self._assess()
         self._follow_wall_clock()
+        self._estimate_error()
 
     @property
     def is_skewed(self) -> bool:
@@ -90,6 +93,7 @@ class ClockSkewMonitor:
         if self.is_skewed:
             reason = self._describe_own_skew(assessment.differing_ms)
             self._services.health.set_flag(HealthFlag.BAD_CLOCK, reason)
+            self._estimate_error()
             if not was_skewed:
                 log.error("clock skew: this node's wall clock is off, so it rejects writes", reason=reason)
         elif was_skewed:
@@ -134,6 +138,13 @@ class ClockSkewMonitor:
                 "the wall clock stepped; ballots continue from the time before the step", step_s=round(step_s, 3)
             )
         self._has_wall_stepped = is_large_step and not majority_agrees
+
+    def _estimate_error(self) -> None:
+        """Compare the ballot clock with the right clocks. It is off only if the node started with a wrong clock."""
+        ballots = self._services.context.ballots
+        offsets_s = self.offsets_s() if self.is_skewed else {}
+        right_s = [offset_s for node_id, offset_s in offsets_s.items() if node_id not in self._assessment.wrong_ms]
+        ballots.error_ms = ballots.now_ms() - self._clock.wall_ms() - round(1000 * median(right_s)) if right_s else 0
 
     def _describe_own_skew(self, off_ms: dict[int, float]) -> str:
         members = self._services.topology().by_node_id

@@ -72,6 +72,8 @@ class BallotClock:
         """The physical time is never below this Unix time, which another node's clock has already passed."""
         self.skew_max_ms = 0
         """How far two clocks can be apart while both count as right. Its owner sets this from the allowed offset."""
+        self.error_ms = 0
+        """How far the physical time is ahead of the members with right clocks, while this node's clock is wrong."""
         self._ceiling_ms = ceiling_ms
         self._requested_ms = ceiling_ms
         self._reserve_ms = RESERVE_MS_MIN
@@ -84,6 +86,10 @@ class BallotClock:
         """Return the physical time of this clock in Unix milliseconds."""
         own_ms = self._offset_ms + int(self._clock.monotonic_s() * 1000)
         return own_ms if own_ms > self.floor_ms else self.floor_ms  # This is faster than max().
+
+    def cluster_time_ms(self) -> int:
+        """Return the Unix time of the members whose clocks are right. Reads use it, because any node serves them."""
+        return self.now_ms() - self.error_ms
 
     def catch_up(self, unix_ms: int) -> None:
         """Make the physical time at least `unix_ms`, unless that is further ahead than a right clock can be."""

@@ -183,7 +183,7 @@ class KeyReader:
             on_outcome(ReadOk(record, len(replicas), replicas))
             return
         if request.ignores_intent:
-            record = unexpired(visible_record(record), self.context.ballots.now_ms())
+            record = unexpired(visible_record(record), self.context.ballots.cluster_time_ms())
             on_outcome(ReadOk(record, len(replicas), replicas))
             return
         if (intent := intent_of(record)) is None or intent.after is None:

@@ -191,7 +191,7 @@ class KeyLister:
     def _next_query(self, read: _PageRead) -> RangeQuery:
         """Return the query for the next block. With a wrong clock, a strong read cannot tell if a value has expired."""
         can_tell = not read.is_strong or self._context.peer_health.is_clock_right
-        live_after_ms = max(self._context.ballots.now_ms() if can_tell else UNLIMITED, read.dead_until_ms)
+        live_after_ms = max(self._context.ballots.cluster_time_ms() if can_tell else UNLIMITED, read.dead_until_ms)
         return replace(read.page.next_query(), dead_until_ms=read.dead_until_ms, live_after_ms=live_after_ms)
 
     async def _skip_expired_until_ms(self, topology: Topology, is_strong: bool) -> int:
@@ -201,7 +201,7 @@ class KeyLister:
         that have expired by every clock.
         """
         ballots = self._context.ballots
-        now_ms = ballots.now_ms()
+        now_ms = ballots.cluster_time_ms()
         if is_strong:
             protocols = self._context.peer_health.protocols
             if any(protocols.get(node_id, RANGE_PROTOCOL) < RANGE_PROTOCOL for node_id in topology.by_node_id):

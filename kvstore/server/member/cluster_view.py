@@ -90,7 +90,7 @@ class ClusterView:
         self._peer_wait_deadline_s = float("inf")
         self.restore_status = cluster.restore_status
         self.older_members = cluster.peer_health.older_members
-        self.cluster_time_ms = cluster.ballots.now_ms
+        self.cluster_time_ms = cluster.ballots.cluster_time_ms
         state.subscribe(self._follow_topology)
 
     def _follow_topology(self) -> None:

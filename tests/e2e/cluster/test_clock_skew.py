@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 import pytest
 
+import kvstore
 from tests.e2e.cluster.node_status import health_flags, is_up, metric, unready_reasons
 from tests.e2e.cluster.skewed_cluster import SkewedCluster
 from tests.support.cluster_harness import wait_until
@@ -116,6 +118,46 @@ def test_node_that_starts_an_hour_ahead_rejects_writes_until_its_clock_is_correc
     assert written.status == 200
     n2 = clients["n2"].put("fresh/2", b"sane", consistency="weak", w=3, timeout=TIMEOUT)
     assert int(written.version, 16) >> 22 < (int(n2.version, 16) >> 22) + HOUR_MS // 2, "n1's versions are still ahead"
+
+
+@pytest.mark.parametrize(
+    ("offset_ms", "restarts"),
+    [
+        pytest.param(HOUR_MS, True, id="starts ahead"),
+        pytest.param(-HOUR_MS, True, id="starts behind", marks=pytest.mark.extended),
+        pytest.param(HOUR_MS, False, id="jumps ahead", marks=pytest.mark.extended),
+    ],
+)
+def test_node_with_a_wrong_clock_reports_the_right_ttl(
+    cluster3: SkewedCluster, clients: dict[str, Client], offset_ms: int, restarts: bool
+) -> None:
+    """An export computes expiry times from these TTLs, and an import drops the keys that seem to have expired."""
+    wait_all_healthy(clients)
+    key = f"ttl/{offset_ms}/{restarts}/key"
+    prefix = key.removesuffix("key")
+    with kvstore.connect(cluster3.url("n2"), timeout=TIMEOUT) as writer:
+        writer.set_policy(prefix, keep_versions=5)
+        writer.put(key, "first", ttl="30m")
+        first = next(writer.history(key)).time
+        wait_until(lambda: datetime.now(UTC) > first + timedelta(seconds=0.1), "the clock to advance")
+        writer.put(key, "second", ttl="30m")
+    if restarts:
+        cluster3.kill("n1")
+    cluster3.set_clock_offset("n1", offset_ms)
+    try:
+        if restarts:
+            cluster3.spawn("n1")
+        wait_until(lambda: is_up(clients["n1"]) and "clock is off" in unready_reasons(clients["n1"]), "n1 to notice")
+        with kvstore.connect(cluster3.url("n1"), timeout=TIMEOUT, routing=False) as db:
+            ttls = [each.ttl for each in db.plan_rollback(prefix, first)]
+            for level in ("strong", "weak"):
+                found = [db.get(key, consistency=level), *db.list(prefix, consistency=level)]
+                found += db.get_many([key], consistency=level).values()
+                ttls += [each.expires_in for each in found]
+        assert ttls == [pytest.approx(1_800, abs=300)] * 7
+    finally:
+        cluster3.set_clock_offset("n1", 0)
+    wait_all_healthy(clients)
 
 
 @pytest.mark.extended

@@ -36,7 +36,7 @@ class HttpService:
     query_parsers: Mapping[str, QueryParser]
     value_bytes_max: int
     wall_ms: Callable[[], int]
-    """Returns the Unix time in milliseconds. It is used for the Date header, for expiry and for the age of a value."""
+    """Returns the Unix time in milliseconds. It is this node's own, so TTLs use `view.cluster_time_ms`."""
     scheme: str
     """The URL scheme that this node serves: "http" or "https"."""
     access: AccessControl | None

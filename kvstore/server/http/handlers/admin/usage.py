@@ -25,7 +25,7 @@ async def show_usage(context: RequestContext) -> Response:
     async with bulk.step(BLOCK_ROWS, params.timeout_s) as left_s:
         if (reader := service.cluster.row_size_reader(left_s)) is None:
             raise Problem("quorum-unavailable", "Not a cluster member: this node has no data to measure. Use a member.")
-        scan = UsageScan(query, scope, NATIVE_LAYOUT, reader.read, service.wall_ms())
+        scan = UsageScan(query, scope, NATIVE_LAYOUT, reader.read, service.view.cluster_time_ms())
         try:
             page = await scan.page(asyncio.get_running_loop().time, 0 if bulk.is_busy else left_s)
         except NoReplica as error:

@@ -56,6 +56,7 @@ from kvstore.server.http.responses.problems import Problem
 from kvstore.server.http.responses.receipts import ESTIMATE, HINTED, age_field, format_receipt
 from kvstore.server.http.responses.response import JSON_HEADERS, NOSNIFF, Response, http_date
 from kvstore.server.member.cluster_operations import OnOutcome
+from kvstore.server.member.cluster_view import ClusterView
 from kvstore.storage.ballot import unix_ms_of, version_text
 from kvstore.storage.record import Record
 
@@ -305,13 +306,13 @@ def _read_response(
             record.version <= context.params.newer_than
             or (condition is not None and condition.client_has_version(version))
         ):
-            return Response(304, f"{_version_headers(record, now_ms)}KV-Receipt: {receipt}\r\n", b"")
+            return Response(304, f"{_version_headers(view, record, now_ms)}KV-Receipt: {receipt}\r\n", b"")
     except Problem as problem:
         problem.receipt_header = receipt
         raise
     sandbox = "" if record.content_type == DEFAULT_CONTENT_TYPE else _SANDBOX
     headers = (
-        f"{_version_headers(record, now_ms)}Content-Type: {record.content_type}\r\n{sandbox}{NOSNIFF}"
+        f"{_version_headers(view, record, now_ms)}Content-Type: {record.content_type}\r\n{sandbox}{NOSNIFF}"
         f"{VALUE_LENGTH}: {len(record.value)}\r\nKV-Receipt: {receipt}\r\n"
     )
     if found.is_estimate and context.session is None and "at-least=" in context.query:
@@ -324,11 +325,11 @@ def _may_drop_key(context: RequestContext, write: WriteRequest) -> bool:
     return write.value is None and context.params.idempotency in ("auto", LOGGED)
 
 
-def _version_headers(record: Record, now_ms: int) -> str:
+def _version_headers(view: ClusterView, record: Record, now_ms: int) -> str:
     """Return the header lines that give a value's version and expiry, and tell caches to revalidate every time."""
     written_s = min(modified_s(record.version), now_ms // 1000)  # the writer's clock may be ahead of this node's
     lines = f'ETag: "{record.version:016x}"\r\nLast-Modified: {http_date(written_s)}\r\nCache-Control: no-cache\r\n'
-    left_s = expires_in_s(record, now_ms) if record.expires_at_ms else None
+    left_s = expires_in_s(record, view.cluster_time_ms()) if record.expires_at_ms else None
     return lines if left_s is None else f"{lines}KV-Expires-In: {left_s:.1f}\r\n"
 
 

@@ -40,6 +40,6 @@ async def _ttl_after_renewal_s(context: RequestContext) -> float | None:
     context.hold_reservation(None)
     if not isinstance(found, ReadOk) or found.record is None or found.record.value is None:
         return None
-    left_ms = found.record.expires_at_ms - service.wall_ms()
+    left_ms = found.record.expires_at_ms - service.view.cluster_time_ms()
     ttl_ms = context.params.ttl_ms if context.request.method == "POST" else left_ms
     return ttl_ms / 1000 if 0 < left_ms <= ttl_ms else None

@@ -469,7 +469,7 @@ class BatchRun:
             raise _response_too_large()
         result: Result = {"status": 200, "key": request.key.decode(), "version": version_text(record.version)}
         result |= {"acks": outcome.acks, "content_type": record.content_type}
-        return result | expires_in_field(record, self._service.wall_ms()) | value_fields(record.value)
+        return result | expires_in_field(record, self._service.view.cluster_time_ms()) | value_fields(record.value)
 
 
 def _response_too_large() -> Problem:

@@ -52,7 +52,7 @@ async def list_keys(context: RequestContext) -> Response:
     page = await _paced_page(context, _packed_page_limit(context) if is_packed else params.limit)
     receipt = format_receipt(context.service.view, params.level, params.reads_needed, page.acks, page.replicas)
     headers = f"KV-Receipt: {receipt}\r\n{cors_headers(context.request)}"
-    now_ms = context.service.wall_ms()
+    now_ms = context.service.view.cluster_time_ms()
     cursor = None if page.next_after is None else page.next_after.decode()
     if is_packed:
         packed = PackedPage(page.entries, cursor, now_ms, page.snapshot_id)
