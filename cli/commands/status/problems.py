@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Container, Iterable, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
@@ -64,7 +64,19 @@ async def fetch_problems(nodes: Nodes, discovered: DiscoveredNodes, members: Seq
     requires_token = any(status.overview.authentication for status in discovered.statuses)
     if open_nodes and (requires_token or any(failure.is_permission_denied for failure in discovered.failures)):
         found.problems.append(mixed_authentication(open_nodes))
-    return ProblemList(by_severity(found.problems), found.promoted)
+    responding = {status.overview.node for status in members}
+    return ProblemList(by_severity(_reword_if_running(each, responding) for each in found.problems), found.promoted)
+
+
+def _reword_if_running(problem: StoreProblem, responding: Container[str]) -> StoreProblem:
+    """Do not call a member down if it has responded to this client, because the table shows it as alive."""
+    if problem.kind != Kind.MEMBER_DOWN.label or problem.member is None or problem.member not in responding:
+        return problem
+    return Kind.MEMBER_DOWN.problem(
+        f"{problem.member} responds to this client, but its heartbeats do not reach at least one other member.",
+        "Check the network between the peer ports, and look for `no connection to peer` in its log.",
+        member=problem.member,
+    )
 
 
 def _is_local(problem: StoreProblem, node: str) -> bool:

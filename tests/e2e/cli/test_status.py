@@ -89,6 +89,21 @@ def test_status_and_metrics_name_a_broken_link_until_it_is_repaired(tmp_path: Pa
         wait_for_links()
 
 
+def test_status_does_not_call_a_cut_off_member_down_while_it_responds(tmp_path: Path) -> None:
+    with ProxiedCluster(tmp_path) as cluster:
+        cli = Cli(cluster.endpoints)
+        cluster.cut(["n1"], ["n2", "n3"])
+        wait_until(lambda: "n1 responds to this client, but" in cli("status").err, "n1 to be listed as cut off")
+        status = cli("status")
+        assert status.json()["members"][0]["state"] == "alive"
+        assert ("member-down", "n1") in [(each["kind"], each.get("member")) for each in status.json()["problems"]]
+        assert "n1 is down" not in status.err
+        assert "n1 is unresponsive" not in status.err
+
+        cluster.kill("n1")
+        wait_until(lambda: "n1 is down: its heartbeats" in cli("status").err, "n1 to be listed as down")
+
+
 def test_commands_exit_8_when_all_nodes_are_down(cluster: ClusterHarness) -> None:
     for name in cluster.names:
         cluster.kill(name)
