@@ -189,6 +189,7 @@ def test_log_names_both_writes_without_their_values_and_says_how_many_it_left_ou
             await asyncio.sleep(LOG_PERIOD_S)
         *lines, summary = (line for line in logs if "superseded" in line["event"])
         assert (len(lines), summary["left_out"]) == (LINES_MAX, 5)
+        assert lines[0]["event"] == "Weak write superseded by a later write through another node"
         members = site.world.topology.by_node_id
         assert {name: value for name, value in lines[0].items() if name not in ("event", "log_level")} == {
             "key": "caf\u00e9\\n/0",

@@ -6,6 +6,8 @@ One node on the loser's side counts the conflict, so the nodes need no messages 
 - A loser that reached replicas is counted when the winner overwrites it there, whichever mechanism delivers the winner.
   Its coordinator counts it, or the first replica on that side if the coordinator is not a replica.
 - A loser that reached no replica is a deferred write or an only-copy hint. Its coordinator counts it on delivery.
+
+A node cannot tell a partition from a stopped peer, or from its own downtime or loss of data, so the log names no cause.
 """
 
 from __future__ import annotations
@@ -74,7 +76,7 @@ class SupersededWrites:
             asyncio.get_running_loop().call_later(LOG_PERIOD_S, self._end_period)
         if self._count_in_period <= LINES_MAX:
             log.warning(
-                "Weak write superseded by a write from the other side of a network partition",
+                "Weak write superseded by a later write through another node",
                 key=escape_key(key),
                 **self._describe(loser, "loser_"),
                 **self._describe(winner, "winner_"),

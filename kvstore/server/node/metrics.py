@@ -301,7 +301,7 @@ def kvstore_hints_delivered(node: NodeParts) -> float:
     return node.cluster.hints.delivered
 
 
-@counter("The number of weak writes that lost to a write from the other side of a network partition.")
+@counter("The number of weak writes that lost to a later write through another node, as after a partition or restart.")
 def kvstore_superseded_writes(node: NodeParts) -> float:
     return node.cluster.undelivered_writes().superseded
 
