@@ -16,7 +16,14 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Any, Protocol, cast
 
-from kvstore.cluster.link.tls_failures import HANDSHAKE_ABORTED, HTTP_PORT, NO_TLS, TlsFailure, classify_error
+from kvstore.cluster.link.tls_failures import (
+    HANDSHAKE_ABORTED,
+    HTTP_PORT,
+    INCOMING_HANDSHAKE_ABORTED,
+    NO_TLS,
+    TlsFailure,
+    classify_error,
+)
 from kvstore.cluster.runtime.tasks import set_result_once
 
 CONNECT_TIMEOUT_S = 2.0
@@ -180,7 +187,7 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
     def connection_lost(self, exc: Exception | None) -> None:
         """Release the TLS session and tell the application protocol that the socket has closed."""
         if self._session is not None and not self._is_open and self._failure is None:
-            self._failed(HANDSHAKE_ABORTED)
+            self._failed(INCOMING_HANDSHAKE_ABORTED if self._session.server_side else HANDSHAKE_ABORTED)
         self._tls.closed(self)
         # Drop both references now. The cycle collector runs rarely and does not see OpenSSL's memory.
         upper = self._upper

@@ -19,9 +19,13 @@ NO_TLS = TlsFailure(
     "While a cluster is being switched to TLS, use --allow-plaintext",
 )
 HTTP_PORT = TlsFailure("plaintext", "Wrong port: this address is a node's HTTP port. Use the node's --peer address")
-HANDSHAKE_ABORTED = TlsFailure(
-    "broken-off", "TLS handshake aborted by the other side, which may not trust this node's certificate"
+HANDSHAKE_ABORTED = TlsFailure("broken-off", "TLS handshake aborted: the connection closed with no reason given")
+INCOMING_HANDSHAKE_ABORTED = TlsFailure(
+    HANDSHAKE_ABORTED.label,
+    f"{HANDSHAKE_ABORTED.message}. A health check or a client may have timed out. "
+    "If the client reports a certificate error, it has rejected this node's certificate",
 )
+"""Without a TLS alert, a timeout and a rejected certificate look the same: either can close or reset the connection."""
 EXPIRED = TlsFailure("expired", "Certificate expired: the other side's certificate, or that of its CA, must be renewed")
 UNKNOWN_CA = TlsFailure(
     "unknown-authority", "Unknown CA: the other side's certificate was issued by a CA that this node does not trust"

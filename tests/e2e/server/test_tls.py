@@ -7,6 +7,7 @@ import os
 import select
 import socket
 import ssl
+import struct
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, suppress
 from datetime import UTC, datetime, timedelta
@@ -129,6 +130,21 @@ def test_node_logs_why_a_client_rejected_its_certificate(node: ClusterHarness, t
     with pytest.raises(ssl.SSLCertVerificationError):
         dial(node.http_address("n1"), node.tls, "other.example.org")
     wait_for_log(node, "n1", "has the wrong name")
+
+
+def test_handshake_that_ends_without_an_alert_is_not_blamed_on_the_certificate(node: ClusterHarness) -> None:
+    aborted = 'tls_handshakes_failed_total{port="http",reason="broken-off"}'
+    before = metric(node, aborted)
+    for resets in (True, False):  # HAProxy resets the connection when a health check times out.
+        outgoing = ssl.MemoryBIO()
+        with suppress(ssl.SSLWantReadError):
+            node.tls.wrap_bio(ssl.MemoryBIO(), outgoing, server_hostname="localhost").do_handshake()
+        with dial(node.http_address("n1"), None) as connection:
+            connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", resets, 0))
+            connection.sendall(outgoing.read())
+            assert connection.recv(65_536)
+    wait_until(lambda: metric(node, aborted) == before + 2, "both handshakes to be counted")
+    wait_for_log(node, "n1", "closed with no reason given. A health check or a client may have timed out")
 
 
 @pytest.mark.parametrize("dialled", ["n1", ANY_NODE])
