@@ -55,10 +55,11 @@ def shell(clusters: tuple[ClusterHarness, ClusterHarness], tmp_path: Path) -> It
         replacements |= {f"https://10.{site}.0.{node}:7001": url for node, url in enumerate(cluster.endpoints, 1)}
     path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
     environment = clean_environment(PATH=path, XDG_STATE_HOME=str(tmp_path), no_proxy="*")
+    permissions = re.findall(r"`(\w+)`", GUIDE.partition("Create a token with ")[2].partition(" in each cluster")[0])
     with closing(Shell(replacements, environment, tmp_path)) as shell:
         for name, cluster in zip(("main", "standby"), clusters, strict=True):
             shell(
-                f"kvstore token create copy --allow read --allow write --allow admin --out {name}.token "
+                f"kvstore token create copy --allow {' --allow '.join(permissions)} --out {name}.token "
                 f"--endpoints {cluster.endpoints[0]} --token-file root.token"
             )
         yield shell
@@ -130,6 +131,8 @@ def test_failover_and_switch_back_keep_the_standbys_writes_and_list_the_lost_one
             "deleted late": "only in the target",
         }
         shell(recover)
+        assert " lacks " not in shell.transcript
+        assert on_standby.vote("captain", "carl").winner == "ben"
         shell(copy_back)
         on_standby.put("last write", "new")
         shell(finish_copy)
