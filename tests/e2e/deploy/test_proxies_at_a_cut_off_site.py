@@ -76,6 +76,7 @@ def site(tmp_path: Path) -> Iterator[Site]:
         flags=[f"--root-token-file={tmp_path}/root.token", "--allow-plaintext"],
         node_flags={name: [f"--tls-cert={node.cert}", f"--tls-key={node.key}"] for name, node in issued.items()},
     )
+    cluster.node_environment = {"n1": {"KVSTORE_TEST_CLOCK": str(tmp_path / "n1.clock")}}
     cluster.tls = client_context(authority.cert)
     with cluster, ExitStack() as stack:
         relays = [stack.enter_context(Relay(cluster.http_address(name))) for name in ("n2", "n3")]
@@ -150,3 +151,17 @@ def test_nginx_keeps_using_a_node_that_rejects_strong_requests(site: Site) -> No
             response = site.call(proxy, "PUT", STRONG)
             assert (response.status, bool(response.code)) == (503, True)
             assert site.weak_write(proxy) == "n1"
+
+
+def test_only_haproxy_leaves_a_local_node_whose_clock_is_wrong(site: Site) -> None:
+    (site.directory / "offset").write_text("3600000")
+    (site.directory / "offset").replace(site.directory / "n1.clock")
+    wait_until(lambda: "clock" in (site.cluster.unready_reason("n1") or ""), "n1 to find its clock wrong")
+    with site.proxy("nginx") as proxy:
+        for path in (WEAK, STRONG, WEAK):
+            response = site.call(proxy, "PUT", path)
+            assert (response.status, "clock" in response.json()["detail"]) == (503, True)
+    with site.proxy("haproxy") as proxy:
+        wait_until(lambda: site.is_down("nodes/n1", "weak/n1"), "HAProxy to find n1 unready")
+        assert site.weak_write(proxy) != "n1"
+        until_ok(lambda: site.call(proxy, "PUT", STRONG))
