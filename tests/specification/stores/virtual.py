@@ -38,7 +38,8 @@ def _references_to_monotonic() -> list[tuple[Any, str]]:
 
 def _constructors(module: Any) -> Iterator[FunctionType]:
     for value in vars(module).values():
-        is_own_class = isinstance(value, type) and value.__module__ == module.__name__
+        # isinstance() would load Django's lazy settings, which fails unless an earlier test has configured them.
+        is_own_class = issubclass(type(value), type) and value.__module__ == module.__name__
         if is_own_class and isinstance(constructor := vars(value).get("__init__"), FunctionType):
             yield constructor
 
