@@ -395,8 +395,12 @@ async def test_http_batch_applies_the_operations_of_a_key_in_order(seed: int, mo
     service = SimpleNamespace(
         cluster=operations_of(cluster),
         value_bytes_max=1 << 20,
-        view=SimpleNamespace(node_name="n0", topology=cluster.topology, describe_unhealthy=lambda: None),
-        wall_ms=cluster.nodes[0].ballots.now_ms,
+        view=SimpleNamespace(
+            node_name="n0",
+            topology=cluster.topology,
+            describe_unhealthy=lambda: None,
+            cluster_time_ms=cluster.nodes[0].ballots.cluster_time_ms,
+        ),
         overload=NO_OVERLOAD,
         access=None,
     )
