@@ -200,7 +200,8 @@ class HistoryClient(SimulatedClient):
 
         reads_first = is_idle or self.random.random() < 0.5
         is_past = self.options.has_exact_clocks and at_ms < WALL_START_MS + int(self.loop.time() * 1000)
-        return await self._record(OperationKind.PLAN, PREFIX, plan, timeout_s, value=at_ms, past=is_past) is not None
+        clocks = {"past": is_past, "clocks_jump": bool(self.options.jumps_rate and self.options.far_jumps)}
+        return await self._record(OperationKind.PLAN, PREFIX, plan, timeout_s, value=at_ms, **clocks) is not None
 
     # -- recording -------------------------------------------------------------------------------------------------
 

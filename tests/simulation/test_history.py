@@ -14,6 +14,7 @@ FAULTY = replace(HISTORY, duration_s=6.0, kills_rate=0.4, down_s=0.3, loss=0.01,
 OPTIONS = {
     "long histories": replace(HISTORY, keep_versions=30, request_ids=0.5, skew_s=0.3),
     "erasures and policy changes": replace(FAULTY, keep_versions=5, erasures=0.05, policy_changes=0.05),
+    "restarts with wrong clocks": replace(FAULTY, duration_s=10.0, jumps_rate=0.5, far_jumps=1.0, kills_rate=0.8),
 }
 
 

@@ -67,6 +67,7 @@ class LoadGenerator:
         spare_addresses: Mapping[str, str] | None = None,
         *,
         clocks_agree: bool = False,
+        clocks_jump: bool = False,
     ) -> None:
         """Create the clients that run the test workloads, and open the history file.
 
@@ -75,11 +76,13 @@ class LoadGenerator:
             nodes: Maps a name to the address of each kvstore node, engine member or file.
             spare_addresses: The same for the nodes that join and leave the cluster during the run.
             clocks_agree: Whether the nodes' clocks are known to agree for the whole run.
+            clocks_jump: Whether the run makes the nodes' clocks jump.
         """
         self.plan = plan
         self._addresses = nodes
         self._spare_addresses = spare_addresses or {}
         self._clocks_agree = clocks_agree
+        self._clocks_jump = clocks_jump
         self._exit_stack = AsyncExitStack()
         self._background_tasks = AsyncExitStack()
         history_file = self._exit_stack.enter_context(plan.history_path.open("wb"))
@@ -265,7 +268,17 @@ class LoadGenerator:
         rng = random.Random(f"{self.plan.seed}/{workload}/{number}")
         weak_copies = copies if is_cluster else None
         clocks_agree = self._clocks_agree and workload == "mixed"
-        return WorkloadClient(self.journal, workload, store, endpoints, node, rng, weak_copies, clocks_agree)
+        return WorkloadClient(
+            self.journal,
+            workload,
+            store,
+            endpoints,
+            node,
+            rng,
+            weak_copies,
+            clocks_agree,
+            clocks_jump=self._clocks_jump,
+        )
 
 
 async def _cancel(task: asyncio.Future[None]) -> None:

@@ -91,8 +91,8 @@ async def run_local(plan: RunPlan, progress: RunProgress) -> RunResult:
             progress.print_line(f"planned fault {fault.name} for {fault.duration_s:.1f} s: {fault.description}")
         spare_addresses = {name: cluster.urls[name] for name in cluster.spares if schedule.changes_members}
         # A clock fault can affect versions after it has ended, because a node's timestamps never go back.
-        clocks_agree = set(faults).isdisjoint(GROUPS["clock"])
-        async with LoadGenerator(plan, urls, spare_addresses, clocks_agree=clocks_agree) as load:
+        clocks = {"clocks_agree": set(faults).isdisjoint(GROUPS["clock"]), "clocks_jump": "clock-jump" in faults}
+        async with LoadGenerator(plan, urls, spare_addresses, **clocks) as load:
             cluster.on_disk_loss = load.record_disk_loss
             await load.set_up(progress)
             failures = await load.run(WARM_UP_S + plan.time_s, progress, schedule)

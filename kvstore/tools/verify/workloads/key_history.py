@@ -188,4 +188,5 @@ async def _plan(worker: WorkloadClient, folder: str, at_ms: int, *, is_idle: boo
         ]
         return planned_state(steps, before, await read_keys(), is_idle=is_idle)
 
-    return await worker.call(OperationKind.PLAN, f"{folder}/", plan, dict, value=at_ms)
+    clocks = {"clocks_jump": True} if worker.clocks_jump else {}
+    return await worker.call(OperationKind.PLAN, f"{folder}/", plan, dict, value=at_ms, **clocks)

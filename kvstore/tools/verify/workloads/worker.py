@@ -108,6 +108,7 @@ class WorkloadClient:
     """The write quorum of weak and eventual writes, or None for the store's default."""
     clocks_agree: bool = False
     """Whether to record with each operation that the nodes' clocks are known to agree."""
+    clocks_jump: bool = False
     last_failed: bool = False
     """True if the worker's last operation failed or had an unknown outcome."""
     memory: dict[str, Any] = field(default_factory=dict)

@@ -35,6 +35,8 @@ def plan_problems(log: ChangeLog, plan: Operation) -> Iterator[Problem]:
                     f"that time or the other keys require its later change to {describe_value(change.values[key])}."
                 )
                 yield message, [change]
+    if plan.extra.get("clocks_jump") is True:
+        return  # A node that starts with a wrong clock can misdate an entry, which no response need reveal.
     for key in plan.extra.get("unknown", ()):
         if (change := _certainly_kept(log, plan, key)) is not None:
             yield f"The plan reports {key!r} as unknown, although its history must reach back far enough.", [change]

@@ -48,6 +48,7 @@ VALID = {
     "a delete of an absent key": [policy(5), change(1, a=None), entries("a")],
     "an erasure": [*SEEN, ERASE, entries("a", (2, "2")), plan(10, "a", b="1")],
     "plans": [*SEEN, plan(9, a=None, b=None), plan(19, a="1", b="1"), plan(20, a="2", b="2")],
+    "an unknown key while clocks jump": [*SEEN, [each | {"clocks_jump": True} for each in plan(10, "a", b="1")]],
     "a plan for a deleted key": [*TWO, change(3, a=None, b="3"), plan(30, a=None, b="3")],
 }
 VIOLATED = {
