@@ -14,6 +14,7 @@ from kvstore.cluster.membership.sickness import SICKNESS_DESCRIPTIONS, Sickness
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.node import ClusterNode
 from kvstore.cluster.protocol.versions import REQUEST_LOG_PROTOCOL
+from kvstore.cluster.protocol.writes.retries import LONG_LOG_RETENTION_MS
 from kvstore.cluster.snapshots.restore_status import UNFINISHED
 from kvstore.server.config.node_config import NodeConfig
 from kvstore.server.member.broken_links import BrokenLinkView, describe_links
@@ -105,6 +106,8 @@ class ClusterView:
         cluster = self._cluster
         if unix_ms_of(max(cluster.watermarks.gc_watermarks.values(), default=0)) >= cluster.ballots.now_ms():
             return False  # The clocks were set back. An id from before the last purge would have an unknown outcome.
+        if cluster.ballots.latest_ms() > cluster.ballots.now_ms() + LONG_LOG_RETENTION_MS:
+            return False  # So would any id for a key that has forgotten later ids while the clocks were ahead.
         protocols = [cluster.peer_health.protocols.get(node_id, 0) for node_id in self.topology.by_node_id]
         return not cluster.health.flags & HealthFlag.BAD_CLOCK and min(protocols, default=0) >= REQUEST_LOG_PROTOCOL
 
