@@ -179,7 +179,8 @@ class HistoryService:
 
     async def _step(self, history: History, at_ms: int, timeout_s: float) -> RollbackStep | None:
         coverage = self._policies.table.coverage_of(history.key)
-        if history.entries and history.last_ms <= at_ms and coverage.covers(history.last_ms, self.now_ms()):
+        is_unchanged = history.entries and history.entries[0].latest_ms <= at_ms
+        if is_unchanged and coverage.covers(history.last_ms, self.now_ms()):
             return None
         timeline = await self._timeline(history, await self._keys.read(history.key, timeout_s), timeout_s, at_ms)
         step = timeline.step_to(at_ms, has_one_clock=False)

@@ -41,7 +41,7 @@ SPANS_MAX = 8
 """The number of spans that a head remembers. Repeating a rollback needs only one."""
 EXPIRY_TOLERANCE_MS = 1_000
 """Expiry times that differ by no more than this count as equal, because a rollback can only send a relative TTL."""
-CLOCK_JUMP_MS = 10_000
+SET_BACK_MS = 10_000
 """A clock that is further behind an earlier entry has been set back. The nodes' clocks can differ by less."""
 _NAME_BYTES_MAX = 960
 """A longer key is cut to this length and followed by its hash, so that the name of its history is a valid key."""
@@ -108,6 +108,14 @@ class Entry(Struct, frozen=True, array_like=True):
     @property
     def has_value_key(self) -> bool:
         return self.size is not None and self.size > INLINE_BYTES_MAX
+
+    @property
+    def latest_ms(self) -> int:
+        """The time by which the change counts as made. If the clock was behind, its error is assumed to be limited.
+
+        That error is at least the distance from `clock_ms` to `time_ms`, and is taken to be at most twice as large.
+        """
+        return 2 * self.time_ms - self.clock_ms if self.clock_ms else self.time_ms
 
     @property
     def absent_since_ms(self) -> int:
@@ -337,7 +345,7 @@ class PreparedChange(NamedTuple):
 
     def finish(self, time_ms: int, now_ms: int, coverage: Coverage, *, may_page: bool = True) -> tuple[Writes, bool]:
         """Return the remaining writes, and whether they add leftovers. `time_ms` is at least `history.last_ms`."""
-        clock_ms = now_ms if time_ms > now_ms + CLOCK_JUMP_MS else 0
+        clock_ms = now_ms if time_ms > now_ms + SET_BACK_MS else 0
         full = self.history._with_newest(replace(self.entry, time_ms=time_ms, clock_ms=clock_ms))  # noqa: SLF001
         had_leftovers = full.has_leftovers
         history = replace(full, has_leftovers=False).trimmed(coverage, time_ms)

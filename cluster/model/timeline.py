@@ -16,7 +16,7 @@ from kvstore.cluster.model import ownership
 from kvstore.cluster.model.coverage import FOREVER, Coverage
 from kvstore.cluster.model.gaps import Gap
 from kvstore.cluster.model.history import (
-    CLOCK_JUMP_MS,
+    SET_BACK_MS,
     Before,
     Entry,
     History,
@@ -193,17 +193,19 @@ class Timeline:
         return None
 
     def _may_be_misdated(self, at_ms: int) -> bool:
-        """Return True if the first change that is dated after the time may have happened before it.
+        """Return True if a change next to the time may have happened on the other side of it.
 
-        That is so if a clock showed a much earlier time afterwards. Nothing tells which of the two clocks was wrong.
+        That is so if the clock went back between two changes. Nothing tells whether it was wrong before or after that.
         """
         later = [entry for entry in self._stored if entry.time_ms > at_ms]
+        if len(later) < len(self._stored) and self._stored[len(later)].latest_ms > at_ms:
+            return True
         clocks_ms = [entry.clock_ms or entry.time_ms for entry in later]
         if len(later) == len(self._stored):
             clocks_ms += [span.until_ms for span in self.history.unchanged if span.since_ms <= at_ms < span.until_ms]
         if not clocks_ms:
             return False
-        return clocks_ms[-1] <= at_ms or min(self._now_ms, *clocks_ms) < clocks_ms[-1] - CLOCK_JUMP_MS
+        return clocks_ms[-1] <= at_ms or min(self._now_ms, *clocks_ms) < clocks_ms[-1] - SET_BACK_MS
 
     def _may_split_transaction(self, at_ms: int) -> bool:
         """Return True if release 0.2 may have put this key's part of a transaction after the time, and the rest before.

@@ -39,6 +39,8 @@ being generated, the bound is written twice in each such interval.
 """
 RESERVE_MS_MIN = 1_000
 """The distance of the bound while the disk is fast. A restart takes about as long, so it needs no wait."""
+CLOCK_JUMP_MS = 15_000
+"""A larger step of the physical time resets watches. Their searches for expiries look far enough ahead for less."""
 LEAD_MS_MAX = 200
 """A restarted node waits until its ballots are at most this far ahead, or they would supersede later writes."""
 
@@ -74,6 +76,8 @@ class BallotClock:
         """How far two clocks can be apart while both count as right. Its owner sets this from the allowed offset."""
         self.error_ms = 0
         """How far the physical time is ahead of the members with right clocks, while this node's clock is wrong."""
+        self.set_back_ms = self.now_ms() if ceiling_ms > self.now_ms() + CLOCK_JUMP_MS else 0
+        """The physical time just after its last jump back, or 0. The jump may have happened before a restart."""
         self._ceiling_ms = ceiling_ms
         self._requested_ms = ceiling_ms
         self._reserve_ms = RESERVE_MS_MIN
@@ -217,6 +221,8 @@ class BallotClock:
         step_ms = self._clock.wall_ms() - self._own_ms()
         if is_shared or abs(step_ms) <= allowed_offset_s * 1000:
             self._offset_ms += step_ms
+            if step_ms < -CLOCK_JUMP_MS:
+                self.set_back_ms = self._own_ms()
         if self.floor_ms > self._own_ms() + self.skew_max_ms:  # The whole cluster's time has been corrected.
             self.floor_ms = 0
         self.credible_max = self._credible_limit()

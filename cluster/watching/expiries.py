@@ -23,8 +23,6 @@ from kvstore.storage.engine import StorageError
 
 LOOKAHEAD_S = 60
 """Watches track only the values that expire within this many seconds, to limit memory use."""
-CLOCK_JUMP_MS = 15_000
-"""A larger jump of the cluster's time resets the watches. The searches look far enough ahead for a smaller one."""
 NEVER_MS = 1 << 60
 PAGE_KEYS = 2_000
 """The maximum number of keys in one reply to ListExpiringKeys."""

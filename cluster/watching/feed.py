@@ -15,6 +15,7 @@ from collections.abc import Callable
 from msgspec.structs import replace
 
 from kvstore.cluster.protocol.messages.watches import ChangeLogEntry
+from kvstore.cluster.runtime.ballot_clock import CLOCK_JUMP_MS
 from kvstore.cluster.runtime.tasks import Tasks, poll_until
 from kvstore.cluster.watching.events import (
     WatchCursor,
@@ -26,7 +27,7 @@ from kvstore.cluster.watching.events import (
     purged_tombstone,
     rank_of,
 )
-from kvstore.cluster.watching.expiries import CLOCK_JUMP_MS, LOOKAHEAD_S, ExpiryScheduler
+from kvstore.cluster.watching.expiries import LOOKAHEAD_S, ExpiryScheduler
 from kvstore.cluster.watching.log_tailer import LogTailer
 from kvstore.cluster.watching.peer_requests import READS_AT_ONCE, UNAVAILABLE_AFTER_S, WatchRequester
 from kvstore.cluster.watching.subscriber_index import SubscriberIndex, covering_prefixes

@@ -16,6 +16,7 @@ from kvstore.cluster.protocol.messages.watches import (
     WatchProgress,
 )
 from kvstore.cluster.protocol.versions import WATCH_PROGRESS_PROTOCOL
+from kvstore.cluster.runtime.ballot_clock import CLOCK_JUMP_MS
 from kvstore.cluster.watching.catch_up import missed_since
 from kvstore.cluster.watching.change_log import ChangeLog
 from kvstore.cluster.watching.events import (
@@ -27,7 +28,7 @@ from kvstore.cluster.watching.events import (
     purged_tombstone,
     rank_of,
 )
-from kvstore.cluster.watching.expiries import CLOCK_JUMP_MS, find_expiring
+from kvstore.cluster.watching.expiries import find_expiring
 from kvstore.cluster.watching.feed import EventFeed
 from kvstore.cluster.watching.peer_requests import UNAVAILABLE_AFTER_S, WatchRequester
 from kvstore.cluster.watching.prefix_cache import PrefixCaches
@@ -207,11 +208,11 @@ class WatchSubscription:
     async def _find_missed(self) -> dict[bytes, list[ChangeLogEntry]] | None:
         service = self._service
         cursor = WatchCursor.parse(self._after)
-        now_ms = service.requester.now_ms()
-        if cursor is None or cursor.expired_ms < now_ms - 1000 * service.purge_after_s:
+        ballots = service.requester.services.context.ballots
+        if cursor is None or cursor.expired_ms < ballots.now_ms() - 1000 * service.purge_after_s:
             return None  # The tombstones of values that expired since then may already be purged.
-        if cursor.expired_ms > now_ms + CLOCK_JUMP_MS:
-            return None  # The clocks were set back, so expired values may have returned.
+        if not ballots.set_back_ms <= cursor.expired_ms <= ballots.now_ms() + CLOCK_JUMP_MS:
+            return None  # The clocks were set back. Values may have been purged before that, or have returned since.
         async with service.resuming:
             missed = await missed_since(service.requester, cursor, self._prefix)
         if missed is not None:

@@ -113,7 +113,7 @@ def _report(plan: Plan, writer: Writer, fields: dict[str, Any], output: str | No
     skipped: dict[str, list[str]] = {}
     for name, keys, reason in (
         ("changed", writer.changed, "they changed after the plan was made"),
-        ("unknown", unknown, "their history does not reach back to that time"),
+        ("unknown", unknown, "their history does not reach back to that time, or was dated by a wrong clock"),
         ("unknown", before_policy, "history was not on yet at that time, so they may have existed then"),
         ("rejected", writer.rejected, f"the store rejected them: {writer.rejection}"),
         ("owned", owned, "a live registration or Consul session owns them"),

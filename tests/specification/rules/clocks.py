@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
 from datetime import UTC, datetime
 from typing import Any
 
 from kvstore import Put
+from kvstore.cluster.repair.tombstone_gc.collector import PASS_INTERVAL_S
 from tests.specification.comparison import require
 from tests.specification.machine import step
 from tests.specification.model.keys import Operation
 from tests.specification.rules.forgetting import PAUSE_S
-from tests.specification.rules.watches import WatchRules, open_watchers
+from tests.specification.rules.watches import EVENT_TIMEOUT_S, WatchRules, open_watchers
 from tests.specification.world import KEYS
 
 JUMPS_S = (150.0, 3_600.0)
@@ -18,8 +21,12 @@ TTL_S = 100.0
 """This is longer than the period for which a watch keeps expiry times in memory."""
 
 
+def is_virtual(machine: ClockRules) -> bool:
+    return machine.environment.is_virtual
+
+
 class ClockRules(WatchRules):
-    @step(when=lambda self: self.environment.is_virtual and open_watchers(self), weight=3, has_caller=False)
+    @step(when=lambda self: is_virtual(self) and open_watchers(self), weight=3, has_caller=False)
     def jump_over_an_expiry(self) -> None:
         watcher = self.dice.choice(open_watchers(self))
         key = self.dice.choice([*filter(watcher.subscription.covers, KEYS)] or KEYS)
@@ -30,31 +37,74 @@ class ClockRules(WatchRules):
         self.settle()
         self._catch_up(watcher)
 
-    @step(when=lambda self: self.environment.is_virtual, has_caller=False)
+    @step(when=is_virtual, has_caller=False)
     def roll_back_after_a_correction(self) -> None:
-        """The model's time cannot go back, so it serves as the wrong time, and the keys are in another store."""
-        jump_s = self.dice.choice(JUMPS_S)
-        self._jump(-jump_s)
-        store = self._target(self.environment)
-        client = store.connect(store.token, is_sync=False, node=0)
-        self.succeed(client.set_policy, "", keep_versions=self.dice.one_of(3, 20))
-        self._write(client, "before", "both", "right")
-        self._jump(jump_s)
-        self._write(client, "ahead", "both", "ahead")
-        self._jump(-jump_s)
-        early = self._write(client, "good", "right")
-        self._write(client, "good", "both", "partner")
-        late = self._write(client, "good", "right")
-        self._write(client, "bad", "both")
-        self._write(client, "bad", "right")
+        with self._store_in_the_past() as (client, jump_s):
+            self.succeed(client.set_policy, "", keep_versions=self.dice.one_of(3, 20))
+            self._write(client, "before", "both", "right")
+            self._jump(jump_s)
+            self._write(client, "ahead", "both", "ahead")
+            self._jump(-jump_s)
+            early = self._write(client, "good", "right")
+            self._write(client, "good", "both", "partner")
+            late = self._write(client, "good", "right")
+            self._write(client, "bad", "both")
+            self._write(client, "bad", "right")
 
-        expected = {"ahead": "unknown", "both": "unknown", "partner": "unknown", "right": "put"}
-        self._check_plan(client, late, expected)
-        self._check_plan(client, early, expected | {"partner": "delete"})
+            expected = {"ahead": "unknown", "both": "unknown", "partner": "unknown", "right": "put"}
+            self._check_plan(client, late, expected)
+            self._check_plan(client, early, expected | {"partner": "delete"})
+            self._jump(jump_s)
+            del expected["ahead"]  # Once its time has come, nothing shows that this entry is misdated.
+            self._check_plan(client, late, expected)
+            self._jump(-jump_s)
+
+    @step(when=is_virtual, has_caller=False)
+    def roll_back_after_clocks_were_behind(self) -> None:
+        with self._store_in_the_past() as (client, jump_s):
+            self.succeed(client.set_policy, "", keep_versions=20)
+            before = self._write(client, "before", "once", "twice", "right")
+            self._jump(-jump_s)
+            self._write(client, "behind", "once", "twice")
+            self._jump(jump_s)
+            self._write(client, "after", "twice", "right")
+            self._check_plan(client, before, {"once": "unknown", "twice": "unknown", "right": "put"})
+
+    @step(when=is_virtual, has_caller=False)
+    def write_after_a_correction(self) -> None:
+        """A key remembers the request ids that were made while the clocks were ahead."""
+        with self._store_in_the_past() as (client, jump_s):
+            for seconds in (0, jump_s, -jump_s):
+                self._jump(seconds)
+                self.succeed(client.get, "another key")  # The client learns the new time from a response.
+                self.succeed(client.put, "key", "0")
+
+    @step(when=is_virtual, has_caller=False)
+    def resume_watch_after_a_correction(self) -> None:
+        with self._store_in_the_past() as (client, jump_s):
+            self.succeed((watch := client.watch("")).begin)
+            self.succeed(client.put, "key", "1", ttl=TTL_S)
+            last_id = self.succeed(watch.next, EVENT_TIMEOUT_S).id
+            self.succeed(watch.close)
+            self._jump(jump_s)
+            self.environment.sleep(2 * PASS_INTERVAL_S)
+            self._jump(-jump_s)
+            has_expired = self.succeed(client.get, "key") is None
+            self.succeed((watch := client.watch("", after=last_id)).begin)
+            event = self.succeed(watch.next, PAUSE_S)
+            require(event or watch.resets or not has_expired, "a resumed watch missed an expiry")
+            self.succeed(watch.close)
+
+    @contextmanager
+    def _store_in_the_past(self) -> Iterator[tuple[Any, float]]:
+        """Set the clocks back, and yield a client of a new store and the size of that jump.
+
+        The model's time cannot go back. So the block uses another store, and treats the model's time as the wrong one.
+        """
+        self._jump(-(jump_s := self.dice.choice(JUMPS_S)))
+        with closing(self._target(self.environment)) as store:
+            yield store.connect(), jump_s
         self._jump(jump_s)
-        del expected["ahead"]  # Once its time has come, nothing shows that this entry is misdated.
-        self._check_plan(client, late, expected)
-        store.close()
 
     def _jump(self, seconds: float) -> None:
         self.environment.move_wall_clock(seconds)
