@@ -76,8 +76,8 @@ class BallotClock:
         """How far two clocks can be apart while both count as right. Its owner sets this from the allowed offset."""
         self.error_ms = 0
         """How far the physical time is ahead of the members with right clocks, while this node's clock is wrong."""
-        self.set_back_ms = self.now_ms() if ceiling_ms > self.now_ms() + CLOCK_JUMP_MS else 0
-        """The physical time just after its last jump back, or 0. The jump may have happened before a restart."""
+        self.on_set_back: Callable[[], None] = lambda: None
+        """Is called when the physical time has gone back by more than CLOCK_JUMP_MS."""
         self._ceiling_ms = ceiling_ms
         self._requested_ms = ceiling_ms
         self._reserve_ms = RESERVE_MS_MIN
@@ -222,7 +222,7 @@ class BallotClock:
         if is_shared or abs(step_ms) <= allowed_offset_s * 1000:
             self._offset_ms += step_ms
             if step_ms < -CLOCK_JUMP_MS:
-                self.set_back_ms = self._own_ms()
+                self.on_set_back()
         if self.floor_ms > self._own_ms() + self.skew_max_ms:  # The whole cluster's time has been corrected.
             self.floor_ms = 0
         self.credible_max = self._credible_limit()

@@ -124,6 +124,10 @@ class ChangeLog:
         self._boot_id = (self._boot_id + 1) & 0xFFFF_FFFF
         self._ticket = ticket
 
+    def on_clock_set_back(self) -> None:
+        """Invalidate all positions. No entry shows the values that were purged too early, or that are live again."""
+        self.mark_gap(self._ticket)
+
     def _rank_of_absent_key(self, key: bytes) -> int:
         """Return the rank (see events.py) of a key that has no record.
 

@@ -16,7 +16,6 @@ from kvstore.cluster.protocol.messages.watches import (
     WatchProgress,
 )
 from kvstore.cluster.protocol.versions import WATCH_PROGRESS_PROTOCOL
-from kvstore.cluster.runtime.ballot_clock import CLOCK_JUMP_MS
 from kvstore.cluster.watching.catch_up import missed_since
 from kvstore.cluster.watching.change_log import ChangeLog
 from kvstore.cluster.watching.events import (
@@ -50,6 +49,7 @@ class WatchService:
         self.requester = requester
         self.purge_after_s = purge_after_s
         self.log = ChangeLog(requester.services, boot_id)
+        requester.services.context.ballots.on_set_back = self.log.on_clock_set_back
         self.resuming = asyncio.Semaphore(RESUMING_AT_ONCE)
         self.caches = PrefixCaches(requester, list_page, self.subscribe_with_progress, self.request_progress)
         self._feed: EventFeed | None = None
@@ -208,11 +208,8 @@ class WatchSubscription:
     async def _find_missed(self) -> dict[bytes, list[ChangeLogEntry]] | None:
         service = self._service
         cursor = WatchCursor.parse(self._after)
-        ballots = service.requester.services.context.ballots
-        if cursor is None or cursor.expired_ms < ballots.now_ms() - 1000 * service.purge_after_s:
+        if cursor is None or cursor.expired_ms < service.requester.now_ms() - 1000 * service.purge_after_s:
             return None  # The tombstones of values that expired since then may already be purged.
-        if not ballots.set_back_ms <= cursor.expired_ms <= ballots.now_ms() + CLOCK_JUMP_MS:
-            return None  # The clocks were set back. Values may have been purged before that, or have returned since.
         async with service.resuming:
             missed = await missed_since(service.requester, cursor, self._prefix)
         if missed is not None:

@@ -88,7 +88,9 @@ class ClockRules(WatchRules):
             self.succeed(watch.close)
             self._jump(jump_s)
             self.environment.sleep(2 * PASS_INTERVAL_S)
-            self._jump(-jump_s)
+            overshoot_s = self.dice.one_of(0, 60)
+            self._jump(-jump_s - overshoot_s)
+            self._jump(overshoot_s)
             has_expired = self.succeed(client.get, "key") is None
             self.succeed((watch := client.watch("", after=last_id)).begin)
             event = self.succeed(watch.next, PAUSE_S)
