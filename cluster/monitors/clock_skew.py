@@ -18,6 +18,7 @@ from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.membership.health import HealthFlag
 from kvstore.cluster.membership.wall_clocks import ROUNDING_MS, ClockAssessment, ClockStatus, WallClocks
 from kvstore.cluster.model.consistency import majority
+from kvstore.cluster.runtime.ballot_clock import CLOCK_JUMP_MS
 
 log = structlog.get_logger()
 
@@ -140,11 +141,14 @@ class ClockSkewMonitor:
         self._has_wall_stepped = is_large_step and not majority_agrees
 
     def _estimate_error(self) -> None:
-        """Compare the ballot clock with the right clocks. It is off only if the node started with a wrong clock."""
+        """Compare the ballot clock with the right clocks. It can be off if it began with, or followed, a wrong time."""
         ballots = self._services.context.ballots
         offsets_s = self.offsets_s() if self.is_skewed else {}
         right_s = [offset_s for node_id, offset_s in offsets_s.items() if node_id not in self._assessment.wrong_ms]
-        ballots.error_ms = ballots.now_ms() - self._clock.wall_ms() - round(1000 * median(right_s)) if right_s else 0
+        error_ms = ballots.now_ms() - self._clock.wall_ms() - round(1000 * median(right_s)) if right_s else 0
+        if error_ms > max(ballots.error_ms, 0) + CLOCK_JUMP_MS:
+            ballots.on_set_back()
+        ballots.error_ms = error_ms
 
     def _describe_own_skew(self, off_ms: dict[int, float]) -> str:
         members = self._services.topology().by_node_id

@@ -77,7 +77,7 @@ class BallotClock:
         self.error_ms = 0
         """How far the physical time is ahead of the members with right clocks, while this node's clock is wrong."""
         self.on_set_back: Callable[[], None] = lambda: None
-        """Is called when the physical time has gone back by more than CLOCK_JUMP_MS."""
+        """Is called when the physical time has gone back, or has proved to be ahead, by more than CLOCK_JUMP_MS."""
         self._ceiling_ms = ceiling_ms
         self._requested_ms = ceiling_ms
         self._reserve_ms = RESERVE_MS_MIN

@@ -16,6 +16,7 @@ from kvstore.cluster.protocol.messages.watches import (
     WatchProgress,
 )
 from kvstore.cluster.protocol.versions import WATCH_PROGRESS_PROTOCOL
+from kvstore.cluster.runtime.ballot_clock import CLOCK_JUMP_MS
 from kvstore.cluster.watching.catch_up import missed_since
 from kvstore.cluster.watching.change_log import ChangeLog
 from kvstore.cluster.watching.events import (
@@ -210,6 +211,8 @@ class WatchSubscription:
         cursor = WatchCursor.parse(self._after)
         if cursor is None or cursor.expired_ms < service.requester.now_ms() - 1000 * service.purge_after_s:
             return None  # The tombstones of values that expired since then may already be purged.
+        if cursor.expired_ms > service.requester.now_ms() + CLOCK_JUMP_MS:
+            return None  # The clocks were set back. The other members may not have invalidated their logs yet.
         async with service.resuming:
             missed = await missed_since(service.requester, cursor, self._prefix)
         if missed is not None:

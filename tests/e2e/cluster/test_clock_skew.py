@@ -12,7 +12,7 @@ import kvstore
 from tests.e2e.cluster.node_status import health_flags, is_up, metric, unready_reasons
 from tests.e2e.cluster.skewed_cluster import SkewedCluster
 from tests.support.cluster_harness import wait_until
-from tests.support.http_client import JSON, LEVELS, Client, until_ok, wait_all_alive
+from tests.support.http_client import JSON, LEVELS, Client, clients_for, until_ok, wait_all_alive
 from tests.support.write_stream import WriteStream, check_strong, check_weak
 
 HOUR_MS = 3_600_000
@@ -158,6 +158,27 @@ def test_node_with_a_wrong_clock_reports_the_right_ttl(
     finally:
         cluster3.set_clock_offset("n1", 0)
     wait_all_healthy(clients)
+
+
+@pytest.mark.extended
+def test_watch_resets_if_a_majority_was_ahead_and_one_of_its_clocks_is_corrected(tmp_path: Path) -> None:
+    """That correction sets the cluster's time back, so the expired value is live again."""
+    with SkewedCluster(tmp_path) as cluster, clients_for(cluster) as clients:
+        with kvstore.connect(cluster.url("n1"), timeout=TIMEOUT, routing=False) as db:
+            db.put("expiring", "", ttl="30m")
+            for name in ("n1", "n2"):
+                cluster.set_clock_offset(name, HOUR_MS)
+            wait_until(lambda: "clock is off" in unready_reasons(clients["n3"]), "n3 to be outvoted")
+            for name in ("n1", "n2"):
+                wait_until(lambda name=name: "ballots follow it" in cluster.log(name), f"{name} to follow the jump")
+        with kvstore.connect(cluster.url("n1"), timeout=TIMEOUT, routing=False) as db, db.watch("seen") as watch:
+            db.put("seen", "")
+            last_id = watch.next(60).id
+        cluster.set_clock_offset("n1", 0)
+        wait_until(lambda: "clock is off" in unready_reasons(clients["n2"]), "n2 to be outvoted")
+        wait_until(lambda: not unready_reasons(clients["n3"]), "n3 to be ready")
+        with kvstore.connect(cluster.url("n3"), timeout=TIMEOUT) as db, db.watch("", after=last_id) as watch:
+            wait_until(lambda: (event := watch.next(1)) and event.key == "expiring", "the watch to report the value")
 
 
 @pytest.mark.extended
