@@ -9,17 +9,17 @@ import socket
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
-from pathlib import Path
 
 import pytest
 
+from kvstore.client.stores import store_for_address
 from kvstore.tools.verify.history import History, OperationKind, Outcome, Recorder
-from kvstore.tools.verify.plan import RunPlan
 from kvstore.tools.verify.workloads.keys import compare_and_set, put, read
 from kvstore.tools.verify.workloads.worker import RunJournal, WorkloadClient
 
-TIMEOUT_S = 0.6
-"""The deadline of each call. The client retries temporary errors until the deadline."""
+TIMEOUT_S = 60
+"""No call reaches this deadline, because the client makes one attempt."""
+SILENCE_TIMEOUT_S = 0.6
 
 Responder = Callable[[asyncio.StreamWriter], Awaitable[None]]
 
@@ -59,7 +59,7 @@ async def truncated_response(writer: asyncio.StreamWriter) -> None:
 
 async def silence(writer: asyncio.StreamWriter) -> None:
     """Keep the connection open without a response."""
-    await asyncio.sleep(10 * TIMEOUT_S)
+    await asyncio.sleep(TIMEOUT_S)
 
 
 async def not_http(writer: asyncio.StreamWriter) -> None:
@@ -69,13 +69,15 @@ async def not_http(writer: asyncio.StreamWriter) -> None:
     writer.close()
 
 
-def new_worker(journal: RunJournal, url: str) -> WorkloadClient:
-    store = RunPlan(Path(), 0).open_store([url], TIMEOUT_S)
+def new_worker(journal: RunJournal, url: str, timeout_s: float = TIMEOUT_S) -> WorkloadClient:
+    store = store_for_address([url], timeout_s=timeout_s, idempotent=False, retry=False)
     return WorkloadClient(journal, "register", store, [url], "n1", random.Random(1))
 
 
 @asynccontextmanager
-async def scripted_worker(respond: Responder) -> AsyncIterator[tuple[WorkloadClient, Recorder]]:
+async def scripted_worker(
+    respond: Responder, timeout_s: float = TIMEOUT_S
+) -> AsyncIterator[tuple[WorkloadClient, Recorder]]:
     """Yield a workload client and its recorder. The client's only node handles each request with `respond`."""
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -95,7 +97,7 @@ async def scripted_worker(respond: Responder) -> AsyncIterator[tuple[WorkloadCli
     host, port = server.sockets[0].getsockname()
     recorder = Recorder(time.monotonic)
     journal = RunJournal(recorder)
-    worker = new_worker(journal, f"http://{host}:{port}")
+    worker = new_worker(journal, f"http://{host}:{port}", timeout_s)
     try:
         async with worker.client:
             yield worker, recorder
@@ -103,9 +105,9 @@ async def scripted_worker(respond: Responder) -> AsyncIterator[tuple[WorkloadCli
         server.close()
 
 
-async def outcome_of_put(respond: Responder) -> Outcome:
+async def outcome_of_put(respond: Responder, timeout_s: float = TIMEOUT_S) -> Outcome:
     """Send a write to a node that handles it with `respond`, and return the recorded outcome."""
-    async with scripted_worker(respond) as (worker, recorder):
+    async with scripted_worker(respond, timeout_s) as (worker, recorder):
         process = worker.process
         result = await put(worker, "k", "1")
         operation = recorder.history().operations[0]
@@ -138,7 +140,6 @@ WRITTEN = {"key": "k", "version": "01", "consistency": "strong", "acks": 2, "rep
         pytest.param(json_response(200, {"hello": "world"}), Outcome.UNKNOWN, id="unexpected-json"),
         pytest.param(disconnect, Outcome.UNKNOWN, id="disconnect"),
         pytest.param(truncated_response, Outcome.UNKNOWN, id="truncated"),
-        pytest.param(silence, Outcome.UNKNOWN, id="silence"),
         pytest.param(not_http, Outcome.UNKNOWN, id="not-http"),
     ],
 )
@@ -146,6 +147,18 @@ async def test_write_is_recorded_as_failed_only_if_it_was_certainly_not_applied(
     respond: Responder, outcome: Outcome
 ) -> None:
     assert await outcome_of_put(respond) is outcome
+
+
+async def test_write_that_reached_a_silent_node_is_recorded_as_unknown() -> None:
+    received = asyncio.Event()
+
+    async def receive(writer: asyncio.StreamWriter) -> None:
+        received.set()
+        await silence(writer)
+
+    outcome = await outcome_of_put(receive, SILENCE_TIMEOUT_S)
+    # On a busy machine, the deadline can pass before the write is sent.
+    assert outcome is Outcome.UNKNOWN or not received.is_set()
 
 
 @pytest.mark.parametrize(
@@ -161,7 +174,7 @@ async def test_write_is_recorded_as_failed_only_if_it_was_certainly_not_applied(
     ids=["timeout", "internal", "disconnect", "truncated", "silence", "not-http"],
 )
 async def test_read_without_a_result_is_recorded_as_failed(respond: Responder) -> None:
-    async with scripted_worker(respond) as (worker, recorder):
+    async with scripted_worker(respond, SILENCE_TIMEOUT_S if respond is silence else TIMEOUT_S) as (worker, recorder):
         process = worker.process
         result = await read(worker, "k")
         assert result.outcome is Outcome.FAIL
