@@ -326,8 +326,8 @@ class NodeComponents(ABC):
         """
         self.gc_participant.note_undelivered_write(partition, version)
 
-    async def _announce_expiry(self, expired_until_ms: int) -> None:
-        await self.heartbeats.announce_expiry(expired_until_ms)
+    async def _announce_expiry(self, expired_until_ms: int) -> bool:
+        return await self.heartbeats.announce_expiry(expired_until_ms)
 
     def _send_heartbeats(self) -> None:
         self.heartbeats.send_to_all()

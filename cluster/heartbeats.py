@@ -20,6 +20,7 @@ from kvstore.cluster.link.transport import ask_live_nodes
 from kvstore.cluster.membership.failure_detector import HEARTBEAT_INTERVAL_S, half_rate_peers
 from kvstore.cluster.membership.health import HealthFlag
 from kvstore.cluster.membership.links import LinkReports
+from kvstore.cluster.model.consistency import majority
 from kvstore.cluster.monitors.clock_skew import ClockSkewMonitor
 from kvstore.cluster.monitors.sickness import SicknessMonitor
 from kvstore.cluster.protocol.messages.heartbeats import Heartbeat, HeartbeatReply
@@ -112,13 +113,17 @@ class Heartbeats:
             await ask_live_nodes(self._transport, self._peers, self._new_heartbeat(), timeout_s)
             await asyncio.sleep(FLUSH_DELAY_S)
 
-    async def announce_expiry(self, expired_until_ms: int) -> None:
+    async def announce_expiry(self, expired_until_ms: int) -> bool:
         """Make the clocks of the live members catch up with a time up to which a listing will skip expired values.
 
-        A member that misses this heartbeat learns the time from the next heartbeat of any other member.
+        A member that misses this heartbeat learns the time from the next heartbeat of any other member. Return False
+        if a member has refused the time as too far ahead, and no majority has accepted it.
         """
         self._ballots.catch_up(expired_until_ms)
-        await ask_live_nodes(self._transport, self._peers, self._new_heartbeat(), 2 * HEARTBEAT_INTERVAL_S)
+        replies = await ask_live_nodes(self._transport, self._peers, self._new_heartbeat(), 2 * HEARTBEAT_INTERVAL_S)
+        floors_ms = [reply.expired_until_ms for reply in replies.values() if isinstance(reply, HeartbeatReply)]
+        accepted = [floor_ms >= expired_until_ms for floor_ms in (self._ballots.floor_ms, *floors_ms)]
+        return all(accepted) or sum(accepted) >= majority(1 + len(replies))
 
     def handle(self, heartbeat: Heartbeat, respond: Respond, token: int) -> None:
         """Record a peer's heartbeat, and reply at once with this node's own status."""

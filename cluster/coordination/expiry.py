@@ -34,4 +34,4 @@ def new_read_back(context: ProtocolContext, fence: FencingToken | None = None) -
 
     If `fence` is given, the proposal also stores that fencing token on the key.
     """
-    return ReadBack(now_ms=context.ballots.now_ms() if context.peer_health.is_clock_right else 0, fence=fence)
+    return ReadBack(now_ms=context.ballots.cluster_time_ms() if context.peer_health.is_clock_right else 0, fence=fence)

@@ -35,7 +35,7 @@ class HistoryCleaner:
         self._services = services
         self._policies = policies
         self._keys = keys
-        self._now_ms = services.context.ballots.now_ms
+        self._now_ms = services.context.ballots.cluster_time_ms
 
     async def run(self) -> None:
         """Do the work that this node's writes and policy changes request. The lowest live member also sweeps."""

@@ -6,6 +6,9 @@ writes. membership/wall_clocks.py decides which clocks are right.
 
 A node that is cut off keeps taking weak writes when its wall clock steps. It cannot tell whether the step is an error,
 and its ballots do not follow a large step anyway.
+
+While members are down, the others may disagree without a majority for either time. They keep serving, and judge expiry
+by the earlier clock, because the later one could delete live values.
 """
 
 from __future__ import annotations
@@ -91,10 +94,11 @@ class ClockSkewMonitor:
         if assessment.status is ClockStatus.WRONG and not was_skewed and not self._has_majority_replied():
             assessment = assessment._replace(status=ClockStatus.UNKNOWN)
         self._assessment = assessment
+        if assessment.status is not ClockStatus.RIGHT:
+            self._estimate_error()
         if self.is_skewed:
             reason = self._describe_own_skew(assessment.differing_ms)
             self._services.health.set_flag(HealthFlag.BAD_CLOCK, reason)
-            self._estimate_error()
             if not was_skewed:
                 log.error("clock skew: this node's wall clock is off, so it rejects writes", reason=reason)
         elif was_skewed:
@@ -143,12 +147,31 @@ class ClockSkewMonitor:
     def _estimate_error(self) -> None:
         """Compare the ballot clock with the right clocks. It can be off if it began with, or followed, a wrong time."""
         ballots = self._services.context.ballots
-        offsets_s = self.offsets_s() if self.is_skewed else {}
-        right_s = [offset_s for node_id, offset_s in offsets_s.items() if node_id not in self._assessment.wrong_ms]
-        error_ms = ballots.now_ms() - self._clock.wall_ms() - round(1000 * median(right_s)) if right_s else 0
+        error_ms = 0
+        if self.is_skewed:
+            right_ms = [ms for node_id, ms in self._leads_ms().items() if node_id not in self._assessment.wrong_ms]
+            error_ms = round(median(right_ms)) if right_ms else 0
+        elif self._assessment.status is ClockStatus.UNKNOWN:
+            error_ms = self._lead_over_majority_ms()
         if error_ms > max(ballots.error_ms, 0) + CLOCK_JUMP_MS:
             ballots.on_set_back()
         ballots.error_ms = error_ms
+
+    def _lead_over_majority_ms(self) -> int:
+        """Return how far the ballot clock is ahead of the latest time that a majority has reached.
+
+        Return 0 if too few clocks are known, or if both times may be right. Clocks known to be wrong do not count.
+        """
+        flags = self._services.context.peer_health.flags
+        leads_ms = [ms for node_id, ms in self._leads_ms().items() if not flags.get(node_id, 0) & HealthFlag.BAD_CLOCK]
+        needed = majority(1 + len(self._peers()))
+        lead_ms = sorted([0, *leads_ms])[needed - 1] if 1 + len(leads_ms) >= needed else 0
+        return lead_ms if lead_ms > 2000 * self._allowed_offset_s else 0
+
+    def _leads_ms(self) -> dict[int, int]:
+        """Return how far the ballot clock is ahead of each peer's wall clock."""
+        own_ms = self._services.context.ballots.now_ms() - self._clock.wall_ms()
+        return {node_id: own_ms - round(1000 * offset_s) for node_id, offset_s in self.offsets_s().items()}
 
     def _describe_own_skew(self, off_ms: dict[int, float]) -> str:
         members = self._services.topology().by_node_id

@@ -75,7 +75,7 @@ class BallotClock:
         self.skew_max_ms = 0
         """How far two clocks can be apart while both count as right. Its owner sets this from the allowed offset."""
         self.error_ms = 0
-        """How far the physical time is ahead of the members with right clocks, while this node's clock is wrong."""
+        """How far the physical time is ahead of the cluster's time. It is 0 while this node's clock is right."""
         self.on_set_back: Callable[[], None] = lambda: None
         """Is called when the physical time has gone back, or has proved to be ahead, by more than CLOCK_JUMP_MS."""
         self._ceiling_ms = ceiling_ms
@@ -92,7 +92,7 @@ class BallotClock:
         return own_ms if own_ms > self.floor_ms else self.floor_ms  # This is faster than max().
 
     def cluster_time_ms(self) -> int:
-        """Return the Unix time of the members whose clocks are right. Reads use it, because any node serves them."""
+        """Return the Unix time by which values expire. monitors/clock_skew.py derives it from the members' clocks."""
         return self.now_ms() - self.error_ms
 
     def catch_up(self, unix_ms: int) -> None:

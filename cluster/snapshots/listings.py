@@ -98,7 +98,7 @@ class SnapshotListings:
         services: NodeServices,
         lister: KeyLister,
         *,
-        announce_expiry: Callable[[int], Awaitable[None]],
+        announce_expiry: Callable[[int], Awaitable[bool]],
         deferred: Mapping[bytes, Record],
     ) -> None:
         self._services = services
@@ -114,16 +114,16 @@ class SnapshotListings:
 
         Raises SnapshotGone if no attempt succeeds in time, ListingTooLarge or OlderMembers.
         """
-        listing = _Listing(ranges, request, self._now_s() + request.timeout_s, self._context.ballots.now_ms())
+        listing = _Listing(ranges, request, self._now_s() + request.timeout_s, self._context.ballots.cluster_time_ms())
         await self._require_support(request.timeout_s / 2)
-        if not self._context.peer_health.is_clock_right:
-            return ReplicasUnavailable(request.needed, 0, (), CLOCK_WRONG)
         keys = KeySet(ranges)
         deferred = {key: len(record.value or b"") for key, record in self._deferred.items() if key in keys}
         if failure := await self._lister.settle(deferred, request, listing.deadline_s):
             return failure
         take: Callable[[_Listing], Awaitable[ListingSnapshot | _Failure | None]] = self._mark_and_seal
         while self._now_s() < listing.deadline_s:
+            if not self._context.peer_health.is_clock_right:
+                return ReplicasUnavailable(request.needed, 0, (), CLOCK_WRONG)
             outcome: ListingSnapshot | ListOutcome | None = await take(listing)
             if isinstance(outcome, ListingSnapshot):
                 outcome = await self._read_checked(listing, outcome, read_page)
@@ -294,8 +294,7 @@ class SnapshotListings:
                 remaining.append(keys.after(block.last))
             listing.possibly_expired += len(block.undecided) - block.differing
             if listing.possibly_expired > EXPIRED_READS_MAX and not listing.skips_expired:
-                await self._announce_expiry(snapshot.expiry_ms)
-                listing.skips_expired = True
+                listing.skips_expired = await self._announce_expiry(snapshot.expiry_ms)
                 return None
         return undecided
 

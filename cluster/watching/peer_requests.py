@@ -39,7 +39,7 @@ class WatchRequester:
         self._sizes = sizes
         self._read_budget = BytePool(READ_BYTES_MAX)
         self.now_s = services.context.clock.monotonic_s
-        self.now_ms = services.context.ballots.now_ms
+        self.now_ms = services.context.ballots.cluster_time_ms
 
     def reachable(self, node_ids: Iterable[int]) -> list[int]:
         """Return the nodes in `node_ids` that seem alive and run a release that keeps a change log."""

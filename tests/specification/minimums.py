@@ -76,6 +76,7 @@ ONLY_ON_NODES = {
     "restore_over_keys",
     "whoami_command",
 }
+ONLY_ON_CLUSTERS = {"start_ahead_while_a_member_is_down"}
 
 
 class Requirement(NamedTuple):
@@ -115,8 +116,8 @@ def _rules(store: str) -> dict[str, tuple[Rule, str]]:
         for name, rule in rules_of(machine_class(area)).items():
             rules.setdefault(name, (rule, area))
     del rules["run_command_under_lock"]  # It needs real time.
-    at_site = {name: each for name, each in rules.items() if each[1] == "outages"}
-    others = {name: each for name, each in rules.items() if name not in at_site}
+    on_cluster = {name: each for name, each in rules.items() if each[1] == "outages" or name in ONLY_ON_CLUSTERS}
+    others = {name: each for name, each in rules.items() if name not in on_cluster}
     on_file = {name: each for name, each in others.items() if name not in ONLY_ON_NODES and each[1] != "http"}
     on_node = {name: each for name, each in others.items() if each[1] not in ("adapters", "consul", "commands")}
-    return {"file": on_file, "node": on_node, "cluster": at_site}.get(store, {})
+    return {"file": on_file, "node": on_node, "cluster": on_cluster}.get(store, {})

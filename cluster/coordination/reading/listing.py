@@ -94,10 +94,10 @@ class KeyLister:
         self,
         services: NodeServices,
         read: ReadFunction,
-        announce_expiry: Callable[[int], Awaitable[None]],
+        announce_expiry: Callable[[int], Awaitable[bool]],
         deferred: Mapping[bytes, Record],
     ) -> None:
-        """Create the lister. `announce_expiry(ms)` returns once the live members know that this time has passed."""
+        """Create the lister. `announce_expiry(ms)` tells the live members that this time has passed, if they agree."""
         self._context = services.context
         self._read = read
         self._topology = services.topology
@@ -206,7 +206,8 @@ class KeyLister:
             protocols = self._context.peer_health.protocols
             if any(protocols.get(node_id, RANGE_PROTOCOL) < RANGE_PROTOCOL for node_id in topology.by_node_id):
                 return now_ms - ballots.skew_max_ms
-            await self._announce_expiry(now_ms)
+            if not await self._announce_expiry(now_ms):
+                return 0
         return now_ms
 
     async def _decide(self, read: _PageRead, block: MergedBlock, keys: KeyRange) -> Failure | None:

@@ -326,7 +326,7 @@ class Primary:
         next_ballot = self.context.ballots.next_ballot(reserved=RESERVED_BALLOTS)
         key = write.key
         is_retry_safe = write.change.request_id is not None
-        is_live = prepared.base is not None and not prepared.base.is_expired(self.context.ballots.now_ms())
+        is_live = prepared.base is not None and not prepared.base.is_expired(self.context.ballots.cluster_time_ms())
         if is_live and (is_retry_safe or type(write.change) is AtomicOperation):
             followers_max = RESERVED_BALLOTS if prepared.ballot == queue.reserved_ballot else 0
             candidates = [write, *islice(queue.waiting, followers_max)]
@@ -380,7 +380,7 @@ class Primary:
             majority=topology.majority,
             new_ballot=self.context.ballots.next_ballot,
             prepared=self.prepared,
-            now_ms=self.context.ballots.now_ms,
+            now_ms=self.context.ballots.cluster_time_ms,
             clock_offset_max_ms=self._clock_offset_max_ms,
             votes=votes,
             above=self.rules.unprepared.lower_bound(key, change, topology),

@@ -1,4 +1,4 @@
-"""The rules in which all clocks jump, and are corrected."""
+"""The rules in which clocks jump, and are corrected."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from datetime import UTC, datetime
 from typing import Any
 
 from kvstore import Put
+from kvstore.cluster.coordination.reading.listing import EXPIRED_READS_MAX
 from kvstore.cluster.repair.tombstone_gc.collector import PASS_INTERVAL_S
 from tests.specification.comparison import require
 from tests.specification.machine import step
@@ -96,6 +97,22 @@ class ClockRules(WatchRules):
             event = self.succeed(watch.next, PAUSE_S)
             require(event or watch.resets or not has_expired, "a resumed watch missed an expiry")
             self.succeed(watch.close)
+
+    @step(when=lambda self: is_virtual(self) and self.store.can_cut_off, has_caller=False)
+    def start_ahead_while_a_member_is_down(self) -> None:
+        """No majority agrees on the time, so the earlier clock decides which values have expired."""
+        keys = [f"{number:02}" for number in range(EXPIRED_READS_MAX + 1)]
+        with closing(self._target(self.environment)) as store:
+            self.succeed(store.connect().put_many, dict.fromkeys(keys, "1"), ttl=JUMPS_S[-1] / 2)
+            with store.two_nodes_with_different_clocks(JUMPS_S[-1]):
+                self.environment.sleep(PAUSE_S)
+                client = store.connect(endpoints=store.endpoints[0], routing=False)
+                counts = [self.succeed(client.count, "", consistency=level) for level in ("strong", "weak")]
+                counts.append(len(self.succeed(client.list, "", snapshot=True)))
+                counts.append(sum(self.succeed(client.incr, key) == 2 for key in keys))
+            counts.append(self.succeed(store.connect().count, ""))
+            require(set(counts) == {len(keys)}, "a clock that is ahead expired live values", counts)
+        self.note_outage()
 
     @contextmanager
     def _store_in_the_past(self) -> Iterator[tuple[Any, float]]:

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import sqlite3
-from collections.abc import Callable, Collection
-from contextlib import ExitStack, closing
+from collections.abc import Callable, Collection, Iterator
+from contextlib import ExitStack, closing, contextmanager
 from dataclasses import replace
 from random import Random
 from shutil import rmtree
@@ -14,6 +15,7 @@ from unittest.mock import patch
 
 import kvstore
 from kvstore.cluster.model.intents import visible_record
+from kvstore.cluster.runtime.skewed_clock import TEST_CLOCK
 from kvstore.server.config.node_config import NodeConfig, load_config
 from kvstore.server.node import node
 from kvstore.server.node.prerequisites import ListenAddresses
@@ -226,6 +228,22 @@ class Cluster(Target):
         self._nodes[index] = _new_node(self._configs[index])
         await asyncio.create_task(_start_in_own_context(self._nodes[index]))
         await self._until(self._is_ready)
+
+    @contextmanager
+    def two_nodes_with_different_clocks(self, ahead_s: float) -> Iterator[None]:
+        """Restart the cluster without its last node, and with the first node's clock ahead. End both afterwards."""
+        (offset := self.environment.new_path()).write_text(str(round(1000 * ahead_s)))
+        self.environment.run(self._stop())
+        with patch.dict(os.environ, {TEST_CLOCK: str(offset)}):
+            self._nodes = [_new_node(self._configs[0])]
+        self._nodes.append(_new_node(self._configs[1]))
+        for each in self._nodes:
+            self.environment.run(_start_in_own_context(each))
+        yield
+        offset.unlink()
+        self._nodes.append(_new_node(self._configs[2]))
+        self.environment.run(_start_in_own_context(self._nodes[2]))
+        self.environment.run(self._until(self._is_ready))
 
     async def _start(self) -> None:
         self._nodes = list(map(_new_node, self._configs))

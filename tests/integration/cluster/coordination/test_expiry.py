@@ -330,6 +330,29 @@ async def test_node_with_a_bad_clock_lets_the_primary_decide_the_expiry(step_ms:
     assert await read_value(cluster, AHEAD, key) is None
 
 
+@pytest.mark.parametrize(("count", "ahead"), [(3, [0]), (5, [0]), (5, [0, 1])])
+async def test_earlier_clock_decides_while_no_majority_agrees_on_the_time(count: int, ahead: list[int]) -> None:
+    up = count // 2 + 1
+    steps_ms = dict.fromkeys(ahead, 3_600_000)
+    cluster = await form_cluster(count, replicas=count, wall_steps_ms=steps_ms, down=range(up, count))
+    key = cluster.key_with_primary(0)
+    await put_version(cluster, up - 1, key, b"value", ttl_ms=TTL_MS)
+    for expected in (b"value", None):
+        for level in (*WEAK_LEVELS, Level.STRONG):
+            assert [await read_value(cluster, via, key, level, up) for via in range(up)] == [expected] * up
+        await asyncio.sleep(TTL_MS / 1000)
+
+
+async def test_clock_that_is_known_to_be_behind_does_not_keep_values_alive() -> None:
+    cluster = await form_cluster(wall_steps_ms={1: -3_600_000})
+    await until(lambda: not cluster.nodes[1].peer_health.is_clock_right)
+    await put_version(cluster, 0, b"key", b"value", ttl_ms=TTL_MS)
+    cluster.network.cut_off(2)
+    await cluster.start_node(0, await cluster.kill(0))
+    await asyncio.sleep(TTL_MS / 1000)
+    assert await read_value(cluster, 0, b"key", Level.WEAK, 1) is None
+
+
 async def test_expiry_time_is_equal_on_all_replicas_and_survives_a_restart(skewed: Cluster) -> None:
     key = skewed.key_with_primary(AHEAD)
     await put_version(skewed, BEHIND, key, b"value", ttl_ms=TTL_MS)

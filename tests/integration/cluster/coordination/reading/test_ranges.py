@@ -167,6 +167,18 @@ async def test_many_expired_values_are_skipped_and_stay_expired_on_a_slower_cloc
     assert (await cluster.get(0, keys[-1])).record.value is None
 
 
+async def test_values_are_not_skipped_by_a_time_that_the_other_members_refuse():
+    """The node has not compared its clock with theirs yet."""
+    cluster = await form_cluster()
+    keys = [key for key in (b"%04d" % n for n in range(100)) if cluster.topology.replicas_of(key)[0] != 0]
+    store(cluster, [0, 1, 2], keys, b"value", cluster.nodes[0].clock.wall_ms() + 60_000)
+    node = cluster.nodes[0]
+    node.clock_monitor.check = node.clock_monitor._assess = lambda: None
+    node.clock.wall_step_ms = 3_600_000
+    node.ballots.sync_with_wall_clock(0, is_shared=True)
+    assert await listed(node, EVERYTHING) == [(key, b"value") for key in keys]
+
+
 async def test_listing_that_skips_expired_values_does_not_miss_a_renewal_in_flight():
     cluster = await form_cluster()
     key = cluster.key_with_primary(2)
