@@ -243,7 +243,7 @@ class BackupRestorer:
             function = partial(restore_vote, votes[key]) if key in votes else free_lock
             await self._registers.of(key).change(function, STEP_TIMEOUT_S)
 
-        now_ms = self._context.ballots.now_ms()
+        now_ms = self._context.ballots.cluster_time_ms()
         entries = [entry for entry in entries if entry.key.startswith(REGISTER_PREFIX)]
         entries = [entry for entry in entries if entry.value is not None and not 0 < entry.expires_at_ms <= now_ms]
         votes = {entry.key: entry.value for entry in entries if entry.key.startswith(VOTE_PREFIX)}

@@ -87,7 +87,7 @@ class SnapshotService:
         resumed: dict[int, Any] = {}
         try:
             paused = await self._request_from_quorum(topology, participants, PauseCommits(name, topology.epoch))
-            moment_ms = self._context.ballots.now_ms()
+            moment_ms = self._context.ballots.cluster_time_ms()
             self._services.notify(participants - paused.keys(), DropSnapshot(name))
             resumed = await self._request_from_quorum(topology, paused, ResumeCommits(name))
         finally:

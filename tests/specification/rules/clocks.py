@@ -109,6 +109,8 @@ class ClockRules(WatchRules):
                 client = store.connect(endpoints=store.endpoints[0], routing=False)
                 counts = [self.succeed(client.count, "", consistency=level) for level in ("strong", "weak")]
                 counts.append(len(self.succeed(client.list, "", snapshot=True)))
+                backup = ("backup", self.environment.new_path(), "-o", "json")
+                counts.append(self.command(*backup, KVSTORE_ENDPOINTS=store.endpoints[0]).json["keys"])
                 counts.append(sum(self.succeed(client.incr, key) == 2 for key in keys))
             counts.append(self.succeed(store.connect().count, ""))
             require(set(counts) == {len(keys)}, "a clock that is ahead expired live values", counts)
