@@ -7,8 +7,8 @@ writes. membership/wall_clocks.py decides which clocks are right.
 A node that is cut off keeps taking weak writes when its wall clock steps. It cannot tell whether the step is an error,
 and its ballots do not follow a large step anyway.
 
-While members are down, the others may disagree without a majority for either time. They keep serving, and judge expiry
-by the earlier clock, because the later one could delete live values.
+While members are down, the others may disagree without a majority for either time. They then judge expiry by the
+earlier clock, because the later one could delete live values.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ class ClockSkewMonitor:
         if sent_s >= self._stepped_s:
             self._heard_since_step.add(node_id)
         if is_new or self._assessment.status is not ClockStatus.RIGHT:  # Otherwise the next check() is soon enough.
-            self._assess()
+            self.check()
 
     def check(self) -> None:
         """Check whether this node's wall clock has jumped or differs from its peers' clocks. Call this with every
@@ -94,8 +94,6 @@ class ClockSkewMonitor:
         if assessment.status is ClockStatus.WRONG and not was_skewed and not self._has_majority_replied():
             assessment = assessment._replace(status=ClockStatus.UNKNOWN)
         self._assessment = assessment
-        if assessment.status is not ClockStatus.RIGHT:
-            self._estimate_error()
         if self.is_skewed:
             reason = self._describe_own_skew(assessment.differing_ms)
             self._services.health.set_flag(HealthFlag.BAD_CLOCK, reason)

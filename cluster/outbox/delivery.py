@@ -23,6 +23,7 @@ from msgspec.structs import replace
 
 from kvstore.cluster.coordination.coordinator import Coordinator
 from kvstore.cluster.coordination.services import NodeServices
+from kvstore.cluster.membership.health import HealthFlag
 from kvstore.cluster.model.changes import Merge
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.intents import TxnApplied
@@ -105,7 +106,7 @@ class Delivery:
         self._read_key = coordinator.read
         self._transact = transact
         self._limit_growth = limit_growth
-        self._now_ms = services.context.ballots.now_ms
+        self._now_ms = services.context.ballots.cluster_time_ms
         self._run_id = run_id
         self._markers = {(run_id, partition): 0 for partition in range(services.topology().partitions)}
         """The value of each marker that is known for certain, by process and partition."""
@@ -190,6 +191,8 @@ class Delivery:
         """Drop the changes whose TTL has run out, unless their keys have outlived it."""
         now_ms = self._now_ms()
         keys = [key for key, changes in batch.by_key.items() if any(change.is_overdue(now_ms) for change in changes)]
+        if keys and HealthFlag.UNVERIFIED in self._services.health.flags:
+            raise _Failed  # The node may not have compared its clock with those of its peers yet.
         for key, found in zip(keys, await self._read(keys, Level.STRONG), strict=True):
             record = unexpired(found, now_ms)
             for change in batch.by_key.pop(key):

@@ -126,7 +126,7 @@ class Outbox:
         current = found.record if isinstance(found, ReadOk) else None
         outbox = self.store.by_key.get(key) or earlier or KeyOutbox()
         start = outbox.start_from(current)
-        before = self.store.estimate(key, outbox, current, now_ms)
+        before = self.store.estimate(key, outbox, current, self._ballots.cluster_time_ms())
         expiry = expiry_of(request, start, before, outbox.last, now_ms)
         operation = AtomicOperation(request.action, ttl_ms=request.ttl_ms, now_ms=now_ms)
         is_limited = key.startswith(self._policies.prefixes)
@@ -243,7 +243,7 @@ class Outbox:
 
     def _on_read(self, key: bytes, outbox: KeyOutbox, deadline_s: float, on_outcome: OnOutcome, found: object) -> None:
         if isinstance(found, ReadOk):
-            record = self.store.estimate(key, outbox, found.record, self._ballots.now_ms())
+            record = self.store.estimate(key, outbox, found.record, self._ballots.cluster_time_ms())
             if record is not None and (record.version, record.value) != _state_of(found.record):
                 # A real version would let a conditional write store the waiting changes a second time.
                 version = outbox.version or self._ballots.next_ballot()

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from datetime import UTC, datetime
+from functools import partial
 from typing import Any
 
 from kvstore import Put
@@ -103,15 +104,22 @@ class ClockRules(WatchRules):
         """No majority agrees on the time, so the earlier clock decides which values have expired."""
         keys = [f"{number:02}" for number in range(EXPIRED_READS_MAX + 1)]
         with closing(self._target(self.environment)) as store:
-            self.succeed(store.connect().put_many, dict.fromkeys(keys, "1"), ttl=JUMPS_S[-1] / 2)
+            connect = partial(store.connect, endpoints=store.endpoints[0], routing=False)
+            self.succeed(connect().put_many, dict.fromkeys(keys, "1"), ttl=JUMPS_S[-1] / 2)
+            for index in (1, 2):
+                self.environment.run(store.stop_node(index))
+            self.environment.sleep(PAUSE_S)
+            self.succeed(connect().incr, "waiting", ttl=JUMPS_S[-1] / 2, consistency="weak")
+            keys.append("waiting")
             with store.two_nodes_with_different_clocks(JUMPS_S[-1]):
                 self.environment.sleep(PAUSE_S)
-                client = store.connect(endpoints=store.endpoints[0], routing=False)
+                client = connect()
                 counts = [self.succeed(client.count, "", consistency=level) for level in ("strong", "weak")]
                 counts.append(len(self.succeed(client.list, "", snapshot=True)))
                 backup = ("backup", self.environment.new_path(), "-o", "json")
                 counts.append(self.command(*backup, KVSTORE_ENDPOINTS=store.endpoints[0]).json["keys"])
-                counts.append(sum(self.succeed(client.incr, key) == 2 for key in keys))
+                for level, expected in (("strong", 2), ("weak", 3)):
+                    counts.append(sum(self.succeed(client.incr, key, consistency=level) == expected for key in keys))
             counts.append(self.succeed(store.connect().count, ""))
             require(set(counts) == {len(keys)}, "a clock that is ahead expired live values", counts)
         self.note_outage()

@@ -13,6 +13,8 @@ import pytest_asyncio
 
 from kvstore.cluster.model.changes import ReadBack
 from kvstore.cluster.model.consistency import Level
+from kvstore.cluster.model.operations import AddAction, OperationResult
+from kvstore.cluster.model.outbox import ChangeRequest
 from kvstore.cluster.model.requests import (
     Condition,
     ConditionKind,
@@ -23,6 +25,7 @@ from kvstore.cluster.model.requests import (
     WriteOk,
     WriteRequest,
 )
+from kvstore.cluster.protocol.messages.heartbeats import Heartbeat
 from kvstore.cluster.protocol.messages.replication import (
     Accept,
     Forward,
@@ -351,6 +354,25 @@ async def test_clock_that_is_known_to_be_behind_does_not_keep_values_alive() -> 
     await cluster.start_node(0, await cluster.kill(0))
     await asyncio.sleep(TTL_MS / 1000)
     assert await read_value(cluster, 0, b"key", Level.WEAK, 1) is None
+
+
+async def test_restarted_node_drops_no_waiting_change_before_it_has_compared_its_clock() -> None:
+    cluster = await form_cluster()
+    cluster.network.cut_off(0)
+    accepted = asyncio.get_running_loop().create_future()
+    cluster.nodes[0].outbox.begin_change(ChangeRequest(b"key", AddAction(), 60_000, Level.WEAK, 5), accepted.set_result)
+    assert isinstance(await accepted, OperationResult)
+    directory = await cluster.kill(0)
+    cluster.network.heal()
+    cluster.network.add_rule(Delivery.SILENT, Heartbeat, source=0)
+    node = await cluster.start_node(0, directory)
+    node.clock.wall_step_ms = 3_600_000
+    node.ballots.sync_with_wall_clock(0, is_shared=True)
+    await asyncio.sleep(2)
+    node.clock.wall_step_ms = 0
+    cluster.network.heal()
+    await until(lambda: not node.outbox.store.by_partition)
+    assert await read_value(cluster, 1, b"key") == b"1"
 
 
 async def test_expiry_time_is_equal_on_all_replicas_and_survives_a_restart(skewed: Cluster) -> None:

@@ -194,7 +194,7 @@ async def test_peers_reject_writes_from_a_node_that_has_not_noticed_its_bad_cloc
     skewed = cluster.nodes[0]
     key = cluster.key_with_primary(1)
     await wait_for_heartbeats()
-    skewed.clock_monitor.check = skewed.clock_monitor._assess = lambda: None  # type: ignore[method-assign]
+    skewed.clock_monitor.check = lambda: None  # type: ignore[method-assign]
     skewed.clock.wall_step_ms = HOUR_MS
     await wait_for_heartbeats()
     assert not skewed.health.flags

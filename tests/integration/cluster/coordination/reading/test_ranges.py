@@ -173,7 +173,7 @@ async def test_values_are_not_skipped_by_a_time_that_the_other_members_refuse():
     keys = [key for key in (b"%04d" % n for n in range(100)) if cluster.topology.replicas_of(key)[0] != 0]
     store(cluster, [0, 1, 2], keys, b"value", cluster.nodes[0].clock.wall_ms() + 60_000)
     node = cluster.nodes[0]
-    node.clock_monitor.check = node.clock_monitor._assess = lambda: None
+    node.clock_monitor.check = lambda: None
     node.clock.wall_step_ms = 3_600_000
     node.ballots.sync_with_wall_clock(0, is_shared=True)
     assert await listed(node, EVERYTHING) == [(key, b"value") for key in keys]
