@@ -108,6 +108,7 @@ class Delivery:
         self._limit_growth = limit_growth
         self._now_ms = services.context.ballots.cluster_time_ms
         self._run_id = run_id
+        self._started_s = services.context.clock.monotonic_s()
         self._markers = {(run_id, partition): 0 for partition in range(services.topology().partitions)}
         """The value of each marker that is known for certain, by process and partition."""
         self._busy: set[int] = set()
@@ -178,12 +179,16 @@ class Delivery:
     def discard_expired(self) -> None:
         """Make space by dropping the changes that have expired with their keys, as far as this node knows.
 
-        The last change of a partition stays, so that the markers pass the others.
+        The last change of a partition stays, so that the markers pass the others. A node that has started alone may
+        have a wrong clock, so it keeps an earlier run's change until it has itself run for that change's lifetime.
         """
         now_ms = self._now_ms()
+        is_unverified = HealthFlag.UNVERIFIED in self._services.health.flags
+        uptime_ms = int(1000 * (self._services.context.clock.monotonic_s() - self._started_s))
         for partition in self._store.by_partition.keys() - self._busy:
             for change in list(self._store.by_partition[partition].values())[:-1]:
-                if change.ends_with_key and change.is_overdue(now_ms):
+                is_in_doubt = is_unverified and change.run != self._run_id
+                if change.ends_with_key and change.is_overdue(change.created_ms + uptime_ms if is_in_doubt else now_ms):
                     self._drop(change, TOO_LATE)
                     self._remove(change)
 

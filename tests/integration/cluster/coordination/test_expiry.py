@@ -13,7 +13,7 @@ import pytest_asyncio
 
 from kvstore.cluster.model.changes import ReadBack
 from kvstore.cluster.model.consistency import Level
-from kvstore.cluster.model.operations import AddAction, OperationResult
+from kvstore.cluster.model.operations import AddAction, AppendAction, OperationResult
 from kvstore.cluster.model.outbox import ChangeRequest
 from kvstore.cluster.model.requests import (
     Condition,
@@ -373,6 +373,24 @@ async def test_restarted_node_drops_no_waiting_change_before_it_has_compared_its
     cluster.network.heal()
     await until(lambda: not node.outbox.store.by_partition)
     assert await read_value(cluster, 1, b"key") == b"1"
+
+
+async def test_node_that_restarts_alone_discards_a_change_only_after_running_for_its_ttl() -> None:
+    cluster = await form_cluster()
+    for node_id in (1, 2):
+        cluster.network.cut_off(node_id)
+    for _ in range(2):  # The last change is never discarded.
+        accepted = asyncio.get_running_loop().create_future()
+        request = ChangeRequest(b"key", AppendAction(b"x", "", 100), 60_000, Level.WEAK, 5)
+        cluster.nodes[0].outbox.begin_change(request, accepted.set_result)
+        assert isinstance(await accepted, OperationResult)
+    await cluster.add(0, directory=await cluster.kill(0), wall_step_ms=3_600_000)
+    await (node := cluster.nodes[0]).load()
+    await node.start()
+    for waiting in (2, 1):
+        await asyncio.sleep(40)
+        node.outbox.delivery.discard_expired()
+        assert len(node.outbox.store.by_key[b"key"].changes) == waiting
 
 
 async def test_expiry_time_is_equal_on_all_replicas_and_survives_a_restart(skewed: Cluster) -> None:
