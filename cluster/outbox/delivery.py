@@ -180,15 +180,16 @@ class Delivery:
         """Make space by dropping the changes that have expired with their keys, as far as this node knows.
 
         The last change of a partition stays, so that the markers pass the others. A node that has started alone may
-        have a wrong clock, so it keeps an earlier run's change until it has itself run for that change's lifetime.
+        have a wrong clock, so it keeps each change until it has itself run for that change's TTL.
         """
         now_ms = self._now_ms()
         is_unverified = HealthFlag.UNVERIFIED in self._services.health.flags
-        uptime_ms = int(1000 * (self._services.context.clock.monotonic_s() - self._started_s))
+        uptime_ms = 1000 * (self._services.context.clock.monotonic_s() - self._started_s)
         for partition in self._store.by_partition.keys() - self._busy:
             for change in list(self._store.by_partition[partition].values())[:-1]:
-                is_in_doubt = is_unverified and change.run != self._run_id
-                if change.ends_with_key and change.is_overdue(change.created_ms + uptime_ms if is_in_doubt else now_ms):
+                if is_unverified and uptime_ms < (change.ttl_ms or change.expires_at_ms - change.created_ms):
+                    continue
+                if change.ends_with_key and change.is_overdue(now_ms):
                     self._drop(change, TOO_LATE)
                     self._remove(change)
 

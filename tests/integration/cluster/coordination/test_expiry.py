@@ -375,18 +375,29 @@ async def test_restarted_node_drops_no_waiting_change_before_it_has_compared_its
     assert await read_value(cluster, 1, b"key") == b"1"
 
 
-async def test_node_that_restarts_alone_discards_a_change_only_after_running_for_its_ttl() -> None:
+@pytest.mark.parametrize("appends_first", [True, False])
+async def test_node_that_restarts_alone_discards_a_change_only_after_running_for_its_ttl(appends_first: bool) -> None:
+    """The appends end with their key, whose expiry time a right clock has set."""
     cluster = await form_cluster()
+    await put_version(cluster, 0, b"key", b"", ttl_ms=60_000, needed=3)
     for node_id in (1, 2):
         cluster.network.cut_off(node_id)
-    for _ in range(2):  # The last change is never discarded.
-        accepted = asyncio.get_running_loop().create_future()
-        request = ChangeRequest(b"key", AppendAction(b"x", "", 100), 60_000, Level.WEAK, 5)
-        cluster.nodes[0].outbox.begin_change(request, accepted.set_result)
-        assert isinstance(await accepted, OperationResult)
-    await cluster.add(0, directory=await cluster.kill(0), wall_step_ms=3_600_000)
+
+    async def append_twice() -> None:
+        for _ in range(2):  # The last change is never discarded.
+            accepted = asyncio.get_running_loop().create_future()
+            request = ChangeRequest(b"key", AppendAction(b"x", "", 100), 60_000, Level.WEAK, 5)
+            cluster.nodes[0].outbox.begin_change(request, accepted.set_result)
+            assert isinstance(await accepted, OperationResult)
+
+    if appends_first:
+        await append_twice()
+    await cluster.add(0, directory=await cluster.kill(0), wall_step_ms=30_000)
     await (node := cluster.nodes[0]).load()
     await node.start()
+    if not appends_first:
+        await until(lambda: node.health.serves_weak_alone)
+        await append_twice()
     for waiting in (2, 1):
         await asyncio.sleep(40)
         node.outbox.delivery.discard_expired()
