@@ -162,9 +162,13 @@ def test_deletes_work_on_a_full_disk_and_free_enough_space_for_writes(
     value = os.urandom(256 << 10)
     for number in range(60):
         until_ok(lambda number=number: n2.put(f"large/{number}", value, w=3, timeout=TIMEOUT))
+
+    def stays_full() -> bool:
+        cluster.fill(leave=0)  # The node frees space by emptying its write-ahead log.
+        return "Disk full: this node has" in unready_reasons(n1)
+
     for stop in (cluster.kill, cluster.terminate):
-        cluster.fill(leave=0)
-        wait_until(lambda: "Disk full: this node has" in unready_reasons(n1), "n1 to report a full disk")
+        wait_until(stays_full, "n1 to report a full disk")
         wait_until(
             lambda: "just started" not in unready_reasons(n1) + health_flags(n2, "n1"), "n1 to finish its startup check"
         )
