@@ -305,6 +305,7 @@ class NodeComponents(ABC):
     # -- callbacks through which a component reaches components that are built after it ------------------------------
 
     def _store_clock_ceiling(self, ceiling_ms: int, on_durable: Callable[[], None]) -> None:
+        self.clock_monitor.store_agreed_time()
         ticket = self.commits.set_metadata(CLOCK_CEILING, str(ceiling_ms).encode())
         self.commits.on_durable(ticket, on_durable)
 

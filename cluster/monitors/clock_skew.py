@@ -8,7 +8,8 @@ A node that is cut off keeps taking weak writes when its wall clock steps. It ca
 and its ballots do not follow a large step anyway.
 
 While members are down, the others may disagree without a majority for either time. They then judge expiry by the
-earlier clock, because the later one could delete live values.
+earlier clock, because the later one could delete live values. A clock that is behind the last time on which a majority
+agreed does not count, because it would bring expired values back. Each node stores that time for its next start.
 """
 
 from __future__ import annotations
@@ -25,6 +26,9 @@ from kvstore.cluster.runtime.ballot_clock import CLOCK_JUMP_MS
 
 log = structlog.get_logger()
 
+AGREED_TIME = "agreed_time_ms"
+"""The node metadata key for a Unix time that the cluster is known to have passed. Older releases ignore it."""
+
 
 class ClockSkewMonitor:
     """Compares wall clocks using heartbeats, sets the BAD_CLOCK health flag, and rejects peers with wrong clocks."""
@@ -40,6 +44,8 @@ class ClockSkewMonitor:
         self._last_base_ms = self._base_ms()
         self._stepped_s = self._clock.monotonic_s()
         self._heard_since_step: set[int] = set()
+        self._stored_agreed_ms = int(services.engine.metadata.get(AGREED_TIME, b"0"))
+        self._agreed_base_ms = self._stored_agreed_ms - 1000 * self._clock.monotonic_s()
 
     def record_sample(self, node_id: int, wall_ms: int, sent_s: float) -> None:
         """Record the wall clock time from a peer's reply to the heartbeat sent at the monotonic time `sent_s`."""
@@ -56,6 +62,19 @@ class ClockSkewMonitor:
         self._assess()
         self._follow_wall_clock()
         self._estimate_error()
+        if self._assessment.status is ClockStatus.RIGHT:
+            self._agreed_base_ms = self._last_base_ms
+            if self._agreed_ms() < self._stored_agreed_ms - CLOCK_JUMP_MS:
+                self.store_agreed_time()
+
+    def store_agreed_time(self) -> None:
+        """Queue a write of the agreed time. Call this with each write of the ballot ceiling, to share its commit."""
+        self._stored_agreed_ms = self._agreed_ms()
+        self._services.commits.set_metadata(AGREED_TIME, str(self._stored_agreed_ms).encode())
+
+    def _agreed_ms(self) -> int:
+        """Return the last time on which a majority agreed, plus the time for which this node has run since."""
+        return int(self._agreed_base_ms + 1000 * self._clock.monotonic_s())
 
     @property
     def is_skewed(self) -> bool:
@@ -151,6 +170,10 @@ class ClockSkewMonitor:
             error_ms = round(median(right_ms)) if right_ms else 0
         elif self._assessment.status is ClockStatus.UNKNOWN:
             error_ms = self._lead_over_majority_ms()
+            if error_ms < 0:
+                log.warning("clock skew: this node's clock has gone back, so ballots follow a peer", ms=-error_ms)
+                ballots.advance(-error_ms)
+                error_ms = 0
         if error_ms > max(ballots.error_ms, 0) + CLOCK_JUMP_MS:
             ballots.on_set_back()
         ballots.error_ms = error_ms
@@ -159,12 +182,17 @@ class ClockSkewMonitor:
         """Return how far the ballot clock is ahead of the latest time that a majority has reached.
 
         Return 0 if too few clocks are known, or if both times may be right. Clocks known to be wrong do not count.
+        The result is negative if the ballot clock is behind the agreed time, and a peer's clock is not.
         """
-        flags = self._services.context.peer_health.flags
-        leads_ms = [ms for node_id, ms in self._leads_ms().items() if not flags.get(node_id, 0) & HealthFlag.BAD_CLOCK]
+        ballots, flags = self._services.context.ballots, self._services.context.peer_health.flags
+        peers_ms = [ms for node_id, ms in self._leads_ms().items() if not flags.get(node_id, 0) & HealthFlag.BAD_CLOCK]
+        leads_ms = sorted([0, *peers_ms])
         needed = majority(1 + len(self._peers()))
-        lead_ms = sorted([0, *leads_ms])[needed - 1] if 1 + len(leads_ms) >= needed else 0
-        return lead_ms if lead_ms > 2000 * self._allowed_offset_s else 0
+        if len(leads_ms) < needed:
+            return 0
+        lead_max_ms = ballots.now_ms() - self._agreed_ms() + ballots.skew_max_ms
+        lead_ms = ([ms for ms in leads_ms if ms <= lead_max_ms] or leads_ms)[:needed][-1]
+        return lead_ms if abs(lead_ms) > ballots.skew_max_ms else 0
 
     def _leads_ms(self) -> dict[int, int]:
         """Return how far the ballot clock is ahead of each peer's wall clock."""

@@ -100,6 +100,11 @@ class BallotClock:
         if self.floor_ms < unix_ms <= self._own_ms() + self.skew_max_ms:
             self.floor_ms = unix_ms
 
+    def advance(self, ms: int) -> None:
+        """Move the physical time ahead of the wall clock. It returns once a majority agrees with the wall clock."""
+        self._offset_ms += ms
+        self.credible_max = self._credible_limit()
+
     def _own_ms(self) -> int:
         return self._offset_ms + int(self._clock.monotonic_s() * 1000)
 

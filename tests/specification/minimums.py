@@ -76,7 +76,7 @@ ONLY_ON_NODES = {
     "restore_over_keys",
     "whoami_command",
 }
-ONLY_ON_CLUSTERS = {"start_ahead_while_a_member_is_down"}
+ONLY_ON_CLUSTERS = {"start_ahead_while_a_member_is_down", "start_behind_while_a_member_is_down"}
 
 
 class Requirement(NamedTuple):

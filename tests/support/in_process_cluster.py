@@ -277,9 +277,9 @@ class Cluster:
         await self._shut_down(self.nodes[node_id])
         return self.nodes[node_id].engine.directory
 
-    async def start_node(self, node_id: int, directory: MemoryDirectory | None = None) -> Node:
+    async def start_node(self, node_id: int, directory: MemoryDirectory | None = None, wall_step_ms: int = 0) -> Node:
         """Start a killed node on `directory`, or on an empty data directory. Do not wait until the node is healthy."""
-        await self.add(node_id, directory=directory)
+        await self.add(node_id, directory=directory, wall_step_ms=wall_step_ms)
         node = self.nodes[node_id]
         await node.load()
         self.network.rejoin(node_id)

@@ -309,13 +309,15 @@ class Proposer:
     def with_expiry_applied(self, base: Record | None) -> Record | None:
         """Return a tombstone if the value in `base` has expired, and otherwise `base` itself.
 
-        The later of this node's time and the coordinator's time is used. Expiry is ignored when a weak write is
-        re-proposed, because that only compares versions and returns no value to a client.
+        The later of this node's time and the coordinator's time is used, unless they are too far apart to both be
+        right. Expiry is ignored when a weak write is re-proposed, because that only compares versions and returns no
+        value to a client.
         """
         if base is None or not base.expires_at_ms or isinstance(self.change, Merge):
             return base
-        own_ms = self.now_ms()
-        now_ms = max(own_ms, min(self.change.now_ms, own_ms + self.clock_offset_max_ms))
+        now_ms = self.now_ms()
+        if 0 < (lead_ms := self.change.now_ms - now_ms) <= 2 * self.clock_offset_max_ms:
+            now_ms += min(lead_ms, self.clock_offset_max_ms)
         return base.as_tombstone() if base.is_expired(now_ms) else base
 
     @property

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from datetime import UTC, datetime
 from functools import partial
+from itertools import cycle
 from typing import Any
 
 from kvstore import Put
@@ -21,6 +22,8 @@ from tests.specification.world import KEYS
 JUMPS_S = (150.0, 3_600.0)
 TTL_S = 100.0
 """This is longer than the period for which a watch keeps expiry times in memory."""
+BRIEF_TTL_S = 4.0
+"""This is shorter than the allowed clock offset."""
 
 
 def is_virtual(machine: ClockRules) -> bool:
@@ -120,8 +123,30 @@ class ClockRules(WatchRules):
                 counts.append(self.command(*backup, KVSTORE_ENDPOINTS=store.endpoints[0]).json["keys"])
                 for level, expected in (("strong", 2), ("weak", 3)):
                     counts.append(sum(self.succeed(client.incr, key, consistency=level) == expected for key in keys))
+                self.succeed(connect(endpoints=store.endpoints[1]).put, "brief", "1", ttl=BRIEF_TTL_S)
+                require(self.succeed(client.incr, "brief") == 2, "a clock that is ahead shortened a TTL")
+                self.succeed(client.delete, "brief")
             counts.append(self.succeed(store.connect().count, ""))
             require(set(counts) == {len(keys)}, "a clock that is ahead expired live values", counts)
+        self.note_outage()
+
+    @step(when=lambda self: is_virtual(self) and self.store.can_cut_off, has_caller=False)
+    def start_behind_while_a_member_is_down(self) -> None:
+        """The earlier clock does not decide if it is behind a time on which a majority has agreed."""
+        keys = [f"{number:02}" for number in range(8)]
+        with closing(self._target(self.environment)) as store:
+            clients = [store.connect(endpoints=endpoint, routing=False) for endpoint in store.endpoints[:2]]
+            self.succeed(clients[0].put_many, dict.fromkeys(keys, "5"), ttl=BRIEF_TTL_S)
+            self.environment.sleep(BRIEF_TTL_S + 1)
+            with store.two_nodes_with_different_clocks(-JUMPS_S[-1]):
+                self.environment.sleep(PAUSE_S)
+                counts = [self.succeed(client.count, "", consistency="weak") for client in clients]
+                require(counts == [0, 0], "a clock that is behind brought expired values back", counts)
+                for key, client in zip(keys, cycle(clients)):
+                    self.succeed(client.incr, key, ttl=JUMPS_S[-1] / 2)
+            found = [self.succeed(clients[1].get, key) for key in keys]
+            values = [each and each.value for each in found]
+            require(set(values) == {b"1"}, "a clock that is behind lost increments", values)
         self.note_outage()
 
     @contextmanager

@@ -61,6 +61,7 @@ class Environment(ExitStack):
         variables = clean_environment(XDG_STATE_HOME=str(self.directory), KVSTORE_DEBUG="1")
         self.enter_context(patch.dict(os.environ, variables, clear=True))
         self.numbers = count(1)
+        self.first_ports = count(100, 100)
         self.loop = self._create_loop()
         self.callback(self._close_loop)
 

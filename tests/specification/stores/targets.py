@@ -157,7 +157,7 @@ class Cluster(Target):
         sizes.set_constant(
             environment.replace, "cluster.protocol.prepared", "PREPARED_MS_MAX", 1000 * self.version_lag_s
         )
-        base = 100 * next(environment.numbers)
+        base = next(environment.first_ports)
         members = ",".join(f"n{index}={HOST}:{base + 50 + index}" for index in range(self.size))
         self.endpoints = [f"http://{HOST}:{base + index}" for index in range(self.size)]
         self.site_endpoint = self.endpoints[-1]

@@ -47,6 +47,7 @@ AHEAD = 2
 NODES = (BEHIND, ON_TIME, AHEAD)
 STEP_MS = 2_000
 TTL_MS = 10_000
+HOUR_MS = 3_600_000
 CREATE = Condition(ConditionKind.IF_ABSENT)
 WEAK_LEVELS = (Level.WEAK, Level.EVENTUAL)
 
@@ -354,6 +355,33 @@ async def test_clock_that_is_known_to_be_behind_does_not_keep_values_alive() -> 
     await cluster.start_node(0, await cluster.kill(0))
     await asyncio.sleep(TTL_MS / 1000)
     assert await read_value(cluster, 0, b"key", Level.WEAK, 1) is None
+
+
+@pytest.mark.parametrize(
+    ("count", "history_ms", "steps_ms"),
+    [(3, [0], [-HOUR_MS, 0]), (3, [HOUR_MS, 0], [HOUR_MS, 0]), (5, [0], [-HOUR_MS, HOUR_MS, 0])],
+    ids=["behind", "ahead again after a correction", "behind and ahead"],
+)
+async def test_agreed_time_shows_the_right_clock_after_a_crash(
+    count: int, history_ms: list[int], steps_ms: list[int]
+) -> None:
+    cluster = await form_cluster(count, replicas=count, wall_steps_ms=dict.fromkeys(range(count), history_ms[0]))
+    for node_id in range(count):
+        await put_version(cluster, node_id, b"other", b"", level=Level.WEAK)
+    for node in cluster.nodes:
+        node.clock.wall_step_ms = history_ms[-1]
+    await asyncio.sleep(2)
+    directories = [await cluster.kill(node_id) for node_id in range(count)]
+    for node_id, step_ms in enumerate(steps_ms):
+        await cluster.start_node(node_id, directories[node_id], step_ms)
+    await asyncio.sleep(10)
+
+    up, key = len(steps_ms), cluster.key_with_primary(0)
+    await put_version(cluster, up - 1, key, b"value", ttl_ms=TTL_MS)
+    for expected in (b"value", None):
+        for level in (Level.WEAK, Level.STRONG):
+            assert [await read_value(cluster, via, key, level, up) for via in range(up)] == [expected] * up
+        await asyncio.sleep(TTL_MS / 1000)
 
 
 async def test_restarted_node_drops_no_waiting_change_before_it_has_compared_its_clock() -> None:
