@@ -41,6 +41,7 @@ from kvstore.cluster.locks.service import ClusterLocks
 from kvstore.cluster.membership.health import NodeHealth
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.model.snapshot_entries import RESTORE_KEY
+from kvstore.cluster.monitors.agreed_time import AGREED_TIME, AgreedTime
 from kvstore.cluster.monitors.clock_skew import ClockSkewMonitor
 from kvstore.cluster.monitors.disk import RESERVE_BYTES, DiskMonitor
 from kvstore.cluster.monitors.sickness import SicknessMonitor
@@ -136,7 +137,7 @@ class NodeComponents(ABC):
         self._build_writers()
         self._build_coordinator()
         self.disk_monitor = DiskMonitor(self.services, self.disk_reserve_bytes)
-        self.clock_monitor = ClockSkewMonitor(self.services, self.clock_offset_max_s)
+        self.clock_monitor = ClockSkewMonitor(self.services, self.clock_offset_max_s, self.agreed_time)
         self.sickness_monitor = SicknessMonitor(self.services, self.cpu_s, self._change_sickness)
         self.transactions = TransactionService(
             self.services, self.coordinator, self.primary.intent_waiters, self.fast_path.unprepared
@@ -157,6 +158,7 @@ class NodeComponents(ABC):
         ceiling_ms = int(self.engine.metadata.get(CLOCK_CEILING, b"0"))
         self.ballots = BallotClock(self.clock, self.node_id, ceiling_ms, self._store_clock_ceiling)
         self.ballots.skew_max_ms = int(2000 * self.clock_offset_max_s)
+        self.agreed_time = AgreedTime(self.clock, self.commits, self.engine.metadata.get(AGREED_TIME), ceiling_ms)
         self.trees = HashTrees(self.topology().partitions, self.engine.leaves)
         self.engine.expect_range_slices(slices_of_digests(self.topology()))
         self.watermarks = PartitionWatermarks(self.trees.partition_of, self.engine.metadata)
@@ -305,7 +307,8 @@ class NodeComponents(ABC):
     # -- callbacks through which a component reaches components that are built after it ------------------------------
 
     def _store_clock_ceiling(self, ceiling_ms: int, on_durable: Callable[[], None]) -> None:
-        self.clock_monitor.store_agreed_time()
+        self.agreed_time.lower(self.ballots.now_ms(), self.clock.monotonic_s())
+        self.agreed_time.store(ceiling_ms)
         ticket = self.commits.set_metadata(CLOCK_CEILING, str(ceiling_ms).encode())
         self.commits.on_durable(ticket, on_durable)
 

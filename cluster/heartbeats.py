@@ -151,6 +151,7 @@ class Heartbeats:
             missing_links=self.links.missing_at(self.services.node_id),
             delays=self.sickness_monitor.delays(),
             has_read_errors=self.services.engine.recent_read_error is not None,
+            agreed_ms=self.clock_monitor.agreed_time.now_ms(),
         )
         respond(token, reply)
 
@@ -160,7 +161,7 @@ class Heartbeats:
             self.on_round_trip(node_id, round_trip_s)
             lag_s = self.sickness_monitor.lag_s + (0 if reply.delays is None else reply.delays.lag_ms / 1000)
             self._peer_health.distances.record(node_id, round_trip_s, lag_s)
-            self.clock_monitor.record_sample(node_id, reply.wall_ms, sent_s)
+            self.clock_monitor.record_sample(node_id, reply.wall_ms, reply.agreed_ms, sent_s)
             # A heartbeat that the peer has since sent on the other connection may have newer health flags.
             if self._peer_health.last_heartbeat_s.get(node_id, -inf) <= sent_s:
                 self._reported_flags[node_id] = reply.health_flags

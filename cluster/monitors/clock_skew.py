@@ -9,7 +9,7 @@ and its ballots do not follow a large step anyway.
 
 While members are down, the others may disagree without a majority for either time. They then judge expiry by the
 earlier clock, because the later one could delete live values. A clock that is behind the last time on which a majority
-agreed does not count, because it would bring expired values back. Each node stores that time for its next start.
+agreed does not count, because it would bring expired values back. See agreed_time.py.
 """
 
 from __future__ import annotations
@@ -22,18 +22,17 @@ from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.membership.health import HealthFlag
 from kvstore.cluster.membership.wall_clocks import ROUNDING_MS, ClockAssessment, ClockStatus, WallClocks
 from kvstore.cluster.model.consistency import majority
+from kvstore.cluster.monitors.agreed_time import AgreedTime
 from kvstore.cluster.runtime.ballot_clock import CLOCK_JUMP_MS
 
 log = structlog.get_logger()
-
-AGREED_TIME = "agreed_time_ms"
-"""The node metadata key for a Unix time that the cluster is known to have passed. Older releases ignore it."""
 
 
 class ClockSkewMonitor:
     """Compares wall clocks using heartbeats, sets the BAD_CLOCK health flag, and rejects peers with wrong clocks."""
 
-    def __init__(self, services: NodeServices, allowed_offset_s: float) -> None:
+    def __init__(self, services: NodeServices, allowed_offset_s: float, agreed_time: AgreedTime) -> None:
+        self.agreed_time = agreed_time
         self._services = services
         self._clock = services.context.clock
         self._allowed_offset_s = allowed_offset_s
@@ -44,11 +43,11 @@ class ClockSkewMonitor:
         self._last_base_ms = self._base_ms()
         self._stepped_s = self._clock.monotonic_s()
         self._heard_since_step: set[int] = set()
-        self._stored_agreed_ms = int(services.engine.metadata.get(AGREED_TIME, b"0"))
-        self._agreed_base_ms = self._stored_agreed_ms - 1000 * self._clock.monotonic_s()
 
-    def record_sample(self, node_id: int, wall_ms: int, sent_s: float) -> None:
-        """Record the wall clock time from a peer's reply to the heartbeat sent at the monotonic time `sent_s`."""
+    def record_sample(self, node_id: int, wall_ms: int, agreed_ms: int, sent_s: float) -> None:
+        """Record the times from a peer's reply to the heartbeat sent at the monotonic time `sent_s`."""
+        if self._assessment.status is not ClockStatus.RIGHT:
+            self.agreed_time.lower(agreed_ms, sent_s)
         is_new = self._clocks.record_sample(node_id, wall_ms, sent_s, self._clock.monotonic_s())
         if sent_s >= self._stepped_s:
             self._heard_since_step.add(node_id)
@@ -63,18 +62,8 @@ class ClockSkewMonitor:
         self._follow_wall_clock()
         self._estimate_error()
         if self._assessment.status is ClockStatus.RIGHT:
-            self._agreed_base_ms = self._last_base_ms
-            if self._agreed_ms() < self._stored_agreed_ms - CLOCK_JUMP_MS:
-                self.store_agreed_time()
-
-    def store_agreed_time(self) -> None:
-        """Queue a write of the agreed time. Call this with each write of the ballot ceiling, to share its commit."""
-        self._stored_agreed_ms = self._agreed_ms()
-        self._services.commits.set_metadata(AGREED_TIME, str(self._stored_agreed_ms).encode())
-
-    def _agreed_ms(self) -> int:
-        """Return the last time on which a majority agreed, plus the time for which this node has run since."""
-        return int(self._agreed_base_ms + 1000 * self._clock.monotonic_s())
+            self.agreed_time.set(self._clock.wall_ms())
+        self.agreed_time.store_if_set_back()
 
     @property
     def is_skewed(self) -> bool:
@@ -171,7 +160,11 @@ class ClockSkewMonitor:
         elif self._assessment.status is ClockStatus.UNKNOWN:
             error_ms = self._lead_over_majority_ms()
             if error_ms < 0:
-                log.warning("clock skew: this node's clock has gone back, so ballots follow a peer", ms=-error_ms)
+                log.warning(
+                    "clock skew: the wall clock is behind the last time on which a majority agreed, "
+                    "so ballots follow the later clock of a peer",
+                    step_s=-error_ms / 1000,
+                )
                 ballots.advance(-error_ms)
                 error_ms = 0
         if error_ms > max(ballots.error_ms, 0) + CLOCK_JUMP_MS:
@@ -190,7 +183,7 @@ class ClockSkewMonitor:
         needed = majority(1 + len(self._peers()))
         if len(leads_ms) < needed:
             return 0
-        lead_max_ms = ballots.now_ms() - self._agreed_ms() + ballots.skew_max_ms
+        lead_max_ms = ballots.now_ms() - self.agreed_time.now_ms() + ballots.skew_max_ms
         lead_ms = ([ms for ms in leads_ms if ms <= lead_max_ms] or leads_ms)[:needed][-1]
         return lead_ms if abs(lead_ms) > ballots.skew_max_ms else 0
 

@@ -74,6 +74,8 @@ class HeartbeatReply(msgspec.Struct, frozen=True, array_like=True, gc=False, tag
     """Older nodes do not say."""
     has_read_errors: bool = False
     """True if a disk read has recently failed on the replying node. It only explains errors, and affects no routing."""
+    agreed_ms: int = 0
+    """The last Unix time on which a majority of the clocks agreed (monitors/agreed_time.py). Older nodes do not say."""
 
 
 class Heartbeat(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=10):

@@ -384,6 +384,35 @@ async def test_agreed_time_shows_the_right_clock_after_a_crash(
         await asyncio.sleep(TTL_MS / 1000)
 
 
+@pytest.mark.parametrize("right", [0, 2], ids=["the right node saw the correction", "the right node missed it"])
+async def test_node_that_stopped_while_all_clocks_were_ahead_deletes_no_live_value(right: int) -> None:
+    cluster = await form_cluster(wall_steps_ms=dict.fromkeys(NODES, HOUR_MS))
+    await put_version(cluster, 2, b"other", b"", level=Level.WEAK)
+    directories = {2: await cluster.kill(2)}
+    for node in cluster.nodes:
+        node.clock.wall_step_ms = 0
+    await asyncio.sleep(2)
+    await put_version(cluster, 0, key := cluster.key_with_primary(2), b"value", ttl_ms=HOUR_MS // 2)
+    directories |= {node_id: await cluster.kill(node_id) for node_id in (0, 1)}
+    for node_id in (0, 2):
+        await cluster.start_node(node_id, directories[node_id], 0 if node_id == right else HOUR_MS)
+    await asyncio.sleep(10)
+    assert [await read_value(cluster, via, key) for via in (0, 2)] == [b"value"] * 2
+
+
+async def test_node_that_has_written_alone_does_not_follow_a_later_clock() -> None:
+    cluster = await form_cluster(wall_steps_ms=dict.fromkeys(NODES, HOUR_MS))
+    for node_id in NODES:
+        await put_version(cluster, node_id, b"other", b"", level=Level.WEAK)
+    directories = [await cluster.kill(node_id) for node_id in NODES]
+    node = await cluster.start_node(0, directories[0])
+    await until(lambda: node.health.serves_weak_alone)
+    await put_version(cluster, 0, key := cluster.key_with_primary(1), b"value", ttl_ms=HOUR_MS // 2, level=Level.WEAK)
+    await cluster.start_node(1, directories[1], HOUR_MS)
+    await asyncio.sleep(10)
+    assert [await read_value(cluster, via, key) for via in (0, 1)] == [b"value"] * 2
+
+
 async def test_restarted_node_drops_no_waiting_change_before_it_has_compared_its_clock() -> None:
     cluster = await form_cluster()
     cluster.network.cut_off(0)
