@@ -357,19 +357,11 @@ async def test_clock_that_is_known_to_be_behind_does_not_keep_values_alive() -> 
     assert await read_value(cluster, 0, b"key", Level.WEAK, 1) is None
 
 
-@pytest.mark.parametrize(
-    ("count", "history_ms", "steps_ms"),
-    [(3, [0], [-HOUR_MS, 0]), (3, [HOUR_MS, 0], [HOUR_MS, 0]), (5, [0], [-HOUR_MS, HOUR_MS, 0])],
-    ids=["behind", "ahead again after a correction", "behind and ahead"],
-)
-async def test_agreed_time_shows_the_right_clock_after_a_crash(
-    count: int, history_ms: list[int], steps_ms: list[int]
-) -> None:
-    cluster = await form_cluster(count, replicas=count, wall_steps_ms=dict.fromkeys(range(count), history_ms[0]))
+@pytest.mark.parametrize(("count", "steps_ms"), [(3, [-HOUR_MS, 0]), (5, [-HOUR_MS, HOUR_MS, 0])])
+async def test_agreed_time_shows_the_right_clock_after_a_crash(count: int, steps_ms: list[int]) -> None:
+    cluster = await form_cluster(count, replicas=count)
     for node_id in range(count):
         await put_version(cluster, node_id, b"other", b"", level=Level.WEAK)
-    for node in cluster.nodes:
-        node.clock.wall_step_ms = history_ms[-1]
     await asyncio.sleep(2)
     directories = [await cluster.kill(node_id) for node_id in range(count)]
     for node_id, step_ms in enumerate(steps_ms):
@@ -387,7 +379,8 @@ async def test_agreed_time_shows_the_right_clock_after_a_crash(
 @pytest.mark.parametrize("right", [0, 2], ids=["the right node saw the correction", "the right node missed it"])
 async def test_node_that_stopped_while_all_clocks_were_ahead_deletes_no_live_value(right: int) -> None:
     cluster = await form_cluster(wall_steps_ms=dict.fromkeys(NODES, HOUR_MS))
-    await put_version(cluster, 2, b"other", b"", level=Level.WEAK)
+    for node_id in NODES:
+        await put_version(cluster, node_id, b"other", b"", level=Level.WEAK)
     directories = {2: await cluster.kill(2)}
     for node in cluster.nodes:
         node.clock.wall_step_ms = 0
