@@ -266,7 +266,7 @@ class ProtocolDriver(HasDeadline):
         context = self._context
         if self._is_expired:
             return
-        if not context.ballots.check_durable() and type(step.request) is not ReadRecord:  # A read has no ballot.
+        if type(step.request) is not ReadRecord and not context.ballots.check_durable():  # A read has no ballot.
             context.ballots.when_durable(partial(self._send, step))
             return
         if self.epoch < context.epoch - 1:  # No replica serves this epoch any longer.

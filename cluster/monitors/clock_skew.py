@@ -166,6 +166,7 @@ class ClockSkewMonitor:
                     step_s=-error_ms / 1000,
                 )
                 ballots.advance(-error_ms)
+                self._has_wall_stepped = True  # The difference from the wall clock needs no second warning.
                 error_ms = 0
         if error_ms > max(ballots.error_ms, 0) + CLOCK_JUMP_MS:
             ballots.on_set_back()

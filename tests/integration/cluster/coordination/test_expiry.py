@@ -357,7 +357,9 @@ async def test_clock_that_is_known_to_be_behind_does_not_keep_values_alive() -> 
     assert await read_value(cluster, 0, b"key", Level.WEAK, 1) is None
 
 
-@pytest.mark.parametrize(("count", "steps_ms"), [(3, [-HOUR_MS, 0]), (5, [-HOUR_MS, HOUR_MS, 0])])
+@pytest.mark.parametrize(
+    ("count", "steps_ms"), [(3, [-HOUR_MS, 0]), (5, [-HOUR_MS, HOUR_MS, 0]), (5, [-HOUR_MS, -HOUR_MS, 0])]
+)
 async def test_agreed_time_shows_the_right_clock_after_a_crash(count: int, steps_ms: list[int]) -> None:
     cluster = await form_cluster(count, replicas=count)
     for node_id in range(count):
@@ -366,9 +368,11 @@ async def test_agreed_time_shows_the_right_clock_after_a_crash(count: int, steps
     directories = [await cluster.kill(node_id) for node_id in range(count)]
     for node_id, step_ms in enumerate(steps_ms):
         await cluster.start_node(node_id, directories[node_id], step_ms)
-    await asyncio.sleep(10)
+        await cluster.get(node_id, b"other", level=Level.WEAK)  # Unlike a write, a read keeps the agreed time.
+        await asyncio.sleep(5)
 
     up, key = len(steps_ms), cluster.key_with_primary(0)
+    assert abs(cluster.nodes[0].ballots.now_ms() - cluster.nodes[up - 1].clock.wall_ms()) < 1000
     await put_version(cluster, up - 1, key, b"value", ttl_ms=TTL_MS)
     for expected in (b"value", None):
         for level in (Level.WEAK, Level.STRONG):
