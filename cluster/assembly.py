@@ -39,9 +39,10 @@ from kvstore.cluster.link.span_recorder import WaitRecorder
 from kvstore.cluster.link.transport import DirectTransport
 from kvstore.cluster.locks.service import ClusterLocks
 from kvstore.cluster.membership.health import NodeHealth
+from kvstore.cluster.membership.remembered_peers import PEERS
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.model.snapshot_entries import RESTORE_KEY
-from kvstore.cluster.monitors.agreed_time import AGREED_TIME, AgreedTime
+from kvstore.cluster.monitors.agreed_time import AgreedTime
 from kvstore.cluster.monitors.clock_skew import ClockSkewMonitor
 from kvstore.cluster.monitors.disk import RESERVE_BYTES, DiskMonitor
 from kvstore.cluster.monitors.sickness import SicknessMonitor
@@ -158,7 +159,7 @@ class NodeComponents(ABC):
         ceiling_ms = int(self.engine.metadata.get(CLOCK_CEILING, b"0"))
         self.ballots = BallotClock(self.clock, self.node_id, ceiling_ms, self._store_clock_ceiling)
         self.ballots.skew_max_ms = int(2000 * self.clock_offset_max_s)
-        self.agreed_time = AgreedTime(self.clock, self.commits, self.engine.metadata.get(AGREED_TIME), ceiling_ms)
+        self.agreed_time = AgreedTime(self.clock, self.commits, self.engine.metadata, (CLOCK_CEILING, PEERS))
         self.trees = HashTrees(self.topology().partitions, self.engine.leaves)
         self.engine.expect_range_slices(slices_of_digests(self.topology()))
         self.watermarks = PartitionWatermarks(self.trees.partition_of, self.engine.metadata)
@@ -239,6 +240,7 @@ class NodeComponents(ABC):
         self.state_loss = StateLossDetector(
             self.services,
             self.traffic,
+            self.agreed_time,
             directory_identity=self.directory_identity,
             scrub_period_s=self.scrub_period_s,
             on_changed=self._send_heartbeats,
@@ -308,8 +310,7 @@ class NodeComponents(ABC):
 
     def _store_clock_ceiling(self, ceiling_ms: int, on_durable: Callable[[], None]) -> None:
         self.agreed_time.lower(self.ballots.now_ms(), self.clock.monotonic_s())
-        self.agreed_time.store(ceiling_ms)
-        ticket = self.commits.set_metadata(CLOCK_CEILING, str(ceiling_ms).encode())
+        ticket = self.agreed_time.store_with(CLOCK_CEILING, str(ceiling_ms).encode())
         self.commits.on_durable(ticket, on_durable)
 
     def _on_policies_changed(self) -> None:

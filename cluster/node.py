@@ -186,9 +186,7 @@ class ClusterNode(NodeComponents):
         await self.heartbeats.flush(deadline_s)
         await poll_until(is_idle, deadline_s - self.clock.monotonic_s(), DRAIN_POLL_S)
         await self.heartbeats.flush(deadline_s)  # The last replies must arrive before their connections close.
-        ceiling_ms = self.ballots.close()
-        self.agreed_time.store(ceiling_ms)
-        self.commits.set_metadata(CLOCK_CEILING, str(ceiling_ms).encode())
+        self.agreed_time.store_with(CLOCK_CEILING, str(self.ballots.close()).encode())
 
     # -- requests from clients ---------------------------------------------------------------------------------------
 

@@ -7,28 +7,33 @@ so the value is lowered whenever a write may have used an earlier time:
 - Nodes without a majority for their clock adopt the lowest value among them. Every majority has a node that has seen
   the latest agreement.
 - A node that issues ballots lowers the value to its own clock.
-- The value is stored with the ballot ceiling, and is discarded if an older release has changed that since.
+- An older release does not update the value. So it is stored with a checksum of the metadata that changes when a node
+  coordinates or replicates writes, and is discarded if that no longer matches.
 """
 
 from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from zlib import crc32
 
 from kvstore.cluster.runtime.ballot_clock import CLOCK_JUMP_MS
 from kvstore.cluster.runtime.clock import Clock
 from kvstore.storage.group_commit import GroupCommit
 
 AGREED_TIME = "agreed_time"
-"""The node metadata key for the agreed time and the ballot ceiling, as two decimal Unix times in milliseconds."""
+"""The node metadata key for the agreed Unix time in milliseconds and the checksum, as two decimal numbers."""
 
 
 class AgreedTime:
     """Advances with the monotonic clock, and stands still while the node is stopped."""
 
-    def __init__(self, clock: Clock, commits: GroupCommit, stored: bytes | None, ceiling_ms: int) -> None:
+    def __init__(self, clock: Clock, commits: GroupCommit, stored: Mapping[str, bytes], covered: Sequence[str]) -> None:
+        """Load the value. `covered` names the metadata in the checksum, which must be written with store_with()."""
         self._clock = clock
         self._commits = commits
-        self._ceiling_ms = ceiling_ms
-        agreed_ms, its_ceiling_ms = map(int, (stored or b"0 0").split())
-        self._stored_ms = agreed_ms if its_ceiling_ms == ceiling_ms else 0
+        self._covered = {name: stored.get(name, b"") for name in covered}
+        agreed_ms, checksum = map(int, stored.get(AGREED_TIME, b"0 0").split())
+        self._stored_ms = agreed_ms if checksum == self._checksum() else 0
         self._base_ms = self._stored_ms - 1000 * clock.monotonic_s()
 
     def now_ms(self) -> int:
@@ -41,11 +46,19 @@ class AgreedTime:
         """Make the value at most `unix_ms` at the monotonic time `at_s`."""
         self._base_ms = min(self._base_ms, unix_ms - 1000 * at_s)
 
-    def store(self, ceiling_ms: int) -> None:
-        """Queue a write of the value. It must share its commit with the write of `ceiling_ms`."""
-        self._stored_ms, self._ceiling_ms = max(self.now_ms(), 0), ceiling_ms
-        self._commits.set_metadata(AGREED_TIME, b"%d %d" % (self._stored_ms, ceiling_ms))
+    def store_with(self, name: str, value: bytes) -> int:
+        """Queue a write of a covered metadata entry and of the agreed time, and return the number of their batch."""
+        self._covered[name] = value
+        self._store()
+        return self._commits.set_metadata(name, value)
 
     def store_if_set_back(self) -> None:
         if self.now_ms() < self._stored_ms - CLOCK_JUMP_MS:
-            self.store(self._ceiling_ms)
+            self._store()
+
+    def _store(self) -> None:
+        self._stored_ms = max(self.now_ms(), 0)
+        self._commits.set_metadata(AGREED_TIME, b"%d %d" % (self._stored_ms, self._checksum()))
+
+    def _checksum(self) -> int:
+        return crc32(b" ".join(self._covered.values()))

@@ -61,7 +61,8 @@ class Tally:
         self._cursor = b""
         self._written_ahead: dict[bytes, Parts] = {}
         """The rows beyond the cursor that have changed since the read of the current page began."""
-        self._now_ms = services.context.clock.wall_ms()
+        self._cluster_time_ms = services.context.ballots.cluster_time_ms
+        self._now_ms = self._cluster_time_ms()
         self._horizon_ms = self._now_ms + HORIZON_MS
         self._first_unknown_expiry_ms = FOREVER
         self._expiring: dict[int, defaultdict[int, Usage]] = {}
@@ -74,7 +75,7 @@ class Tally:
 
     def is_outdated(self, table: PolicyTable) -> bool:
         services = self._services
-        now_ms = services.context.clock.wall_ms()
+        now_ms = self._cluster_time_ms()
         is_calm = services.topology().change is None and not services.health.recovering
         return (
             not self._now_ms - EXPIRY_STEP_MS <= now_ms < self._first_unknown_expiry_ms - RECOUNT_LEAD_MS
@@ -126,7 +127,7 @@ class Tally:
         return total
 
     def expire(self) -> None:
-        self._now_ms = max(self._now_ms, self._services.context.clock.wall_ms())
+        self._now_ms = max(self._now_ms, self._cluster_time_ms())
         while self._expiry_heap and self._expiry_heap[0] <= self._now_ms:
             for partition, usage in self._expiring.pop(heappop(self._expiry_heap)).items():
                 self.by_partition[partition] -= usage

@@ -34,6 +34,7 @@ import structlog
 from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.membership.health import HealthFlag
 from kvstore.cluster.membership.remembered_peers import PEERS, RememberedPeers
+from kvstore.cluster.monitors.agreed_time import AgreedTime
 from kvstore.cluster.protocol.messages.heartbeats import Heartbeat, HeartbeatReply, RememberedState
 from kvstore.cluster.recovery.partition_recovery import PartitionRecovery
 from kvstore.cluster.recovery.quarantine import Quarantine
@@ -69,6 +70,7 @@ class StateLossDetector:
         self,
         services: NodeServices,
         traffic: TrafficMeter,
+        agreed_time: AgreedTime,
         *,
         directory_identity: str,
         scrub_period_s: float,
@@ -80,6 +82,7 @@ class StateLossDetector:
         Args:
             services: The shared components of this node.
             traffic: The measure of client traffic, for which the scrub slows down.
+            agreed_time: The time that is stored together with what this node remembers about its peers.
             directory_identity: A string that differs between a data directory and any copy of that directory.
             scrub_period_s: The period of the scrub.
             on_changed: Called when this node's health flags have changed, and peers should be notified at once.
@@ -90,6 +93,7 @@ class StateLossDetector:
         self._context = services.context
         self._engine = engine
         self._commits = commits
+        self._agreed_time = agreed_time
         self._health = services.health
         self._tasks = services.tasks
         self._directory_identity = directory_identity.encode()
@@ -305,5 +309,5 @@ class StateLossDetector:
 
     def _store_peers(self) -> None:
         node_ids = self.peers.node_ids
-        ticket = self._commits.set_metadata(PEERS, self.peers.pack())
+        ticket = self._agreed_time.store_with(PEERS, self.peers.pack())
         self._commits.on_durable(ticket, partial(self._durable_peers.update, node_ids))

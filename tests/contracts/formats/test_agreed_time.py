@@ -9,22 +9,20 @@ from kvstore.cluster.protocol.messages.heartbeats import HeartbeatReply
 from tests.support.in_process_cluster import form_cluster
 from tests.support.virtual_time import VirtualTimeLoop
 
-STORED = b"1790000000000 1790000001000"
+STORED = {"agreed_time": b"1790000000000 2032955277", "clock_ceiling_ms": b"1790000001000", "peers": b"\x80"}
 
 
-@pytest.mark.parametrize(("ceiling", "expected"), [(b"1790000001000", b"1790000000000 7"), (b"1790000001001", b"0 7")])
-def test_stored_agreed_time_counts_only_with_its_ceiling(ceiling, expected):
-    async def load_and_store():
+@pytest.mark.parametrize("changed", [{}, {"clock_ceiling_ms": b"1790000001001"}, {"peers": b""}], ids=str)
+def test_stored_agreed_time_counts_unless_an_older_release_has_changed_the_metadata(changed):
+    async def load():
         cluster = await form_cluster()
         directory = await cluster.kill(0)
-        directory.metadata.update(agreed_time=STORED, clock_ceiling_ms=ceiling)
+        directory.metadata.update(STORED | changed)
         await cluster.add(0, directory=directory)
-        cluster.nodes[0].agreed_time.store(7)
-        await asyncio.sleep(1)
-        return directory.metadata["agreed_time"]
+        return cluster.nodes[0].agreed_time.now_ms()
 
     with asyncio.Runner(loop_factory=VirtualTimeLoop) as runner:
-        assert runner.run(load_and_store()) == expected
+        assert runner.run(load()) == (0 if changed else 1_790_000_000_000)
 
 
 def test_pinned_heartbeat_reply_with_an_agreed_time_is_decoded():

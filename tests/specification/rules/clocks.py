@@ -136,6 +136,7 @@ class ClockRules(WatchRules):
         keys = [f"{number:02}" for number in range(8)]
         with closing(self._target(self.environment)) as store:
             clients = [store.connect(endpoints=endpoint, routing=False) for endpoint in store.endpoints[:2]]
+            self.succeed(clients[0].set_policy, "", keys_max=len(keys))
             self.succeed(clients[0].put_many, dict.fromkeys(keys, "5"), ttl=BRIEF_TTL_S)
             self.environment.sleep(BRIEF_TTL_S + 1)
             with store.two_nodes_with_different_clocks(-JUMPS_S[-1]):
