@@ -311,7 +311,7 @@ def test_stored_changes_are_delivered_once_even_from_an_old_copy() -> None:
             await heal_and_deliver(site)
             assert await site.get("k") == expected
 
-    at_sites(script)
+    at_sites(script, sweep_every_s=5.0)  # A kill just after a delivery leaves its transaction record to the sweep.
 
 
 def test_removed_member_leaves_no_markers() -> None:
