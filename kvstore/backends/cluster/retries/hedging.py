@@ -23,6 +23,8 @@ PAGE_HEDGE_DELAY_S = 2.0
 
 These requests are expensive, and a shorter delay would make busy nodes repeat each other's work.
 """
+SNAPSHOT_HEDGE_SHARE = 0.4
+"""A snapshot waits this fraction of a shorter timeout, because concurrent attempts hold writes and delay each other."""
 RENEWAL_HEDGE_DELAY_S = 1.0
 """The delay before a lock's renewal is sent again. Renewals of one lock run in turn, so a shorter one would hurt."""
 RENEWAL_HEDGE_SHARE = 0.25
@@ -48,6 +50,8 @@ async def hedge_read(attempts: RequestAttempts, choice: NodeChoice) -> NodeRespo
 def _read_hedge_delay_s(policy: RetryPolicy) -> float:
     is_bulk = policy.request.path in (LISTING, COUNT) and policy.timeout_s >= 10 * PAGE_HEDGE_DELAY_S
     hedge_delay_s = PAGE_HEDGE_DELAY_S if is_bulk else QUIET_S
+    if "snapshot" in policy.request.query:
+        hedge_delay_s = min(PAGE_HEDGE_DELAY_S, policy.timeout_s * SNAPSHOT_HEDGE_SHARE)
     if policy.request.is_open_ended:  # A healthy node is silent for half of the attempt's timeout.
         limit_s = min(policy.node_timeout_s_max(), policy.remaining_s())
         hedge_delay_s = max(hedge_delay_s, limit_s * OPEN_ENDED_SHARE)

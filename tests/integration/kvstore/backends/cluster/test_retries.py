@@ -238,6 +238,14 @@ async def test_read_is_also_sent_to_the_next_node_if_the_first_does_not_respond(
         assert (timeouts[0], timeouts[1] < timeouts[0]) == (4.4, True), "the second node must get a shorter timeout"
 
 
+async def test_slow_snapshot_is_not_sent_to_the_next_node_at_once() -> None:
+    other = ScriptedNode(problem(403, "forbidden", "none"))
+    async with serve_nodes(ScriptedNode(StaySilent()), other) as urls, kvstore.connect(urls) as client:
+        with pytest.raises(kvstore.NotAllowed):
+            await anext(client.list("k", snapshot=True))
+    assert parse_duration(other.requests[0].query["timeout"]) <= 3
+
+
 @pytest.mark.parametrize(
     ("action", "error"),
     [
