@@ -1,8 +1,8 @@
 """Tracks the last time on which the wall clocks of a majority agreed, so that a clock behind it can be ignored.
 
-A value that is too low is harmless, because it only ignores fewer clocks. One that is too high would make a right clock
-look behind, and the later clock would then delete live values. That could follow a time in which all clocks were ahead,
-so the value is lowered whenever a write may have used an earlier time:
+If this time is too low, a clock that is behind can go unnoticed, and expired values can return. If it is too high, as
+after all clocks were ahead, a right clock looks behind, and a later clock deletes live values. That is worse, so the
+value is lowered whenever a write may have used an earlier time:
 
 - Nodes without a majority for their clock adopt the lowest value among them. Every majority has a node that has seen
   the latest agreement.

@@ -185,7 +185,8 @@ class ClockSkewMonitor:
         if len(leads_ms) < needed:
             return 0
         lead_max_ms = ballots.now_ms() - self.agreed_time.now_ms() + ballots.skew_max_ms
-        lead_ms = ([ms for ms in leads_ms if ms <= lead_max_ms] or leads_ms)[:needed][-1]
+        plausible_ms = [ms for ms in leads_ms if ms <= lead_max_ms] or leads_ms  # Drop clocks behind the agreed time.
+        lead_ms = plausible_ms[min(needed, len(plausible_ms)) - 1]
         return lead_ms if abs(lead_ms) > ballots.skew_max_ms else 0
 
     def _leads_ms(self) -> dict[int, int]:

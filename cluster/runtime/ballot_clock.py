@@ -101,7 +101,7 @@ class BallotClock:
             self.floor_ms = unix_ms
 
     def advance(self, ms: int) -> None:
-        """Move the physical time ahead of the wall clock. It returns once a majority agrees with the wall clock."""
+        """Move the physical time ahead of the wall clock, until a majority agrees with the wall clock again."""
         self._offset_ms += ms
         self.credible_max = self._credible_limit()
 

@@ -24,7 +24,7 @@ PAGE_HEDGE_DELAY_S = 2.0
 These requests are expensive, and a shorter delay would make busy nodes repeat each other's work.
 """
 SNAPSHOT_HEDGE_SHARE = 0.4
-"""A snapshot waits this fraction of a shorter timeout, because concurrent attempts hold writes and delay each other."""
+"""A snapshot's delay as a fraction of its timeout, up to PAGE_HEDGE_DELAY_S. Parallel snapshots delay each other."""
 RENEWAL_HEDGE_DELAY_S = 1.0
 """The delay before a lock's renewal is sent again. Renewals of one lock run in turn, so a shorter one would hurt."""
 RENEWAL_HEDGE_SHARE = 0.25
