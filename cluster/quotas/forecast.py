@@ -51,7 +51,7 @@ class Forecaster:
         self._coordinator = coordinator
         self._sizes = sizes
         self._ledger = ledger
-        self._now_ms = services.context.ballots.now_ms
+        self._now_ms = services.context.ballots.cluster_time_ms
 
     def _limited(self, operations: Operations) -> dict[bytes, list[AtomicOperation]]:
         """Return the operations that can change the size of each key under a quota."""

@@ -108,6 +108,7 @@ class ClockRules(WatchRules):
         keys = [f"{number:02}" for number in range(EXPIRED_READS_MAX + 1)]
         with closing(self._target(self.environment)) as store:
             connect = partial(store.connect, endpoints=store.endpoints[0], routing=False)
+            self.succeed(connect().set_policy, "0", keys_max=sum(key.startswith("0") for key in keys))
             self.succeed(connect().put_many, dict.fromkeys(keys, "1"), ttl=JUMPS_S[-1] / 2)
             for index in (1, 2):
                 self.environment.run(store.stop_node(index))
