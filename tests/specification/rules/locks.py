@@ -215,7 +215,11 @@ class LockRules(WriteRules):
             (client.get_json,),
             (client.put_json, 1),
         )
-        self.compare(method.__name__, Refused("Fenced"), self.call(method, key, *given, fence=kvstore.Fence(*fence)))
+        try:
+            result = self.call(method, key, *given, fence=kvstore.Fence(*fence))
+        except ValueError as error:  # get_json() was not fenced, and found a value that is not JSON.
+            result = error
+        self.compare(method.__name__, Refused("Fenced"), result)
 
     @step("Lock.release", "Election.resign", when=holds_any, weight=3, has_caller=False)
     def release(self) -> None:
