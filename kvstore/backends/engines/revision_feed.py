@@ -9,14 +9,14 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import AsyncGenerator, Callable, Iterator
-from contextlib import aclosing, contextmanager, suppress
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from math import inf
 
 from kvstore.backends.engines import layout
 from kvstore.backends.engines.engine import Change, Engine
 from kvstore.backends.scheduling import pauses
-from kvstore.backends.scheduling.tasks import cancel_from_anywhere, ignore_error, start_background_task
+from kvstore.backends.scheduling.tasks import cancel_from_anywhere, close_stream, ignore_error, start_background_task
 from kvstore.errors import NotAllowed
 from kvstore.storage.unpatched import monotonic
 
@@ -112,20 +112,21 @@ class RevisionFeed:
     async def _follow(self, stream: AsyncGenerator[tuple[list[Change], int]]) -> None:
         window_end_s, bytes_left = -inf, 0
         try:
-            async with aclosing(stream):
-                async for changes, size in stream:
-                    self._apply(changes)
-                    if monotonic() > window_end_s:
-                        window_end_s = monotonic() + WINDOW_S
-                        keys = sum(tracked.keys for tracked in self._each_tracked())
-                        bytes_left = WINDOW_BYTES + WINDOW_BYTES_PER_KEY * keys
-                    bytes_left -= size
-                    if bytes_left < 0:
-                        self._not_before_s = monotonic() + BUSY_PAUSE_S
-                        return
+            async for changes, size in stream:
+                self._apply(changes)
+                if monotonic() > window_end_s:
+                    window_end_s = monotonic() + WINDOW_S
+                    keys = sum(tracked.keys for tracked in self._each_tracked())
+                    bytes_left = WINDOW_BYTES + WINDOW_BYTES_PER_KEY * keys
+                bytes_left -= size
+                if bytes_left < 0:
+                    self._not_before_s = monotonic() + BUSY_PAUSE_S
+                    return
         except NotAllowed:
             log.info("this user may not watch all keys, so etcd reads each mirrored prefix again after any write")
             self._not_before_s = monotonic() + DENIED_PAUSE_S
+        finally:
+            await close_stream(stream)
 
     def _apply(self, changes: list[Change]) -> None:
         for change in changes:

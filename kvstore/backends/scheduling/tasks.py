@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Coroutine
+from collections.abc import AsyncGenerator, Callable, Coroutine
 from contextlib import suppress
 from typing import Any, TypeVar
 
@@ -21,6 +21,15 @@ def start_background_task(work: Coroutine[Any, Any, T], name: str) -> asyncio.Ta
     task = asyncio.get_running_loop().create_task(work, name=name)
     task._log_destroy_pending = False  # type: ignore[attr-defined]  # noqa: SLF001
     return task
+
+
+async def close_stream(stream: AsyncGenerator[Any]) -> None:
+    """Close a generator that a background task has read.
+
+    If the task is garbage collected while it waits for an item, the generator counts as running and cannot be closed.
+    """
+    if not getattr(stream, "ag_running", False):
+        await stream.aclose()
 
 
 def ignore_error(future: asyncio.Future[Any]) -> None:

@@ -12,6 +12,7 @@ from math import inf
 from typing import Protocol
 
 from kvstore.backends.events import Confirm, EventBatch
+from kvstore.backends.scheduling.tasks import close_stream
 from kvstore.backends.store import StoreOpener
 from kvstore.client.mirrors import forks
 from kvstore.client.mirrors.contents import Change, Contents, MirroredValue
@@ -108,8 +109,7 @@ class Subscription:
                 raise
         finally:
             self.end()
-            if not getattr(batches, "ag_running", False):  # It is if this task is being garbage collected.
-                await batches.aclose()
+            await close_stream(batches)
 
     async def _apply(self, batch: EventBatch, *, is_listing: bool) -> None:
         subscriber, contents = self._subscriber, self._contents

@@ -61,6 +61,7 @@ ASYNC_EXPIRING = (
     "unclosed_at_end_of_run",
     "coroutine_of_closed_loop",
     "loop_closed_while_watch_connects",
+    "loop_closed_while_mirror_follows_all_keys",
     "coroutine_at_finalization",
     "closed_client",
     "destructor_at_finalization",
@@ -73,6 +74,7 @@ MOCKED_TIME = tuple(
 )
 ONLY_ON = {
     "loop_closed_while_watch_connects": ("etcd",),
+    "loop_closed_while_mirror_follows_all_keys": ("etcd",),
     "file_thread": ("file",),
     "file_transaction": ("file",),
     "blocking_call": ("file", "nodes"),

@@ -3,6 +3,7 @@
 import asyncio
 import atexit
 import gc
+import inspect
 import os
 import sys
 import threading
@@ -95,6 +96,23 @@ async def start_coroutine():
     return task
 
 
+def close_with_pending_tasks(loop, waiting_in=None):
+    """Close the loop once all tasks have begun, and one runs the coroutine `waiting_in`, if that is given.
+
+    Python itself warns about a task that never began, such as the one in which aiohttp is about to write a request.
+    """
+
+    def is_waiting():
+        coroutines = [task.get_coro() for task in asyncio.all_tasks(loop)]
+        have_begun = all(inspect.iscoroutine(each) and each.cr_suspended for each in coroutines)
+        return have_begun and (waiting_in is None or any(each.__qualname__ == waiting_in for each in coroutines))
+
+    while not is_waiting():
+        loop.stop()
+        loop.run_forever()  # After stop(), this runs one iteration.
+    loop.close()
+
+
 def generator_at_end_of_run():
     kept = in_generator()
 
@@ -140,34 +158,37 @@ def closed_coroutine():
 def coroutine_of_closed_loop():
     loop = asyncio.new_event_loop()
     task = loop.run_until_complete(start_coroutine())
-    loop.close()
+    close_with_pending_tasks(loop)
     task.get_coro().close()
     del task
     gc.collect()
 
 
 def loop_closed_while_watch_connects():
-    """Close the loop while a watch waits for etcd's response. Python itself warns about a task that never began."""
-
-    def is_waiting():
-        coroutines = [task.get_coro() for task in asyncio.all_tasks(loop)]
-        has_request = any(each.__name__ == "enter_async_context" for each in coroutines)
-        return has_request and all(each.cr_suspended for each in coroutines)
-
     loop = asyncio.new_event_loop()
     watch = loop.run_until_complete(kvstore.connect_async(ADDRESS, timeout=60).watch(PREFIX))
-    while not is_waiting():
-        loop.stop()
-        loop.run_forever()  # After stop(), this runs one iteration.
-    loop.close()
+    close_with_pending_tasks(loop, waiting_in="AsyncExitStack.enter_async_context")
     del watch
+    gc.collect()
+
+
+def loop_closed_while_mirror_follows_all_keys():
+    async def open_mirror():
+        mirror = await own.mirror(f"{PREFIX}mirrored/")
+        await own.put(f"{PREFIX}other", "v")  # A write outside its prefix makes a mirror on etcd watch all keys.
+        return mirror
+
+    loop, own = asyncio.new_event_loop(), kvstore.connect_async(ADDRESS, timeout=60)
+    mirror = loop.run_until_complete(open_mirror())
+    close_with_pending_tasks(loop, waiting_in="RevisionFeed._follow")
+    mirror = own = None
     gc.collect()
 
 
 def coroutine_at_finalization():
     globals()["loop"] = loop = asyncio.new_event_loop()
     globals()["task"] = loop.run_until_complete(start_coroutine())
-    loop.close()
+    close_with_pending_tasks(loop)
 
 
 def other_thread():
@@ -190,7 +211,7 @@ def next_run():
 def closed_loop():
     loop = asyncio.new_event_loop()
     everything = loop.run_until_complete(Everything().open())
-    loop.close()
+    close_with_pending_tasks(loop)
     asyncio.run(everything.close_with_client())
     del everything
     gc.collect()
