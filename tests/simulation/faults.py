@@ -557,7 +557,8 @@ MUTANTS = (
                 mutant_patches.prepared_ignoring_summaries,
             )
         ],
-        ROUGH,
+        scenarios.SLOW_ANTI_ENTROPY,
+        scenarios.create_at_a_primary_that_missed_the_key,
     ),
     Mutant(
         "decision-forgotten",

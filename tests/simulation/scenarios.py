@@ -11,6 +11,7 @@ from kvstore.cluster.membership.steps import Join, Replace, SetReplicas
 from kvstore.cluster.membership.topology import ChangePhase, Topology
 from kvstore.cluster.model.changes import FORCED_READ_BACK
 from kvstore.cluster.model.consistency import Level
+from kvstore.cluster.model.requests import Condition, ConditionKind
 from kvstore.cluster.protocol.messages.replication import Accept, AcceptMany
 from kvstore.cluster.protocol.messages.snapshots import MarkRange
 from kvstore.cluster.rebalancing.stream import STREAMED
@@ -112,6 +113,19 @@ async def displace_the_only_copy(world: SimulatedWorld) -> None:
     )
     world.loop.call_soon(context.submit, *arguments, context=process.lifetime.context)
     await read_back
+
+
+async def create_at_a_primary_that_missed_the_key(world: SimulatedWorld) -> None:
+    """Write a key while its primary is down, and then ask that node to create the key. Use SLOW_ANTI_ENTROPY."""
+    operator = Operator(world, "operator", 0)
+    await world.wait_until(world.is_every_member_intact, WITHIN_S, "all members are intact")
+    primary, other, _ = world.topology.replicas_of(b"k0")
+    world.machines[primary].kill("so that it misses the put")
+    await asyncio.sleep(WITHIN_S / 10)
+    await operator.write("put", other, "k0", "first")
+    world.heal()
+    await world.wait_until(world.is_every_member_intact, WITHIN_S, "all members are intact")
+    await operator.write("create", primary, "k0", "second", condition=Condition(ConditionKind.IF_ABSENT))
 
 
 async def defer_at_a_cut_off_node(world: SimulatedWorld) -> None:

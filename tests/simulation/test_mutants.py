@@ -45,6 +45,7 @@ QUICK = (
     "listing-skips-undecided-keys",
     "reads-not-confirmed",
     "batch-ignores-records",
+    "summaries-not-compared",
     "decision-forgotten",
     "late-prepare",
     "commit-after-abort",
