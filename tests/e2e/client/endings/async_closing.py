@@ -174,14 +174,15 @@ def loop_closed_while_watch_connects():
 
 def loop_closed_while_mirror_follows_all_keys():
     async def open_mirror():
+        own = kvstore.connect_async(ADDRESS, timeout=60)
         mirror = await own.mirror(f"{PREFIX}mirrored/")
         await own.put(f"{PREFIX}other", "v")  # A write outside its prefix makes a mirror on etcd watch all keys.
         return mirror
 
-    loop, own = asyncio.new_event_loop(), kvstore.connect_async(ADDRESS, timeout=60)
+    loop = asyncio.new_event_loop()
     mirror = loop.run_until_complete(open_mirror())
     close_with_pending_tasks(loop, waiting_in="RevisionFeed._follow")
-    mirror = own = None
+    del mirror
     gc.collect()
 
 
