@@ -110,6 +110,8 @@ class ClockRules(WatchRules):
             connect = partial(store.connect, endpoints=store.endpoints[0], routing=False)
             self.succeed(connect().set_policy, "0", keys_max=sum(key.startswith("0") for key in keys))
             self.succeed(connect().put_many, dict.fromkeys(keys, "1"), ttl=JUMPS_S[-1] / 2)
+            self.succeed(connect().set_policy, "kept", keep_versions=20, keep_for=JUMPS_S[-1] / 2)
+            self._put_and_delete(connect(), "kept")
             for index in (1, 2):
                 self.environment.run(store.stop_node(index))
             self.environment.sleep(PAUSE_S)
@@ -127,6 +129,9 @@ class ClockRules(WatchRules):
                 self.succeed(connect(endpoints=store.endpoints[1]).put, "brief", "1", ttl=BRIEF_TTL_S)
                 require(self.succeed(client.incr, "brief") == 2, "a clock that is ahead shortened a TTL")
                 self.succeed(client.delete, "brief")
+                self._put_and_delete(client, "kept")
+            entries = self.succeed(store.connect().history, "kept")
+            require(len(entries) == 4, "a clock that is ahead shortened a history", entries)
             counts.append(self.succeed(store.connect().count, ""))
             require(set(counts) == {len(keys)}, "a clock that is ahead expired live values", counts)
         self.note_outage()
@@ -166,6 +171,10 @@ class ClockRules(WatchRules):
         self.environment.move_wall_clock(seconds)
         self.environment.sleep(PAUSE_S)
         self.note_outage()
+
+    def _put_and_delete(self, client: Any, key: str) -> None:
+        self.succeed(client.put, key, "1")
+        self.succeed(client.delete, key)
 
     def _write(self, client: Any, value: str, *keys: str) -> datetime:
         """Write the keys in one transaction, and return a time between it and the next one."""
