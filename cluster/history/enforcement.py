@@ -177,7 +177,8 @@ class PolicyEnforcer:
         context = self._services.context
         protocols = [context.peer_health.protocols.get(node_id, 0) for node_id in self._services.topology().by_node_id]
         coverage = {key: self._policies.table.coverage_of(key) for key in keys}
-        return Recording(coverage, author, context.ballots.cluster_time_ms, min(protocols) >= HISTORY_PAGES_PROTOCOL)
+        may_page = min(protocols) >= HISTORY_PAGES_PROTOCOL
+        return Recording(coverage, author, context.ballots.now_ms, may_page, ahead_ms=max(context.ballots.error_ms, 0))
 
     def limit_growth(self, key: bytes, operation: AtomicOperation) -> AtomicOperation:
         """Return an operation that fails instead of exceeding its key's size limit. A counter gets a range for that."""

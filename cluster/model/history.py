@@ -343,12 +343,18 @@ class PreparedChange(NamedTuple):
     written: frozenset[bytes]
     """The names of the values that are written with the change."""
 
-    def finish(self, time_ms: int, now_ms: int, coverage: Coverage, *, may_page: bool = True) -> tuple[Writes, bool]:
-        """Return the remaining writes, and whether they add leftovers. `time_ms` is at least `history.last_ms`."""
+    def finish(
+        self, time_ms: int, now_ms: int, coverage: Coverage, *, may_page: bool = True, ahead_ms: int = 0
+    ) -> tuple[Writes, bool]:
+        """Return the remaining writes, and whether they add leftovers. `time_ms` is at least `history.last_ms`.
+
+        `ahead_ms` is how far `now_ms` is ahead of the cluster's time, by which the older entries age. The new entry's
+        time ignores it, because the cluster's time can come from a clock that is behind.
+        """
         clock_ms = now_ms if time_ms > now_ms + SET_BACK_MS else 0
         full = self.history._with_newest(replace(self.entry, time_ms=time_ms, clock_ms=clock_ms))  # noqa: SLF001
         had_leftovers = full.has_leftovers
-        history = replace(full, has_leftovers=False).trimmed(coverage, time_ms)
+        history = replace(full, has_leftovers=False).trimmed(coverage, min(time_ms, now_ms - ahead_ms + SET_BACK_MS))
         dropped = [full.value_key(entry) for entry in full.entries[len(history.entries) :] if entry.has_value_key]
         writes: Writes = {}
         if len(dropped) <= DELETES_PER_CHANGE_MAX and not full.pages and self.written.isdisjoint(dropped):

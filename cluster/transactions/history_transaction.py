@@ -93,7 +93,9 @@ class HistoryTransaction(Transaction):
     def _add_entry(self, change: PreparedChange, recording: Recording, time_ms: int) -> Writes:
         history = change.history
         coverage = recording.coverage[history.key]
-        added, has_leftovers = change.finish(time_ms, recording.now_ms(), coverage, may_page=recording.may_page)
+        added, has_leftovers = change.finish(
+            time_ms, recording.now_ms(), coverage, may_page=recording.may_page, ahead_ms=recording.ahead_ms
+        )
         if has_leftovers:
             recording.keys_with_leftovers.add(history.key)
         if None in added.values():

@@ -68,6 +68,8 @@ class Recording(Struct, frozen=True):
     """False while a member runs a release that would drop the pages of a history."""
     keys_with_leftovers: set[bytes] = set()
     """The transaction adds the keys whose old entries it leaves for the background work to delete."""
+    ahead_ms: int = 0
+    """How far `now_ms` is ahead of the cluster's time."""
 
 
 class TransactionRequest(Struct, frozen=True):
