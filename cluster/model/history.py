@@ -354,7 +354,8 @@ class PreparedChange(NamedTuple):
         clock_ms = now_ms if time_ms > now_ms + SET_BACK_MS else 0
         full = self.history._with_newest(replace(self.entry, time_ms=time_ms, clock_ms=clock_ms))  # noqa: SLF001
         had_leftovers = full.has_leftovers
-        history = replace(full, has_leftovers=False).trimmed(coverage, min(time_ms, now_ms - ahead_ms + SET_BACK_MS))
+        aged_until_ms = now_ms - ahead_ms if ahead_ms or clock_ms else time_ms
+        history = replace(full, has_leftovers=False).trimmed(coverage, aged_until_ms)
         dropped = [full.value_key(entry) for entry in full.entries[len(history.entries) :] if entry.has_value_key]
         writes: Writes = {}
         if len(dropped) <= DELETES_PER_CHANGE_MAX and not full.pages and self.written.isdisjoint(dropped):

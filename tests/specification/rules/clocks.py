@@ -112,6 +112,7 @@ class ClockRules(WatchRules):
             self.succeed(connect().put_many, dict.fromkeys(keys, "1"), ttl=JUMPS_S[-1] / 2)
             self.succeed(connect().set_policy, "kept", keep_versions=20, keep_for=JUMPS_S[-1] / 2)
             self._put_and_delete(connect(), "kept")
+            self.succeed(connect().set_policy, "recent", keep_versions=20, keep_for=BRIEF_TTL_S)
             for index in (1, 2):
                 self.environment.run(store.stop_node(index))
             self.environment.sleep(PAUSE_S)
@@ -130,6 +131,7 @@ class ClockRules(WatchRules):
                 require(self.succeed(client.incr, "brief") == 2, "a clock that is ahead shortened a TTL")
                 self.succeed(client.delete, "brief")
                 self._put_and_delete(client, "kept")
+                self._check_recent_history(connect(endpoints=store.endpoints[1]), client)
             entries = self.succeed(store.connect().history, "kept")
             require(len(entries) == 4, "a clock that is ahead shortened a history", entries)
             counts.append(self.succeed(store.connect().count, ""))
@@ -171,6 +173,16 @@ class ClockRules(WatchRules):
         self.environment.move_wall_clock(seconds)
         self.environment.sleep(PAUSE_S)
         self.note_outage()
+
+    def _check_recent_history(self, earlier: Any, later: Any) -> None:
+        """Either clock may be the right one, so entries age by the earlier clock and are dated by their writer's."""
+        self._put_and_delete(earlier, "recent")
+        self.succeed(later.put, "recent", "1")
+        self.succeed(earlier.delete, "recent")  # This entry inherits the later time.
+        entries = self.succeed(earlier.history, "recent")
+        require(len(entries) == 4, "a clock that is ahead removed recent history entries", entries)
+        apart_s = (entries[0].time - entries[-1].time).total_seconds()
+        require(apart_s > JUMPS_S[-1] / 2, "a history entry was dated by another node's clock", entries)
 
     def _put_and_delete(self, client: Any, key: str) -> None:
         self.succeed(client.put, key, "1")
