@@ -170,6 +170,7 @@ class Heartbeats:
             self.restore.merge(reply.restore_state)
             self._ballots.catch_up(reply.expired_until_ms)
             self._peer_health.has_read_errors[node_id] = reply.has_read_errors
+            self._peer_health.highest_ballots[node_id] = reply.ballot
             self.links.record(node_id, reply.missing_links)
             if reply.minority_wait_ms is not None:
                 self.ballot_expiry.note_report(node_id, sent_s, reply.minority_wait_ms)

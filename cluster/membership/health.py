@@ -133,6 +133,8 @@ class PeerHealth:
         """The most recent delays of each peer, by node id. A peer of an older release reports None."""
         self.has_read_errors: dict[int, bool] = {}
         """Whether a disk read has recently failed on each peer, by node id. Older releases do not report this."""
+        self.highest_ballots: dict[int, int] = {}
+        """The highest ballot that each peer has generated or seen, by node id."""
         self.has_hidden_member = False
         """True if a peer reaches a member that this node cannot reach, not even through a relay."""
         self.poorly_connected: set[int] = set()
@@ -206,10 +208,11 @@ class PeerHealth:
             self.sick.pop(node_id, None)
 
     def forget_departed(self, members: Iterable[int]) -> None:
-        """Forget the delays, the sickness and the read errors of nodes that have left the cluster."""
+        """Forget the delays, the sickness, the read errors and the ballots of nodes that have left the cluster."""
         for node_id in self.delays.keys() - members:
             del self.delays[node_id]
             self.has_read_errors.pop(node_id, None)
+            self.highest_ballots.pop(node_id, None)
             self.sick.pop(node_id, None)
 
     def sickness_of(self, node_id: int) -> Sickness:

@@ -21,7 +21,7 @@ EXAMPLES = {
         "policy-changes": 1,
         "clocks": 1,
     },
-    "large": {"keys": 2, "everything": 1},
+    "large": {"keys": 2, "everything": 1, "clocks": 1},
     "etcd": {"keys": 3, "locks": 2, "watches": 2, "copies": 1, "mirrors": 1},
     "namespaced-file": {"keys": 1, "history": 1, "locks": 1, "watches": 1, "quotas": 1},
 }

@@ -106,10 +106,16 @@ class ClusterView:
         cluster = self._cluster
         if unix_ms_of(max(cluster.watermarks.gc_watermarks.values(), default=0)) >= cluster.ballots.now_ms():
             return False  # The clocks were set back. An id from before the last purge would have an unknown outcome.
-        if cluster.ballots.latest_ms() > cluster.ballots.now_ms() + LONG_LOG_RETENTION_MS:
+        if unix_ms_of(self._highest_ballot()) > cluster.ballots.now_ms() + LONG_LOG_RETENTION_MS:
             return False  # So would any id for a key that has forgotten later ids while the clocks were ahead.
         protocols = [cluster.peer_health.protocols.get(node_id, 0) for node_id in self.topology.by_node_id]
         return not cluster.health.flags & HealthFlag.BAD_CLOCK and min(protocols, default=0) >= REQUEST_LOG_PROTOCOL
+
+    def _highest_ballot(self) -> int:
+        """Include the ballots of writable peers, because this node also forwards writes of keys that it never saw."""
+        peers = self._cluster.peer_health
+        reported = [ballot for node_id, ballot in peers.highest_ballots.items() if peers.is_writable(node_id)]
+        return max([self._cluster.ballots.highest, *reported])
 
     @property
     def members(self) -> Sequence[MemberView]:
