@@ -150,14 +150,17 @@ class LockManager:
                 tickets = [(entry.number, self._managed_lock(entry.key).add(entry)) for entry in announced]
                 respond(token, LockQueueReply(tickets))
             case LockWithdraw(key=key):
-                if key in self._locks:
-                    self._locks[key].queue.remove(request.node_id, request.number)
+                self._remove_waiter(key, request.node_id, request.number)
                 respond(token, LockQueueReply([]))
             case InspectLocks(locks=locks):
                 queues = [self._inspect(key, value) for key, value in locks]
                 respond(token, InspectLocksReply(queues, [self._first_waiters(key) for key, _ in locks]))
             case _:
                 assert_never(request)
+
+    def _remove_waiter(self, key: bytes, node_id: int, number: int) -> None:
+        if key in self._locks:
+            self._locks[key].queue.remove(node_id, number)
 
     def _replying_early(
         self, key: bytes, request: LockAcquire | LockStep, respond: Respond, token: int
@@ -237,11 +240,24 @@ class LockManager:
             transport.send(node_id, CollectWaiters(partition), on_reply)
 
     async def confirm(self, waiting: WaiterEntry) -> bool | None:
-        """Return whether a queued client still wants the lock, or None if the client's node does not reply."""
+        """Return whether a queued client still wants the lock, or None if the client's node does not reply.
+
+        A late reply still removes a client that has left, or each later release would wait for its slow node again.
+        """
+        replied: asyncio.Future[PeerResult] = asyncio.get_running_loop().create_future()
+
+        def on_reply(node_id: int, reply: PeerResult) -> None:
+            if not replied.done():
+                replied.set_result(reply)
+            elif isinstance(reply, LockWaiterReply) and reply.yes is False:
+                self._remove_waiter(waiting.key, waiting.node_id, waiting.number)
+
         timeout_s = CONFIRM_TIMEOUT_S + self._context.peer_health.distances.round_trip_s(waiting.node_id)
-        reply = await self._services.send(waiting.node_id, LockConfirm(waiting.number), timeout_s)
-        if isinstance(reply, LockWaiterReply):
-            return reply.yes
+        self._context.transport.send(waiting.node_id, LockConfirm(waiting.number), on_reply)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                if isinstance(reply := await replied, LockWaiterReply):
+                    return reply.yes
         self._unresponsive_until_s[waiting.node_id] = self._clock.monotonic_s() + SKIP_UNRESPONSIVE_S
         return None
 

@@ -25,7 +25,14 @@ from kvstore.cluster.model.locks.state import (
 )
 from kvstore.cluster.model.locks.vote import Proposal, VoteOutcome
 from kvstore.cluster.model.requests import ReplicasUnavailable, Unknown
-from kvstore.cluster.protocol.messages.locks import LockAcquire, LockConfirm, LockOffer, LockStep, RegisterWaiters
+from kvstore.cluster.protocol.messages.locks import (
+    LockAcquire,
+    LockConfirm,
+    LockOffer,
+    LockStep,
+    LockWithdraw,
+    RegisterWaiters,
+)
 from tests.integration.cluster.lock_clients import Connection, LockClient, lock_managed_by
 from tests.integration.cluster.locks.lock_schedules import Violation, run_schedule
 from tests.support.in_process_cluster import ROUND_TRIP_S, Cluster, Delivery, form_cluster, until
@@ -96,6 +103,24 @@ async def test_waiter_with_another_number_of_permits_waits_without_polling() -> 
     assert len(confirmations) <= 3
     await cluster.nodes[1].locks.release(lock, holder.token, 5.0)
     assert isinstance(await waiting, LockGranted)
+
+
+@pytest.mark.parametrize("has_left", [True, False])
+async def test_late_confirmation_removes_a_waiter_only_if_it_has_left(has_left: bool) -> None:
+    cluster = await form_cluster()
+    lock = lock_managed_by(cluster, 0)
+    holder = LockClient(cluster, "holder", LONG_TTL_S)
+    await holder.acquire(0, lock)
+    cluster.network.add_rule(Delivery.UNSENT, LockWithdraw)
+    waiting = asyncio.ensure_future(LockClient(cluster, "waiter").acquire(1, lock, wait_s=0.2 if has_left else 100))
+    await asyncio.sleep(0.5)
+    queue = cluster.nodes[0].locks.manager._managed_lock(lock_key(lock)).queue
+    cluster.network.add_rule(Delivery.DELIVERED, LockConfirm, reply_delay_s=2 * CONFIRM_TIMEOUT_S)
+    await cluster.nodes[0].locks.release(lock, holder.token, 5.0)
+    assert len(queue) == 1
+    await asyncio.sleep(2 * CONFIRM_TIMEOUT_S)
+    assert len(queue) == (0 if has_left else 1)
+    waiting.cancel()
 
 
 async def test_waiters_keep_their_order_when_the_lock_manager_dies() -> None:
