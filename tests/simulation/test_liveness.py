@@ -37,6 +37,8 @@ PASSING = (
     ("starved process", 1910),  # A starved coordinator keeps locking a key for its transaction.
     (EQUALLY_SLOW, 433),  # A transaction's first attempt displaces a weak write on all replicas.
     ("one-way links", 1764),  # A member that receives nothing still sends late replies.
+    (EQUALLY_SLOW, 1063),  # A commit reaches a distant primary whose own copy of an intent is not on disk yet.
+    ("starved process", 1340),  # A starved member always reports too late that its lock waiter has left.
 )
 
 

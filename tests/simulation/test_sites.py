@@ -7,6 +7,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from itertools import count, islice
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
@@ -27,6 +28,7 @@ from kvstore.cluster.model.requests import (
 )
 from kvstore.cluster.recovery.state_loss import ALONE_AFTER_S
 from kvstore.cluster.transactions.outcomes import TransactionRequest, TxnCompleted
+from kvstore.cluster.transactions.transaction import Transaction
 from kvstore.storage.request_log import RequestId
 from tests.simulation.clients import SimulatedClient
 from tests.simulation.options import SimulationOptions
@@ -138,6 +140,21 @@ def test_transaction_takes_two_round_trips_from_a_site_without_its_primaries(sec
             outcome = await site.send(lambda node: node.transactions.execute(TransactionRequest(operations, 2, 4.0)))
             assert isinstance(outcome, TxnCompleted)
         assert site.took_s < 2 * 3 * site.options.delay_s  # A delay has 50% of jitter.
+
+    at_sites(script)
+
+
+def test_transaction_does_not_start_again_because_a_distant_primary_is_still_syncing() -> None:
+    async def script(site: Site) -> None:
+        operations = [(site.name_with_primary(host).encode(), AtomicOperation(AddAction("1"))) for host in (1, 2)]
+        request = TransactionRequest(operations, 2, 4.0)
+        for host in (1, 2):
+            site.world.machines[host].slow_down_disk(0.15, includes_reads=False)
+        with patch.object(Transaction, "run", autospec=True, side_effect=Transaction.run) as attempts:
+            for _ in range(6):
+                assert isinstance(await site.send(lambda node: node.transactions.execute(request)), TxnCompleted)
+                await asyncio.sleep(1)
+        assert attempts.call_count == 6
 
     at_sites(script)
 
