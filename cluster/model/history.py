@@ -214,13 +214,18 @@ class History(Struct, frozen=True, array_like=True):
         is_same = newest is not None and newest.has_state_of(Entry.of(record, 0))
         return Before.SAME_VALUE if is_same else Before.UNKNOWN, 0
 
-    def including(self, current: Record | None) -> tuple[History, Writes]:
-        """Add an entry for the key's current value if it has none, as when the value is older than the policy."""
+    def including(self, current: Record | None, latest_ms: int = FOREVER) -> tuple[History, Writes]:
+        """Add an entry for the key's current value if it has none, as when the value is older than the policy.
+
+        The entry has the time of its version, but at most `latest_ms`. Versions are ahead of the clocks after a
+        recovery or a restore, and all later entries would inherit such a time.
+        """
         if current is None or self.before(current)[0] is not Before.UNKNOWN:
             return self, {}
         if current.version <= (self.entries[0].version if self.entries else NONE):
             return self, {}
-        entry = replace(Entry.of(current, max(unix_ms_of(current.version), self.last_ms)), before=Before.UNKNOWN)
+        written_ms = min(unix_ms_of(current.version), latest_ms)
+        entry = replace(Entry.of(current, max(written_ms, self.last_ms)), before=Before.UNKNOWN)
         return self._with_newest(entry), self.value_writes(entry, current)
 
     def may_lack_current(self, coverage: Coverage, now_ms: int) -> bool:
@@ -236,12 +241,12 @@ class History(Struct, frozen=True, array_like=True):
         return {self.value_key(entry): record.value} if entry.has_value_key else {}
 
     def prepare_change(
-        self, before: Record | None, after: Record, author: Author | None, *, is_touch: bool = False
+        self, before: Record | None, after: Record, author: Author | None, *, latest_ms: int, is_touch: bool = False
     ) -> tuple[PreparedChange | None, Writes]:
         """Return a change without its time, and the writes of its large values. A delete of an absent key is none."""
         if after.value is None and (before is None or before.value is None):
             return None, {}
-        history, writes = self.including(before)
+        history, writes = self.including(before, latest_ms)
         relation, tombstone_ms = history.before(before)
         entry = replace(Entry.of(after, 0, author), before=relation, tombstone_ms=tombstone_ms)
         writes |= self.value_writes(entry, after)

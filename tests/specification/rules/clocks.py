@@ -76,6 +76,20 @@ class ClockRules(WatchRules):
             self._check_plan(client, before, {"once": "unknown", "twice": "unknown", "right": "put"})
 
     @step(when=is_virtual, has_caller=False)
+    def roll_back_while_versions_are_ahead(self) -> None:
+        """Versions stay ahead after a correction, as they also are after a recovery or a restore."""
+        with self._store_in_the_past() as (client, jump_s):
+            self._jump(jump_s)
+            self._write(client, "ahead", "older", "erased")
+            self._jump(-jump_s)
+            self.succeed(client.set_policy, "", keep_versions=20)
+            self._write(client, "first", "erased")
+            self.succeed(client.erase_history, "erased")
+            good = self._write(client, "good", "older", "erased", "new")
+            self._write(client, "bad", "older", "erased", "new")
+            self._check_plan(client, good, dict.fromkeys(("older", "erased", "new"), "put"))
+
+    @step(when=is_virtual, has_caller=False)
     def write_after_a_correction(self) -> None:
         """A key remembers the request ids that were made while the clocks were ahead."""
         with self._store_in_the_past() as (client, jump_s):
