@@ -33,6 +33,12 @@ class Subscription:
         """Such a watch may skip any event but the last of a key, and repeat the last."""
         self.misses_deletes = False
         """A resumed watch that was reset cannot report the keys that disappeared."""
+        self.takes_snapshots = False
+        self._read_before_listing: dict[str, int] = {}
+        """The earlier count of each key whose last event was a delete with the version of the value before it.
+
+        A listing has found that key missing. Unless it was a snapshot, the stream can still bring the later puts.
+        """
 
     def covers(self, key: str) -> bool:
         model = self._model
@@ -58,8 +64,13 @@ class Subscription:
             return "reported a key that it does not cover"
         events, read = self._model.events.get(key, []), self._read[key]
         matches = [index for index in range(len(events)) if self._matches(events, index, kind, version, value)]
+        read_before_listing = self._read_before_listing.pop(key, read)
+        if kind == "delete" and read and events[read - 1].change.version.text == version and not self.takes_snapshots:
+            self._read_before_listing[key] = read
         if kind == "put":  # A change whose version is unknown cannot have the version of another one.
             matches = [index for index in matches if events[index].change.version.text == version] or matches
+            if self.has_reconnected and matches and read_before_listing <= matches[-1] < read:
+                read = read_before_listing
         ahead = [index for index in matches if index >= read]
         was_absent, is_first = not read or events[read - 1].kind != "put", key not in self._reported
         self._reported.add(key)

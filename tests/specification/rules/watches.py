@@ -77,10 +77,12 @@ class WatchRules(WriteRules):
         subscription = self.predict(
             lambda: Subscription(self.model, name, is_exact=is_exact, has_values=has_values, is_initial=is_initial)
         )
-        watch = self._start(**options, initial=is_initial, snapshot=is_initial and self.dice.chance(0.4))
+        is_snapshot = is_initial and self.dice.chance(0.4)
+        watch = self._start(**options, initial=is_initial, snapshot=is_snapshot)
         if isinstance(subscription, Refused) or isinstance(watch, Exception):
             self.compare("watch", subscription, watch)
             return
+        subscription.takes_snapshots = is_snapshot
         self.watchers.append(watcher := Watcher(self.caller, options, subscription, watch))
         if is_initial:
             for event in self.succeed(watch.initial_events):
