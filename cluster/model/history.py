@@ -217,8 +217,9 @@ class History(Struct, frozen=True, array_like=True):
     def including(self, current: Record | None, latest_ms: int = FOREVER) -> tuple[History, Writes]:
         """Add an entry for the key's current value if it has none, as when the value is older than the policy.
 
-        The entry has the time of its version, but at most `latest_ms`. Versions are ahead of the clocks after a
-        recovery or a restore, and all later entries would inherit such a time.
+        The entry has the time of its version, but at most `latest_ms`, the latest time that the clocks have shown.
+        A cluster's versions are ahead of that after a recovery or a restore, and later entries would inherit the lead.
+        The current time is no valid limit, because it would hide that the clocks were set back.
         """
         if current is None or self.before(current)[0] is not Before.UNKNOWN:
             return self, {}
@@ -241,7 +242,13 @@ class History(Struct, frozen=True, array_like=True):
         return {self.value_key(entry): record.value} if entry.has_value_key else {}
 
     def prepare_change(
-        self, before: Record | None, after: Record, author: Author | None, *, latest_ms: int, is_touch: bool = False
+        self,
+        before: Record | None,
+        after: Record,
+        author: Author | None,
+        *,
+        latest_ms: int = FOREVER,
+        is_touch: bool = False,
     ) -> tuple[PreparedChange | None, Writes]:
         """Return a change without its time, and the writes of its large values. A delete of an absent key is none."""
         if after.value is None and (before is None or before.value is None):

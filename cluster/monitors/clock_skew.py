@@ -62,7 +62,9 @@ class ClockSkewMonitor:
         self._follow_wall_clock()
         self._estimate_error()
         if self._assessment.status is ClockStatus.RIGHT:
-            self.agreed_time.set(self._clock.wall_ms())
+            ballots = self._services.context.ballots
+            self.agreed_time.set(wall_ms := self._clock.wall_ms())
+            ballots.peak_ms = max(ballots.peak_ms, wall_ms)
         self.agreed_time.store_if_set_back()
 
     @property

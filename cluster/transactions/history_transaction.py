@@ -121,7 +121,7 @@ class HistoryTransaction(Transaction):
 def _prepare(key: bytes, change: KeyChange, head: bytes | None, writes: Writes) -> PreparedChange | None:
     """Return a change without its time, or None if it needs no entry. Add its large values to `writes`."""
     recording = change.recording
-    latest_ms = max(recording.now_ms(), recording.coverage[key].changed_ms)  # The clock may have been set back.
+    latest_ms = max(recording.now_ms(), recording.peak_ms)
     prepared, values = History.decode(key, head).prepare_change(
         change.before, change.after, recording.author, latest_ms=latest_ms, is_touch=change.is_touch
     )

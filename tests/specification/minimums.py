@@ -76,7 +76,11 @@ ONLY_ON_NODES = {
     "restore_over_keys",
     "whoami_command",
 }
-ONLY_ON_CLUSTERS = {"start_ahead_while_a_member_is_down", "start_behind_while_a_member_is_down"}
+ONLY_ON_CLUSTERS = {
+    "start_ahead_while_a_member_is_down",
+    "start_behind_while_a_member_is_down",
+    "roll_back_after_a_recovery",
+}
 
 
 class Requirement(NamedTuple):

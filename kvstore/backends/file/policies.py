@@ -74,8 +74,7 @@ class FilePolicies:
                     before = Record(NONE, NONE, False, b"")
                 edits = [edit for other, edit, _ in operations if other == key]
                 is_touch = bool(edits) and is_touch_only(edits)
-                latest_ms = max(now_ms, self.table.coverage_of(key).changed_ms)
-                change, writes = history.prepare_change(before, record, author, latest_ms=latest_ms, is_touch=is_touch)
+                change, writes = history.prepare_change(before, record, author, is_touch=is_touch)
                 write_history(file, writes)
                 changes += [change] if change else []
             file.put(key, record)

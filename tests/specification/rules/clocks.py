@@ -76,18 +76,35 @@ class ClockRules(WatchRules):
             self._check_plan(client, before, {"once": "unknown", "twice": "unknown", "right": "put"})
 
     @step(when=is_virtual, has_caller=False)
-    def roll_back_while_versions_are_ahead(self) -> None:
-        """Versions stay ahead after a correction, as they also are after a recovery or a restore."""
+    def turn_history_on_while_clocks_are_behind(self) -> None:
         with self._store_in_the_past() as (client, jump_s):
-            self._jump(jump_s)
-            self._write(client, "ahead", "older", "erased")
+            before = self._write(client, "before", "key")
             self._jump(-jump_s)
             self.succeed(client.set_policy, "", keep_versions=20)
-            self._write(client, "first", "erased")
+            self._write(client, "behind", "key")
+            self._jump(jump_s)
+            self._write(client, "after", "key")
+            self._check_plan(client, before, {"key": "unknown"})
+
+    @step(when=lambda self: is_virtual(self) and self.store.can_cut_off, has_caller=False)
+    def roll_back_after_a_recovery(self) -> None:
+        """A recovery moves the versions ahead of the clocks. Values without an entry must not pass that time on."""
+        keys = ("older", "erased", "resumed", "new")
+        with closing(self._target(self.environment)) as store:
+            client = store.connect()
+            self.succeed(client.set_policy, "resumed", keep_versions=20)
+            self._write(client, "first", "resumed")
+            self.succeed(client.remove_policy, "resumed")
+            self.environment.run(store.stop_node(2))
+            self.environment.run(store.start_node(2, loses_data=True))
+            self.succeed(client.put_many, dict.fromkeys(("older", "resumed"), "unrecorded"))
+            self.succeed(client.set_policy, "", keep_versions=20)
+            self.succeed(client.put, "erased", "first")
             self.succeed(client.erase_history, "erased")
-            good = self._write(client, "good", "older", "erased", "new")
-            self._write(client, "bad", "older", "erased", "new")
-            self._check_plan(client, good, dict.fromkeys(("older", "erased", "new"), "put"))
+            good = self._write(client, "good", *keys)
+            self._write(client, "bad", *keys)
+            self._check_plan(client, good, dict.fromkeys(keys, "put"))
+        self.note_outage()
 
     @step(when=is_virtual, has_caller=False)
     def write_after_a_correction(self) -> None:

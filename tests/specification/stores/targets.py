@@ -224,7 +224,9 @@ class Cluster(Target):
     async def stop_node(self, index: int) -> None:
         await self._nodes[index].stop()
 
-    async def start_node(self, index: int) -> None:
+    async def start_node(self, index: int, *, loses_data: bool = False) -> None:
+        if loses_data:
+            rmtree(self._configs[index].data)
         self._nodes[index] = _new_node(self._configs[index])
         await asyncio.create_task(_start_in_own_context(self._nodes[index]))
         await self._until(self._is_ready)
