@@ -160,7 +160,6 @@ class NodeComponents(ABC):
         self.ballots = BallotClock(self.clock, self.node_id, ceiling_ms, self._store_clock_ceiling)
         self.ballots.skew_max_ms = int(2000 * self.clock_offset_max_s)
         self.agreed_time = AgreedTime(self.clock, self.commits, self.engine.metadata, (CLOCK_CEILING, PEERS))
-        self.ballots.peak_ms = self.agreed_time.now_ms()
         self.trees = HashTrees(self.topology().partitions, self.engine.leaves)
         self.engine.expect_range_slices(slices_of_digests(self.topology()))
         self.watermarks = PartitionWatermarks(self.trees.partition_of, self.engine.metadata)

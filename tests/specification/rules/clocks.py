@@ -77,9 +77,16 @@ class ClockRules(WatchRules):
 
     @step(when=is_virtual, has_caller=False)
     def turn_history_on_while_clocks_are_behind(self) -> None:
-        with self._store_in_the_past() as (client, jump_s):
-            before = self._write(client, "before", "key")
-            self._jump(-jump_s)
+        """A node that starts in that time learns from its disk or its peers that the clocks were set back."""
+        with closing(self._target(self.environment)) as store:
+            before = self._write(store.connect(), "before", "key")
+            self._jump(-(jump_s := self.dice.choice(JUMPS_S)))
+            if store.can_cut_off:
+                self.environment.run(store.stop_node(0))
+                self.environment.run(store.start_node(0, loses_data=True))
+            elif store.is_cluster:
+                store.restart()
+            client = store.connect(endpoints=store.endpoints[0], routing=False) if store.is_cluster else store.connect()
             self.succeed(client.set_policy, "", keep_versions=20)
             self._write(client, "behind", "key")
             self._jump(jump_s)
