@@ -84,6 +84,8 @@ class WatchRules(WriteRules):
             return
         subscription.takes_snapshots = is_snapshot
         self.watchers.append(watcher := Watcher(self.caller, options, subscription, watch))
+        # On a cluster, the client resumes the watch from its position before the snapshot.
+        watcher.may_reset = subscription.has_reconnected = is_snapshot and self._resets_readily
         if is_initial:
             for event in self.succeed(watch.initial_events):
                 self._deliver(watcher, event)
