@@ -152,7 +152,6 @@ class Heartbeats:
             delays=self.sickness_monitor.delays(),
             has_read_errors=self.services.engine.recent_read_error is not None,
             agreed_ms=self.clock_monitor.agreed_time.now_ms(),
-            peak_ms=self._ballots.peak_ms,
         )
         respond(token, reply)
 
@@ -162,7 +161,6 @@ class Heartbeats:
             self.on_round_trip(node_id, round_trip_s)
             lag_s = self.sickness_monitor.lag_s + (0 if reply.delays is None else reply.delays.lag_ms / 1000)
             self._peer_health.distances.record(node_id, round_trip_s, lag_s)
-            self._ballots.peak_ms = max(self._ballots.peak_ms, reply.peak_ms)
             self.clock_monitor.record_sample(node_id, reply.wall_ms, reply.agreed_ms, sent_s)
             # A heartbeat that the peer has since sent on the other connection may have newer health flags.
             if self._peer_health.last_heartbeat_s.get(node_id, -inf) <= sent_s:

@@ -72,7 +72,6 @@ class HistoryCleaner:
     async def sweep(self, prefix: bytes = b"") -> None:
         """Trim and clean the histories of all keys with a prefix. Raises RegisterError."""
         await self._policies.require_current(TIMEOUT_S)
-        ballots = self._services.context.ballots
         after = None
         while True:
             found = await self._keys.page(history_prefix(prefix), after, TIMEOUT_S)
@@ -82,7 +81,7 @@ class HistoryCleaner:
                 kept, values = history, Writes()
                 if coverage.keep_versions and history.may_lack_current(coverage, self._now_ms()):
                     current = await self._keys.read(history.key, TIMEOUT_S)
-                    kept, values = history.including(current, max(ballots.now_ms(), ballots.peak_ms))
+                    kept, values = history.including(current, self._services.context.ballots.now_ms())
                 for name, value in values.items():
                     await self._keys.write(name, value, None, TIMEOUT_S)
                 if (kept := kept.trimmed(coverage, self._now_ms())) is not history:

@@ -178,8 +178,7 @@ class PolicyEnforcer:
         protocols = [context.peer_health.protocols.get(node_id, 0) for node_id in self._services.topology().by_node_id]
         coverage = {key: self._policies.table.coverage_of(key) for key in keys}
         may_page = min(protocols) >= HISTORY_PAGES_PROTOCOL
-        ahead_ms, peak_ms = max(context.ballots.error_ms, 0), context.ballots.peak_ms
-        return Recording(coverage, author, context.ballots.now_ms, may_page, ahead_ms=ahead_ms, peak_ms=peak_ms)
+        return Recording(coverage, author, context.ballots.now_ms, may_page, ahead_ms=max(context.ballots.error_ms, 0))
 
     def limit_growth(self, key: bytes, operation: AtomicOperation) -> AtomicOperation:
         """Return an operation that fails instead of exceeding its key's size limit. A counter gets a range for that."""

@@ -43,6 +43,8 @@ EXPIRY_TOLERANCE_MS = 1_000
 """Expiry times that differ by no more than this count as equal, because a rollback can only send a relative TTL."""
 SET_BACK_MS = 10_000
 """A clock that is further behind an earlier entry has been set back. The nodes' clocks can differ by less."""
+VERSION_LEAD_MS = 60_000
+"""How far versions can be ahead of right clocks. Each recovery adds 13 s, and a restore doubles the lead."""
 _NAME_BYTES_MAX = 960
 """A longer key is cut to this length and followed by its hash, so that the name of its history is a valid key."""
 
@@ -214,18 +216,19 @@ class History(Struct, frozen=True, array_like=True):
         is_same = newest is not None and newest.has_state_of(Entry.of(record, 0))
         return Before.SAME_VALUE if is_same else Before.UNKNOWN, 0
 
-    def including(self, current: Record | None, latest_ms: int = FOREVER) -> tuple[History, Writes]:
+    def including(self, current: Record | None, now_ms: int = FOREVER) -> tuple[History, Writes]:
         """Add an entry for the key's current value if it has none, as when the value is older than the policy.
 
-        The entry has the time of its version, but at most `latest_ms`, the latest time that the clocks have shown.
-        A cluster's versions are ahead of that after a recovery or a restore, and later entries would inherit the lead.
-        The current time is no valid limit, because it would hide that the clocks were set back.
+        The entry has the time of its version. If that is up to VERSION_LEAD_MS after `now_ms`, it gets `now_ms`, or
+        later entries would inherit the lead. A larger lead stays, because it shows a rollback that a clock was wrong.
         """
         if current is None or self.before(current)[0] is not Before.UNKNOWN:
             return self, {}
         if current.version <= (self.entries[0].version if self.entries else NONE):
             return self, {}
-        written_ms = min(unix_ms_of(current.version), latest_ms)
+        written_ms = unix_ms_of(current.version)
+        if now_ms < written_ms <= now_ms + VERSION_LEAD_MS:
+            written_ms = now_ms
         entry = replace(Entry.of(current, max(written_ms, self.last_ms)), before=Before.UNKNOWN)
         return self._with_newest(entry), self.value_writes(entry, current)
 
@@ -247,13 +250,13 @@ class History(Struct, frozen=True, array_like=True):
         after: Record,
         author: Author | None,
         *,
-        latest_ms: int = FOREVER,
+        now_ms: int = FOREVER,
         is_touch: bool = False,
     ) -> tuple[PreparedChange | None, Writes]:
         """Return a change without its time, and the writes of its large values. A delete of an absent key is none."""
         if after.value is None and (before is None or before.value is None):
             return None, {}
-        history, writes = self.including(before, latest_ms)
+        history, writes = self.including(before, now_ms)
         relation, tombstone_ms = history.before(before)
         entry = replace(Entry.of(after, 0, author), before=relation, tombstone_ms=tombstone_ms)
         writes |= self.value_writes(entry, after)

@@ -25,9 +25,6 @@ from kvstore.cluster.model.consistency import majority
 from kvstore.cluster.monitors.agreed_time import AgreedTime
 from kvstore.cluster.runtime.ballot_clock import CLOCK_JUMP_MS
 
-PEAK_TIME = "peak_time_ms"
-"""The node metadata key for BallotClock.peak_ms, as a decimal number. It is written after the clocks were set back."""
-
 log = structlog.get_logger()
 
 
@@ -46,8 +43,6 @@ class ClockSkewMonitor:
         self._last_base_ms = self._base_ms()
         self._stepped_s = self._clock.monotonic_s()
         self._heard_since_step: set[int] = set()
-        self._stored_peak_ms = int(services.engine.metadata.get(PEAK_TIME, b"0"))
-        services.context.ballots.peak_ms = max(self._stored_peak_ms, agreed_time.now_ms())
 
     def record_sample(self, node_id: int, wall_ms: int, agreed_ms: int, sent_s: float) -> None:
         """Record the times from a peer's reply to the heartbeat sent at the monotonic time `sent_s`."""
@@ -67,16 +62,8 @@ class ClockSkewMonitor:
         self._follow_wall_clock()
         self._estimate_error()
         if self._assessment.status is ClockStatus.RIGHT:
-            self._note_agreement(self._clock.wall_ms())
+            self.agreed_time.set(self._clock.wall_ms())
         self.agreed_time.store_if_set_back()
-
-    def _note_agreement(self, wall_ms: int) -> None:
-        self.agreed_time.set(wall_ms)
-        ballots = self._services.context.ballots
-        ballots.peak_ms = max(ballots.peak_ms, wall_ms)
-        if ballots.peak_ms > max(self._stored_peak_ms, wall_ms + ballots.skew_max_ms):
-            self._stored_peak_ms = ballots.peak_ms
-            self._services.commits.set_metadata(PEAK_TIME, b"%d" % ballots.peak_ms)
 
     @property
     def is_skewed(self) -> bool:

@@ -76,8 +76,6 @@ class BallotClock:
         """How far two clocks can be apart while both count as right. Its owner sets this from the allowed offset."""
         self.error_ms = 0
         """How far the physical time is ahead of the cluster's time. It is 0 while this node's clock is right."""
-        self.peak_ms = 0
-        """The highest Unix time on which a majority is known to have agreed. It stays if the clocks are set back."""
         self.on_set_back: Callable[[], None] = lambda: None
         """Is called when the physical time has gone back, or has proved to be ahead, by more than CLOCK_JUMP_MS."""
         self._ceiling_ms = ceiling_ms

@@ -121,9 +121,8 @@ class HistoryTransaction(Transaction):
 def _prepare(key: bytes, change: KeyChange, head: bytes | None, writes: Writes) -> PreparedChange | None:
     """Return a change without its time, or None if it needs no entry. Add its large values to `writes`."""
     recording = change.recording
-    latest_ms = max(recording.now_ms(), recording.peak_ms)
     prepared, values = History.decode(key, head).prepare_change(
-        change.before, change.after, recording.author, latest_ms=latest_ms, is_touch=change.is_touch
+        change.before, change.after, recording.author, now_ms=recording.now_ms(), is_touch=change.is_touch
     )
     writes |= values
     return prepared

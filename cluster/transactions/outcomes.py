@@ -70,8 +70,6 @@ class Recording(Struct, frozen=True):
     """The transaction adds the keys whose old entries it leaves for the background work to delete."""
     ahead_ms: int = 0
     """How far `now_ms` is ahead of the cluster's time."""
-    peak_ms: int = 0
-    """See BallotClock.peak_ms."""
 
 
 class TransactionRequest(Struct, frozen=True):

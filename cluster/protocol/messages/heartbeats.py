@@ -76,8 +76,6 @@ class HeartbeatReply(msgspec.Struct, frozen=True, array_like=True, gc=False, tag
     """True if a disk read has recently failed on the replying node. It only explains errors, and affects no routing."""
     agreed_ms: int = 0
     """The last Unix time on which a majority of the clocks agreed (monitors/agreed_time.py). Older nodes do not say."""
-    peak_ms: int = 0
-    """The highest such time, which is later than the last one if the clocks were set back. Older nodes do not say."""
 
 
 class Heartbeat(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=10):

@@ -1,4 +1,4 @@
-"""Pins the last and the highest time on which a majority of the clocks agreed, in node metadata and heartbeats."""
+"""Pins the last time on which a majority of the clocks agreed, in the node metadata and in a heartbeat reply."""
 
 import asyncio
 
@@ -28,20 +28,3 @@ def test_stored_agreed_time_counts_unless_an_older_release_has_changed_the_metad
 def test_pinned_heartbeat_reply_with_an_agreed_time_is_decoded():
     written = bytes.fromhex("dc00101d010200c000c300140000c080c0c209")
     assert msgpack.decode(written, type=HeartbeatReply) == HeartbeatReply(1, 2, protocol=20, agreed_ms=9)
-
-
-def test_stored_peak_time_is_loaded():
-    async def load():
-        cluster = await form_cluster()
-        directory = await cluster.kill(0)
-        directory.metadata["peak_time_ms"] = b"1890000000000"
-        await cluster.add(0, directory=directory)
-        return cluster.nodes[0].ballots.peak_ms
-
-    with asyncio.Runner(loop_factory=VirtualTimeLoop) as runner:
-        assert runner.run(load()) == 1_890_000_000_000
-
-
-def test_pinned_heartbeat_reply_with_a_peak_time_is_decoded():
-    written = bytes.fromhex("dc00111d010200c000c300140000c080c0c2090b")
-    assert msgpack.decode(written, type=HeartbeatReply) == HeartbeatReply(1, 2, protocol=20, agreed_ms=9, peak_ms=11)

@@ -77,7 +77,7 @@ class ClockRules(WatchRules):
 
     @step(when=is_virtual, has_caller=False)
     def turn_history_on_while_clocks_are_behind(self) -> None:
-        """A node that starts in that time learns from its disk or its peers that the clocks were set back."""
+        """The version of the older value shows that the clocks were set back, also to a node that starts later."""
         with closing(self._target(self.environment)) as store:
             before = self._write(store.connect(), "before", "key")
             self._jump(-(jump_s := self.dice.choice(JUMPS_S)))
@@ -98,6 +98,8 @@ class ClockRules(WatchRules):
         """A recovery moves the versions ahead of the clocks. Values without an entry must not pass that time on."""
         keys = ("older", "erased", "resumed", "new")
         with closing(self._target(self.environment)) as store:
+            for seconds in self.dice.one_of((), (JUMPS_S[-1], -JUMPS_S[-1])):
+                self._jump(seconds)
             client = store.connect()
             self.succeed(client.set_policy, "resumed", keep_versions=20)
             self._write(client, "first", "resumed")
