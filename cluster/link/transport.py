@@ -17,7 +17,7 @@ from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.protocol.messages.replication import NoReply, PeerRequest, PeerResult
 from kvstore.cluster.protocol.versions import REBALANCING_PROTOCOL
 from kvstore.cluster.runtime.clock import sleep_to_tick
-from kvstore.cluster.runtime.tasks import Tasks, set_result_once
+from kvstore.cluster.runtime.tasks import Tasks
 
 TIMED_OUT = NoReply(sent=True)
 """The result of a request whose sender stopped waiting. Only `is` tells it from that of a lost connection."""
@@ -80,10 +80,23 @@ class RoutedTransport:
         return self._direct.is_quiet(self._routes[node_id].via if is_routed else node_id)
 
 
-async def send_request(transport: Transport, node_id: int, request: PeerRequest, timeout_s: float) -> PeerResult:
+async def send_request(
+    transport: Transport,
+    node_id: int,
+    request: PeerRequest,
+    timeout_s: float,
+    on_late_reply: Callable[[PeerResult], None] | None = None,
+) -> PeerResult:
     """Send one request to a node and return its reply, or TIMED_OUT if none arrives within the timeout."""
     reply: asyncio.Future[PeerResult] = asyncio.get_running_loop().create_future()
-    transport.send(node_id, request, lambda _, result: set_result_once(reply, result))
+
+    def on_reply(_: int, result: PeerResult) -> None:
+        if not reply.done():
+            reply.set_result(result)
+        elif on_late_reply is not None:
+            on_late_reply(result)
+
+    transport.send(node_id, request, on_reply)
     try:
         async with asyncio.timeout(timeout_s):
             return await reply

@@ -29,6 +29,7 @@ from typing import assert_never
 import structlog
 
 from kvstore.cluster.coordination.services import NodeServices
+from kvstore.cluster.link.transport import send_request
 from kvstore.cluster.locks.managed_lock import ManagedLock, granted_outcome, outcome_of_change
 from kvstore.cluster.locks.replicated_register import ReplicatedRegisters, change_failure_of
 from kvstore.cluster.locks.wait_queue import TICKETS_PER_MS
@@ -244,20 +245,16 @@ class LockManager:
 
         A late reply still removes a client that has left, or each later release would wait for its slow node again.
         """
-        replied: asyncio.Future[PeerResult] = asyncio.get_running_loop().create_future()
 
-        def on_reply(node_id: int, reply: PeerResult) -> None:
-            if not replied.done():
-                replied.set_result(reply)
-            elif isinstance(reply, LockWaiterReply) and reply.yes is False:
+        def on_late_reply(reply: PeerResult) -> None:
+            if isinstance(reply, LockWaiterReply) and reply.yes is False:
                 self._remove_waiter(waiting.key, waiting.node_id, waiting.number)
 
         timeout_s = CONFIRM_TIMEOUT_S + self._context.peer_health.distances.round_trip_s(waiting.node_id)
-        self._context.transport.send(waiting.node_id, LockConfirm(waiting.number), on_reply)
-        with suppress(TimeoutError):
-            async with asyncio.timeout(timeout_s):
-                if isinstance(reply := await replied, LockWaiterReply):
-                    return reply.yes
+        request = LockConfirm(waiting.number)
+        reply = await send_request(self._context.transport, waiting.node_id, request, timeout_s, on_late_reply)
+        if isinstance(reply, LockWaiterReply):
+            return reply.yes
         self._unresponsive_until_s[waiting.node_id] = self._clock.monotonic_s() + SKIP_UNRESPONSIVE_S
         return None
 
