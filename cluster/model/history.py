@@ -44,7 +44,7 @@ EXPIRY_TOLERANCE_MS = 1_000
 SET_BACK_MS = 10_000
 """A clock that is further behind an earlier entry has been set back. The nodes' clocks can differ by less."""
 VERSION_LEAD_MS = 60_000
-"""How far versions can be ahead of right clocks. Each recovery adds 13 s, and a restore doubles the lead."""
+"""Versions that are further ahead point to a wrong clock. A recovery alone puts them about 13 s ahead."""
 _NAME_BYTES_MAX = 960
 """A longer key is cut to this length and followed by its hash, so that the name of its history is a valid key."""
 
@@ -95,7 +95,7 @@ class Entry(Struct, frozen=True, array_like=True):
     is_renewed: bool = False
     """True if the next entry is a touch or a registration's renewal of this value. Releases before 0.5 drop this."""
     clock_ms: int = 0
-    """The clock's time, if `time_ms` had to be far later to follow other entries. Releases before 0.5 drop this."""
+    """The clock's time, if `time_ms` is later than clock skew explains. Releases before 0.5 drop this."""
 
     @classmethod
     def of(cls, record: Record, time_ms: int, author: Author | None = None) -> Entry:
@@ -227,9 +227,9 @@ class History(Struct, frozen=True, array_like=True):
         if current.version <= (self.entries[0].version if self.entries else NONE):
             return self, {}
         written_ms = unix_ms_of(current.version)
-        if now_ms < written_ms <= now_ms + VERSION_LEAD_MS:
-            written_ms = now_ms
-        entry = replace(Entry.of(current, max(written_ms, self.last_ms)), before=Before.UNKNOWN)
+        is_far_ahead = written_ms > now_ms + VERSION_LEAD_MS
+        time_ms = max(written_ms if is_far_ahead else min(written_ms, now_ms), self.last_ms)
+        entry = replace(Entry.of(current, time_ms), before=Before.UNKNOWN, clock_ms=now_ms if is_far_ahead else 0)
         return self._with_newest(entry), self.value_writes(entry, current)
 
     def may_lack_current(self, coverage: Coverage, now_ms: int) -> bool:
@@ -240,6 +240,10 @@ class History(Struct, frozen=True, array_like=True):
     def last_ms(self) -> int:
         """The lowest time that the next entry may have."""
         return self.entries[0].time_ms if self.entries else self.since_ms
+
+    def is_dated_ahead(self, now_ms: int) -> bool:
+        """Return True if the newest entry is known to be dated after its clock, and that time has not come yet."""
+        return bool(self.entries) and self.entries[0].clock_ms > 0 and self.last_ms > now_ms
 
     def value_writes(self, entry: Entry, record: Record) -> Writes:
         return {self.value_key(entry): record.value} if entry.has_value_key else {}
@@ -359,14 +363,24 @@ class PreparedChange(NamedTuple):
     """The names of the values that are written with the change."""
 
     def finish(
-        self, time_ms: int, now_ms: int, coverage: Coverage, *, may_page: bool = True, ahead_ms: int = 0
+        self,
+        time_ms: int,
+        now_ms: int,
+        coverage: Coverage,
+        *,
+        is_dated_ahead: bool = False,
+        may_page: bool = True,
+        ahead_ms: int = 0,
     ) -> tuple[Writes, bool]:
         """Return the remaining writes, and whether they add leftovers. `time_ms` is at least `history.last_ms`.
+
+        Pass `is_dated_ahead` if any history of the transaction is dated ahead. Without it, a small lead of `time_ms`
+        counts as clock skew.
 
         `ahead_ms` is how far `now_ms` is ahead of the cluster's time, by which the older entries age. The new entry's
         time ignores it, because the cluster's time can come from a clock that is behind.
         """
-        clock_ms = now_ms if time_ms > now_ms + SET_BACK_MS else 0
+        clock_ms = now_ms if time_ms > now_ms + (0 if is_dated_ahead else SET_BACK_MS) else 0
         full = self.history._with_newest(replace(self.entry, time_ms=time_ms, clock_ms=clock_ms))  # noqa: SLF001
         had_leftovers = full.has_leftovers
         aged_until_ms = now_ms - ahead_ms if ahead_ms or clock_ms else time_ms

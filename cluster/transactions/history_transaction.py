@@ -81,20 +81,27 @@ class HistoryTransaction(Transaction):
             recordings = (first, *(each.recording for each in later))
             policy_times = [recording.coverage[change.history.key].changed_ms for recording in recordings]
             time_ms = max(time_ms, first.now_ms(), change.history.last_ms, *policy_times)
+        is_ahead = any(change.history.is_dated_ahead(first.now_ms()) for change, first, _ in self._prepared)
         writes: Writes = {}
         for change, recording, later in self._prepared:
             key = change.history.key
-            writes |= self._add_entry(change, recording, time_ms)
+            writes |= self._add_entry(change, recording, time_ms, is_dated_ahead=is_ahead)
             for each in later:
                 if (prepared := _prepare(key, each, writes[history_key(key)], writes)) is not None:
-                    writes |= self._add_entry(prepared, each.recording, max(time_ms, prepared.history.last_ms))
+                    later_ms = max(time_ms, prepared.history.last_ms)
+                    writes |= self._add_entry(prepared, each.recording, later_ms, is_dated_ahead=is_ahead)
         return writes
 
-    def _add_entry(self, change: PreparedChange, recording: Recording, time_ms: int) -> Writes:
+    def _add_entry(self, change: PreparedChange, recording: Recording, time_ms: int, *, is_dated_ahead: bool) -> Writes:
         history = change.history
         coverage = recording.coverage[history.key]
         added, has_leftovers = change.finish(
-            time_ms, recording.now_ms(), coverage, may_page=recording.may_page, ahead_ms=recording.ahead_ms
+            time_ms,
+            recording.now_ms(),
+            coverage,
+            is_dated_ahead=is_dated_ahead,
+            may_page=recording.may_page,
+            ahead_ms=recording.ahead_ms,
         )
         if has_leftovers:
             recording.keys_with_leftovers.add(history.key)

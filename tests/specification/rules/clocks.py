@@ -24,6 +24,8 @@ TTL_S = 100.0
 """This is longer than the period for which a watch keeps expiry times in memory."""
 BRIEF_TTL_S = 4.0
 """This is shorter than the allowed clock offset."""
+CAUGHT_UP_S = 8.0
+"""Clocks that both count as right can be this far apart."""
 
 
 def is_virtual(machine: ClockRules) -> bool:
@@ -63,6 +65,26 @@ class ClockRules(WatchRules):
             del expected["ahead"]  # Once its time has come, nothing shows that this entry is misdated.
             self._check_plan(client, late, expected)
             self._jump(-jump_s)
+
+    @step(when=is_virtual, has_caller=False)
+    def roll_back_while_clocks_catch_up(self) -> None:
+        """A key that is known to be dated ahead passes the doubt on, even when its lead could be mere clock skew."""
+        keys = ["changed", "resumed"] if self.store.is_cluster else ["changed"]
+        with self._store_in_the_past() as (client, jump_s):
+            for prefix in ("changed", "resumed"):
+                self.succeed(client.set_policy, prefix, keep_versions=20)
+            self._write(client, "first", *keys)
+            self.succeed(client.remove_policy, "resumed")
+            self._jump(jump_s)
+            ahead = self._write(client, "ahead", *keys)
+            self._jump(-jump_s)
+            self.succeed(client.set_policy, "resumed", keep_versions=20)
+            self._write(client, "corrected", "changed")
+            self._jump(rest_s := ahead.timestamp() - CAUGHT_UP_S - PAUSE_S - self.environment.now())
+            moments = {f"{key}/new": self._write(client, "good", key, f"{key}/new") for key in keys}
+            for key, moment in moments.items():
+                self._check_plan(client, moment, {key: "unknown"})
+            self._jump(-rest_s)
 
     @step(when=is_virtual, has_caller=False)
     def roll_back_after_clocks_were_behind(self) -> None:
