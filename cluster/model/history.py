@@ -177,6 +177,8 @@ class History(Struct, frozen=True, array_like=True):
     unchanged: tuple[Span, ...] = ()
     """The spans of removed entries that had the state of the newest one. A repeated rollback needs them."""
     has_leftovers: bool = False
+    ahead_until_ms: int = 0
+    """The time of the latest entry with a `clock_ms`, which may be gone by now. Releases before 0.5 drop this."""
 
     @classmethod
     def decode(cls, key: bytes, value: bytes | None) -> History:
@@ -242,8 +244,8 @@ class History(Struct, frozen=True, array_like=True):
         return self.entries[0].time_ms if self.entries else self.since_ms
 
     def is_dated_ahead(self, now_ms: int) -> bool:
-        """Return True if the newest entry is known to be dated after its clock, and that time has not come yet."""
-        return bool(self.entries) and self.entries[0].clock_ms > 0 and self.last_ms > now_ms
+        """Return True if an entry was dated after its clock, and its time is later than `now_ms`."""
+        return self.ahead_until_ms > now_ms
 
     def value_writes(self, entry: Entry, record: Record) -> Writes:
         return {self.value_key(entry): record.value} if entry.has_value_key else {}
@@ -275,7 +277,13 @@ class History(Struct, frozen=True, array_like=True):
             self.entries[0].expires_at_ms,
         )
         count = self.count + 1 if self.count else self.stored_count + 1
-        return replace(self, entries=(entry, *self.entries), count=count, unchanged=self.unchanged if is_same else ())
+        return replace(
+            self,
+            entries=(entry, *self.entries),
+            count=count,
+            unchanged=self.unchanged if is_same else (),
+            ahead_until_ms=entry.time_ms if entry.clock_ms else self.ahead_until_ms,
+        )
 
     @property
     def stored_count(self) -> int:
@@ -307,7 +315,7 @@ class History(Struct, frozen=True, array_like=True):
         entries = self.entries
         has_leftovers = self.has_leftovers or bool(self.pages) or any(each.has_value_key for each in entries[kept:])
         if not kept:
-            return History(self.key, since_ms=self.last_ms, has_leftovers=has_leftovers)
+            return replace(self.erased(), has_leftovers=has_leftovers)
         newest = entries[0]
         spans = [
             span_between(entry, entries[index - 1])
@@ -316,12 +324,20 @@ class History(Struct, frozen=True, array_like=True):
         ]
         if self.is_complete and newest.size is None:
             spans.append(span_before(entries[-1], self.since_ms, is_first=True))
-        unchanged = (*spans, *self.unchanged)[:SPANS_MAX]
-        return History(self.key, entries[:kept], False, kept, (), False, self.since_ms, unchanged, has_leftovers)
+        return replace(
+            self,
+            entries=entries[:kept],
+            is_complete=False,
+            count=kept,
+            pages=(),
+            pages_are_complete=False,
+            unchanged=(*spans, *self.unchanged)[:SPANS_MAX],
+            has_leftovers=has_leftovers,
+        )
 
     def erased(self) -> History:
         """Return the head that remembers only that there was a history until now."""
-        return History(self.key, since_ms=self.last_ms, has_leftovers=True)
+        return History(self.key, since_ms=self.last_ms, has_leftovers=True, ahead_until_ms=self.ahead_until_ms)
 
     def is_needed(self, coverage: Coverage, now_ms: int) -> bool:
         """Return False if the head has no entries, and a rollback does not need to know of its erasure."""

@@ -202,7 +202,10 @@ class Timeline:
             return True
         clocks_ms = [entry.clock_ms or entry.time_ms for entry in later]
         if len(later) == len(self._stored):
-            clocks_ms += [span.until_ms for span in self.history.unchanged if span.since_ms <= at_ms < span.until_ms]
+            ends_ms = [span.until_ms for span in self.history.unchanged if span.since_ms <= at_ms < span.until_ms]
+            if ends_ms and self.history.is_dated_ahead(at_ms):  # A span does not have the `clock_ms` of its entries.
+                return True
+            clocks_ms += ends_ms
         if not clocks_ms:
             return False
         return clocks_ms[-1] <= at_ms or min(self._now_ms, *clocks_ms) < clocks_ms[-1] - SET_BACK_MS

@@ -76,11 +76,13 @@ def test_formats_of_release_0_3_are_pinned() -> None:
     head, table = msgpack.decode(PAGED_HEAD), msgpack.decode(POLICIES_WITH_PERIODS)
     head[4][0].append(None)  # Later releases have added fields, which that release ignores.
     head[1][0] += [False, 0]
+    head.append(0)
     table["by_prefix"][b""] |= {"keys_max": 0, "bytes_max": 0}
     assert (HEAD.encode(), TABLE.encode()) == (msgpack.encode(head), msgpack.encode(table))
     erased = History.decode(b"", ERASED_HEAD)
     erased_head = msgpack.decode(ERASED_HEAD)
     erased_head[1][0] += [False, 0]
+    erased_head.append(0)
     assert (erased.entries, erased.since_ms, HEAD.erased().encode()) == ((), T_MS, msgpack.encode(erased_head))
     assert PolicyTable.decode(POLICIES_WITH_PERIODS) == TABLE
     assert HEAD.page_key(HEAD.pages[0]) == HEAD.value_prefix + b"0000000000000006-page"
@@ -101,3 +103,9 @@ def test_entry_after_a_clock_correction_is_pinned() -> None:
     page = (Entry(7, 9, None, 1, b"v", is_renewed=True, clock_ms=5),)
     pinned = bytes.fromhex("919d0709c001c40176a000c4000000c2c305")
     assert (decode_page(pinned), msgpack.encode(page)) == (page, pinned)
+
+
+def test_head_that_is_dated_ahead_is_pinned() -> None:
+    head = History(b"a", (Entry(7, 9, None, 1, b"v", clock_ms=5),), ahead_until_ms=9)
+    pinned = bytes.fromhex("9ac40161919d0709c001c40176a000c4000000c2c205c3c090c20090c209")
+    assert (History.decode(b"", pinned), head.encode()) == (head, pinned)

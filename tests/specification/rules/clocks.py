@@ -69,21 +69,26 @@ class ClockRules(WatchRules):
     @step(when=is_virtual, has_caller=False)
     def roll_back_while_clocks_catch_up(self) -> None:
         """A key that is known to be dated ahead passes the doubt on, even when its lead could be mere clock skew."""
-        keys = ["changed", "resumed"] if self.store.is_cluster else ["changed"]
+        keys = ["changed", "erased", "resumed"] if self.store.is_cluster else ["changed", "erased"]
         with self._store_in_the_past() as (client, jump_s):
-            for prefix in ("changed", "resumed"):
+            for prefix in ("changed", "erased", "resumed"):
                 self.succeed(client.set_policy, prefix, keep_versions=20)
+            self.succeed(client.set_policy, "trimmed", keep_versions=2)
             self._write(client, "first", *keys)
             self.succeed(client.remove_policy, "resumed")
             self._jump(jump_s)
             ahead = self._write(client, "ahead", *keys)
             self._jump(-jump_s)
             self.succeed(client.set_policy, "resumed", keep_versions=20)
-            self._write(client, "corrected", "changed")
+            existed = self._write(client, "corrected", "changed", "erased", "trimmed")
+            self.succeed(client.erase_history, "erased")
             self._jump(rest_s := ahead.timestamp() - CAUGHT_UP_S - PAUSE_S - self.environment.now())
             moments = {f"{key}/new": self._write(client, "good", key, f"{key}/new") for key in keys}
             for key, moment in moments.items():
                 self._check_plan(client, moment, {key: "unknown"})
+            self.environment.sleep(CAUGHT_UP_S)
+            self._put_and_delete(client, "trimmed")
+            self._check_plan(client, existed, {"trimmed": "unknown"})
             self._jump(-rest_s)
 
     @step(when=is_virtual, has_caller=False)
