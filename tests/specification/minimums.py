@@ -53,12 +53,15 @@ RESULTS_ON_NODES = {
     "back_up": {"incremental backup read": 10},
     "put": {"result NotAllowed": 100},
 }
-ON_ETCD = {
-    "locks": ("return_as_stale_holder", "queue_for_lock", "run_command_under_lock"),
-    "mirrors": ("read_mirrors_in_outage",),
-    "watches": ("resume_watch", "watch_a_key_disappear"),
+ON_SLOW_STORES = {
+    "etcd": {
+        "locks": ("return_as_stale_holder", "queue_for_lock", "run_command_under_lock"),
+        "mirrors": ("read_mirrors_in_outage",),
+        "watches": ("resume_watch", "watch_a_key_disappear"),
+    },
+    "large": {"clocks": ("write_after_a_correction",)},
 }
-"""etcd is too slow for all minimums. These rules reach code that no other store runs."""
+"""These stores are too slow for all minimums. The listed rules reach code there that no other store runs."""
 ONLY_ON_NODES = {
     "lose_response_to_a_write",
     "lose_response_to_a_lock_request",
@@ -95,7 +98,7 @@ def shortfalls(store: str, area: str, seen: Counter[str]) -> Iterator[Requiremen
 
 
 def _requirements(store: str) -> Iterator[Requirement]:
-    for area, names in ON_ETCD.items() if store == "etcd" else ():
+    for area, names in ON_SLOW_STORES.get(store, {}).items():
         yield from (Requirement(f"rule {name}", CALLER_MIN, area, name) for name in names)
     for name, (rule, area) in _rules(store).items():
         results = RESULTS.get(name, {}) | (RESULTS_ON_NODES.get(name, {}) if store == "node" else {})

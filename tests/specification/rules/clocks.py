@@ -46,7 +46,8 @@ class ClockRules(WatchRules):
 
     @step(when=is_virtual, has_caller=False)
     def roll_back_after_a_correction(self) -> None:
-        with self._store_in_the_past() as (client, jump_s):
+        with self._store_in_the_past() as (store, jump_s):
+            client = store.connect()
             self.succeed(client.set_policy, "", keep_versions=self.dice.one_of(3, 20))
             self._write(client, "before", "both", "right")
             self._jump(jump_s)
@@ -70,7 +71,8 @@ class ClockRules(WatchRules):
     def roll_back_while_clocks_catch_up(self) -> None:
         """A key that is known to be dated ahead passes the doubt on, even when its lead could be mere clock skew."""
         keys = ["changed", "erased", "resumed"] if self.store.is_cluster else ["changed", "erased"]
-        with self._store_in_the_past() as (client, jump_s):
+        with self._store_in_the_past() as (store, jump_s):
+            client = store.connect()
             for prefix in ("changed", "erased", "resumed"):
                 self.succeed(client.set_policy, prefix, keep_versions=20)
             self.succeed(client.set_policy, "trimmed", keep_versions=2)
@@ -93,7 +95,8 @@ class ClockRules(WatchRules):
 
     @step(when=is_virtual, has_caller=False)
     def roll_back_after_clocks_were_behind(self) -> None:
-        with self._store_in_the_past() as (client, jump_s):
+        with self._store_in_the_past() as (store, jump_s):
+            client = store.connect()
             self.succeed(client.set_policy, "", keep_versions=20)
             before = self._write(client, "before", "once", "twice", "right")
             self._jump(-jump_s)
@@ -145,15 +148,21 @@ class ClockRules(WatchRules):
     @step(when=is_virtual, has_caller=False)
     def write_after_a_correction(self) -> None:
         """A key remembers the request ids that were made while the clocks were ahead."""
-        with self._store_in_the_past() as (client, jump_s):
+        with self._store_in_the_past() as (store, jump_s):
+            client = store.connect()
             for seconds in (0, jump_s, -jump_s):
                 self._jump(seconds)
                 self.succeed(client.get, "another key")  # The client learns the new time from a response.
                 self.succeed(client.put, "key", "0")
+            for endpoint in store.endpoints if store.is_cluster else ():  # One of them may be no replica of the key.
+                client = store.connect(endpoints=endpoint, routing=False)
+                self.succeed(client.get, "another key")
+                self.succeed(client.put, "key", "0")
 
     @step(when=is_virtual, has_caller=False)
     def resume_watch_after_a_correction(self) -> None:
-        with self._store_in_the_past() as (client, jump_s):
+        with self._store_in_the_past() as (store, jump_s):
+            client = store.connect()
             self.succeed((watch := client.watch("")).begin)
             self.succeed(client.put, "key", "1", ttl=TTL_S)
             last_id = self.succeed(watch.next, EVENT_TIMEOUT_S).id
@@ -227,13 +236,13 @@ class ClockRules(WatchRules):
 
     @contextmanager
     def _store_in_the_past(self) -> Iterator[tuple[Any, float]]:
-        """Set the clocks back, and yield a client of a new store and the size of that jump.
+        """Set the clocks back, and yield a new store and the size of that jump.
 
         The model's time cannot go back. So the block uses another store, and treats the model's time as the wrong one.
         """
         self._jump(-(jump_s := self.dice.choice(JUMPS_S)))
         with closing(self._target(self.environment)) as store:
-            yield store.connect(), jump_s
+            yield store, jump_s
         self._jump(jump_s)
 
     def _jump(self, seconds: float) -> None:
