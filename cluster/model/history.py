@@ -107,6 +107,10 @@ class Entry(Struct, frozen=True, array_like=True):
         is_registration = is_registration and bool(record.expires_at_ms)
         return cls(record.version, time_ms, token, len(value), inline, *details, is_registration=is_registration)
 
+    def dated(self, time_ms: int, now_ms: int, skew_ms: int = SET_BACK_MS) -> Entry:
+        """Return the entry with this time. It notes the clock's time too, if that is earlier by more than `skew_ms`."""
+        return replace(self, time_ms=time_ms, clock_ms=now_ms if time_ms > now_ms + skew_ms else 0)
+
     @property
     def has_value_key(self) -> bool:
         return self.size is not None and self.size > INLINE_BYTES_MAX
@@ -229,9 +233,9 @@ class History(Struct, frozen=True, array_like=True):
         if current.version <= (self.entries[0].version if self.entries else NONE):
             return self, {}
         written_ms = unix_ms_of(current.version)
-        is_far_ahead = written_ms > now_ms + VERSION_LEAD_MS
-        time_ms = max(written_ms if is_far_ahead else min(written_ms, now_ms), self.last_ms)
-        entry = replace(Entry.of(current, time_ms), before=Before.UNKNOWN, clock_ms=now_ms if is_far_ahead else 0)
+        if now_ms < written_ms <= now_ms + VERSION_LEAD_MS:
+            written_ms = now_ms
+        entry = replace(Entry.of(current, 0), before=Before.UNKNOWN).dated(max(written_ms, self.last_ms), now_ms)
         return self._with_newest(entry), self.value_writes(entry, current)
 
     def may_lack_current(self, coverage: Coverage, now_ms: int) -> bool:
@@ -379,27 +383,19 @@ class PreparedChange(NamedTuple):
     """The names of the values that are written with the change."""
 
     def finish(
-        self,
-        time_ms: int,
-        now_ms: int,
-        coverage: Coverage,
-        *,
-        is_dated_ahead: bool = False,
-        may_page: bool = True,
-        ahead_ms: int = 0,
+        self, time_ms: int, now_ms: int, coverage: Coverage, *, skew_ms: int, may_page: bool = True, ahead_ms: int = 0
     ) -> tuple[Writes, bool]:
         """Return the remaining writes, and whether they add leftovers. `time_ms` is at least `history.last_ms`.
 
-        Pass `is_dated_ahead` if any history of the transaction is dated ahead. Without it, a small lead of `time_ms`
-        counts as clock skew.
+        `skew_ms` is the largest lead of `time_ms` that may come from another right clock.
 
         `ahead_ms` is how far `now_ms` is ahead of the cluster's time, by which the older entries age. The new entry's
         time ignores it, because the cluster's time can come from a clock that is behind.
         """
-        clock_ms = now_ms if time_ms > now_ms + (0 if is_dated_ahead else SET_BACK_MS) else 0
-        full = self.history._with_newest(replace(self.entry, time_ms=time_ms, clock_ms=clock_ms))  # noqa: SLF001
+        newest = self.entry.dated(time_ms, now_ms, skew_ms)
+        full = self.history._with_newest(newest)  # noqa: SLF001
         had_leftovers = full.has_leftovers
-        aged_until_ms = now_ms - ahead_ms if ahead_ms or clock_ms else time_ms
+        aged_until_ms = now_ms - ahead_ms if ahead_ms or newest.clock_ms else time_ms
         history = replace(full, has_leftovers=False).trimmed(coverage, aged_until_ms)
         dropped = [full.value_key(entry) for entry in full.entries[len(history.entries) :] if entry.has_value_key]
         writes: Writes = {}

@@ -15,7 +15,7 @@ from collections import defaultdict
 from msgspec import Struct
 from msgspec.structs import replace
 
-from kvstore.cluster.model.history import History, PreparedChange, Writes, history_key
+from kvstore.cluster.model.history import SET_BACK_MS, History, PreparedChange, Writes, history_key
 from kvstore.cluster.model.intents import BUSY, TxnAttempt, WriteIntent
 from kvstore.cluster.model.operations import AtomicOperation, SetAction, is_touch_only
 from kvstore.cluster.model.requests import ALWAYS, Condition, ConditionKind
@@ -82,24 +82,24 @@ class HistoryTransaction(Transaction):
             policy_times = [recording.coverage[change.history.key].changed_ms for recording in recordings]
             time_ms = max(time_ms, first.now_ms(), change.history.last_ms, *policy_times)
         is_ahead = any(change.history.is_dated_ahead(first.now_ms()) for change, first, _ in self._prepared)
+        skew_ms = 0 if is_ahead else SET_BACK_MS
         writes: Writes = {}
         for change, recording, later in self._prepared:
             key = change.history.key
-            writes |= self._add_entry(change, recording, time_ms, is_dated_ahead=is_ahead)
+            writes |= self._add_entry(change, recording, time_ms, skew_ms)
             for each in later:
                 if (prepared := _prepare(key, each, writes[history_key(key)], writes)) is not None:
-                    later_ms = max(time_ms, prepared.history.last_ms)
-                    writes |= self._add_entry(prepared, each.recording, later_ms, is_dated_ahead=is_ahead)
+                    writes |= self._add_entry(prepared, each.recording, max(time_ms, prepared.history.last_ms), skew_ms)
         return writes
 
-    def _add_entry(self, change: PreparedChange, recording: Recording, time_ms: int, *, is_dated_ahead: bool) -> Writes:
+    def _add_entry(self, change: PreparedChange, recording: Recording, time_ms: int, skew_ms: int) -> Writes:
         history = change.history
         coverage = recording.coverage[history.key]
         added, has_leftovers = change.finish(
             time_ms,
             recording.now_ms(),
             coverage,
-            is_dated_ahead=is_dated_ahead,
+            skew_ms=skew_ms,
             may_page=recording.may_page,
             ahead_ms=recording.ahead_ms,
         )

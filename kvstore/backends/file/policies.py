@@ -79,10 +79,9 @@ class FilePolicies:
                 changes += [change] if change else []
             file.put(key, record)
         time_ms = max([now_ms, *(change.history.last_ms for change in changes)])
-        is_ahead = any(change.history.is_dated_ahead(now_ms) for change in changes)
         for change in changes:
             key = change.history.key
-            writes, has_leftovers = change.finish(time_ms, now_ms, self.table.coverage_of(key), is_dated_ahead=is_ahead)
+            writes, has_leftovers = change.finish(time_ms, now_ms, self.table.coverage_of(key), skew_ms=0)
             write_history(file, writes)
             if has_leftovers or change.history.has_leftovers:
                 self.tidy(file, read_history(file, key), now_ms, LEFTOVERS_PER_CHANGE)

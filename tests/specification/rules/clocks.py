@@ -70,10 +70,10 @@ class ClockRules(WatchRules):
     @step(when=is_virtual, has_caller=False)
     def roll_back_while_clocks_catch_up(self) -> None:
         """A key that is known to be dated ahead passes the doubt on, even when its lead could be mere clock skew."""
-        keys = ["changed", "erased", "resumed"] if self.store.is_cluster else ["changed", "erased"]
+        keys = ("changed", "erased", "resumed")
         with self._store_in_the_past() as (store, jump_s):
             client = store.connect()
-            for prefix in ("changed", "erased", "resumed"):
+            for prefix in keys:
                 self.succeed(client.set_policy, prefix, keep_versions=20)
             self.succeed(client.set_policy, "trimmed", keep_versions=2)
             self._write(client, "first", *keys)
