@@ -208,7 +208,7 @@ class Timeline:
             clocks_ms += ends_ms
         if not clocks_ms:
             return False
-        return clocks_ms[-1] <= at_ms or min(self._now_ms, *clocks_ms) < clocks_ms[-1] - SET_BACK_MS
+        return min(clocks_ms) <= at_ms or min(self._now_ms, *clocks_ms) < clocks_ms[-1] - SET_BACK_MS
 
     def _may_split_transaction(self, at_ms: int) -> bool:
         """Return True if release 0.2 may have put this key's part of a transaction after the time, and the rest before.

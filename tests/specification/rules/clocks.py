@@ -24,7 +24,7 @@ TTL_S = 100.0
 """This is longer than the period for which a watch keeps expiry times in memory."""
 BRIEF_TTL_S = 4.0
 """This is shorter than the allowed clock offset."""
-CAUGHT_UP_S = 8.0
+CAUGHT_UP_S = 9.5
 """Clocks that both count as right can be this far apart."""
 
 
@@ -79,13 +79,14 @@ class ClockRules(WatchRules):
             self._write(client, "first", *keys)
             self.succeed(client.remove_policy, "resumed")
             self._jump(jump_s)
-            ahead = self._write(client, "ahead", *keys)
+            ahead = self._write(client, "ahead", *keys, "changed/late")
             self._jump(-jump_s)
             self.succeed(client.set_policy, "resumed", keep_versions=20)
             existed = self._write(client, "corrected", "changed", "erased", "trimmed")
             self.succeed(client.erase_history, "erased")
-            self._jump(rest_s := ahead.timestamp() - CAUGHT_UP_S - PAUSE_S - self.environment.now())
-            moments = {f"{key}/new": self._write(client, "good", key, f"{key}/new") for key in keys}
+            self._jump(rest_s := ahead.timestamp() - 1 - CAUGHT_UP_S - PAUSE_S - self.environment.now())
+            moments = {"changed/late": self._write(client, "good", "changed", "changed/late")}
+            moments |= {f"{key}/new": self._write(client, "good", key, f"{key}/new") for key in keys}
             for key, moment in moments.items():
                 self._check_plan(client, moment, {key: "unknown"})
             self.environment.sleep(CAUGHT_UP_S)
