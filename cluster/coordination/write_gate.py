@@ -51,7 +51,8 @@ class WriteGate:
         self._requested: dict[str, _Hold] = {}
         """The holds that wait for the next period."""
         self._held = KeySet(())
-        self._waiting: list[tuple[Sequence[bytes], Callable[[], None]]] = []
+        self._waiting: list[tuple[Sequence[bytes], float, Callable[[], None]]] = []
+        """The keys, the deadline and the start of each delayed write."""
         self._began_s = 0.0
         self._length_s = 0.0
         self._gap_end_s = -inf
@@ -72,7 +73,7 @@ class WriteGate:
             (held if self._must_wait(key, timeout_s) else free).append(index)
         if held:
             self.delayed += 1
-            self._waiting.append(([keys[index] for index in held], partial(begin, held)))
+            self._waiting.append(([keys[index] for index in held], self._now_s() + timeout_s, partial(begin, held)))
         if free:
             begin(free)
 
@@ -82,7 +83,7 @@ class WriteGate:
         deadline_s = self._now_s() + timeout_s
         self.delayed += 1
         released: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self._waiting.append((keys, partial(set_result_once, released, None)))
+        self._waiting.append((keys, deadline_s, partial(set_result_once, released, None)))
         await released
         return max(deadline_s - self._now_s(), 0.001)
 
@@ -135,6 +136,7 @@ class WriteGate:
         self.holds |= self._requested
         self._requested = {}
         self._update_held()
+        self._start_waiting()  # The period may now end after their deadlines.
 
     def _reply_if_drained(self, hold: _Hold) -> None:
         if self._is_drained(hold):
@@ -157,10 +159,13 @@ class WriteGate:
             now_s = self._now_s()
             self._gap_end_s = now_s + GAP_SHARE * min(now_s - self._began_s, self._length_s)
         self._update_held()
+        self._start_waiting()
+
+    def _start_waiting(self) -> None:
         waiting, self._waiting = self._waiting, []
-        for keys, begin in waiting:
-            if any(key in self._held for key in keys):
-                self._waiting.append((keys, begin))
+        for keys, deadline_s, begin in waiting:
+            if any(self._must_wait(key, deadline_s - self._now_s()) for key in keys):
+                self._waiting.append((keys, deadline_s, begin))
             else:
                 call_safely(begin)
 
