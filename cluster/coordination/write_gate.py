@@ -52,7 +52,7 @@ class WriteGate:
         """The holds that wait for the next period."""
         self._held = KeySet(())
         self._waiting: list[tuple[Sequence[bytes], float, Callable[[], None]]] = []
-        """The keys, the deadline and the start of each delayed write."""
+        """The keys and the deadline of each delayed write, and the function that starts it."""
         self._began_s = 0.0
         self._length_s = 0.0
         self._gap_end_s = -inf
@@ -136,7 +136,7 @@ class WriteGate:
         self.holds |= self._requested
         self._requested = {}
         self._update_held()
-        self._start_waiting()  # The period may now end after their deadlines.
+        self._start_waiting()  # A longer period can end after the deadline of a waiting write.
 
     def _reply_if_drained(self, hold: _Hold) -> None:
         if self._is_drained(hold):

@@ -44,7 +44,7 @@ EXPIRY_TOLERANCE_MS = 1_000
 SET_BACK_MS = 10_000
 """A clock that is further behind an earlier entry has been set back. The nodes' clocks can differ by less."""
 VERSION_LEAD_MS = 60_000
-"""Versions that are further ahead point to a wrong clock. A recovery alone puts them about 13 s ahead."""
+"""A version that is further ahead counts as a clock jump. One recovery puts versions about 13 s ahead."""
 _NAME_BYTES_MAX = 960
 """A longer key is cut to this length and followed by its hash, so that the name of its history is a valid key."""
 
@@ -182,7 +182,7 @@ class History(Struct, frozen=True, array_like=True):
     """The spans of removed entries that had the state of the newest one. A repeated rollback needs them."""
     has_leftovers: bool = False
     ahead_until_ms: int = 0
-    """The time of the latest entry with a `clock_ms`, which may be gone by now. Releases before 0.5 drop this."""
+    """The time of the latest entry with a `clock_ms`, even if it was removed. Releases before 0.5 drop this."""
 
     @classmethod
     def decode(cls, key: bytes, value: bytes | None) -> History:
@@ -226,7 +226,7 @@ class History(Struct, frozen=True, array_like=True):
         """Add an entry for the key's current value if it has none, as when the value is older than the policy.
 
         The entry has the time of its version. If that is up to VERSION_LEAD_MS after `now_ms`, it gets `now_ms`, or
-        later entries would inherit the lead. A larger lead stays, because it shows a rollback that a clock was wrong.
+        later entries would inherit the lead. A larger lead stays, so that a rollback reports the key as unknown.
         """
         if current is None or self.before(current)[0] is not Before.UNKNOWN:
             return self, {}
