@@ -71,6 +71,8 @@ class Heartbeats:
         self._peer_health = self.services.context.peer_health
         self._transport = self.services.context.transport
         self._reported_flags: dict[int, int] = {}
+        self._told_verified: set[int] = set()
+        """The peers that have replied to a heartbeat that this node sent after its startup check."""
         self._is_shutting_down = False
         self.on_round_trip: Callable[[int, float], None] = lambda node_id, seconds: None
         """Receives the peer's node id and the round-trip time, in seconds, of each heartbeat."""
@@ -94,10 +96,14 @@ class Heartbeats:
 
     def send_to_all(self, skipped: Container[int] = ()) -> None:
         heartbeat = self._new_heartbeat()
-        on_reply = partial(self._on_reply, self._clock.monotonic_s(), self.state_loss.boot_id)
+        on_reply = partial(self._on_reply, self._clock.monotonic_s(), heartbeat)
         for node_id in self._peers:
             if node_id not in skipped:
                 self._transport.send(node_id, heartbeat, on_reply)
+
+    def is_in_use_by(self, node_id: int) -> bool:
+        """Return True once a peer has connected to this node, and has learnt that its startup check has ended."""
+        return node_id in self._told_verified and node_id in self._peer_health.last_heartbeat_s
 
     def announce_shutdown(self) -> None:
         """Tell the other members, now and in every later heartbeat, that this node is shutting down."""
@@ -155,7 +161,7 @@ class Heartbeats:
         )
         respond(token, reply)
 
-    def _on_reply(self, sent_s: float, boot: int, node_id: int, reply: PeerResult) -> None:
+    def _on_reply(self, sent_s: float, heartbeat: Heartbeat, node_id: int, reply: PeerResult) -> None:
         if isinstance(reply, HeartbeatReply):
             round_trip_s = self._clock.monotonic_s() - sent_s
             self.on_round_trip(node_id, round_trip_s)
@@ -174,7 +180,9 @@ class Heartbeats:
             self.links.record(node_id, reply.missing_links)
             if reply.minority_wait_ms is not None:
                 self.ballot_expiry.note_report(node_id, sent_s, reply.minority_wait_ms)
-            self.state_loss.on_heartbeat_reply(node_id, reply, sent_s, boot)
+            if node_id not in self._told_verified and not heartbeat.health_flags & HealthFlag.UNVERIFIED:
+                self._told_verified.add(node_id)
+            self.state_loss.on_heartbeat_reply(node_id, reply, sent_s, heartbeat.boot_id)
 
     def _update_peer(self, node_id: int, protocol: int) -> None:
         self._peer_health.note_protocol(node_id, protocol)

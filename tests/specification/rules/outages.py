@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+from contextlib import closing
 from dataclasses import replace
+from http import HTTPStatus
 from typing import Any
+
+import aiohttp
 
 import kvstore
 from tests.specification.comparison import require
@@ -13,6 +17,7 @@ from tests.specification.model.site import Site
 from tests.specification.model.state import Refused
 from tests.specification.rules.operations import arguments
 from tests.specification.rules.writes import WriteRules
+from tests.specification.stores.targets import Target
 from tests.specification.world import KEYS
 
 DETECTION_S = 3.0
@@ -23,6 +28,8 @@ ORDERED_S = 1.05
 """Of two writes that are this far apart, the later one wins."""
 TIMEOUT_S = 0.2
 """The timeout of a request that must fail at the site."""
+REQUEST_DELAYS_S = ((0.0, 0.05), (0.1, 0.0))
+"""The delays of the peer requests to and from a distant node."""
 
 
 class RestartRules(WriteRules):
@@ -34,6 +41,12 @@ class RestartRules(WriteRules):
 
 def is_cut_off(machine: SiteRules) -> bool:
     return machine.site is not None
+
+
+async def _write_to_all_without_retry(store: Target) -> int:
+    url, headers = f"{store.endpoints[0]}/v1/kv/key?w=all", {"Authorization": f"Bearer {store.token}"}
+    async with aiohttp.request("PUT", url, headers=headers, data=b"1") as response:
+        return response.status
 
 
 class SiteRules(WriteRules):
@@ -67,6 +80,16 @@ class SiteRules(WriteRules):
         self.site = Site(self.model)
         self.note_outage()
         self.settle(DETECTION_S)
+
+    @step(when=lambda self: self.store.can_cut_off and not self.site, weight=0.7, has_caller=False)
+    def restart_distant_node(self) -> None:
+        """As soon as a restarted node is ready, the other nodes count it towards their quorums."""
+        with closing(type(self.store)(self.environment)) as store:
+            self.environment.run(store.stop_node(2))
+            self.environment.sleep(self.dice.uniform(0, 1))
+            self.environment.run(store.start_distant_node(2, *self.dice.choice(REQUEST_DELAYS_S)))
+            status = self.environment.run(_write_to_all_without_retry(store))
+            require(status == HTTPStatus.OK, "a write to all replicas failed although all nodes were ready", status)
 
     def _site_client(self) -> Any:
         caller = self.caller._replace(node=-1)

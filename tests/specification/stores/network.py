@@ -6,6 +6,7 @@ import asyncio
 import os
 import socket
 from asyncio.selector_events import _SelectorSocketTransport
+from collections import defaultdict, deque
 from collections.abc import Callable
 from contextlib import suppress
 from contextvars import ContextVar
@@ -30,6 +31,9 @@ class VirtualNetworkLoop(VirtualTimeLoop):
         """If true, the next HTTP response is not sent, and its connection breaks."""
         self.break_delay_s = 0.0
         """How long that connection stays open, which delays the client's retry."""
+        self.request_delays_s: dict[int, float] = {}
+        """How long the requests of other nodes take to reach each peer port."""
+        self._delayed: defaultdict[int, deque[tuple[asyncio.Transport, bytes]]] = defaultdict(deque)
         self._cut_off: int | None = None
         self._peer_links: WeakKeyDictionary[socket.socket, tuple[int, int]] = WeakKeyDictionary()
 
@@ -41,14 +45,22 @@ class VirtualNetworkLoop(VirtualTimeLoop):
                 with suppress(OSError):
                     sock.shutdown(socket.SHUT_RDWR)
 
-    def write_or_lose(self, transport: asyncio.Transport, data: bytes) -> None:
+    def write_or_lose(self, transport: _SelectorSocketTransport, data: bytes) -> None:
         if self.loses_next_response and bytes(data[:7]) == b"HTTP/1.":
             self.loses_next_response = False
             if self.break_delay_s:
                 self.call_later(self.break_delay_s, transport.abort)
             else:
                 transport.abort()
+        elif transport._sock and (port := self._peer_links.get(transport._sock, (0, 0))[1]) in self.request_delays_s:
+            self._delayed[port].append((transport, bytes(data)))  # Timers that are due together have no order.
+            self.call_later(self.request_delays_s[port], self._write_delayed, port)
         else:
+            _WRITE(transport, data)
+
+    def _write_delayed(self, port: int) -> None:
+        transport, data = self._delayed[port].popleft()
+        if not transport.is_closing():
             _WRITE(transport, data)
 
     def run_in_executor(self, executor: Any, func: Callable[..., Any], *args: Any) -> asyncio.Future[Any]:

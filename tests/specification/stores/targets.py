@@ -231,6 +231,14 @@ class Cluster(Target):
         await asyncio.create_task(_start_in_own_context(self._nodes[index]))
         await self._until(self._is_ready)
 
+    async def start_distant_node(self, index: int, inbound_s: float, outbound_s: float) -> None:
+        """Start a node whose peer requests are delayed, and return at the first moment at which it is ready."""
+        for number, config in enumerate(self._configs):
+            self.environment.loop.request_delays_s[config.peer.port] = inbound_s if number == index else outbound_s
+        started = self._nodes[index] = _new_node(self._configs[index])
+        await asyncio.create_task(_start_in_own_context(started))
+        await self._until(lambda each: each is not started or not each._view.not_ready_reasons(), 0.002)
+
     @contextmanager
     def two_nodes_with_different_clocks(self, ahead_s: float) -> Iterator[None]:
         """Restart the cluster without its last node, and with the first node's clock ahead. End both afterwards."""
