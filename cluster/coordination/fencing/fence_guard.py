@@ -74,7 +74,8 @@ class FenceGuard:
             found: object = await self._granted.check(fence, write.deadline_s - now_s())
             if isinstance(found, InvalidFence) and fence.number < found.lowest_usable:
                 lowest = FencingToken(fence.lock, found.lowest_usable)
-                found = await self._granted.shut_out(write.key, lowest, write.deadline_s)
+                # A purge that began before this write does not wait for it, but spares a record with a new ballot.
+                found = await self._granted.shut_out(write.key, lowest, write.deadline_s, force_accept=True)
             if isinstance(found, ReplicasUnavailable | NodeOverloaded):
                 write.report(found)
                 return

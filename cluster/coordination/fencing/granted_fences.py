@@ -14,6 +14,8 @@ import asyncio
 from collections import OrderedDict
 from typing import assert_never
 
+from msgspec.structs import replace
+
 from kvstore.cluster.coordination.expiry import new_read_back
 from kvstore.cluster.coordination.reading.listing import ReadFunction
 from kvstore.cluster.coordination.services import NodeServices
@@ -93,14 +95,16 @@ class GrantedFences:
         return None
 
     async def shut_out(
-        self, key: bytes, lowest: FencingToken, deadline_s: float
+        self, key: bytes, lowest: FencingToken, deadline_s: float, *, force_accept: bool = False
     ) -> Conflict | ReplicasUnavailable | NodeOverloaded:
         """Make a key refuse the tokens below `lowest`, and return the Conflict with which it does so.
 
         A stale request may be the retry of one that was applied. Only the key can tell, so the key must refuse it. The
         key must also refuse the lower tokens from now on, although a coordinator may still have one in its cache.
+        With `force_accept`, the key's record gets a new ballot even if it already refuses those tokens.
         """
-        outcome = await self._services.propose(key, new_read_back(self._services.context, lowest), deadline_s)
+        read_back = replace(new_read_back(self._services.context, lowest), force_accept=force_accept)
+        outcome = await self._services.propose(key, read_back, deadline_s)
         if isinstance(outcome, ReadBackResult):
             seen = max(lowest.number, highest_fence_seen(outcome.record, lowest))
             return Conflict(live_version(outcome.record), len(outcome.replicas), outcome.replicas, fence=seen)

@@ -148,7 +148,7 @@ class IntentWaitQueues:
         if queue is None or queue.holder is None:
             return False
         match write.change:
-            case ResolveIntent() | ReadBack(force_accept=True) | WriteIntent(attempt=queue.holder):
+            case ResolveIntent() | ReadBack(force_accept=True, fence=None) | WriteIntent(attempt=queue.holder):
                 return False
             case WriteIntent(waits=False):
                 write.report(BUSY)

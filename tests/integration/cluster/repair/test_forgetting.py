@@ -4,6 +4,7 @@ import asyncio
 
 import pytest
 
+from kvstore.cluster.coordination.writing.fast_path_rules import FastPathRules
 from kvstore.cluster.locks import listing
 from kvstore.cluster.model.changes import PutChange
 from kvstore.cluster.model.consistency import Level
@@ -30,6 +31,7 @@ from kvstore.cluster.protocol.messages.ranges import ReadRange
 from kvstore.cluster.protocol.messages.repair import Purge
 from kvstore.cluster.repair.tombstone_gc.collector import PASS_INTERVAL_S
 from kvstore.cluster.replica import fenced_rows
+from kvstore.cluster.replica.purging import Purger
 from kvstore.storage.request_log import RequestId
 from tests.integration.cluster.lock_clients import LockClient, lock_managed_by
 from tests.support.in_process_cluster import Delivery, form_cluster
@@ -163,6 +165,36 @@ async def test_purge_waits_for_a_proposal_with_an_old_token():
     await asyncio.sleep(1)
     await skip_days(cluster, 2)
     assert b"key" in rows(cluster)
+    primary.hooks.may_propose = None
+    primary.primary.resume(*held_back)
+    assert isinstance(await writing, Conflict)
+
+
+async def test_confirmed_purge_spares_a_key_that_is_about_to_refuse_a_retired_token(monkeypatch):
+    """Safety must not depend on the expiry of prepared ballots, with which a read alone confirms the key's token."""
+    monkeypatch.setattr(FastPathRules, "_expired_up_to", lambda _: 0)
+    monkeypatch.setattr(FastPathRules, "evict_expired_ballots", lambda _: None)
+    monkeypatch.setattr(FastPathRules, "discard_prepared", lambda _: None)
+    may_purge, purge = asyncio.Event(), Purger.purge
+
+    async def purge_later(*arguments):
+        await may_purge.wait()
+        return await purge(*arguments)
+
+    monkeypatch.setattr(Purger, "purge", purge_later)
+    cluster = await form_cluster(partitions=1)
+    stale = await use_once(cluster)
+    leader, _ = await acquire(cluster)
+    assert isinstance(await cluster.put(0, b"key", None, fence=leader), WriteOk)
+    await skip_days(cluster, 2, passes=2)
+    primary = cluster.nodes[cluster.topology.replicas_of(b"key")[0]]
+    held_back = []
+    primary.hooks.may_propose = lambda write: type(write.change) is not PutChange or bool(held_back.append(write))
+    put = PutChange(b"v", "", fence=stale)
+    writing = asyncio.create_task(primary.services.propose(b"key", put, primary.clock.monotonic_s() + 5))
+    await asyncio.sleep(1)
+    may_purge.set()
+    await asyncio.sleep(1)
     primary.hooks.may_propose = None
     primary.primary.resume(*held_back)
     assert isinstance(await writing, Conflict)
