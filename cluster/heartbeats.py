@@ -42,6 +42,7 @@ FLUSH_DELAY_S = 0.03
 """How long a node keeps waiting after its peers have confirmed a heartbeat. Requests that the peers sent earlier travel
 on other connections, so they may arrive after the confirmation.
 """
+STARTING_FLAGS = HealthFlag.UNVERIFIED | HealthFlag.RECOVERING
 
 
 class Heartbeats:
@@ -71,14 +72,18 @@ class Heartbeats:
         self._peer_health = self.services.context.peer_health
         self._transport = self.services.context.transport
         self._reported_flags: dict[int, int] = {}
-        self._told_verified: set[int] = set()
-        """The peers that have replied to a heartbeat that this node sent after its startup check."""
+        self.unaware_peers_s: dict[int, float] = {}
+        """The peers that may not use this node yet, with the time of its start or its last report of STARTING_FLAGS.
+
+        A peer is removed once it has connected to this node, and has replied to a heartbeat without those flags.
+        """
         self._is_shutting_down = False
         self.on_round_trip: Callable[[int, float], None] = lambda node_id, seconds: None
         """Receives the peer's node id and the round-trip time, in seconds, of each heartbeat."""
 
     async def run(self, before_each: Callable[[], None]) -> None:
         """Send heartbeats until cancelled, and call `before_each` before each round of heartbeats."""
+        self.unaware_peers_s |= dict.fromkeys(self._peers, self._clock.monotonic_s())
         rounds = 0
         while True:
             before_each()
@@ -100,10 +105,9 @@ class Heartbeats:
         for node_id in self._peers:
             if node_id not in skipped:
                 self._transport.send(node_id, heartbeat, on_reply)
-
-    def is_in_use_by(self, node_id: int) -> bool:
-        """Return True once a peer has connected to this node, and has learnt that its startup check has ended."""
-        return node_id in self._told_verified and node_id in self._peer_health.last_heartbeat_s
+        if heartbeat.health_flags and heartbeat.health_flags & STARTING_FLAGS:
+            live_peers = filter(self._transport.is_alive, self._peers)
+            self.unaware_peers_s |= dict.fromkeys(live_peers, self._clock.monotonic_s())
 
     def announce_shutdown(self) -> None:
         """Tell the other members, now and in every later heartbeat, that this node is shutting down."""
@@ -159,6 +163,8 @@ class Heartbeats:
             has_read_errors=self.services.engine.recent_read_error is not None,
             agreed_ms=self.clock_monitor.agreed_time.now_ms(),
         )
+        if reply.health_flags and reply.health_flags & STARTING_FLAGS:
+            self.unaware_peers_s[heartbeat.node_id] = self._clock.monotonic_s()
         respond(token, reply)
 
     def _on_reply(self, sent_s: float, heartbeat: Heartbeat, node_id: int, reply: PeerResult) -> None:
@@ -180,8 +186,9 @@ class Heartbeats:
             self.links.record(node_id, reply.missing_links)
             if reply.minority_wait_ms is not None:
                 self.ballot_expiry.note_report(node_id, sent_s, reply.minority_wait_ms)
-            if node_id not in self._told_verified and not heartbeat.health_flags & HealthFlag.UNVERIFIED:
-                self._told_verified.add(node_id)
+            has_connected = node_id in self._peer_health.last_heartbeat_s
+            if node_id in self.unaware_peers_s and has_connected and not heartbeat.health_flags & STARTING_FLAGS:
+                del self.unaware_peers_s[node_id]
             self.state_loss.on_heartbeat_reply(node_id, reply, sent_s, heartbeat.boot_id)
 
     def _update_peer(self, node_id: int, protocol: int) -> None:

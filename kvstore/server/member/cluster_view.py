@@ -24,7 +24,7 @@ from kvstore.storage.ballot import unix_ms_of
 OUTAGE_SHOWS_S = 2.5 * HEARTBEAT_INTERVAL_S
 """A peer that was already unreachable when a request began has missed a heartbeat after this long."""
 PEER_WAIT_S = 1.5
-"""How long a node that has just started waits for connections to and from all its peers before it is ready.
+"""How long a node waits for its peers after a start or a recovery, before it reports that it is ready without them.
 
 Nodes that see different peers disagree about which node is a key's primary. Strong writes to that key could then
 conflict with each other instead of waiting in one queue. A peer that does not use the node yet would also refuse
@@ -274,8 +274,10 @@ class ClusterView:
         if self._not_serving_reason() is not None:
             return reasons
         missing = [member.name for member in self.topology.members if self._state(member.node_id) == "down"]
-        if self._clock.monotonic_s() < self._peer_wait_deadline_s and (awaited := missing or self._unaware_peers()):
-            reasons.append(f"this node has just started and is still connecting to {', '.join(awaited)}")
+        if missing and self._clock.monotonic_s() < self._peer_wait_deadline_s:
+            reasons.append(f"this node has just started and is still connecting to {', '.join(missing)}")
+        elif not reasons and (unaware := self._unaware_peers()):
+            reasons.append(f"this node is waiting for these members to begin using it: {', '.join(unaware)}")
         if not missing and self._cluster.first_balance.is_pending:
             reasons.append("the new cluster is arranging its replicas in groups")
         if not self._cluster.is_majority_visible():
@@ -283,12 +285,9 @@ class ClusterView:
         return reasons
 
     def _unaware_peers(self) -> list[str]:
-        """Return the peers that do not count this node towards their quorums yet, although it is healthy."""
-        if self._cluster.health.flags:
-            return []
-        is_in_use_by = self._cluster.heartbeats.is_in_use_by
-        peers = (member for member in self.topology.members if member.node_id != self.node_id)
-        return [member.name for member in peers if not is_in_use_by(member.node_id)]
+        """Return the peers that do not count this node towards their quorums yet, just after a start or a recovery."""
+        unaware_s, oldest_s = self._cluster.heartbeats.unaware_peers_s, self._clock.monotonic_s() - PEER_WAIT_S
+        return [member.name for member in self.topology.members if unaware_s.get(member.node_id, oldest_s) > oldest_s]
 
     def no_majority_reason(self) -> str:
         if not self._cluster.is_majority_reachable():

@@ -28,7 +28,7 @@ ORDERED_S = 1.05
 """Of two writes that are this far apart, the later one wins."""
 TIMEOUT_S = 0.2
 """The timeout of a request that must fail at the site."""
-REQUEST_DELAYS_S = ((0.0, 0.05), (0.1, 0.0))
+REQUEST_DELAYS_S = ((0.0, 0.05), (0.1, 0.0), (0.0, 0.3))
 """The delays of the peer requests to and from a distant node."""
 
 
@@ -87,7 +87,8 @@ class SiteRules(WriteRules):
         with closing(type(self.store)(self.environment)) as store:
             self.environment.run(store.stop_node(2))
             self.environment.sleep(self.dice.uniform(0, 1))
-            self.environment.run(store.start_distant_node(2, *self.dice.choice(REQUEST_DELAYS_S)))
+            delays_s, loses_data = self.dice.choice(REQUEST_DELAYS_S), self.dice.one_of(False, True)
+            self.environment.run(store.start_distant_node(2, *delays_s, loses_data=loses_data))
             status = self.environment.run(_write_to_all_without_retry(store))
             require(status == HTTPStatus.OK, "a write to all replicas failed although all nodes were ready", status)
 

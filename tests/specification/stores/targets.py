@@ -231,8 +231,10 @@ class Cluster(Target):
         await asyncio.create_task(_start_in_own_context(self._nodes[index]))
         await self._until(self._is_ready)
 
-    async def start_distant_node(self, index: int, inbound_s: float, outbound_s: float) -> None:
+    async def start_distant_node(self, index: int, inbound_s: float, outbound_s: float, *, loses_data: bool) -> None:
         """Start a node whose peer requests are delayed, and return at the first moment at which it is ready."""
+        if loses_data:
+            rmtree(self._configs[index].data)
         for number, config in enumerate(self._configs):
             self.environment.loop.request_delays_s[config.peer.port] = inbound_s if number == index else outbound_s
         started = self._nodes[index] = _new_node(self._configs[index])
