@@ -128,8 +128,8 @@ class ClockRules(WatchRules):
     def roll_back_after_a_recovery(self) -> None:
         """A recovery moves the versions ahead of the clocks. Values without an entry must not pass that time on."""
         keys = ("older", "erased", "resumed", "new")
-        with closing(self._target(self.environment)) as store:
-            for seconds in self.dice.one_of((), (JUMPS_S[-1], -JUMPS_S[-1])):
+        with self._store_in_the_past() as (store, jump_s):
+            for seconds in self.dice.one_of((), (jump_s, -jump_s)):
                 self._jump(seconds)
             client = store.connect()
             self.succeed(client.set_policy, "resumed", keep_versions=20)
@@ -144,7 +144,6 @@ class ClockRules(WatchRules):
             good = self._write(client, "good", *keys)
             self._write(client, "bad", *keys)
             self._check_plan(client, good, dict.fromkeys(keys, "put"))
-        self.note_outage()
 
     @step(when=is_virtual, has_caller=False)
     def write_after_a_correction(self) -> None:
