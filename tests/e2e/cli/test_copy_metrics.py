@@ -86,8 +86,9 @@ def test_lag_grows_while_the_target_is_down_or_rejects_a_key(tmp_path: Path) -> 
         write(source, Put("large", "1"))
         wait_until(lambda: copy.scrape()["kvstore_copy_written_keys_total"] == 2, "the key to be copied")
         copy.wait_until_current()
+        wait_until(lambda: copy.scrape()["kvstore_copy_caught_up"] == 1, "the copy to report that it has caught up")
         metrics = copy.scrape()
-    assert (metrics["kvstore_copy_caught_up"], metrics["kvstore_copy_deleted_keys_total"]) == (1, 1)
+    assert metrics["kvstore_copy_deleted_keys_total"] == 1
     guide = (ROOT / "docs/guides/copy.md").read_text("utf-8")
     assert [name for name in metrics if f"| `{name}` |" not in guide] == []
 
