@@ -12,6 +12,8 @@ FIRST_COLUMN_WIDTH_MIN = 8
 """The first column is never narrowed below this width, however wide the other columns are."""
 COLUMN_WIDTH_MIN = 2
 """No column is narrowed below this width, because some characters take up two terminal cells."""
+NARROW_CELL_LINES_MAX = 4
+"""The most lines that a row's last cell takes in a column with less than a quarter of the width."""
 
 Row = Sequence[str]
 
@@ -20,16 +22,21 @@ def table_lines(rows: Sequence[Row], width: int) -> Iterator[str]:
     """Yield the lines of a table with aligned columns, each at most `width` cells wide.
 
     A cell that is too long for its column wraps onto the following lines. The first cell names the row, so if it is too
-    long it is printed on separate lines above the row instead.
+    long it is printed on separate lines above the row instead. A long last cell in a narrow column is printed below it.
     """
-    widths = fit_columns(_natural_widths(rows), width)
+    widths = _fit_columns(rows, width)
     for row in rows:
         cells = [list(_wrap(cell, size)) for cell, size in zip(row, widths, strict=True)]
         if len(cells[0]) > 1:
             yield from chop_cells(row[0], width)
             cells[0] = []
+        is_last_below = len(cells[-1]) > NARROW_CELL_LINES_MAX and widths[-1] < width // 4
+        if is_last_below:
+            cells[-1] = []
         for pieces in zip_longest(*cells, fillvalue=""):
             yield GAP.join(map(set_cell_size, pieces, widths)).rstrip()
+        if is_last_below:
+            yield from (GAP + piece.rstrip() for piece in _wrap(row[-1], width - len(GAP)))
 
 
 def table_width(rows: Sequence[Row]) -> int:
@@ -42,16 +49,21 @@ def _natural_widths(rows: Sequence[Row]) -> list[int]:
     return [max(map(cell_len, column)) for column in zip(*rows, strict=True)]
 
 
-def fit_columns(widths: Sequence[int], available: int) -> list[int]:
-    """Return column widths that fit into `available` cells. The first column is narrowed first, and then the widest
-    ones.
+def _fit_columns(rows: Sequence[Row], available: int) -> list[int]:
+    """Return column widths that fit into `available` cells.
+
+    The first column is narrowed first, and then the widest ones. A number is split only as a last resort, because its
+    parts would read as two numbers.
     """
-    available -= len(GAP) * (len(widths) - 1)
-    first, *others = widths
+    first, *others = _natural_widths(rows)
+    available -= len(GAP) * len(others)
     first = min(first, max(available - sum(others), FIRST_COLUMN_WIDTH_MIN))
-    for limit in range(min(max(others, default=0), available), COLUMN_WIDTH_MIN, -1):
-        if sum(min(size, limit) for size in others) <= available - first:
-            return [first, *(min(size, limit) for size in others)]
+    _, *numbers = _natural_widths([[cell if cell.isdigit() else "" for cell in row] for row in rows])
+    for minimums in (numbers, [0] * len(others)):
+        for limit in range(min(max(others, default=0), available), COLUMN_WIDTH_MIN, -1):
+            widths = [max(min(size, limit), minimum) for size, minimum in zip(others, minimums, strict=True)]
+            if sum(widths) <= available - first:
+                return [first, *widths]
     return [first, *(min(size, COLUMN_WIDTH_MIN) for size in others)]
 
 

@@ -30,3 +30,34 @@ def test_long_cells_wrap_within_their_column() -> None:
     assert max(map(cell_len, lines)) <= 40
     assert "".join(line[6:22].strip() for line in lines[1:]) == "host" * 9 + ":7001"
     assert " ".join(line[24:].strip() for line in lines[1:]).split() == ["no:", "it", "waits", "for", "n2", "and", "n3"]
+
+
+def test_numbers_stay_whole_while_titles_can_wrap() -> None:
+    titles = [
+        "prefix",
+        "keep versions",
+        "keep for",
+        "value bytes max",
+        "keys max",
+        "bytes max",
+        "keys used",
+        "bytes used",
+    ]
+    cells = ["app/", "20", "7d", "1048576", "100000", "107374182400", "99999", "10485760000"]
+    lines = list(table_lines([titles, cells], 80))
+    assert lines[-1].split() == cells
+    assert max(map(cell_len, lines)) <= 80
+
+
+def test_numbers_wrap_if_they_cannot_fit() -> None:
+    assert list(table_lines([["n1", "1234567890"]], 10)) == ["n1  123456", "    7890"]
+
+
+def test_long_last_cell_of_a_narrow_column_is_printed_below_its_row() -> None:
+    reason = "no: this node has lost state and is recovering from the other replicas. " * 4
+    cells = ["n1", *["127.0.0.1"] * 6]
+    row, *below, other = table_lines([[*cells, reason], [*cells, "yes"]], 80)
+    assert (row.split(), other.split()) == (cells, [*cells, "yes"])
+    assert " ".join(below).split() == reason.split()
+    assert len(below) == 4
+    assert max(map(cell_len, below)) <= 80
