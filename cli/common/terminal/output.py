@@ -131,7 +131,7 @@ def print_table(rows: Sequence[Row], columns: Sequence[str], header: bool = True
     width = shutil.get_terminal_size().columns
     titles = [[column.replace("_", " ") for column in columns]] if header else []
     cells = titles + [[_format_cell(row.get(column)) for column in columns] for row in rows]
-    if table_width(cells) > width:
+    if rows and table_width(cells) > width:
         nonempty = [
             index for index, column in enumerate(columns) if any(row.get(column) not in (None, "") for row in rows)
         ]

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from itertools import zip_longest
 
-from rich.cells import cell_len, chop_cells, set_cell_size
+from rich.cells import cell_len, chop_cells
 
 GAP = "  "
 FIRST_COLUMN_WIDTH_MIN = 8
@@ -34,7 +34,7 @@ def table_lines(rows: Sequence[Row], width: int) -> Iterator[str]:
         if is_last_below:
             cells[-1] = []
         for pieces in zip_longest(*cells, fillvalue=""):
-            yield GAP.join(map(set_cell_size, pieces, widths)).rstrip()
+            yield GAP.join(map(_pad, pieces, widths)).rstrip()
         if is_last_below:
             yield from (GAP + piece.rstrip() for piece in _wrap(row[-1], width - len(GAP)))
 
@@ -67,11 +67,23 @@ def _fit_columns(rows: Sequence[Row], available: int) -> list[int]:
     return [first, *(min(size, COLUMN_WIDTH_MIN) for size in others)]
 
 
+def _pad(text: str, width: int) -> str:
+    return text + " " * (width - cell_len(text))
+
+
 def _wrap(text: str, width: int) -> Iterator[str]:
     """Split text into pieces of at most `width` cells, breaking between words where possible."""
-    while cell_len(text[: width + 1]) > width:
-        piece = chop_cells(text[: width + 1], width)[0]
+    while cell_len(start := _start_wider_than(text, width)) > width:
+        piece = chop_cells(start, width)[0]
         piece = piece[: piece.rfind(" ") + 1] or piece
         yield piece
         text = text[len(piece) :]
     yield text
+
+
+def _start_wider_than(text: str, width: int) -> str:
+    """Return a start of the text that exceeds `width` cells, or all of it. Measuring a whole large value is slow."""
+    length = width + 1
+    while length < len(text) and cell_len(text[:length]) <= width:  # Combining characters take no cell.
+        length *= 2
+    return text[:length]

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 from rich.cells import cell_len
 
+from kvstore.cli.common.terminal.output import print_table
 from kvstore.cli.common.terminal.table import table_lines
 
 HEADER = ["key", "version", "size", "content type"]
@@ -33,16 +34,7 @@ def test_long_cells_wrap_within_their_column() -> None:
 
 
 def test_numbers_stay_whole_while_titles_can_wrap() -> None:
-    titles = [
-        "prefix",
-        "keep versions",
-        "keep for",
-        "value bytes max",
-        "keys max",
-        "bytes max",
-        "keys used",
-        "bytes used",
-    ]
+    titles = ["prefix", "versions", "keep for", "value bytes max", "keys max", "bytes max", "keys used", "bytes used"]
     cells = ["app/", "20", "7d", "1048576", "100000", "107374182400", "99999", "10485760000"]
     lines = list(table_lines([titles, cells], 80))
     assert lines[-1].split() == cells
@@ -61,3 +53,19 @@ def test_long_last_cell_of_a_narrow_column_is_printed_below_its_row() -> None:
     assert " ".join(below).split() == reason.split()
     assert len(below) == 4
     assert max(map(cell_len, below)) <= 80
+
+
+@pytest.mark.parametrize("word", ["cafe\u0301/", "ผู้ใช้/ที่อยู่/", "उपयोगकर्ता/", "e" + "\u0301" * 50, "❤\ufe0f"])
+def test_text_with_combining_characters_is_shown_in_full(word: str) -> None:
+    text = word * 40 + "END"
+    for width in range(20, 100):
+        for row in ([text, "-"], ["-", text]):
+            lines = list(table_lines([row], width))
+            assert "".join(lines).replace(" ", "").replace("-", "") == text
+            assert max(map(cell_len, lines)) <= width
+
+
+def test_table_without_rows_keeps_its_titles_on_a_narrow_terminal(monkeypatch, capsys) -> None:
+    monkeypatch.setenv("COLUMNS", "20")
+    print_table([], ["prefix", "keep_max", "keep_for"])
+    assert capsys.readouterr().out.split() == ["prefix", "keep", "keep", "max", "for"]
