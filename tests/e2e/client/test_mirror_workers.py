@@ -68,6 +68,12 @@ def running(command: str, address: str, directory: Path) -> Iterator[psutil.Proc
         yield psutil.Process(host.pid)
 
 
+def has_shared(pid: int, value: bytes) -> bool:
+    """Return whether each mirror of a worker has saved a value for its successors. Only Linux shows those logs."""
+    logs = [link for link in Path(f"/proc/{pid}/fd").glob("*") if "memfd:kvstore mirror" in os.path.realpath(link)]
+    return all(value in log.read_bytes() for log in logs)
+
+
 @pytest.mark.extended
 @pytest.mark.parametrize("name", SERVERS | OTHER_HOSTS)
 def test_idle_workers_get_changes_and_their_successors_do_not_go_back(
@@ -94,6 +100,8 @@ def test_idle_workers_get_changes_and_their_successors_do_not_go_back(
             assert (tmp_path / "hook-was-called").exists() == ("uWSGI" in name)
             if name in SERVERS:
                 wait_until(lambda: visit() == ["off"], "the new flag")
+                # A killed worker may lose the changes of its last milliseconds if it has not read them.
+                wait_until(lambda: all(has_shared(pid, b"off") for pid in workers()), "the flag to be shared")
                 relay.is_open.clear()
                 for pid in (killed := workers()):
                     os.kill(pid, signal.SIGKILL)
