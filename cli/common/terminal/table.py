@@ -13,7 +13,7 @@ FIRST_COLUMN_WIDTH_MIN = 8
 COLUMN_WIDTH_MIN = 2
 """No column is narrowed below this width, because some characters take up two terminal cells."""
 NARROW_CELL_LINES_MAX = 4
-"""The most lines that a row's last cell takes in a column with less than a quarter of the width."""
+"""A last cell that needs more lines is printed below its row, if its column has less than a quarter of the width."""
 
 Row = Sequence[str]
 
@@ -82,7 +82,7 @@ def _wrap(text: str, width: int) -> Iterator[str]:
 
 
 def _start_wider_than(text: str, width: int) -> str:
-    """Return a start of the text that exceeds `width` cells, or all of it. Measuring a whole large value is slow."""
+    """Return a prefix that is wider than `width`, or else the whole text. This avoids measuring a large value."""
     length = width + 1
     while length < len(text) and cell_len(text[:length]) <= width:  # Combining characters take no cell.
         length *= 2
