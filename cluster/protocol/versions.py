@@ -58,4 +58,6 @@ MERGING_PROTOCOL = 20
 """The protocol version from which recovering replicas serve each other in a forced recovery. It adds no message."""
 PROBLEMS_PROTOCOL = 20
 """The protocol version from which nodes can send a report of their problems with their statistics."""
-LATEST_PROTOCOL = MERGING_PROTOCOL
+OVERLAP_PROTOCOL = 21
+"""The protocol version from which replicas show their deferred and displaced writes to reads that ask for them."""
+LATEST_PROTOCOL = OVERLAP_PROTOCOL

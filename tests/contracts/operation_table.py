@@ -24,7 +24,7 @@ from kvstore.values import operations
 TABLE = "kvstore/api/operations.py"
 ACTION_TAGS: dict[int, set[int]] = {
     **{protocol: set() for protocol in range(4, 6)},
-    **{protocol: {1, 2, 3, 4, 5} for protocol in range(6, 21)},
+    **{protocol: {1, 2, 3, 4, 5} for protocol in range(6, 22)},
 }
 """The tags of the actions that the nodes of each protocol version can decode.
 

@@ -20,6 +20,7 @@ RELEASED_VERSIONS = {
     "32bb0d1": "0.2.0",
     "f5cd2a7": "0.3.0",
     "d637f23": "0.4.0",
+    "ac93259": "0.5.0",
 }
 """The version that each pinned commit reports."""
 Facts = dict[str, list[str]]
