@@ -37,7 +37,10 @@ def describe_invocation(operation: Operation) -> str:
         parts.append(f"→ {describe_value(operation.argument)}")
     elif operation.argument is not None:
         parts.append(describe_value(operation.argument))
+    names: tuple[str, ...]
     names = ("ttl",) if operation.kind == OperationKind.ACQUIRE else ("lock", "fence", "ttl", "amount", "from", "to")
+    if operation.kind in (OperationKind.QUORUM_WRITE, OperationKind.QUORUM_READ, OperationKind.QUORUM_COUNT):
+        names = ("level", "r", "w", "n", "ttl", "via", "node")
     parts += [f"{name} {operation.extra[name]}" for name in names if name in operation.extra]
     return " ".join(parts)
 
@@ -49,6 +52,7 @@ def describe_completion(operation: Operation) -> str:
         parts.append("no version" if operation.version is None else f"version {operation.version}")
     if operation.kind == OperationKind.ACQUIRE and operation.outcome is Outcome.OK and "fence" in operation.extra:
         parts.append(f"fence {operation.extra['fence']}")
+    parts += [flag for flag in ("hinted", "deferred") if operation.extra.get(flag)]
     if "sum" in operation.extra:
         parts.append(f"sum {operation.extra['sum']}")
     if operation.outcome is Outcome.UNKNOWN and "error" in operation.extra:

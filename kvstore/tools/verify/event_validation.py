@@ -11,6 +11,7 @@ from typing import Any, Final, NamedTuple
 
 from kvstore.api.settings.text_values import seconds
 from kvstore.cluster.model.consistency import Level
+from kvstore.tools.verify.checkers import quorums
 from kvstore.tools.verify.checkers.sessions import MONOTONIC_READS, READ_YOUR_WRITES
 from kvstore.tools.verify.history import INVOKE, HistoryBuilder, HistoryError, OperationKind, Outcome
 
@@ -105,6 +106,8 @@ _PROCESS_AND_TYPE: Final[_RequiredFields] = {("process",): _PROCESS, ("type",): 
 _OP_AND_KEY: Final[_RequiredFields] = {("op",): _ANY, ("key",): _ANY}
 _VALUE: Final[_RequiredFields] = {("value",): _ANY}
 _FENCE: Final[_RequiredFields] = {("fence",): _INTEGER}
+_QUORUM: Final[_RequiredFields] = {("level",): _LEVEL, ("n",): _INTEGER}
+_READ_QUORUM: Final[_RequiredFields] = {**_QUORUM, ("r",): _INTEGER}
 _INVOCATION_FIELDS: Final[Mapping[str, _RequiredFields]] = {
     **dict.fromkeys(
         (OperationKind.PUT, OperationKind.WEAK_PUT, OperationKind.APPEND, OperationKind.ADD, OperationKind.VOTE), _VALUE
@@ -121,6 +124,8 @@ _INVOCATION_FIELDS: Final[Mapping[str, _RequiredFields]] = {
     OperationKind.CHANGE: {("value",): _VALUES},
     OperationKind.POLICY: {("value",): _INTEGER},
     OperationKind.PLAN: {("value",): _INTEGER},
+    OperationKind.QUORUM_WRITE: {**_VALUE, **_QUORUM, ("w",): _INTEGER},
+    **dict.fromkeys(quorums.READS, _READ_QUORUM),
 }
 """The fields that an invocation event must have, by operation kind."""
 _OK_FIELDS: Final[Mapping[str, _RequiredFields]] = {
@@ -135,6 +140,9 @@ _OK_FIELDS: Final[Mapping[str, _RequiredFields]] = {
     OperationKind.CHANGE: {("value",): _VERSIONS},
     OperationKind.ENTRIES: {("value",): _ENTRIES},
     OperationKind.PLAN: {("value",): _VALUES},
+    OperationKind.QUORUM_WRITE: {("version",): _VERSION},
+    OperationKind.QUORUM_READ: _VALUE,
+    OperationKind.QUORUM_COUNT: {("value",): _INTEGER},
 }
 """The fields that the completion event of a successful operation must have, by operation kind."""
 _OPTIONAL_FIELDS: Final[Mapping[str, Mapping[str, _Rule]]] = {
@@ -143,6 +151,10 @@ _OPTIONAL_FIELDS: Final[Mapping[str, Mapping[str, _Rule]]] = {
     OperationKind.AUDIT: {"min": _NUMBER},
     OperationKind.MIRROR_AUDIT: {"min": _NUMBER},
     OperationKind.PLAN: {"unknown": _KEYS},
+    **{
+        kind: {"level": _LEVEL, "n": _INTEGER, "r": _INTEGER, "w": _INTEGER}
+        for kind in (*quorums.READS, *quorums.CHANGES)
+    },
 }
 """The rules for fields that an event may have, by operation kind."""
 

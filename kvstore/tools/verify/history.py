@@ -157,6 +157,18 @@ class OperationKind(StrEnum):
     """Wait for the node `key` to deliver its outbox. On success, `value` is "empty", "waiting" or "unreachable"."""
     DISK_LOSS = "disk-loss"
     """A fault that has stopped the node `key`, and will erase its disk or remove it from the cluster."""
+    QUORUM_WRITE = "quorum-write"
+    """Put `value`, or delete the key if it is null, at the consistency level `level` on `w` of `n` replicas.
+
+    The invocation has `ttl` if the value expires, and `atomic` if the write reads the key, as a conditional put does. A
+    success records `version`, and the flags `hinted` and `deferred` of the receipt.
+    """
+    QUORUM_READ = "quorum-read"
+    """Read `key` at the consistency level `level` from `r` of `n` replicas. A success records `value` and `version`."""
+    QUORUM_COUNT = "quorum-count"
+    """Count the keys that have the prefix `key`, with the fields of a quorum read. A success records `value`."""
+    TOUCH = "touch"
+    """Remove the TTL of a key of quorum writes, which gives its value a new version."""
 
 
 class HistoryError(Exception):

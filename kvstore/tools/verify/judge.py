@@ -13,6 +13,7 @@ from kvstore.tools.verify.checkers import (
     key_history,
     locks,
     mirrors,
+    quorums,
     registers,
     sessions,
     sets,
@@ -44,6 +45,7 @@ CHECKERS: Final[Sequence[tuple[Callable[[Operation], bool], Callable[[History], 
     (watches.is_watch_operation, watches.check),
     (_has_kind(OperationKind.MIRROR_READ), mirrors.check),
     (_has_kind(*key_history.KINDS), key_history.check),
+    (_has_kind(*quorums.READS), quorums.check),
 )
 """The fast consistency checkers, each with a predicate that selects the operations it applies to.
 
