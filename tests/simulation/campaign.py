@@ -1,4 +1,4 @@
-"""Runs many seeds: `python -m tests.simulation.campaign --seeds 10000 [--jobs 2] [--first 0] [--liveness | --mirrors]`.
+"""Runs many seeds: `python -m tests.simulation.campaign --seeds 10000 [--jobs 2] [--first 0] [MODE]`.
 
 The command shows a progress bar, and prints a table at the end. Each failing seed is printed with its violation and the
 command that replays it. The exit code is 9 if any seed failed, as for `kvstore verify`.
@@ -19,7 +19,7 @@ from time import perf_counter
 from tests.simulation.history import Violation
 from tests.simulation.liveness.probes import NoProgress
 from tests.simulation.liveness.shapes import SHAPES, draw_liveness_options
-from tests.simulation.options import SimulationOptions, draw_mirror_options, draw_options
+from tests.simulation.options import SimulationOptions, draw_mirror_options, draw_options, draw_quorum_options
 from tests.simulation.runner import SeedReport, run_seed
 
 VIOLATION_EXIT_CODE = 9
@@ -118,6 +118,7 @@ def features(options: SimulationOptions) -> list[str]:
         "votes": options.vote_clients,
         "bursts of writes to one key": options.bursts,
         "mirrors": options.mirror_clients,
+        "random levels, r and w": options.quorum_clients,
         "batches": options.batches,
         "listings": options.listings,
         "aggressive tombstone GC": options.aggressive_gc,
@@ -175,8 +176,9 @@ def main() -> int:
     parser.add_argument("--liveness", action="store_true", help="require progress beside a lasting fault")
     parser.add_argument("--shape", action="append", choices=SHAPES, help="run only the liveness seeds of this shape")
     parser.add_argument("--mirrors", action="store_true", help="add clients that keep a mirror")
+    parser.add_argument("--quorums", action="store_true", help="add clients with random levels, r and w")
     arguments = parser.parse_args()
-    draw = draw_mirror_options if arguments.mirrors else draw_options
+    draw = draw_mirror_options if arguments.mirrors else draw_quorum_options if arguments.quorums else draw_options
     if arguments.liveness or arguments.shape:
         draw = draw_liveness_options
     seeds = range(arguments.first, arguments.first + arguments.seeds)

@@ -61,7 +61,10 @@ class EpochHistory:
 
     def given_up_since(self, since_s: float) -> set[str]:
         """Return the nodes that were given up as dead, and had not learned of their removal before `since_s`."""
-        names = set()
+        return {name for name, _, learned_s in self.given_up_periods() if learned_s >= since_s}
+
+    def given_up_periods(self) -> Iterator[tuple[str, float, float]]:
+        """Yield each node that was given up as dead, when its removal began, and when it learned of the removal."""
         for done in self._topologies.values():
             if done.last_change is not None and done.last_change.phase is ChangePhase.DONE:
                 for name in done.names(done.last_change.given_up):
@@ -70,9 +73,11 @@ class EpochHistory:
                         for (node, epoch), time_s in self._entered_s.items()
                         if node == name and epoch >= done.epoch
                     ]
-                    if min(learned_s, default=inf) >= since_s:
-                        names.add(name)
-        return names
+                    yield name, self._began_s[done.last_change.number], min(learned_s, default=inf)
+
+    def replica_counts_since(self, epoch: int) -> list[int]:
+        """Return the N of this epoch and of each later one."""
+        return [topology.n for topology in self._topologies.values() if topology.epoch >= epoch]
 
     def surviving_replica_sets(self, key: bytes, since_s: float, until_s: float) -> Iterator[set[str]]:
         """Yield the key's replicas after each membership change that may have been in progress in this interval."""

@@ -63,6 +63,8 @@ class SimulationOptions:
     """Clients that race weak writes against atomic operations (see weak_races.py)."""
     outbox_clients: int = 0
     """Clients that increment and append at the weak level (see outbox_clients.py)."""
+    quorum_clients: int = 0
+    """Clients that read and write with random levels, `r` and `w` (see quorum_clients.py)."""
     mirror_clients: int = 0
     """Clients that keep a mirror of the keys (see mirror_clients.py)."""
     atomic_mirrors: float = 0.0
@@ -227,6 +229,21 @@ def draw_mirror_options(seed: int) -> SimulationOptions:
         atomic_mirrors=0.7 if options.transaction_clients else 0.2,
         duration_s=options.duration_s / 2,
         **{each.name: 2 * getattr(options, each.name) for each in fields(options) if each.name.endswith("_rate")},
+    )
+
+
+def draw_quorum_options(seed: int) -> SimulationOptions:
+    """Return a seed's options with quorum clients, whether or not the seed has them by itself."""
+    return with_quorum_clients(_draw_options_without_history(seed) if seed % 10 == 9 else draw_options(seed))
+
+
+def with_quorum_clients(options: SimulationOptions) -> SimulationOptions:
+    return replace(
+        options,
+        clients=options.clients // 2,
+        quorum_clients=3,
+        move_bytes_per_s=max(options.move_bytes_per_s, 2_000),  # Each transaction record is one more row to move.
+        sweep_every_s=min(options.sweep_every_s, 10.0),
     )
 
 

@@ -148,5 +148,7 @@ async def _no_http_peers(*_: object) -> list[Any]:
 def _reproduction_hint(seed: int, options: SimulationOptions, trace: Trace) -> str:
     """Return the seed's options, the command that replays it, and the hash of its trace."""
     mode = " --liveness" if options.liveness_shape else " --mirrors" if options.mirror_clients else ""
+    if not mode and options.quorum_clients and not draw_options(seed).quorum_clients:
+        mode = " --quorums"
     replay = f"to replay with all events: python -m tests.simulation {seed}{mode}"
     return f"seed {seed}: {options.describe()}\n{replay}\ntrace {trace.digest}"

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from tests.simulation.options import SimulationOptions, draw_mirror_options, draw_options
+from tests.simulation.options import SimulationOptions, draw_mirror_options, draw_options, draw_quorum_options
 from tests.simulation.runner import SeedReport, run_seed
 from tests.support.tiers import quick_first
 
@@ -42,7 +42,7 @@ def test_regression_seed_has_no_violation(regression: dict[str, Any]) -> None:
 
 def test_seeds_of_the_suite_cover_every_option() -> None:
     """Each seed turns most options off, but every option must be on in at least one seed."""
-    drawn = [draw(seed) for seed in range(SEEDS) for draw in (draw_options, draw_mirror_options)]
+    drawn = [draw(seed) for seed in range(SEEDS) for draw in (draw_options, draw_mirror_options, draw_quorum_options)]
     default = SimulationOptions()
     for name in SimulationOptions.__dataclass_fields__:
         if name not in ("value_bytes", "catches_up", "replicas", "sites", "liveness_shape", "distance_s"):

@@ -50,6 +50,7 @@ from tests.simulation.network import ADDRESS, FIRST_PORT, LinkConditions, Simula
 from tests.simulation.operators import Operator
 from tests.simulation.options import SimulationOptions
 from tests.simulation.outbox_clients import Change, OutboxClient
+from tests.simulation.quorum_clients import QuorumCall, QuorumClient
 from tests.simulation.recoveries import RecoveryHistory
 from tests.simulation.trace import Trace
 from tests.simulation.transaction_checks import TransactionHistory
@@ -87,6 +88,7 @@ class SimulatedWorld:
     races: list[Race] = field(default_factory=list)
     changes: list[Change] = field(default_factory=list)
     mirrors: list[MirrorClient] = field(default_factory=list)
+    quorum_calls: list[QuorumCall] = field(default_factory=list)
     is_rolled_back: bool = False
     """Whether a node runs on an older copy of its data directory, and has not yet recovered."""
     script: Script | None = None
@@ -278,6 +280,10 @@ class SimulatedWorld:
             *(
                 MirrorClient(self, f"m{number}", self._random.getrandbits(64))
                 for number in range(options.mirror_clients)
+            ),
+            *(
+                QuorumClient(self, f"q{number}", self._random.getrandbits(64))
+                for number in range(options.quorum_clients)
             ),
         ]
         await self._run_all([*(client.run() for client in clients), *self.injector.fault_loops(), self._heal_later()])
