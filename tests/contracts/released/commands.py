@@ -36,7 +36,10 @@ class Recorder:
 
 def command_line_facts(endpoints: list[str]) -> Facts:
     run = Recorder(endpoints)
-    for step in (_keys, _locks_and_votes, _bulk_transfers, _history, _copies, _administration, _installed_programs):
+    for step in (
+        *(_keys, _locks_and_votes, _bulk_transfers, _history, _copies),
+        *(_administration, _atomic_mirror_histories, _installed_programs),
+    ):
         step(run)
     return run.facts
 
@@ -143,6 +146,7 @@ def _copies(run: Recorder) -> None:
     run("promote target.db")
     run("copy source.db target.db --into-promoted")
     run("demote target.db")
+    run("--file target.db status")
 
 
 def _administration(run: Recorder) -> None:
@@ -166,9 +170,26 @@ def _administration(run: Recorder) -> None:
             {"type": "invoke", "op": "read"},
             {"type": "ok", "op": "read", "value": read_value},
         ]
-        lines = [json.dumps({"process": 1, "key": "k", "at": at} | event) + "\n" for at, event in enumerate(events)]
-        Path(f"{name}.jsonl").write_text("".join(lines))
+        _write_history(name, "k", events)
         run(f"verify --history {name}.jsonl -o json", depth=2)
+
+
+def _atomic_mirror_histories(run: Recorder) -> None:
+    for name, mirrored in (("whole-transfer", 5), ("half-transfer", 0)):
+        events: list[dict[str, Any]] = [
+            {"type": "invoke", "op": "transfer", "value": "first", "from": "a", "to": "b", "amount": 5},
+            {"type": "ok", "op": "transfer"},
+        ]
+        for op, balance in (("mirror-audit", mirrored), ("audit", 5)):
+            events.append({"type": "invoke", "op": op})
+            events.append({"type": "ok", "op": op, "value": ["first"], "balances": {"a": -5, "b": balance}})
+        _write_history(name, "bank", events)
+        run(f"verify --history {name}.jsonl -o json", varies=True, depth=1)
+
+
+def _write_history(name: str, key: str, events: list[dict[str, Any]]) -> None:
+    lines = [json.dumps({"process": 1, "key": key, "at": at} | event) + "\n" for at, event in enumerate(events)]
+    Path(f"{name}.jsonl").write_text("".join(lines))
 
 
 def _installed_programs(run: Recorder) -> None:

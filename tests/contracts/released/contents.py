@@ -9,6 +9,7 @@ from typing import Any
 from urllib.parse import quote
 
 from tests.contracts.released.sample import TIMEOUT, Node, run_ok
+from tests.support.cluster_harness import wait_until
 from tests.support.http_client import HttpResponse
 
 EXPIRY_TOLERANCE_S = 10
@@ -97,6 +98,18 @@ def assert_same_quotas_and_fence_floor(node: Node, expected: dict[str, Any]) -> 
     stale_fence, last_fence = expected["retired"]
     assert node.json("POST", f"/v1/locks/order?{TIMEOUT}", {"owner": "next"})["fence"] > last_fence
     assert node.call("PUT", f"/v1/kv/order?{TIMEOUT}", b"late", {"KV-Fence": f"order={stale_fence}"}).status == 412
+
+
+def assert_renewals_use_no_quota(node: Node) -> None:
+    """The history of config/lease has so many touches that they alone would exceed the quota."""
+    assert node.call("PUT", f"/v1/kv/config/other?{TIMEOUT}", bytes(200)).status == 200
+
+
+def compare_with_mirror(node: Node, prefix: str, body: dict[str, Any]) -> HttpResponse:
+    """Send the hashes of a mirror's keys, and return the first response after the node has loaded the prefix."""
+    path = f"/v1/watch/compare?prefix={prefix}"
+    wait_until(lambda: node.json("POST", path, body)["state"] != "loading", "the node to load the prefix")
+    return node.call("POST", path, body)
 
 
 def assert_rate_is_limited(node: Node, token: dict[str, Any]) -> HttpResponse:

@@ -8,9 +8,11 @@ from contextlib import closing
 from http.client import HTTPConnection
 from typing import Any
 
+from tests.contracts.released.contents import compare_with_mirror
 from tests.contracts.released.facts import json_facts, response_facts
 from tests.contracts.released.pins import Facts
 from tests.contracts.released.sample import TIMEOUT, Node
+from tests.support.cluster_harness import wait_until
 from tests.support.http_client import JSON, RESPONSE_TIMEOUT_S, HttpResponse
 from tests.support.scripted_node import reserve_unreachable_url
 
@@ -39,6 +41,7 @@ def http_facts(node: Node) -> Facts:
     for step in (
         *(_keys, _bad_requests, _locks_and_votes, _atomic_operations, _administration, _watch),
         *(_listings, _snapshot_listings, _history, _prefix_history, _weak_changes, _copy_records, _quotas),
+        *(_history_loss, _full_quota, _mirrors),
     ):
         step(send)
     return send.facts
@@ -281,3 +284,48 @@ def _quotas(send: Recorder) -> None:
     send("PUT /v1/kv/q/a~", bytes(200), case="above the quota")
     send("GET /v1/usage?prefix=r/~", varies=True, depth=1)
     send.node.json("DELETE", f"/v1/policies?prefix=q/&{TIMEOUT}")
+
+
+def _history_loss(send: Recorder) -> None:
+    send.node.json("PUT", f"/v1/policies?prefix=l/&{TIMEOUT}", {"keep_versions": 5})
+    send("GET /v1/policies?details=true~")
+    loss_id = send("DELETE /v1/policies?prefix=l/&accept_loss=none~").json()["loss_id"]
+    response = send.node.call("DELETE", f"/v1/policies?prefix=l/&accept_loss={loss_id}&{TIMEOUT}")
+    send.facts["DELETE /v1/policies?prefix=l/&accept_loss=ID"] = response_facts(response)
+
+
+def _full_quota(send: Recorder) -> None:
+    def problems() -> list[Any]:
+        found = send.node.json("GET", "/v1/cluster?problems=true")["problems"]
+        return [problem for problem in found if problem.get("prefix") == "f/"]
+
+    send.node.json("PUT", f"/v1/policies?prefix=f/&{TIMEOUT}", {"keys_max": 1})
+    send.node.json("PUT", f"/v1/kv/f/a?{TIMEOUT}", b"1")
+    batch, exemption = (
+        {"operations": [{"op": "put", "key": "f/b", "value": "2"}]},
+        {"KV-Exempt-Policies": "prefix=f%2F"},
+    )
+    (result,) = send("POST /v1/batch~", batch, exemption, case="exempt from a quota").json()["results"]
+    send.facts["POST /v1/batch (exempt from a quota)"].append(f"its put has status {result['status']}")
+    wait_until(problems, "the node to report the full quota")
+    send("GET /v1/cluster?problems=true", varies=True, depth=1)
+    send.facts["the problem of a full quota"] = [*json_facts(problem := problems()[0]), f"kind {problem['kind']}"]
+    send.node.json("DELETE", f"/v1/policies?prefix=f/&{TIMEOUT}")
+
+
+def _mirrors(send: Recorder) -> None:
+    compared = compare_with_mirror(send.node, "empty/", {"digests": "AAAAAAAAAAA="})
+    send.facts["POST /v1/watch/compare?prefix=empty/"] = response_facts(compared)
+    transaction = {"operations": [{"op": "incr", "key": key} for key in ("i/a", "i/b")]}
+    with closing(HTTPConnection("127.0.0.1", send.node.port, timeout=RESPONSE_TIMEOUT_S)) as connection:
+        connection.request("GET", f"/v1/watch?prefix=i/&progress=true&{TIMEOUT}", None, {"KV-Watch-Intents": "true"})
+        stream = connection.getresponse()
+        for line in stream:
+            if line.startswith(b"event: intent"):
+                send.facts["GET /v1/watch?progress=true (with intents)"] = [
+                    *(f"header {name}" for name in ("kv-watch", "kv-watch-intents") if name in stream.headers),
+                    *json_facts(json.loads(stream.readline().removeprefix(b"data:"))),
+                ]
+                return
+            if not line.strip():  # A watch omits an intent whose outcome it already has, so one may not be enough.
+                send.node.json("POST", f"/v1/txn?{TIMEOUT}", transaction)

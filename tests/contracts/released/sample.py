@@ -26,6 +26,8 @@ from tests.support.readiness import unready_reason
 AGE_S = 90
 """How old a sample seems when it is opened. Its short TTLs have expired, but its idempotency records have not."""
 TIMEOUT = "timeout=30s"
+FIXED_HTTP_PORT = 14_991
+"""The HTTP port of n1 in ac93259. A mirror's cache file and Django's journal belong to the address of their store."""
 EXPECTED = Path("data/expected.json")
 
 
@@ -65,10 +67,10 @@ class Node:
         members = self.call("GET", "/v1/cluster").json().get("members", [{}])
         return all(member.get("state") in {"self", "alive"} for member in members)
 
-    def serves_weak_reads(self) -> bool:
+    def serves(self, path: str) -> bool:
         assert self.process.poll() is None, "the node has exited"
         try:
-            return self.call("GET", "/v1/kv/app/name?consistency=weak").status == 200
+            return self.call("GET", path).status == 200
         except NoResponse:
             return False
 
@@ -88,7 +90,7 @@ class Sample:
 
         real_time_ns = time.time_ns
         written_s = self.expected.get("closed_at", EXPECTED.stat().st_mtime)
-        offset_ns = int((written_s + AGE_S) * 1e9) - real_time_ns()
+        self._offset_ns = offset_ns = int((written_s + AGE_S) * 1e9) - real_time_ns()
         monkeypatch.setattr(time, "time_ns", lambda: real_time_ns() + offset_ns)
         monkeypatch.setattr(time, "time", lambda: time.time_ns() / 1e9)
         monkeypatch.setenv("WALL_CLOCK_OFFSET_NS", str(offset_ns))
@@ -109,7 +111,18 @@ class Sample:
         """Start one node of a cluster, and wait until it serves weak reads to the root token."""
         self._cleanup.enter_context(fixed_ports(peer_ports))
         node = self._serve(name, *flags, token=self.root_token)
-        wait_until(node.serves_weak_reads, "the node to serve weak reads")
+        wait_until(lambda: node.serves("/v1/kv/app/name?consistency=weak"), "the node to serve weak reads")
+        return node
+
+    def reserve_ports(self) -> None:
+        """Reserve the ports that are stored in the sample, until the test ends."""
+        self._cleanup.enter_context(fixed_ports(self.expected["cluster"]["peer_ports"]))
+
+    def start_member(self, name: str, *flags: str, clock_ahead_s: int = 0, port: int = 0) -> Node:
+        """Start one member after reserve_ports(), and wait until it serves HTTP. `flags` override the sample's."""
+        flags = (*self.expected["cluster"]["flags"][name], *flags)
+        node = self._serve(name, *flags, token=self.root_token, clock_ahead_s=clock_ahead_s, port=port)
+        wait_until(lambda: node.serves("/livez"), "the node to start")
         return node
 
     def start_empty_node(self, *flags: str, tls: ssl.SSLContext | None = None) -> Node:
@@ -120,12 +133,21 @@ class Sample:
         wait_until(node.is_ready, "the node to be ready")
         return node
 
-    def _serve(self, name: str, *flags: str, token: str, tls: ssl.SSLContext | None = None) -> Node:
-        port = next(self._http_ports)
+    def _serve(
+        self,
+        name: str,
+        *flags: str,
+        token: str,
+        tls: ssl.SSLContext | None = None,
+        clock_ahead_s: int = 0,
+        port: int = 0,
+    ) -> Node:
+        port = port or next(self._http_ports)
+        environment = clean_environment(WALL_CLOCK_OFFSET_NS=str(self._offset_ns + clock_ahead_s * 10**9))
         log = Path(f"{name}.log")
         arguments = ["serve", "--name", name, "--http", f"127.0.0.1:{port}", *flags]
         with open(os.devnull, "rb") as devnull, log.open("wb") as output:
-            process = ForkedProcess(arguments, clean_environment(), devnull, output, output)
+            process = ForkedProcess(arguments, environment, devnull, output, output)
         self._cleanup.callback(lambda: print(f"--- {name} ---\n{log.read_text()[-3_000:]}"))
         self._cleanup.callback(process.wait)
         self._cleanup.callback(process.kill)

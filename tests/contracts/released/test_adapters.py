@@ -1,10 +1,11 @@
-"""The adapters for Django and limits read what commit c600f83 stored, and its helpers for tests still work."""
+"""The adapters for Django and limits read what the releases stored, and the helpers for tests still work."""
 
 from __future__ import annotations
 
 import asyncio
 import datetime
 import decimal
+import os
 import subprocess
 import sys
 from pathlib import Path
@@ -19,7 +20,8 @@ from django.test import override_settings
 import kvstore.integrations.limits  # noqa: F401 - registers the storage schemes
 from kvstore.integrations.django import SessionStore
 from kvstore.integrations.testing import TemporaryCluster, TemporaryFileStore
-from tests.support.cluster_harness import clean_environment
+from tests.contracts.released.sample import FIXED_HTTP_PORT, TIMEOUT
+from tests.support.cluster_harness import clean_environment, wait_until
 from tests.support.tiers import extended
 
 CACHE_ENTRIES = {
@@ -70,6 +72,37 @@ def test_django_reads_its_cache_entries_and_sessions(open_sample, tmp_path):
         cache.clear()
         assert cache.get_many(CACHE_ENTRIES) == {}
         assert (SessionStore(session_key)["user"], SessionStore(session_key)["cart"]) == (7, ["pear"])
+
+
+@pytest.mark.cluster
+@pytest.mark.filterwarnings("ignore::django.core.cache.CacheKeyWarning")
+def test_django_repairs_the_writes_in_its_journal(open_sample, monkeypatch):
+    """The journal has a skipped set(), a skipped touch(), and an add() whose response was lost."""
+    sample = open_sample("ac93259")
+    sample.reserve_ports()
+    nodes = [sample.start_member("n1", port=FIXED_HTTP_PORT), sample.start_member("n2"), sample.start_member("n3")]
+    wait_until(lambda: all(node.is_ready() for node in nodes), "the nodes to be ready")
+    Path("data/journal/kvstore-django-UID").rename(f"data/journal/kvstore-django-{os.geteuid()}").chmod(0o700)
+    monkeypatch.setenv("KVSTORE_TOKEN", sample.root_token)
+    backend = {
+        "BACKEND": "kvstore.integrations.django.KvstoreCache",
+        "LOCATION": nodes[0].url,
+        "KEY_PREFIX": "mysite",
+        "OPTIONS": {"timeout": 30, "ignore_outages": True, "journal_dir": "data/journal"},
+    }
+
+    def has_ttl_by_key() -> dict[str, bool]:
+        entries = nodes[0].json("GET", f"/v1/kv?prefix=django-cache/&{TIMEOUT}")["keys"]
+        return {entry["key"].rpartition(":")[2]: entry.get("expires_in") is not None for entry in entries}
+
+    repaired = {"touched": True, "left alone": False, "lock of a worker": False}
+    assert has_ttl_by_key() == dict.fromkeys([*repaired, "overwritten", "lock of nobody"], False)
+    if not settings.configured:
+        settings.configure(SECRET_KEY="test")
+    with override_settings(CACHES={"default": backend}):
+        assert cache.get("overwritten") is None
+        wait_until(lambda: has_ttl_by_key() == repaired, "the repairs")
+        assert cache.get_many(repaired) == {"touched": "old", "left alone": "old", "lock of a worker": "held"}
 
 
 @pytest.mark.parametrize(("strategy", "hits"), [("FixedWindow", 3), ("MovingWindow", 2), ("SlidingWindowCounter", 4)])

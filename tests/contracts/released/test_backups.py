@@ -12,6 +12,7 @@ import pytest
 
 from tests.contracts.released.contents import (
     assert_rate_is_limited,
+    assert_renewals_use_no_quota,
     assert_same_keys,
     assert_same_policies_and_histories,
     assert_same_quotas_and_fence_floor,
@@ -63,6 +64,7 @@ def test_backup_is_restored_into_a_node_with_tls_and_tokens(open_sample, name):
     assert_pinned_facts_hold(name, facts | metric_facts(node.call("GET", "/metrics")))
 
 
+@pytest.mark.extended
 def test_encrypted_backup_is_restored_only_with_its_key(open_sample):
     sample = open_sample("c600f83")
     name = "encrypted.kvbackup"
@@ -85,8 +87,9 @@ def test_encrypted_backup_is_restored_only_with_its_key(open_sample):
     [
         extended("32bb0d1", "full.kvbackup"),
         extended("32bb0d1", "later.kvbackup"),
-        ("f5cd2a7", "full.kvbackup"),
+        extended("f5cd2a7", "full.kvbackup"),
         extended("d637f23", "full.kvbackup"),
+        ("ac93259", "full.kvbackup"),
     ],
 )
 def test_backup_restores_policies_histories_and_rate_limits(open_sample, commit, name):
@@ -101,5 +104,7 @@ def test_backup_restores_policies_histories_and_rate_limits(open_sample, commit,
     assert_same_policies_and_histories(node, expected["recorded"])
     if "retired" in sample.expected:
         assert_same_quotas_and_fence_floor(node, sample.expected)
+    if commit == "ac93259":
+        assert_renewals_use_no_quota(node)
     if "importer" in sample.expected["tokens"]:
         assert_rate_is_limited(node, sample.expected["tokens"]["importer"])

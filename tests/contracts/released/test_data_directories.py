@@ -16,23 +16,29 @@ from tests.contracts.released.commands import command_line_facts
 from tests.contracts.released.contents import (
     assert_includes,
     assert_rate_is_limited,
+    assert_renewals_use_no_quota,
     assert_same_keys,
     assert_same_policies_and_histories,
     assert_same_quotas_and_fence_floor,
     assert_same_votes_fences_and_tokens,
     bearer,
+    compare_with_mirror,
     list_node,
     missing_writes,
 )
 from tests.contracts.released.facts import command_facts, metric_facts, openapi_facts, response_facts
 from tests.contracts.released.http_requests import http_facts
 from tests.contracts.released.pins import Facts, assert_pinned_facts_hold
-from tests.contracts.released.sample import TIMEOUT, Node, run_ok
+from tests.contracts.released.sample import TIMEOUT, Node, Sample, run_ok
 from tests.support.cli_runner import Cli
 from tests.support.cluster_harness import wait_until
-from tests.support.tiers import extended
+from tests.support.tiers import quick_first
 
 pytestmark = pytest.mark.cluster
+
+DAY_S = 86_400
+LOSS_TRACES = ("kvstore.db-commits", "has_commit_count", "log-in-doubt", "log_in_doubt", "journal_entries")
+"""The files and metadata entries that can show that a node has lost its latest commits."""
 
 
 def test_cluster_of_the_first_release_keeps_its_data_and_serves_every_released_interface(open_sample):
@@ -64,9 +70,7 @@ def test_cluster_of_the_first_release_keeps_its_data_and_serves_every_released_i
     assert_pinned_facts_hold("api", facts)
 
 
-@pytest.mark.parametrize(
-    "commit", [extended("4ccdb3c"), extended("c600f83"), extended("32bb0d1"), extended("f5cd2a7"), "d637f23"]
-)
+@pytest.mark.parametrize("commit", quick_first(1, ["ac93259", "d637f23", "f5cd2a7", "32bb0d1", "c600f83", "4ccdb3c"]))
 def test_cluster_keeps_its_members_keys_locks_tokens_and_idempotency_records(open_sample, commit):
     """In 4ccdb3c, the membership has changed, one node was killed, and one missed the last writes.
 
@@ -79,6 +83,8 @@ def test_cluster_keeps_its_members_keys_locks_tokens_and_idempotency_records(ope
     a marker keeps it from counting twice.
 
     In d637f23, the cluster also has quotas and rotated tokens, is promoted, and has forgotten a lock.
+
+    In ac93259, the nodes have commit counts. One was killed, and another has missed the last writes.
     """
     sample = open_sample(commit)
     expected = sample.expected["cluster"]
@@ -116,6 +122,11 @@ def test_cluster_keeps_its_members_keys_locks_tokens_and_idempotency_records(ope
 
     if "recorded" in sample.expected:
         assert_same_policies_and_histories(last, sample.expected["recorded"])
+    if commit == "ac93259":
+        assert_renewals_use_no_quota(last)
+        for hashes, result in sample.expected["comparisons"]:
+            found = compare_with_mirror(last, "flags/", hashes).json()
+            assert_includes(found, {"ranges": None} | result)
     if commit == "d637f23":
         assert_same_quotas_and_fence_floor(last, sample.expected)
         assert_promotion_stops_copies(last, sample.expected)
@@ -130,6 +141,7 @@ def test_cluster_keeps_its_members_keys_locks_tokens_and_idempotency_records(ope
         assert_pinned_facts_hold("rates and history", facts)
 
 
+@pytest.mark.extended
 def test_node_without_quorum_keeps_its_offline_tokens_policies_and_waiting_writes(open_sample):
     sample = open_sample("32bb0d1")
     cluster, tokens = sample.expected["cluster"], sample.expected["tokens"]
@@ -154,6 +166,7 @@ def test_node_without_quorum_keeps_its_offline_tokens_policies_and_waiting_write
     assert_pinned_facts_hold("offline", facts)
 
 
+@pytest.mark.extended
 def test_node_without_quorum_includes_its_outbox_in_weak_reads(open_sample):
     sample = open_sample("f5cd2a7")
     cluster = sample.expected["cluster"]
@@ -168,6 +181,46 @@ def test_node_without_quorum_includes_its_outbox_in_weak_reads(open_sample):
         "POST /v1/incr/count/applied?consistency=weak": response_facts(incremented),
     }
     assert_pinned_facts_hold("estimates", facts)
+
+
+@pytest.mark.parametrize("trace", quick_first(1, LOSS_TRACES))
+def test_node_that_has_lost_a_write_does_not_vote(open_sample, trace):
+    """n2 has missed the write that n1 has lost, so their quorum would return the value before it."""
+    first, second = start_after_loss(open_sample("ac93259"), trace)
+    for node in (second, first):
+        assert node.call("GET", "/v1/kv/order?timeout=1s").status == 503
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("trace", LOSS_TRACES)
+def test_node_that_has_lost_a_write_recovers_it(open_sample, trace):
+    sample = open_sample("ac93259")
+    first, _ = start_after_loss(sample, trace)
+    third = sample.start_member("n3")
+    wait_until(first.is_ready, "the node to recover")
+    third.process.kill()
+    assert_same_keys(sample.expected["cluster"]["keys"], lambda: list_node(first), operator.eq)
+
+
+def test_stored_agreed_time_keeps_a_key_expired_while_a_clock_is_behind(open_sample):
+    """Two nodes disagree on the time. Only the time of their last agreement shows which clock is wrong."""
+    sample = open_sample("ac93259")
+    sample.reserve_ports()
+    nodes = [sample.start_member("n3", clock_ahead_s=2 * DAY_S), sample.start_member("n1", clock_ahead_s=-DAY_S)]
+    wait_until(lambda: all(node.serves("/v1/kv/order") for node in nodes), "the nodes to form a quorum")
+    assert [node.call("GET", f"/v1/kv/expiring/in%20a%20day?{TIMEOUT}").status for node in nodes] == [404, 404]
+
+
+def start_after_loss(sample: Sample, trace: str) -> tuple[Node, Node]:
+    """Start n2, and n1 on the directory in which only `trace` shows the loss. Wait until they are connected."""
+    sample.reserve_ports()
+    nodes = sample.start_member("n1", "--data", f"data/losses/{trace}"), sample.start_member("n2")
+
+    def is_connected(node: Node) -> bool:
+        return any(member["state"] == "alive" for member in node.call("GET", "/v1/cluster").json().get("members", ()))
+
+    wait_until(lambda: all(map(is_connected, nodes)), "the nodes to connect")
+    return nodes
 
 
 def assert_copies_recognise_their_sources(node: Node, expected: dict[str, Any]) -> None:

@@ -1,16 +1,17 @@
-"""The embedded files and the exports of every release can be read."""
+"""The embedded files, the cache files of mirrors and the exports of every release can be read."""
 
 from __future__ import annotations
 
 import operator
 import time
+from base64 import b64decode
 from datetime import datetime
 
 import pytest
 
 import kvstore
 from tests.contracts.released.contents import assert_includes, assert_same_keys, list_file
-from tests.contracts.released.sample import AGE_S, run_ok, unpack
+from tests.contracts.released.sample import AGE_S, FIXED_HTTP_PORT, run_ok, unpack
 from tests.support.cli_runner import Cli
 from tests.support.tiers import extended
 
@@ -47,7 +48,7 @@ def test_file_keeps_its_keys_events_votes_locks_and_idempotency_records(open_sam
         assert db.txn([kvstore.Incr("paid", 1)], idempotency_key="order 7") == [seen["repeated"][1]]
 
 
-@pytest.mark.parametrize("commit", [extended("32bb0d1"), extended("f5cd2a7"), "d637f23"])
+@pytest.mark.parametrize("commit", [extended("32bb0d1"), extended("f5cd2a7"), extended("d637f23"), "ac93259"])
 def test_file_keeps_its_policies_and_histories(open_sample, commit):
     expected = open_sample(commit).expected["embedded"]
     assert_same_keys(expected["keys"], lambda: list_file(FILE), operator.eq)
@@ -89,6 +90,29 @@ def test_file_keeps_its_quotas_expiring_votes_fence_floor_and_promotion(open_sam
         with pytest.raises(kvstore.Fenced):
             db.put("order", "late", fence=kvstore.Fence("order", stale_fence))
     assert Cli([])("copy", "data/standby.db", FILE, "--prefix", "app/").code == 4
+
+
+def test_file_remembers_a_clock_jump_and_that_renewals_use_no_quota(open_sample):
+    """The entries of jump/all/a show the jump. Those of jump/two/a are gone, and only its history's head shows it."""
+    skipped_time = datetime.fromisoformat(open_sample("ac93259").expected["embedded"]["in the jump"])
+    with kvstore.open(FILE, timeout=30) as db:
+        plan = {step.key: step.action for step in db.plan_rollback("jump/", skipped_time)}
+        assert plan == {"jump/all/a": "unknown", "jump/two/a": "unknown"}
+        db.put("config/other", bytes(200))
+
+
+def test_mirror_starts_from_its_cache_file_during_an_outage(open_sample):
+    """The value of flags/limit is not a number, and only the file has the valid one before it."""
+    sample = open_sample("ac93259")
+    sample.reserve_ports()
+    with (
+        kvstore.connect(f"http://127.0.0.1:{FIXED_HTTP_PORT}", token=sample.root_token, timeout=0.5) as db,
+        db.mirror("flags/", cache_file="data/flags.cache", atomic=True) as flags,
+    ):
+        assert {key: (found.version, found.value) for key, found in flags.items()} == {
+            key: (version, b64decode(value)) for key, (version, _, value, _) in sample.expected["mirrored"].items()
+        }
+        assert flags.setting("flags/limit", 5) == 20
 
 
 def test_backup_of_a_file_restores_its_keys_policies_and_histories(open_sample):

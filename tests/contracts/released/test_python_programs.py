@@ -6,6 +6,7 @@ Do not adapt these tests to a change of the client. Add a test for each new rele
 from __future__ import annotations
 
 import datetime
+import queue
 from functools import partial
 
 import pytest
@@ -290,3 +291,26 @@ def test_namespaces_and_mirrors(db):
     db.namespace("p/m/").put("pool", "20")
     with db.mirror("p/m/") as mirror:
         assert [each.text for each in mirror.values()] == ["20"]
+
+
+def test_atomic_mirrors_with_snapshots_and_settings(db, tmp_path):
+    db.put("p/a/host", "one")
+    changes, cache_file = queue.Queue(), tmp_path / "cache"
+    options = {"atomic": True, "initial": True, "cache_file": cache_file}
+    with db.mirror("p/a/", on_change=lambda *change: changes.put(change), **options) as mirror:
+        key, old, new = changes.get(timeout=60)
+        before = mirror.snapshot()
+        db.txn([kvstore.Put("p/a/host", "two"), kvstore.Put("p/a/port", "2")])
+        mirror.sync()
+        after = mirror.snapshot()
+        db.put("p/a/port", "none")
+        mirror.sync()
+        assert (mirror.setting("p/a/port", 1), mirror.setting("p/a/retries", 3)) == (2, 3)
+    assert (key, old, new.text) == ("p/a/host", None, "one")
+    assert isinstance(after, kvstore.MirrorSnapshot)
+    assert (list(before), after["p/a/host"].text, after.get_json("p/a/port", int)) == (["p/a/host"], "two", 2)
+    assert cache_file.exists()
+
+
+def test_json_default_as_the_second_argument(db):
+    assert db.get_json("p/j/none", False) is False

@@ -31,7 +31,7 @@ def cluster(tmp_path: Path) -> Iterator[MixedCluster]:
 
 
 def test_rolling_upgrade_from_the_previous_release_and_its_rollback_keep_all_data(tmp_path: Path) -> None:
-    with MixedCluster(tmp_path, unpack_release("d637f23", tmp_path), "kvstore") as cluster:
+    with MixedCluster(tmp_path, unpack_release("ac93259", tmp_path), "kvstore") as cluster:
         before = write_every_kind(cluster)
         for name in (*cluster.names, "n1"):
             cluster.switch_release(name)
@@ -114,7 +114,7 @@ def test_old_and_new_clients_see_no_error_during_an_upgrade_to_request_ids(tmp_p
 
 @pytest.mark.extended
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize("release", ["c600f83", "32bb0d1", "f5cd2a7", "d637f23"])
+@pytest.mark.parametrize("release", ["c600f83", "32bb0d1", "f5cd2a7", "d637f23", "ac93259"])
 def test_old_and_new_clients_see_no_error_during_an_upgrade_and_its_rollback(tmp_path: Path, release: str) -> None:
     source = unpack_release(release, tmp_path)
     with (
