@@ -183,6 +183,14 @@ class WriteOk(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=1):
     """True if the coordinator stored the write on its own disk, as a hint for unreachable replicas or as a deferred
     write.
     """
+    deferred: bool = False
+    """True if the one replica in `replicas` keeps the write beside its record of the key, until the write is merged."""
+    unreplicated: bool = False
+    """True if an eventual write has reached no replica, so that even a read of all replicas can miss it."""
+
+
+DELIVERY_FLAGS = ("hinted", "deferred", "unreplicated")
+"""The fields of WriteOk that receipts show under the same names. The others are set only together with `hinted`."""
 
 
 class Conflict(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=2):

@@ -32,6 +32,10 @@ class Receipt(msgspec.Struct, frozen=True):
     """True if the node that received the write stored it as a hint, to deliver to the key's replicas later."""
     estimate: bool = False
     """True if the result includes a weak increment or append that was still waiting, so its version is provisional."""
+    deferred: bool = False
+    """True if one replica has stored a write with `w=1`, and has yet to pass it through a quorum."""
+    unreplicated: bool = False
+    """True if an eventual write reached no replica, so that every read can miss it until it has been delivered."""
 
 
 class Value(msgspec.Struct, frozen=True):

@@ -259,7 +259,7 @@ class WeakWriteRun(HasDeadline):
         self._shared.minority_writes.add(self._key, self._record, (), needs_hint=False, is_deferred=is_deferred)
         if self._shared.may_hold_only_copy:
             own_name = self._topology.names([self._shared.services.node_id])
-            self._report(WriteOk(self._record.version, 1, own_name, hinted=True))
+            self._report(WriteOk(self._record.version, 1, own_name, True, is_deferred, not is_deferred))
         else:
             self._fail()
 

@@ -23,6 +23,7 @@ from kvstore.backends.cluster.transport.connection_errors import port_hint
 from kvstore.backends.cluster.transport.messages import NodeResponse
 from kvstore.backends.cluster.transport.node_endpoints import url_of
 from kvstore.backends.store import BatchResults
+from kvstore.cluster.model.requests import DELIVERY_FLAGS
 from kvstore.cluster.runtime.clock import SystemClock
 from kvstore.errors import ERROR_CLASS_BY_CODE, KvstoreError, NotApplied, OutcomeUnknown, ReadFailed
 from kvstore.values import (
@@ -75,6 +76,8 @@ def receipt_text(receipt: Receipt) -> str:
         "epoch": receipt.epoch,
         "age": None if receipt.age is None else f"{receipt.age:.3f}",
         "hinted": 1 if receipt.hinted else None,
+        "deferred": 1 if receipt.deferred else None,
+        "unreplicated": 1 if receipt.unreplicated else None,
         "estimate": 1 if receipt.estimate else None,
     }
     return ", ".join(f"{name}={value}" for name, value in fields.items() if value is not None)
@@ -165,6 +168,8 @@ def _batch_result_of(operation: BatchStep, result: Mapping[str, Any], receipt: R
     if isinstance(operation, Incr):
         return msgspec.convert(result["value"], int)
     receipt = receipt or Receipt()
+    if receipt.hinted:  # The header has the flags of all writes together.
+        receipt = msgspec.structs.replace(receipt, **{flag: flag in result for flag in DELIVERY_FLAGS})
     if "estimate" in result:
         receipt = msgspec.structs.replace(receipt, estimate=True)
     return Written(operation.key, result["version"], receipt.level or "", result["acks"], receipt.n or 0, receipt)
