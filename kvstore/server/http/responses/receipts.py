@@ -36,9 +36,10 @@ def rejection_receipt(view: ClusterView, level: str) -> str:
     return f'{consistency}n={view.topology.n}, acks=0, replicas="", {_coordinator_fields(view)}'
 
 
-def batch_receipt(view: ClusterView, level: str) -> str:
+def batch_receipt(view: ClusterView, level: str, needed: int | None) -> str:
     """Return the KV-Receipt header of a batch. It omits acknowledgements, because each operation reports its own."""
-    return f"consistency={level}, n={view.topology.n}, {_coordinator_fields(view)}"
+    needed_field = "" if needed is None else f"needed={needed}, "
+    return f"consistency={level}, n={view.topology.n}, {needed_field}{_coordinator_fields(view)}"
 
 
 def _coordinator_fields(view: ClusterView) -> str:

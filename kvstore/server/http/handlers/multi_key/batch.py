@@ -6,14 +6,17 @@ batch_parsing.py parses the body, and batch_run.py runs the operations.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from msgspec.structs import replace
 
 from kvstore.api.limits import BATCH_BODY_BYTES_MAX
 from kvstore.cluster.model.consistency import Level
 from kvstore.server.http.handlers.copies import exempt_policies, reject_copy_if_promoted
 from kvstore.server.http.handlers.keys.kv import reparse_query
-from kvstore.server.http.handlers.multi_key.batch_parsing import CHANGE_NAMES, parse_batch, summarize
+from kvstore.server.http.handlers.multi_key.batch_parsing import CHANGE_NAMES, ReceivedOperation, parse_batch, summarize
 from kvstore.server.http.handlers.multi_key.batch_run import prepare_run
+from kvstore.server.http.parsing.parameters import QueryParams
 from kvstore.server.http.pipeline import sessions
 from kvstore.server.http.pipeline.context import RequestContext
 from kvstore.server.http.responses.receipts import HINTED, batch_receipt
@@ -38,7 +41,15 @@ async def post_batch(context: RequestContext) -> Response:
         run = await prepare_run(context, operations)
         context.audit_entries = run.audit_entries(operations)
         results = await run.results(operations, exempted)
-    receipt = batch_receipt(service.view, params.level)
+    receipt = batch_receipt(service.view, params.level, _replicas_needed(operations, params))
     if params.level is not Level.STRONG and any("hinted" in result for result in results):
         receipt += HINTED  # each result says whether its own write was hinted
     return json_response({"results": results}, headers=f"KV-Receipt: {receipt}\r\n")
+
+
+def _replicas_needed(operations: Sequence[ReceivedOperation], params: QueryParams) -> int | None:
+    """Return how many replicas each operation needed, or None if the reads and the writes needed different numbers."""
+    if params.reads_needed == params.writes_needed:
+        return params.reads_needed
+    counts = {params.reads_needed if summarize(each).op == "get" else params.writes_needed for each in operations}
+    return counts.pop() if len(counts) == 1 else None

@@ -67,7 +67,7 @@ async def count_keys(context: RequestContext) -> Response:
     page = _release(context) if params.release else await _paced_page(context, params.limit)
     if not params.limit:  # A long count does not show that the node is overloaded.
         context.exclude_from_latency()
-    receipt = batch_receipt(context.service.view, params.level)
+    receipt = batch_receipt(context.service.view, params.level, params.reads_needed)
     return json_response({"count": page.count, **_continuation(page)}, headers=f"KV-Receipt: {receipt}\r\n")
 
 

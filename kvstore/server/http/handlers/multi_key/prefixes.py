@@ -79,7 +79,7 @@ async def delete(context: RequestContext) -> Response:
         )
         raise Problem("outcome-unknown", detail, outcome="unknown", deleted=deleted) from None
     continuation = {} if scan.after is None else {"next": scan.after.decode()}
-    receipt = batch_receipt(context.service.view, context.params.level)
+    receipt = batch_receipt(context.service.view, context.params.level, context.params.writes_needed)
     return json_response({"deleted": deleted, **continuation}, headers=f"KV-Receipt: {receipt}\r\n")
 
 

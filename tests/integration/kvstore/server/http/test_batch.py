@@ -28,7 +28,7 @@ async def test_results_are_in_the_order_of_the_operations(node: HttpNode) -> Non
     )
     put_a, put_b, get_a, get_b, delete_a, gone = response.json["results"]
     assert response.status == 200
-    assert response.headers["KV-Receipt"] == 'consistency=strong, n=1, coordinator="n1", epoch=1'
+    assert response.headers["KV-Receipt"] == 'consistency=strong, n=1, needed=1, coordinator="n1", epoch=1'
     assert put_a == {"status": 200, "key": "a", "version": put_a["version"], "acks": 1}
     assert (get_a["value"], get_a["version"]) == ("text", put_a["version"])
     assert (get_b["value_base64"], get_b["content_type"], get_b["version"]) == ("AP8=", "image/png", put_b["version"])
@@ -45,7 +45,7 @@ async def test_hinted_write_is_reported_in_the_receipt_and_in_its_result(node: H
         {"op": "get", "key": "a"},
         query="?consistency=eventual",
     )
-    assert response.headers["KV-Receipt"] == 'consistency=eventual, n=1, coordinator="n1", epoch=1, hinted=1'
+    assert response.headers["KV-Receipt"] == 'consistency=eventual, n=1, needed=1, coordinator="n1", epoch=1, hinted=1'
     assert [result.get("hinted") for result in response.json["results"]] == [1, None]
 
 
@@ -237,3 +237,14 @@ async def test_batch_of_1000_operations_with_a_charset_parameter_is_accepted(nod
     headers = {"Content-Type": 'Application/JSON; charset="UTF-8"'}
     response = await node.request("POST", "/v1/batch", data=body, headers=headers)
     assert [result["status"] for result in response.json["results"]] == [200] * 1_000
+
+
+@pytest.mark.parametrize(
+    ("kinds", "needed"), [(["get"], "needed=1, "), (["delete"], "needed=3, "), (["get", "delete"], "")]
+)
+async def test_receipt_states_the_replicas_that_all_operations_needed(
+    node_without_quorum: HttpNode, kinds: list[str], needed: str
+) -> None:
+    operations = ({"op": kind, "key": "a"} for kind in kinds)
+    response = await post_batch(node_without_quorum, *operations, query="?consistency=weak&r=1&w=3&timeout=250ms")
+    assert response.headers["KV-Receipt"] == f'consistency=weak, n=3, {needed}coordinator="n1", epoch=1'
