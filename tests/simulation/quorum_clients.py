@@ -102,7 +102,7 @@ class QuorumClient(SimulatedClient):
         self, operation: ClientOperation, request: WriteRequest, host: int, epoch: int, outcome: Any, *, atomic: bool
     ) -> None:
         self._finish_write(operation, host, outcome, request.condition)
-        flags = {flag: True for flag in ("hinted", "deferred") if getattr(outcome, flag, False)}
+        flags = {flag: True for flag in ("deferred", "unreplicated") if getattr(outcome, flag, False)}
         fields = {"level": request.level, "node": f"n{host}", "ttl": request.ttl_ms / 1000, "atomic": atomic}
         self._note(operation, OperationKind.QUORUM_WRITE, epoch, request.needed, **fields, **flags)
 

@@ -52,7 +52,7 @@ def describe_completion(operation: Operation) -> str:
         parts.append("no version" if operation.version is None else f"version {operation.version}")
     if operation.kind == OperationKind.ACQUIRE and operation.outcome is Outcome.OK and "fence" in operation.extra:
         parts.append(f"fence {operation.extra['fence']}")
-    parts += [flag for flag in ("hinted", "deferred") if operation.extra.get(flag)]
+    parts += [flag for flag in ("deferred", "unreplicated") if operation.extra.get(flag)]
     if "sum" in operation.extra:
         parts.append(f"sum {operation.extra['sum']}")
     if operation.outcome is Outcome.UNKNOWN and "error" in operation.extra:

@@ -161,7 +161,7 @@ class OperationKind(StrEnum):
     """Put `value`, or delete the key if it is null, at the consistency level `level` on `w` of `n` replicas.
 
     The invocation has `ttl` if the value expires, and `atomic` if the write reads the key, as a conditional put does. A
-    success records `version`, and the flags `hinted` and `deferred` of the receipt.
+    success records `version`, and the flags `deferred` and `unreplicated` of the receipt.
     """
     QUORUM_READ = "quorum-read"
     """Read `key` at the consistency level `level` from `r` of `n` replicas. A success records `value` and `version`."""

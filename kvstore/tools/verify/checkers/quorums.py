@@ -174,8 +174,7 @@ class _Key:
 def _is_covered(write: Operation) -> bool:
     """Return True if the write was acknowledged, and not only as an eventual write that reached no replica."""
     fields = write.extra
-    is_hint = fields["level"] == Level.EVENTUAL and fields["w"] == 1 and fields.get("hinted")
-    return write.is_ok and bool(fields.get("deferred") or not is_hint)
+    return write.is_ok and not (fields["level"] == Level.EVENTUAL and fields["w"] == 1 and fields.get("unreplicated"))
 
 
 def _may_see(read: Operation, write: Operation) -> bool:
