@@ -34,14 +34,20 @@ AHEAD_MS_MAX = 366 * 86_400_000
 RESERVE_MS = 3_000
 """The most by which a node sets the upper bound for its ballots, which it stores on disk, ahead of its latest ballot.
 
-A node restarts from that bound, so after a crash its ballots are at most this far in the future. While ballots are
-being generated, the bound is written twice in each such interval.
+A node restarts from that bound, so after a crash it waits up to this long for its clock. While ballots are being
+generated, the bound is written twice in each such interval.
 """
 RESERVE_MS_MIN = 1_000
 """The distance of the bound while the disk is fast. A restart takes about as long, so it needs no wait."""
 CLOCK_JUMP_MS = 15_000
 """A larger step of the physical time resets watches. Their searches for expiries look far enough ahead for less."""
-LEAD_MS_MAX = 200
+LEAD_MS_MAX = 500
+"""While no clock is wrong, no ballot is further ahead of the fastest clock than this.
+
+A retry-safe put can need such a lead (coordination/writing/unprepared.py). Whatever needs a higher ballot waits for the
+clock, because versions that are ahead supersede later writes, and a restored cluster would issue lower fencing tokens.
+"""
+RESTART_LEAD_MS = 200
 """A restarted node waits until its ballots are at most this far ahead, or they would supersede later writes."""
 
 
@@ -142,9 +148,13 @@ class BallotClock:
         return max(self.now_ms(), unix_ms_of(self.highest))
 
     def restart_delay_s(self) -> float:
-        """Return how long a starting node should wait for its clock. It does not wait out the error of a wrong one."""
-        lead_ms = self.latest_ms() - self.now_ms()
-        return max(lead_ms - LEAD_MS_MAX, 0) / 1000 if lead_ms <= RESERVE_MS + LEAD_MS_MAX else 0.0
+        """Return how long a starting node should wait for its clock.
+
+        It waits out the lead that it has caused itself, but not that of a faster clock or the error of a wrong one.
+        """
+        lead_ms = self.latest_ms() - self.now_ms() - RESTART_LEAD_MS
+        own_ms_max = RESERVE_MS + LEAD_MS_MAX
+        return min(lead_ms, own_ms_max) / 1000 if 0 < lead_ms <= own_ms_max + self.skew_max_ms else 0.0
 
     def absorb(self, ballot: int) -> None:
         """Advance the clock past a ballot from another node, so that all later ballots are higher.

@@ -24,12 +24,12 @@ from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.model.changes import PutChange, is_unconditional_put
 from kvstore.cluster.protocol.prepared import PREPARED_MS_MAX, RecordSummary
 from kvstore.cluster.protocol.writes.retries import UNPREPARED_RETENTION_MS
-from kvstore.cluster.runtime.ballot_clock import BallotClock
+from kvstore.cluster.runtime.ballot_clock import LEAD_MS_MAX, BallotClock
 from kvstore.storage.ballot import NONE, ballot_of, unix_ms_of
 from kvstore.storage.record import ReplicaState
 from kvstore.storage.request_log import RequestId
 
-FRESH_MS = 250
+FRESH_MS = LEAD_MS_MAX // 2
 """The maximum age of a request id for which a put may skip the Paxos prepare phase.
 
 Only a key's first replica skips the prepare. Other nodes move their ballots ahead by twice this time, so that a ballot

@@ -11,6 +11,7 @@ from functools import partial
 from tests.simulation.protocol import (
     later_write_model,
     rebalancing_model,
+    recovery_clock_model,
     register_presets,
     request_log_model,
     state_loss_model,
@@ -46,6 +47,7 @@ def main(seeds: int = 20_000, first: int = 0) -> int:
     schedules += [("one clock far ahead", partial(wrong_clock_model.is_correct, rules=Rules()))]
     schedules += [("snapshot listings", lambda seed: ListingModel(seed).is_serializable())]
     schedules += [("prepared ballots and hidden weak writes", later_write_model.is_correct)]
+    schedules += [("the clock in a recovery", recovery_clock_model.is_correct)]
     schedules += [("forgotten locks and tokens", lambda seed: ForgettingModel(seed).is_correct())]
     for name, is_correct in schedules:
         bad = [seed for seed in range(first, first + seeds) if not is_correct(seed)]
