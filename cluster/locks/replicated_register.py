@@ -127,7 +127,9 @@ class ReplicatedRegister:
                     raise NotChanged(ReplicasUnavailable(error.reason.needed, error.reason.got, ())) from None
                 raise
             before = record.value if record is not None else None
-            now_ms = max(self._context.ballots.now_ms(), 0 if record is None else unix_ms_of(record.version))
+            now_ms = self._context.ballots.now_ms()
+            if self._is_lock and record is not None:
+                now_ms = max(now_ms, unix_ms_of(record.version))
             after = function(before, now_ms)
             if after is None:
                 return RegisterResult(before, is_new=False)
@@ -158,7 +160,9 @@ class ReplicatedRegister:
         witness = self._witness
         if witness is not None:
             function, witness = _reporting_both_values(function, witness)
-        compute = Compute(function, self._context.ballots.now_ms(), CONTENT_TYPE, self._expiry_of)
+        compute = Compute(
+            function, self._context.ballots.now_ms(), CONTENT_TYPE, self._expiry_of, is_lock=self._is_lock
+        )
         future: asyncio.Future[ProposalOutcome] = asyncio.get_running_loop().create_future()
         batch = batch_of_one(self.key, compute, self._registers.majority, deadline_s, partial(set_result_once, future))
         batch.witness = witness

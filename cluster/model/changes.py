@@ -173,7 +173,7 @@ class Compute:
     for each. A function cannot be sent to another node, so the local node is always the proposer.
     """
 
-    __slots__ = ("_content_type", "_expiry_of", "_function", "_now_ms")
+    __slots__ = ("_content_type", "_expiry_of", "_function", "_is_lock", "_now_ms")
     now_ms = 0
     request_id = None
 
@@ -183,20 +183,24 @@ class Compute:
         now_ms: int,
         content_type: str,
         expiry_of: Callable[[bytes, int], int] = lambda value, now_ms: 0,
+        *,
+        is_lock: bool = False,
     ) -> None:
         """Create an update that applies `function` to a key's value. `now_ms` is this node's current time.
 
-        The function receives the later of `now_ms` and the timestamp of the Paxos ballot. The ballot alone would not
-        do, because it may have been promised a minute earlier. `expiry_of` receives the new value and the same time.
+        The function and `expiry_of` receive that time. For a lock, they receive the timestamp of the Paxos ballot if
+        that is later, so that its fencing tokens rise even if the clocks are set back. Nothing else may be dated by
+        the ballot, which stays ahead after a clock jump has been corrected.
         """
         self._function = function
         self._now_ms = now_ms
         self._content_type = content_type
         self._expiry_of = expiry_of
+        self._is_lock = is_lock
 
     def apply(self, base: Record | None, ballot: int) -> Record | None:
         """Return the record to propose under `ballot`, or None if the function leaves the value unchanged."""
-        now_ms = max(self._now_ms, unix_ms_of(ballot))
+        now_ms = max(self._now_ms, unix_ms_of(ballot)) if self._is_lock else self._now_ms
         value = self._function(base.value if base is not None else None, now_ms)
         if value is None:
             return None
