@@ -10,7 +10,6 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from functools import partial
 from random import Random
 
 from kvstore.cluster.coordination.coordinator import Coordinator
@@ -300,7 +299,6 @@ class NodeComponents(ABC):
             self.hints,
             self.displaced_writes,
             count_waiting_changes=self.outbox.acknowledged_count,
-            ballot_upper_bound=partial(self.state_loss.rounds.ballot_upper_bound, margin=False),
             are_watches_behind=self.watches.needs_previous_epoch,
         )
         self.admin = MembershipAdmin(self.services, self.topology_register, self.rebalancer)

@@ -44,7 +44,7 @@ EXPIRY_TOLERANCE_MS = 1_000
 SET_BACK_MS = 10_000
 """A clock that is further behind an earlier entry has been set back. The nodes' clocks can differ by less."""
 VERSION_LEAD_MS = 60_000
-"""A version that is further ahead counts as a clock jump. One recovery puts versions about 13 s ahead."""
+"""A version that is further ahead counts as a clock jump. Clock offsets and members of release 0.5.0 cause less."""
 _NAME_BYTES_MAX = 960
 """A longer key is cut to this length and followed by its hash, so that the name of its history is a valid key."""
 

@@ -20,7 +20,7 @@ MARGIN_MS_MAX = 86_400_000
 AGE_MS_MAX = 7 * MARGIN_MS_MAX
 """A higher age is not added, because a clock that was years behind may have dated the backup."""
 USUAL_LEAD_MS_MAX = 30_000
-"""Clock offsets, restarts and recoveries can put the versions of a healthy cluster this far ahead."""
+"""A restore waits out a lead of up to this. Clock offsets cause such leads, as did the recoveries of release 0.5.0."""
 
 
 class Snapshot(Struct, frozen=True):
@@ -56,18 +56,19 @@ class RestorePart(Struct, frozen=True, forbid_unknown_fields=True):
         False
     )
 
+    def lead_ms(self, clock_ms: int) -> int:
+        """Return how far the backup's versions and fencing tokens are ahead of a clock, or 0 if they are not."""
+        return max(unix_ms_of(self.version), self.fence, clock_ms) - clock_ms
+
     def with_margin(self, clock_ms: int, age_ms: int = 0) -> RestorePart:
         """Raise `version` and `fence` above those that the old cluster issued after the backup.
 
         Normally the time of the restore exceeds them. But after a clock has been ahead, versions and fencing tokens
         count up from the time that it had reached, until the corrected clock catches up. If the backup is ahead of
-        `clock_ms`, the restore therefore skips as much again. If it is far ahead, its age is added too, so that a
-        second restore of the same backup continues above the first.
+        `clock_ms`, the restore therefore skips as much again. Its age is added too, so that a second restore of the
+        same backup continues above the first.
         """
-        highest_ms = max(unix_ms_of(self.version), self.fence)
-        if highest_ms <= clock_ms:
+        if not (lead_ms := self.lead_ms(clock_ms)):
             return self
-        fence = highest_ms + min(highest_ms - clock_ms, MARGIN_MS_MAX)
-        if highest_ms - clock_ms > USUAL_LEAD_MS_MAX:
-            fence += min(max(age_ms, 0), AGE_MS_MAX)
+        fence = clock_ms + lead_ms + min(lead_ms, MARGIN_MS_MAX) + min(max(age_ms, 0), AGE_MS_MAX)
         return replace(self, version=ballot_of(fence, 0, 0), fence=fence)

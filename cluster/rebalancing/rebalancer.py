@@ -63,7 +63,6 @@ class Rebalancer:
         displaced_writes: DisplacedWrites,
         *,
         count_waiting_changes: Callable[[], int],
-        ballot_upper_bound: Callable[[], int],
         are_watches_behind: Callable[[], bool],
     ) -> None:
         self._services = services
@@ -72,8 +71,6 @@ class Rebalancer:
         self._hints = hints
         self._displaced_writes = displaced_writes
         self._count_waiting_changes = count_waiting_changes
-        self._ballot_upper_bound = ballot_upper_bound
-        """Returns a ballot that is no lower than any issued so far."""
         self._are_watches_behind = are_watches_behind
         self._now_s = services.context.clock.monotonic_s
         self.source = PartitionSource(services, throttle)
@@ -197,7 +194,7 @@ class Rebalancer:
                 continue
             with suppress(EpochEnded, ChangeError):
                 if register.has_lost_votes:
-                    await register.recover_votes(self._ballot_upper_bound)
+                    await register.recover_votes()
                 if was_undecided and register.has_undecided_topology:  # its proposer has probably died
                     await register.update(topology)
                 if topology.change and services.context.peer_health.primary_of(topology.voters) == services.node_id:

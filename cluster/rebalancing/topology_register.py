@@ -229,9 +229,10 @@ class TopologyRegister:
         self.has_lost_votes = True
         self._services.commits.set_metadata(VOTES_LOST, b"yes")
 
-    async def recover_votes(self, ballot_upper_bound: Callable[[], int]) -> None:
+    async def recover_votes(self) -> None:
         """Try once to recover how this member has voted on the next topology, by consensus among the others.
 
+        Call this after the recovery of the partitions, which moves this node's ballots past all that it has forgotten.
         Raises EpochEnded if the topology changes. recovery/rounds.py recovers ordinary keys in the same way.
         """
         topology = self._services.topology()
@@ -243,7 +244,8 @@ class TopologyRegister:
         if others:
             if sum(map(peer_health.supports_rebalancing, peer_health.writable(others, needs_space=False))) < needed:
                 return
-            proposer = self._proposer(topology, READ_BACK, needed, ballot_upper_bound())
+            above = max(peer_health.highest_ballots.values(), default=NONE)
+            proposer = self._proposer(topology, READ_BACK, needed, above)
             result = await self._run(topology, proposer, others, self._context.clock.monotonic_s() + PROPOSAL_TIMEOUT_S)
             if not isinstance(result, ChangeRejected):
                 return

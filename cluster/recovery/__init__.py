@@ -9,4 +9,5 @@ Start reading at state_loss.py, which connects the other modules:
 - partition_recovery.py restores whole partitions, using plan.py. source.py is the peers' side of that.
 - scrubber.py finds corrupt records, and quarantine.py restores them one key at a time.
 - rounds.py runs the consensus rounds that leave this replica out.
+- forgotten_ballots.py decides how long a recovery waits for the clock.
 """

@@ -7,7 +7,7 @@ holds it.
 So the other replicas first promise a recovery ballot for the whole partition (see source.py). That ballot is above
 every ballot that this replica can have replied to, so no earlier accept can reach a majority any more. Only then are
 their records listed. Records on which they agree are copied, and each key on which they differ is resolved by a
-consensus round among them.
+consensus round among them. The node waits until its clock has reached that ballot (see forgotten_ballots.py).
 
 This replica serves no requests for a partition until that partition is recovered, and the node proposes nothing until
 all are. A restart begins an unfinished recovery from the start, but most records are then already present.
@@ -34,6 +34,7 @@ from kvstore.cluster.recovery.plan import common_end, plan_recovery, record_iden
 from kvstore.cluster.recovery.rounds import RecoveryRounds
 from kvstore.cluster.recovery.startup_check import RECOVERY, UNVERIFIED_FROM
 from kvstore.cluster.replica.hash_trees import RowPosition, position_of
+from kvstore.cluster.runtime.ballot_clock import RESERVE_MS
 from kvstore.cluster.runtime.workers import batched, for_each_concurrently
 from kvstore.storage.ballot import NONE
 from kvstore.storage.engine import LOG_TRUNCATED_METADATA, RowSummary
@@ -161,6 +162,8 @@ class PartitionRecovery:
                 waiting = sorted(self._health.recovering)
                 self.progress = RecoveryProgress(partitions=len(waiting))
                 await for_each_concurrently(waiting, self._recover_with_retries, CONCURRENT_PARTITIONS)
+                if self._recovery_ballot == NONE and not self._must_restart:
+                    await self._rounds.safe_ballot()  # A node without partitions has also issued ballots, and voted.
                 if not self._must_restart:
                     self._commits.set_metadata(RECOVERY, b"")
                     self._commits.set_metadata(LOG_TRUNCATED_METADATA, b"")
@@ -222,7 +225,7 @@ class PartitionRecovery:
                 self._commits.set_metadata(*services.watermarks.raise_watermark(partition, watermark))
         else:
             self.progress.partitions_lost += 1
-            ballot = self._rounds.ballot_upper_bound()
+            ballot = await self._rounds.safe_ballot()
         await self._restorer.leaves.correct(services.trees.leaves_of(partition))
         await self._commits.wait(services.replica.partitions.raise_promise(partition, ballot))
 
@@ -246,16 +249,17 @@ class PartitionRecovery:
     async def _choose_ballot(self, partition: int, others: tuple[int, ...]) -> int:
         """Return a ballot for the recovery that is higher than any this replica can have promised or accepted before.
 
-        Raises _RecoveryBlocked until enough other replicas have reported the highest ballot that they know of.
+        Raises _RecoveryBlocked until enough other replicas have reported the highest ballot that they know of, and
+        while the wait for the clock is long.
         """
         responded = [node_id for node_id in others if node_id in self._peer_ballots]
         self._require_quorum(partition, others, responded, "a heartbeat reply")
-        is_too_low = any(self._peer_ballots[node_id] >= self._recovery_ballot for node_id in responded)
-        if self._recovery_ballot == NONE or is_too_low:
-            self._recovery_ballot = self._services.context.ballots.next_ballot(self._rounds.ballot_upper_bound())
-        ballot = self._recovery_ballot
-        await self._services.ballots_durable()
-        return ballot
+        reported = max(self._peer_ballots[node_id] for node_id in responded)
+        if self._recovery_ballot <= reported:
+            if self._rounds.clock_wait_s() > RESERVE_MS / 1000:
+                raise _RecoveryBlocked("Waiting for this node's clock to pass that of a member that is down or ahead")
+            self._recovery_ballot = await self._rounds.safe_ballot(reported)
+        return self._recovery_ballot
 
     async def _raise_promises(self, partition: int, ballot: int, others: tuple[int, ...]) -> dict[int, int]:
         """Ask the other replicas to promise `ballot` for a whole partition.

@@ -156,7 +156,7 @@ class Quarantine:
             partition = services.trees.partition_of(key)
             resolved = None
             if services.holds_partition(partition) and (others := services.other_replicas(partition)):
-                resolved = await self._rounds.restore(key, others, self._rounds.ballot_upper_bound(margin=False))
+                resolved = await self._rounds.restore(key, others, await self._rounds.safe_ballot())
             if resolved is None:
                 await asyncio.sleep(RETRY_S)
                 return

@@ -7,6 +7,7 @@ of. They also use a ballot above every ballot that this replica can have replied
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Collection
 from functools import partial
 
@@ -14,18 +15,21 @@ from kvstore.cluster.coordination.driver import ProtocolDriver
 from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.membership.topology import intersects_every_majority
 from kvstore.cluster.model.changes import READ_BACK
+from kvstore.cluster.protocol.messages.heartbeats import HeartbeatReply
 from kvstore.cluster.protocol.messages.replication import PeerRequest, PeerResult
 from kvstore.cluster.protocol.writes.proposer import ChangeRejected, Proposer
-from kvstore.cluster.runtime.ballot_clock import RESERVE_MS
+from kvstore.cluster.recovery.forgotten_ballots import ForgottenBallots
 from kvstore.cluster.runtime.tasks import await_callback
-from kvstore.storage.ballot import COUNTERS_MAX, ballot_of, unix_ms_of
+from kvstore.storage.ballot import COUNTERS_MAX, NONE, ballot_of, unix_ms_of
 
 BALLOT_JITTER_MS_MAX = 250
 """The most milliseconds by which a node that starts on a copied data directory randomly advances its ballots.
 
-The jump keeps the copy from reusing ballots of the original. The limit is well within the allowed clock offset, and
-still leaves a very large number of distinct ballots.
+The jump keeps the copy from reusing ballots of the original. The node waits for its clock before it starts, so the
+limit is short, and still leaves a very large number of distinct ballots.
 """
+CLOCK_POLL_S = 0.1
+"""How often a node that waits for its clock checks whether a member's report has shortened the wait."""
 ROUND_TIMEOUT_S = 5.0
 """The timeout of one consensus round that recovers a key. The caller retries a round that times out."""
 REPLY_TIMEOUT_S = 10.0
@@ -39,12 +43,19 @@ class RecoveryRounds:
         self._services = services
         self._context = services.context
         self._topology = services.topology
-        self._offset_ms = int(services.clock_offset_max_s * 1000)
-        self.peer_ballots: dict[int, int] = {}
-        """The highest ballot that each peer has reported, by node id."""
+        self._forgotten = ForgottenBallots(self._context.ballots.skew_max_ms, self._context.clock.monotonic_s())
 
-    def note_peer_ballot(self, node_id: int, ballot: int) -> None:
-        self.peer_ballots[node_id] = max(ballot, self.peer_ballots.get(node_id, 0))
+    def start(self) -> None:
+        """Take this node's own ballots into account. Call this once the node has waited for its clock at startup."""
+        ballots = self._context.ballots
+        self._note_report(self._services.node_id, ballots.highest, ballots.now_ms())
+
+    def on_heartbeat_reply(self, node_id: int, reply: HeartbeatReply) -> None:
+        self._note_report(node_id, reply.ballot, reply.wall_ms)
+
+    def _note_report(self, node_id: int, ballot: int, wall_ms: int) -> None:
+        context = self._context
+        self._forgotten.note_report(node_id, ballot, wall_ms, context.ballots.now_ms(), context.clock.monotonic_s())
 
     def quorum_check(self, partition: int) -> Callable[[Collection[int]], bool]:
         """Return a function that tests whether a set of other replicas is enough to recover a partition from.
@@ -56,35 +67,26 @@ class RecoveryRounds:
         sets = [replicas for replicas in self._topology().replica_sets[partition] if replicas != alone]
         return lambda node_ids: all(intersects_every_majority(node_ids, replicas) for replicas in sets)
 
-    def ballot_upper_bound(self, margin: bool = True) -> int:
-        """Return a ballot that is at least as high as every ballot that any node has issued so far.
+    def clock_wait_s(self) -> float:
+        """Return how long this node's clock still needs to pass the ballots that the node may have forgotten."""
+        topology = self._topology()
+        given_up = topology.change.given_up if topology.change is not None else ()
+        return self._forgotten.wait_s(topology.by_node_id.keys() - given_up, self._context.clock.monotonic_s())
 
-        Ballots are based on wall clock time, so the result is the higher of two bounds.
+    async def wait_for_clock(self) -> None:
+        while wait_s := self.clock_wait_s():  # noqa: ASYNC110  # Mostly the time ends this wait, and not an event.
+            await asyncio.sleep(min(wait_s + 0.001, CLOCK_POLL_S))
 
-        The first bound is this node's clock plus twice the allowed clock offset, because this clock may be behind and
-        another ahead.
+    async def safe_ballot(self, above: int = NONE) -> int:
+        """Wait for the clock, and return a new ballot above all that this node can have issued or replied to.
 
-        The second bound is the highest ballot that this node or a peer knows of, because ballots run ahead of the
-        clocks after a restart or after a clock was wrong. With `margin`, twice the offset is added to this bound too,
-        to cover nodes that have not reported.
+        The node's later ballots are higher still, even after a restart.
         """
-        ahead_ms = 2 * self._offset_ms
-        now_ms = self._context.ballots.now_ms()
-        return ballot_of(max(now_ms + ahead_ms, self._highest_known_ms + (ahead_ms if margin else 1)), 0, 0)
-
-    @property
-    def _highest_known_ms(self) -> int:
-        """Return the timestamp of the highest ballot that this node or any peer knows of."""
-        return max(map(unix_ms_of, (self._context.ballots.highest, *self.peer_ballots.values())))
-
-    def skip_forgotten_ballots(self) -> None:
-        """Advance the ballot clock past every ballot that this node may have issued before it lost its state.
-
-        Such a ballot may have reached no peer. After a restart, a node's ballots can be up to RESERVE_MS ahead of all
-        others.
-        """
-        ballots = self._context.ballots
-        ballots.absorb(ballot_of(max(ballots.now_ms(), self._highest_known_ms) + RESERVE_MS, 0, 0))
+        await self.wait_for_clock()
+        reported = self._context.peer_health.highest_ballots.values()
+        ballot = self._context.ballots.next_ballot(max([above, self._forgotten.floor, *reported]))
+        await self._services.ballots_durable()
+        return ballot
 
     def randomize_ballots(self) -> None:
         """Advance this node's ballots by a random amount, so that a copied data directory does not reuse ballots.

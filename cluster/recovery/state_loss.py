@@ -144,6 +144,7 @@ class StateLossDetector:
 
     async def start(self) -> None:
         """Start the background tasks, and start a recovery if this node is already known to have lost state."""
+        self.rounds.start()
         if self.startup_check.integrity is StateIntegrity.LOST:
             self._begin_recovery()
         elif self.startup_check.log_doubt:
@@ -197,7 +198,7 @@ class StateLossDetector:
         Otherwise a late reply from before a recovery would mistake the recovered node for another process that has
         replaced it.
         """
-        self.rounds.note_peer_ballot(node_id, reply.ballot)
+        self.rounds.on_heartbeat_reply(node_id, reply)
         if boot_id != self.boot_id:
             return
         if node_id in self._durable_peers:
@@ -270,7 +271,6 @@ class StateLossDetector:
     def _begin_recovery(self) -> None:
         self._unverified_from = None
         self._on_lost()
-        self.rounds.skip_forgotten_ballots()
         # This node's memory of its peers is as stale as the rest of its state, and must not be used to judge them.
         self.peers.clear()
         self._durable_peers = set()  # a new set, so that pending commit callbacks update only the old one

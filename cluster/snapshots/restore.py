@@ -32,6 +32,7 @@ from kvstore.cluster.model.snapshot_bodies import ENTRIES_MAX, MARGIN_MS_MAX, Re
 from kvstore.cluster.model.snapshot_entries import RESTORE_KEY, RestoreMarker, SnapshotEntry
 from kvstore.cluster.protocol.messages.repair import PromiseRaised, RaisePromise
 from kvstore.cluster.protocol.messages.replication import Accept, AcceptedMany, AcceptMany, PeerResult
+from kvstore.cluster.runtime.ballot_clock import LEAD_MS_MAX
 from kvstore.cluster.runtime.workers import for_each_concurrently
 from kvstore.cluster.snapshots.errors import SnapshotError, TooFewReplicas
 from kvstore.cluster.snapshots.restore_status import RestoreStatus
@@ -177,7 +178,8 @@ class BackupRestorer:
             raise SnapshotError(
                 "Another backup is being restored. If that restore was abandoned, try again in a minute"
             )
-        fence = max(now_ms, part.fence + 1, before.fence)
+        # The old cluster may have stopped only a moment ago, with its ballots ahead of the clock.
+        fence = max(now_ms + LEAD_MS_MAX, part.fence + 1, before.fence)
         began_ms = max(now_ms, self._status.began_ms + 1)
         return await self._swap_marker(before, RestoreMarker(part.backup, fence, began_ms, False))
 

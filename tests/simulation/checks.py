@@ -199,16 +199,12 @@ def _check_no_acknowledged_write_is_lost(world: SimulatedWorld, key: str, operat
 def _check_later_write_wins(world: SimulatedWorld, key: str, operations: list[ClientOperation]) -> None:
     """Check that a put or delete has a higher version than every write acknowledged more than a second before it.
 
-    The rule needs exact clocks, and a recovery from state loss makes ballots run ahead of the clocks. So does each
-    attempt to restore a corrupt row. Nodes do not log those attempts, so a run with such a row is not checked.
+    The rule needs exact clocks.
     """
-    has_corrupt_row = any(lost_key is not None for _, _, lost_key in world.state_losses)
-    if not world.options.has_exact_clocks or has_corrupt_row:
+    if not world.options.has_exact_clocks:
         return
     writes = [write for write in operations if is_write(write) and write.outcome == "ok" and write.version]
     for later in writes:
-        if world.recoveries.may_versions_be_ahead(later.start):
-            continue
         for earlier in writes:
             if earlier.end + LATER_S < later.start and earlier.version > later.version:
                 raise Violation(f"A write of {key} has a lower version than an earlier one: {later} after {earlier}")

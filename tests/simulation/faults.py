@@ -94,6 +94,7 @@ from tests.simulation import (
 from tests.simulation.history import Violation
 from tests.simulation.liveness.shapes import EQUALLY_SLOW, RECOVERY, draw_liveness_options
 from tests.simulation.options import SimulationOptions, draw_partition_options, with_forgetting
+from tests.simulation.protocol.recovery_clock_model import JumpsAhead
 from tests.simulation.runner import run_seed
 from tests.simulation.world import Script
 
@@ -820,10 +821,10 @@ MUTANTS = (
         _LATER_WRITE,
     ),
     Mutant(
-        "recovery-far-ahead-of-the-clock",
-        "A recovery moves ballots only so far ahead that the clocks catch up within the documented time.",
-        "An earlier weak write replaces a later one, long after the recovery.",
-        lambda: [patch("kvstore.cluster.recovery.rounds.RESERVE_MS", 30_000)],
+        "recovery-ahead-of-the-clock",
+        "A recovery waits until the node's clock has reached its ballot.",
+        "An earlier weak write replaces a later one, and a restore lowers the fencing tokens.",
+        lambda: [patch("kvstore.cluster.recovery.rounds.ForgottenBallots", JumpsAhead)],
         scenarios.SLOW_ANTI_ENTROPY,
         scenarios.overwrite_hidden_writes_after_a_recovery,
     ),

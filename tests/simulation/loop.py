@@ -30,13 +30,12 @@ CALLBACKS_PER_INSTANT_MAX = 1_000_000
 class Lifetime:
     """One run of a simulated process, from its start until it is killed."""
 
-    __slots__ = ("context", "deferred", "is_alive", "is_paused", "killed_s", "loop", "name", "times_paused")
+    __slots__ = ("context", "deferred", "is_alive", "is_paused", "loop", "name", "times_paused")
 
     def __init__(self, name: str, loop: SimulationLoop) -> None:
         self.name = name
         self.loop = loop
         self.is_alive = True
-        self.killed_s = float("inf")
         self.is_paused = False
         self.times_paused = 0
         self.deferred: list[Handle] = []
@@ -59,7 +58,6 @@ class Lifetime:
     def kill(self) -> None:
         """Never run another callback of the process, as SIGKILL would."""
         self.is_alive = False
-        self.killed_s = min(self.killed_s, self.loop.time())
         self.loop.killed_handles += self.deferred
         self.deferred = []
 

@@ -19,9 +19,11 @@ from kvstore.cluster.link.handshake import PROTOCOL_VERSION, HandshakeRejected, 
 from kvstore.cluster.link.local_node import LocalNode
 from kvstore.cluster.membership.topology import Member, Topology
 from kvstore.cluster.node import ClusterNode
+from kvstore.cluster.runtime.ballot_clock import LEAD_MS_MAX
 from kvstore.cluster.runtime.tasks import Tasks
 from kvstore.server.config.node_config import NodeConfig, load_config
 from kvstore.server.member.membership_state import MembershipState
+from kvstore.storage.ballot import unix_ms_of
 from kvstore.storage.engine import CommitFailed, OutOfDiskSpace, StorageBatch
 from kvstore.storage.group_commit import GroupCommit
 from tests.simulation.loop import WALL_START_MS, Lifetime, SimulationLoop
@@ -33,6 +35,7 @@ Result = TypeVar("Result")
 CLUSTER_NAME = "simulation"
 RESERVE_BYTES = 1 << 20
 PLENTY_BYTES = 1 << 40
+ROUNDING_MS = 10
 
 
 class ConnectionBroken:
@@ -350,7 +353,17 @@ class Machine:
 
     def note_commit(self, batch: StorageBatch) -> None:
         """Report that a storage transaction of the current process is durable."""
+        self._check_ballot_lead()
         self.on_commit(self, batch)
+
+    def _check_ballot_lead(self) -> None:
+        """Check that no ballot is ahead of the fastest clock by more than a put needs, unless clocks jump."""
+        options, process = self.options, self.process
+        if options.jumps_rate or process is None or not process.is_serving:
+            return
+        fastest_ms = WALL_START_MS + 1000 * (self.network.loop.time() * (1 + options.drift) + options.skew_s)
+        if (lead_ms := unix_ms_of(process.node.ballots.highest) - fastest_ms) > LEAD_MS_MAX + ROUNDING_MS:
+            self.network.loop.errors.append(f"The ballots of {self.name} are {lead_ms:.0f} ms ahead of every clock")
 
     def kill(self, reason: str, *, notifies_peers: bool = True) -> None:
         """Kill the process at once. `notifies_peers` is False for a power cut, which closes no connections."""

@@ -141,21 +141,16 @@ async def defer_at_a_cut_off_node(world: SimulatedWorld) -> None:
 
 
 async def overwrite_hidden_writes_after_a_recovery(world: SimulatedWorld) -> None:
-    """Wipe n2, and wait until its recovery no longer suspends the rule that the later write wins.
+    """Wipe n2, and wait for its recovery. Then cut n2 off, write a key there, and overwrite that key through n0.
 
-    Then cut n2 off, write a key there, and overwrite that key through n0. Use SLOW_ANTI_ENTROPY.
+    Use SLOW_ANTI_ENTROPY.
     """
     operator = await _write_initial_values(world)
     wiped = world.machines[2]
     wiped.kill("so that it loses its data directory")
     world.note_state_loss(wiped, MemoryDirectory(), is_rolled_back=False)
     world.heal()
-
-    def is_suspended() -> bool:
-        return world.recoveries.may_versions_be_ahead(world.loop.time())
-
-    await world.wait_until(is_suspended, WITHIN_S, "n2 has begun to recover")
-    await world.wait_until(lambda: not is_suspended(), 6 * WITHIN_S, "the clocks have had time to catch up")
+    await world.wait_until(world.is_every_member_intact, WITHIN_S, "n2 has recovered")
     world.network.isolate(2)
     for number in range(10):  # While ballots are ahead of the clocks, the node that issues more has the higher ones.
         await operator.write("hidden", 2, "new", f"hidden {number}", level=Level.WEAK)

@@ -58,7 +58,7 @@ QUICK = (
     "old-ballot-beside-hidden-write",
     "minority-writes-not-reported",
     "restart-ahead-of-the-clock",
-    "recovery-far-ahead-of-the-clock",
+    "recovery-ahead-of-the-clock",
     "no-relay",
     "restarted-neighbour-ignored",
     "deferred-write-vanishes",

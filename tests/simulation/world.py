@@ -51,7 +51,6 @@ from tests.simulation.operators import Operator
 from tests.simulation.options import SimulationOptions
 from tests.simulation.outbox_clients import Change, OutboxClient
 from tests.simulation.quorum_clients import QuorumCall, QuorumClient
-from tests.simulation.recoveries import RecoveryHistory
 from tests.simulation.trace import Trace
 from tests.simulation.transaction_checks import TransactionHistory
 from tests.simulation.transaction_clients import TransactingLockClient, TransactionClient
@@ -61,7 +60,7 @@ from tests.support.memory_engine import MemoryDirectory
 LIVENESS_S = 150.0
 """The time within which the cluster must converge after all faults are healed.
 
-The value is generous because state recovery waits for the allowed clock offset, a silent connection is closed after ten
+The value is generous because a recovery can wait for twice the clock offset, a silent connection is closed after ten
 seconds, and anti-entropy skips a peer for up to twelve intervals if comparisons with it repair nothing.
 """
 POLL_INTERVAL_S = 0.25
@@ -131,7 +130,6 @@ class SimulatedWorld:
         """The operations of the history clients, in the format of `kvstore verify`."""
         self.state_losses: list[tuple[float, int, bytes | None]] = []
         """The (time, host, key) of each state loss. The key is None if the whole data directory was affected."""
-        self.recoveries = RecoveryHistory(options.clock_offset_max_s)
         self._random = random
         self.load_ends_s = 0.0
         self.faults_end_s = 0.0
@@ -459,10 +457,8 @@ class SimulatedWorld:
             raise Violation(f"Internal error: {self.loop.errors[0]}")
 
     def on_log_event(self, _: Any, method: str, event: dict[str, Any]) -> Any:
-        """Drop the nodes' log events, but note recoveries, and record each logged exception as an internal error."""
+        """Drop the nodes' log events, but record each logged exception as an internal error."""
         lifetime = current_lifetime()
-        if lifetime is not None:
-            self.recoveries.note_log_message(lifetime, event["event"])
         error = event.get("exc_info")
         if error and not event["event"].startswith(RETRIED_RECOVERY_EVENT) and (lifetime is None or lifetime.is_alive):
             error = sys.exception() if error is True else error

@@ -82,7 +82,8 @@ ONLY_ON_NODES = {
 ONLY_ON_CLUSTERS = {
     "start_ahead_while_a_member_is_down",
     "start_behind_while_a_member_is_down",
-    "roll_back_after_a_recovery",
+    "roll_back_after_a_short_jump",
+    "restore_after_a_recovery",
 }
 
 

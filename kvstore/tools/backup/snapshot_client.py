@@ -17,7 +17,7 @@ from kvstore.backends.cluster.nodes import Nodes, Request
 from kvstore.backends.cluster.older_nodes import send_skipping_older_nodes
 from kvstore.backends.cluster.transport.messages import NodeResponse
 from kvstore.cluster.model.locks.forgetting import RETENTION_MS
-from kvstore.cluster.model.snapshot_bodies import RestorePart, Snapshot
+from kvstore.cluster.model.snapshot_bodies import USUAL_LEAD_MS_MAX, RestorePart, Snapshot
 from kvstore.cluster.model.snapshot_entries import SnapshotEntry
 from kvstore.cluster.runtime.clock import SystemClock
 from kvstore.cluster.runtime.workers import for_each_concurrently
@@ -103,7 +103,10 @@ async def restore(nodes: Nodes, chain: Sequence[Backup], on_written: Callable[[S
     forgotten_ms = max(moment_ms - RETENTION_MS, EPOCH_MS) + 1
     version, fence = max(version, ballot_of(forgotten_ms, 0, 0)), max(fence, forgotten_ms)
     part = RestorePart(chain[-1].header.name, version, fence, value_bytes)
-    part = part.with_margin(moment_ms, age_ms=SystemClock().wall_ms() - moment_ms)
+    if (lead_ms := part.lead_ms(moment_ms)) > USUAL_LEAD_MS_MAX:
+        part = part.with_margin(moment_ms, age_ms=SystemClock().wall_ms() - moment_ms)
+    else:
+        await asyncio.sleep(lead_ms / 1000)  # The old cluster may have kept this lead until it stopped.
 
     async def send(entries: Sequence[SnapshotEntry], timeout_s: float = STEP_TIMEOUT_S) -> None:
         await _post(nodes, RESTORE, replace(part, entries=tuple(entries)), dict, timeout_s)

@@ -20,6 +20,8 @@ from tests.specification.rules.watches import EVENT_TIMEOUT_S, WatchRules, open_
 from tests.specification.world import KEYS
 
 JUMPS_S = (150.0, 3_600.0)
+SHORT_JUMP_S = 40.0
+"""A history takes versions that are this far ahead for clock skew."""
 TTL_S = 100.0
 """This is longer than the period for which a watch keeps expiry times in memory."""
 BRIEF_TTL_S = 4.0
@@ -125,18 +127,15 @@ class ClockRules(WatchRules):
             self._check_plan(client, before, {"key": "unknown"})
 
     @step(when=lambda self: is_virtual(self) and self.store.can_cut_off, has_caller=False)
-    def roll_back_after_a_recovery(self) -> None:
-        """A recovery moves the versions ahead of the clocks. Values without an entry must not pass that time on."""
+    def roll_back_after_a_short_jump(self) -> None:
+        """The versions stay a little ahead of the clocks. Values without an entry must not pass that time on."""
         keys = ("older", "erased", "resumed", "new")
-        with self._store_in_the_past() as (store, jump_s):
-            for seconds in self.dice.one_of((), (jump_s, -jump_s)):
-                self._jump(seconds)
+        with self._store_in_the_past() as (store, _):
             client = store.connect()
             self.succeed(client.set_policy, "resumed", keep_versions=20)
             self._write(client, "first", "resumed")
             self.succeed(client.remove_policy, "resumed")
-            self.environment.run(store.stop_node(2))
-            self.environment.run(store.start_node(2, loses_data=True))
+            self._put_versions_ahead(client, SHORT_JUMP_S)
             self.succeed(client.put_many, dict.fromkeys(("older", "resumed"), "unrecorded"))
             self.succeed(client.set_policy, "", keep_versions=20)
             self.succeed(client.put, "erased", "first")
@@ -144,6 +143,42 @@ class ClockRules(WatchRules):
             good = self._write(client, "good", *keys)
             self._write(client, "bad", *keys)
             self._check_plan(client, good, dict.fromkeys(keys, "put"))
+
+    @step(when=lambda self: is_virtual(self) and self.store.can_cut_off, has_caller=False)
+    def restore_after_a_recovery(self) -> None:
+        """Recoveries and restores wait for the clock, so fencing tokens rise even if the restore follows at once."""
+        backup = self.environment.new_path(".kvbackup")
+        with closing(self._target(self.environment)) as spare:
+            with closing(self._target(self.environment)) as store:
+                if self.dice.chance(0.3):
+                    self._put_versions_ahead(store.connect(), SHORT_JUMP_S / 2)
+                self.command("backup", backup, "-o", "json", KVSTORE_ENDPOINTS=store.address)
+                for index in self.dice.some((0, 1, 2), 1, 2):
+                    self.environment.run(store.stop_node(index))
+                    self.environment.run(store.start_node(index, loses_data=True))
+                client = store.connect(endpoints=self.dice.choice(store.endpoints), routing=False)
+                self.succeed(client.get, "another key")
+                for key in KEYS:  # A retry-safe put can move the ballots ahead by a moment.
+                    self.succeed(client.put, key, "1")
+                old_fence = self._next_fence(client)
+                self.command("restore", backup, "-o", "json", KVSTORE_ENDPOINTS=spare.address)
+            new_fence = self._next_fence(spare.connect())
+        require(new_fence > old_fence, "a fencing token fell in a restore", (old_fence, new_fence))
+        require(new_fence / 1000 < self.environment.now() + 1, "a restore moved the fencing tokens ahead", new_fence)
+        self.note_outage()
+
+    @step(when=is_virtual, has_caller=False)
+    def vote_after_a_correction(self) -> None:
+        """A vote is dated by the clock at any node, although the versions are still ahead."""
+        with self._store_in_the_past() as (store, jump_s):
+            self._put_versions_ahead(store.connect(), jump_s)
+            endpoints = store.endpoints if store.is_cluster else ()
+            for client in [store.connect(endpoints=each, routing=False) for each in endpoints] or [store.connect()]:
+                result = self.succeed(client.vote, "round", "a", ttl=BRIEF_TTL_S)
+                error_s = datetime.fromisoformat(result.decided_at).timestamp() - self.environment.now()
+                require(abs(error_s) < 1, "a vote was dated by a version", error_s)
+                self.environment.sleep(BRIEF_TTL_S + 1)
+                require(self.succeed(client.vote_result, "round") is None, "a vote outlived its TTL")
 
     @step(when=is_virtual, has_caller=False)
     def write_after_a_correction(self) -> None:
@@ -249,6 +284,17 @@ class ClockRules(WatchRules):
         self.environment.move_wall_clock(seconds)
         self.environment.sleep(PAUSE_S)
         self.note_outage()
+
+    def _put_versions_ahead(self, client: Any, seconds: float) -> None:
+        self._jump(seconds)
+        self.succeed(client.put, "another key", "1", consistency="weak")
+        self._jump(-seconds)
+
+    def _next_fence(self, client: Any) -> int:
+        self.succeed((lock := client.lock("report")).acquire)
+        fence: int = lock.fence
+        self.succeed(lock.release)
+        return fence
 
     def _check_recent_history(self, earlier: Any, later: Any) -> None:
         """Either clock may be the right one, so entries age by the earlier clock and are dated by their writer's."""

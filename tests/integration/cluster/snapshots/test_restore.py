@@ -27,7 +27,7 @@ async def test_part_needs_a_majority_for_each_key(refusals: dict[int, bytes], is
     part = RestorePart("backup")
     await restorer.restore_part(part)
     for node_id, key in refusals.items():
-        await cluster.send(node_id, Prepare(key, ballot_of(cluster.nodes[0].ballots.now_ms() + 100, 0, node_id)))
+        await cluster.send(node_id, Prepare(key, ballot_of(cluster.nodes[0].ballots.now_ms() + 1_000, 0, node_id)))
     entries = tuple(SnapshotEntry(key, 1, b"v", "text/plain") for key in (b"a", b"b", b"c"))
     with nullcontext() if is_stored else pytest.raises(TooFewReplicas):
         await restorer.restore_part(replace(part, entries=entries))
