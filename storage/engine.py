@@ -481,6 +481,12 @@ class StorageEngine(Protocol):
         least one. Concurrent writes never cause a difference.
         """
 
+    async def versions(self, start: int, end: int) -> list[RecordVersion]:
+        """List the committed records whose key hash is in the range [start, end). Recently added keys may be missing.
+
+        Raises StorageError if a row in the range cannot be read, or if a lookup or a listing could miss it.
+        """
+
     async def repair_rows(self, rows: Sequence[int]) -> None:
         """Delete the given rows if they are still corrupt, and rebuild the indexes.
 

@@ -30,7 +30,8 @@ class LockLister:
 
     def handle(self, request: ListHeldLocks) -> HeldLockKeys | Unhealthy:
         index = self._services.replica.states.held_locks
-        if (reason := self._services.health.read_rejection(False)) is not None or not index.is_complete:
+        is_complete = index.is_complete and not self._services.replica.trust.unconfirmed
+        if (reason := self._services.health.read_rejection(False)) is not None or not is_complete:
             return Unhealthy(reason or "this node has not read its locks yet")
         return HeldLockKeys(index.first_in(request.keys, request.limit))
 

@@ -63,6 +63,8 @@ class PartitionSource:
         """Serve a partition transfer request, but only if the partition is intact both before and after the read."""
         restorer = self._services.replica.restorer
         reason = self._rejection_reason(request)
+        if reason is None and isinstance(request, ListPartition | FetchStates):
+            reason = await self._check_rows(request.partition)
         repaired_before = restorer.repaired_count
         try:
             reply = await self._reply(request) if reason is None else Unhealthy(reason)
@@ -73,6 +75,10 @@ class PartitionSource:
         elif (reason := self._rejection_reason(request)) is not None:
             reply = Unhealthy(reason)
         respond(token, reply)
+
+    async def _check_rows(self, partition: int) -> str | None:
+        services = self._services
+        return None if services.is_merging(partition) else await services.replica.trust.check_partition(partition)
 
     def _rejection_reason(self, request: StreamRequest) -> str | None:
         services = self._services

@@ -3,6 +3,7 @@
 Corruption on disk goes unnoticed until the data is read. SQLite checks the structure of its pages, but not the bytes of
 a value. And a row whose key is corrupt can no longer be looked up, so the key appears never to have existed. Reading
 all rows finds both kinds of corruption. Each sweep then compares the rows with the hash trees (replica/leaf_check.py).
+Until the first sweep has ended, requests check the rows that they need (replica/leaf_trust.py).
 """
 
 from __future__ import annotations
@@ -31,7 +32,11 @@ A pass over a million rows then takes about 55 minutes.
 COMPARISON_COST = 0.4
 """The cost of comparing a row with the hash trees, relative to that of checking it."""
 STARTUP_SWEEP_BYTES_MAX = 8 << 20
-"""A database up to this size is checked at full speed before the node votes, which takes up to two seconds."""
+"""A database up to this size is checked at full speed before the node serves, which takes up to two seconds.
+
+That also protects a node without other replicas, whose requests check nothing, and it repairs damage before a request
+meets it.
+"""
 BLOCKED_POLL_S = 0.05
 log = structlog.get_logger()
 
@@ -55,6 +60,7 @@ class Scrubber:
         self._engine = services.engine
         self._clock = services.context.clock
         self._traffic = traffic
+        self._trust = services.replica.trust
         self._period_s = period_s
         self._on_corrupt = on_corrupt
         """Receives the corrupt rows, and is awaited before the sweep continues."""
@@ -66,6 +72,8 @@ class Scrubber:
 
     async def start(self) -> None:
         """Start the sweeps. If the database is small, wait for the first, unless that has to wait for disk space."""
+        if self._services.topology().n == 1:  # A check would delay requests, and has no better copy to offer.
+            self._trust.trust_all()
         is_small = self._engine.disk_usage().database_bytes <= STARTUP_SWEEP_BYTES_MAX
         self._is_starting = is_small
         first = self._services.tasks.spawn(self._try_sweep(), "scrub for the first time")
@@ -105,8 +113,9 @@ class Scrubber:
                 await self._pause(STEP_ROWS)
         leaves = range(self._services.trees.leaf_count)
         await self._services.replica.restorer.leaves.verify(leaves, lambda rows: self._pause(rows * COMPARISON_COST))
+        self._trust.trust_all()  # Whatever is damaged is now in quarantine or being recovered.
 
     async def _pause(self, rows: float) -> None:
         """Sleep for as long as the rate limit requires after checking this many rows."""
-        if not self._is_starting:
+        if not (self._is_starting or self._trust.needs_scrub):
             await asyncio.sleep(rows / (ROWS_PER_S - self._traffic.load() * (ROWS_PER_S - BUSY_ROWS_PER_S)))

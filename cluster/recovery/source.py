@@ -40,6 +40,10 @@ def serve_recovery(services: NodeServices, request: RaisePromise | Inventory, re
 async def _list_rows(services: NodeServices, inventory: Inventory, respond: Respond, token: int) -> None:
     bounds = services.trees.partition_bounds(inventory.partition)
     limit = min(max(inventory.limit, 1), PAGE_ROWS_MAX)
+    is_merging = services.is_merging(inventory.partition)  # The peer knows that such rows may be incomplete.
+    if not is_merging and (reason := await services.replica.trust.check_partition(inventory.partition)) is not None:
+        respond(token, Unhealthy(reason))
+        return
     try:
         await services.commits.wait(services.commits.ticket)
         page = await services.engine.rows(*bounds, inventory.after, limit)

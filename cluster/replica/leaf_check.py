@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable
+from functools import partial
 
 from kvstore.cluster.replica.hash_trees import LEAVES
 from kvstore.cluster.replica.states import KeyStates
@@ -35,11 +36,16 @@ class LeafCheck:
         self.on_mismatch: Callable[[int], None] = lambda partition: None
         """Is called for a partition whose rows differ from its hash tree, unless a corrupt key explains that."""
 
-    async def verify(self, leaves: range, pause: Callable[[int], Awaitable[None]] | None = None) -> None:
-        """Report differences to `on_mismatch`. Await `pause` with the number of rows after each step."""
-        async for rows in self._compare(leaves, self._report):
+    async def verify(self, leaves: range, pause: Callable[[int], Awaitable[None]] | None = None) -> bool:
+        """Report differences to `on_mismatch`, and return True if there were none.
+
+        `pause` is awaited with the number of rows after each step.
+        """
+        mismatched: set[int] = set()
+        async for rows in self._compare(leaves, partial(self._report, mismatched)):
             if pause is not None:
                 await pause(rows)
+        return not mismatched
 
     async def correct(self, leaves: range) -> None:
         """Make the leaves match their rows. This hides a loss, so the rows must have been recovered."""
@@ -68,9 +74,10 @@ class LeafCheck:
             yield comparison.rows
             leaves = range(comparison.end, leaves.stop)
 
-    async def _report(self, comparison: LeafComparison) -> None:
+    async def _report(self, mismatched: set[int], comparison: LeafComparison) -> None:
         explained = {*self.outdated, *map(self._trees.leaf_of, self._states.corrupt)}
         for partition in sorted({leaf // LEAVES for leaf in comparison.differences.keys() - explained}):
+            mismatched.add(partition)
             self.on_mismatch(partition)
 
     async def _adjust(self, comparison: LeafComparison) -> None:

@@ -3,6 +3,8 @@
 A key that the key filter (key_filter.py) shows to be new is not looked up on disk. A few keys with small values are
 read at once if the storage engine can do that quickly, so their requests do not wait. All other keys are read in the
 background, in batches: the keys that are requested before a load starts are all read by that load.
+
+Every vote comes from the cache, so a key enters it only once its hash tree leaf is confirmed (leaf_trust.py).
 """
 
 from __future__ import annotations
@@ -16,6 +18,7 @@ from operator import not_
 import structlog
 
 from kvstore.cluster.protocol.messages.replication import ReplicaRequest, Respond, Unhealthy
+from kvstore.cluster.replica.leaf_trust import LeafTrust
 from kvstore.cluster.replica.record_cache import CacheEntry
 from kvstore.cluster.replica.states import KeyStates
 from kvstore.cluster.runtime.tasks import Tasks, call_safely
@@ -44,12 +47,14 @@ class RecordLoader:
         self,
         engine: StorageEngine,
         states: KeyStates,
+        trust: LeafTrust,
         tasks: Tasks,
         *,
         handle: Callable[[ReplicaRequest, Respond, int], None],
     ) -> None:
         self._engine = engine
         self._states = states
+        self._trust = trust
         self._tasks = tasks
         self._handle = handle
         """Processes a request once its key has been read into the cache."""
@@ -67,6 +72,8 @@ class RecordLoader:
         missing = list(compress(keys, map(not_, entries)))
         if self._waiting or self._states.corrupt:
             missing = [key for key in missing if key not in self._waiting and key not in self._states.corrupt]
+        if self._trust.unconfirmed:
+            missing = list(filter(self._trust.is_confirmed, missing))
         added = self._states.cache_new(missing)
         if len(added) < len(missing):
             added |= self._load_inline([key for key in missing if key not in added] if added else missing)
@@ -86,7 +93,11 @@ class RecordLoader:
         key = request.key
         if key in self._states.corrupt:
             respond(token, Unhealthy(self._states.corrupt[key]))
-        elif key not in self._waiting and (self._states.cache_new([key]) or self._load_inline([key])):
+        elif (
+            key not in self._waiting
+            and (not self._trust.unconfirmed or self._trust.is_confirmed(key))
+            and (self._states.cache_new([key]) or self._load_inline([key]))
+        ):
             call_safely(self._handle, request, respond, token)
             self._states.shrink()
         elif loads := self._loads_of((key,)):
@@ -149,7 +160,8 @@ class RecordLoader:
             self._next_load = None
         loaded: dict[bytes, ReplicaState | CorruptState] = {}
         try:
-            loaded = await self._engine.load(load.keys)
+            keys = await self._confirm(load) if self._trust.unconfirmed else load.keys
+            loaded = await self._engine.load(keys)
         except StorageError as error:
             log.error("cannot read records from disk", keys=len(load.keys), error=str(error))
         finally:
@@ -158,6 +170,13 @@ class RecordLoader:
                 for callback in load.callbacks:
                     call_safely(callback)
             load.callbacks.clear()  # They refer to the load, and this cycle would keep their values in memory.
+
+    async def _confirm(self, load: _Load) -> list[bytes]:
+        """Check a load's unconfirmed leaves. Return the keys that may vote, and record an error for the others."""
+        for key in load.keys:
+            if not self._trust.is_confirmed(key) and (reason := await self._trust.check_key(key)) is not None:
+                load.errors[key] = reason
+        return [key for key in load.keys if key not in load.errors]
 
     def _finish(self, load: _Load, loaded: dict[bytes, ReplicaState | CorruptState]) -> None:
         """Cache the states that were read from disk, and record an error for each of the other keys."""
@@ -178,5 +197,5 @@ class RecordLoader:
                     corrupt[key] = found.reason
                     log.error("corrupt record; this replica rejects requests for its key", key=repr(key),
                               reason=found.reason)  # fmt: skip
-                load.errors[key] = corrupt.get(key, "Disk error: the record could not be read")
+                load.errors.setdefault(key, corrupt.get(key, "Disk error: the record could not be read"))
         self._states.cache_loaded(intact)

@@ -42,6 +42,8 @@ from kvstore.cluster.protocol.messages.replication import (
 from kvstore.cluster.protocol.prepared import summary_of
 from kvstore.cluster.protocol.writes.fast_path import is_plain_promise
 from kvstore.cluster.replica.barriers import Barriers
+from kvstore.cluster.replica.leaf_check import LeafCheck
+from kvstore.cluster.replica.leaf_trust import LeafTrust
 from kvstore.cluster.replica.loading import RecordLoader
 from kvstore.cluster.replica.partition_operations import PartitionOperations
 from kvstore.cluster.replica.record_cache import CacheEntry
@@ -77,11 +79,14 @@ class Replica:
         self.states = states
         self.space = SpaceBudget(engine, states.commits)
         self._cache = self.states.cache
-        self._loader = RecordLoader(engine, self.states, tasks, handle=self.handle)
+        self._tasks = tasks
+        leaves = LeafCheck(engine, states, tasks)
+        self.trust = LeafTrust(engine, states.trees, leaves)
+        self._loader = RecordLoader(engine, self.states, self.trust, tasks, handle=self.handle)
         self.weak_accepts = [0] * states.trees.partitions
         """For each partition, the number of weak writes that this replica has received directly, and not as merges."""
         self.partitions = PartitionOperations(engine, clock, self.states, self._loader)
-        self.restorer = StateRestorer(engine, tasks, self.states, self._loader, self.barriers)
+        self.restorer = StateRestorer(engine, leaves, self.states, self._loader, self.barriers)
 
     def handle(self, request: ReplicaRequest, respond: Respond, token: int) -> None:
         """Process a read, or a Paxos prepare or accept. The reply is sent once the state that it reports is on disk."""
@@ -89,13 +94,21 @@ class Replica:
             respond(token, Unhealthy(reason))
             return
         entry = self._cache.get(request.key)
-        if entry is None:
+        if type(request) is ReadRecord and request.allows_unverified and not self.trust.is_checked(request.key):
+            self._tasks.spawn(self._check_and_read(request, respond, token), "check a leaf for a read")
+        elif entry is None:
             self._loader.submit(request, respond, token)
         elif type(request) is ReadRecord:
             self._reply(entry.ticket, respond, token, _read_reply(entry.state.record, request.value))
         else:
             reply = self._decide(request, entry)
             self._reply(entry.ticket, respond, token, reply)
+
+    async def _check_and_read(self, request: ReadRecord, respond: Respond, token: int) -> None:
+        if (reason := await self.trust.check_key(request.key)) is None:
+            self.handle(request, respond, token)
+        else:
+            respond(token, Unhealthy(reason))
 
     def handle_accepts(self, batch: AcceptMany, respond: Respond, token: int) -> None:
         """Process a batch of Paxos accept requests, and send one reply when all granted ones are on disk.
@@ -304,6 +317,8 @@ class Replica:
 
     def peek_committed(self, key: bytes) -> ReplicaState | None:
         """Return the key's cached state if it is also on disk, so that a read may return it at once, or else None."""
+        if self.trust.unchecked and not self.trust.is_checked(key):
+            return None
         entry = self._cache.get(key)
         return entry.state if entry is not None and entry.ticket <= self._commits.committed else None
 
@@ -360,6 +375,8 @@ class Replica:
         If the page's range contains a corrupt key, return Unhealthy instead. The key's row may be gone, and the key
         must not appear to be absent. With `as_of_commit`, the page need not show the changes of later commits.
         """
+        if (reason := await self.trust.check_for_listing(is_only_replica=False)) is not None:
+            return Unhealthy(reason)
         try:
             bounds = request.prefix, request.after, request.limit, request.values, SCAN_VALUE_BYTES_MAX
             page = await self.restorer.read_between_repairs(lambda: self._engine.scan(*bounds, as_of_commit))
@@ -373,11 +390,15 @@ class Replica:
                 return Unhealthy(reason)
         return ScanReply(page.entries, page.complete)
 
-    async def read_range(self, query: RangeQuery, as_of_commit: int | None = None) -> RangeReply | Unhealthy:
+    async def read_range(
+        self, query: RangeQuery, as_of_commit: int | None = None, *, is_only_replica: bool = False
+    ) -> RangeReply | Unhealthy:
         """Return a block of this replica's committed records, or Unhealthy if the block covers a corrupt key.
 
         With `as_of_commit`, the block need not show the changes of later commits of the storage engine.
         """
+        if (reason := await self.trust.check_for_listing(is_only_replica)) is not None:
+            return Unhealthy(reason)
         try:
             # Replicas differ less often if each first stores the writes that it has received. A write that renews an
             # expired value must not be missed, and it may first have to wait for a commit of the ballot clock.

@@ -15,7 +15,6 @@ from kvstore.cluster.replica.barriers import Barriers
 from kvstore.cluster.replica.leaf_check import LeafCheck
 from kvstore.cluster.replica.loading import RecordLoader
 from kvstore.cluster.replica.states import KeyStates
-from kvstore.cluster.runtime.tasks import Tasks
 from kvstore.storage.engine import CorruptState, StorageEngine, StorageError
 from kvstore.storage.record import EMPTY_STATE, Record
 
@@ -26,10 +25,10 @@ class StateRestorer:
     """Stores recovered records in a replica, and repairs the hash tree leaves of keys that were corrupt."""
 
     def __init__(
-        self, engine: StorageEngine, tasks: Tasks, states: KeyStates, loader: RecordLoader, barriers: Barriers
+        self, engine: StorageEngine, leaves: LeafCheck, states: KeyStates, loader: RecordLoader, barriers: Barriers
     ) -> None:
         self._engine = engine
-        self.leaves = LeafCheck(engine, states, tasks)
+        self.leaves = leaves
         self._barriers = barriers
         self._states = states
         self._loader = loader

@@ -28,6 +28,7 @@ from kvstore.storage.engine import (
     HintPage,
     LeafComparison,
     Pause,
+    RecordVersion,
     RepairFailed,
     RetryableWriteError,
     RowPage,
@@ -48,7 +49,7 @@ from kvstore.storage.sqlite.errors import is_malformed
 from kvstore.storage.sqlite.journals.flusher import JournalFlusher
 from kvstore.storage.sqlite.journals.journal_slots import JournalSlots
 from kvstore.storage.sqlite.journals.state_journal import CommitPlan, StateJournal
-from kvstore.storage.sqlite.live_checks import ConfirmedScrub, LeafComparer
+from kvstore.storage.sqlite.live_checks import ConfirmedScrub, LeafComparer, findable_versions
 from kvstore.storage.sqlite.log_inspection import log_bytes
 from kvstore.storage.sqlite.ranges.preparation import SummaryPreparer
 from kvstore.storage.sqlite.ranges.scanner import RangeScanner
@@ -437,6 +438,11 @@ class SqliteEngine:
         if comparison.differences:
             self._ranges.cache.clear()
         return comparison
+
+    async def versions(self, start: int, end: int) -> list[RecordVersion]:
+        """List the records in a range of key hashes. Keys that are only in the state journal are left out."""
+        rows = await self._usable_reader().fetch_step(schema.FINDABLE_VERSIONS, (start, end))
+        return findable_versions(rows, self._journal.get_many, range(start, end))
 
     async def _fetch_uncached(self, sql: str, parameters: Sequence[object]) -> list[SqlRow]:
         return await self._usable_reader().fetch_uncached(sql, parameters)

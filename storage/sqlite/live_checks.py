@@ -17,7 +17,7 @@ from kvstore.storage.sqlite import schema
 from kvstore.storage.sqlite.data_directory import DataDirectory
 from kvstore.storage.sqlite.journals.leaf_sums import LeafSums
 from kvstore.storage.sqlite.open_files import READS_TO_CONFIRM, read_failure
-from kvstore.storage.sqlite.rows import SqlRow
+from kvstore.storage.sqlite.rows import SqlRow, format_key
 from kvstore.storage.sqlite.scrub import Fetch, scrub_step
 
 
@@ -101,6 +101,16 @@ class LeafComparer:
             return await self._fetch(sql, parameters)
         except sqlite3.Error as error:
             raise StorageError(f"Read failed while comparing rows with hash trees: {error}. Check the disk.") from error
+
+
+def findable_versions(
+    rows: list[SqlRow], journalled: Callable[[Sequence[bytes]], Mapping[bytes, ReplicaState]], hashes: range
+) -> list[RecordVersion]:
+    """Return the records in the result of schema.FINDABLE_VERSIONS. Raises StorageError if a row is hidden."""
+    for key, _, _, is_findable in rows:
+        if not is_findable or type(key) is not bytes:
+            raise StorageError(f"Corrupt database: the record of key {format_key(key)} cannot be found reliably.")
+    return _versions([row[:3] for row in rows if row[1] > 0], journalled([row[0] for row in rows]), hashes)
 
 
 def _hashes_in(leaves: range, leaf_count: int) -> tuple[int, int]:

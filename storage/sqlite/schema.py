@@ -8,6 +8,10 @@ The column `place` holds the key's hash (keyspace.hash_of), so a partition or a 
 The hash is derived from the key and no checksum covers it, so code that reads rows by hash compares it with the key. An
 update changes neither the hash nor the column `shard`. indexes.py defines that column and the indexes by hash.
 
+If a page splits and its write is lost, it keeps **leftover rows**: earlier copies of the rows that moved to the next
+page. A search for a rowid does not find them. A query that reads consecutive rowids does, because SQLite then steps to
+the next row instead of searching.
+
 Some stored names differ from the terms in the code: `origin` is the version, `sole` marks an only-copy hint,
 `history` holds a record's lineage and request log, `kept_aside` holds displaced writes, `facts` holds node metadata,
 and `folder` describes the data directory.
@@ -289,8 +293,13 @@ def drop_larger_values(keys: int) -> str:
 
 
 def select_records(keys: int) -> str:
-    """Return SQL that selects the records of `keys` keys, with their values. A repeated key is returned once."""
-    return f"SELECT {_HEADER}, {VALUE_AND_EXTRA_FIELDS} FROM records WHERE key IN ({', '.join('?' * keys)})"
+    """Return SQL that selects the records of `keys` keys, with their values. A repeated key is returned once.
+
+    With several keys, each checksum comes from a search of its own, so that an outdated leftover row fails it.
+    """
+    searched = ", (SELECT checksum FROM records AS searched WHERE searched.rowid = records.rowid),"
+    header = _HEADER if keys == 1 else _HEADER.replace(", checksum,", searched)
+    return f"SELECT {header}, {VALUE_AND_EXTRA_FIELDS} FROM records WHERE key IN ({', '.join('?' * keys)})"
 
 
 def select_headers(keys: int) -> str:
@@ -443,6 +452,18 @@ _SCRUB_SELECT = (
     f"{_HEADER}, {VALUE_AND_EXTRA_FIELDS}"
 )
 _SCRUB_FROM = "FROM records AS looked_at NOT INDEXED WHERE rowid"
+
+FINDABLE_VERSIONS = f"""SELECT key, ballot, fences, typeof(ballot) = 'integer'
+    AND rowid IS (SELECT rowid FROM records INDEXED BY {_KEY_INDEX} WHERE key = looked_at.key)
+    AND rowid > ifnull((SELECT rowid FROM records WHERE rowid <= looked_at.rowid ORDER BY rowid DESC LIMIT 1, 1), 0)
+    FROM records AS looked_at INDEXED BY records_by_place WHERE {IN_ANY_SHARD}place >= ?1 AND place < ?2"""
+"""Lists the rows in the hash range [?1, ?2).
+
+The last column is true if a lookup of the key finds a usable row, and that row does not follow leftover rows.
+"""
+COUNT_LEFTOVER_ROWS = """SELECT count(*) - count(DISTINCT id)
+    FROM (SELECT rowid AS id FROM records NOT INDEXED WHERE rowid > ?1 ORDER BY rowid LIMIT ?2 + 256)"""
+"""Counts repeated rowids among the next ?2 rows. It reads further, because a step could end among leftover rows."""
 
 SCRUB_RECORDS = f"{_SCRUB_SELECT} {_SCRUB_FROM} > ? ORDER BY rowid LIMIT ?"
 SCRUB_RECORD = f"{_SCRUB_SELECT} {_SCRUB_FROM} = ?"

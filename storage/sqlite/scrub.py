@@ -102,7 +102,7 @@ class _CheckedRow(NamedTuple):
 
 async def scrub_step(fetch: Fetch, after: int, limit: int, pause: Pause = no_pause) -> ScrubPage:
     """Check up to `limit` rows after the rowid `after` for corruption, as described in StorageEngine.scrub."""
-    corrupt: list[CorruptRow] = []
+    corrupt = await _find_leftover_rows(fetch, after, limit)
     checked = 0
     last = after
     are_small = await _try_fetch(fetch, schema.ARE_NEXT_VALUES_SMALL, after, limit, SMALL_VALUE_BYTES_MAX) == [(1,)]
@@ -117,6 +117,14 @@ async def scrub_step(fetch: Fetch, after: int, limit: int, pause: Pause = no_pau
             return ScrubPage(checked + others.checked, corrupt + others.corrupt, None)
         last = step.last
     return ScrubPage(checked, corrupt, last)
+
+
+async def _find_leftover_rows(fetch: Fetch, after: int, limit: int) -> list[CorruptRow]:
+    """Find a page that has kept rows which have moved to another page (see schema.py). Each copy looks intact."""
+    rows = await _try_fetch(fetch, schema.COUNT_LEFTOVER_ROWS, after, limit)
+    if isinstance(rows, sqlite3.DatabaseError) or rows == [(0,)]:
+        return []
+    return [_unrepairable(None, f"rows after rowid {after} are stored twice, so the disk has lost a write")]
 
 
 async def _check_rows(fetch: Fetch, after: int, count: int) -> ScrubPage:

@@ -94,7 +94,7 @@ def _stopped_nodes(store: str, ending: str) -> Iterator[Case]:
             continue
         if not lags or damage.file == DATABASE_NAME:
             yield Case(str(damage), snapshot, node_cases.start_cluster_with_damage, (lags, damage, True))
-        if lags:  # Only a small database is scrubbed before the node votes.
+        if lags:  # In a large database, requests reach the damage before the scrub does.
             yield Case(f"{damage}-large", snapshot, node_cases.start_cluster_with_damage, (lags, damage, False))
 
 

@@ -18,8 +18,6 @@ from tests.disk_faults.nodes import LAGGARD, VICTIM, WITNESS, Nodes
 from tests.disk_faults.outcomes import Outcome
 from tests.disk_faults.world import Violation, World
 
-_GAPS = {"stale": Outcome.STALE_VOTE, "changed": Outcome.HIDDEN_KEY, "misplaced": Outcome.HIDDEN_KEY}
-"""The kinds of damage to a large database that can let an earlier value win before the scrub."""
 _passed: set[tuple] = set()
 """Cases that need no run of their own: if a failed call is never repeated, failing for good equals failing once."""
 
@@ -69,22 +67,19 @@ async def run_with_fault(world: World, workload: Callable, lags: bool, fault: Fa
 async def start_cluster_with_damage(world: World, lags: bool, damage: Damage, scrubs_first: bool) -> Outcome:
     world.disks[VICTIM].restore(damage.applied_to(world.start), is_synced=True)
     nodes = Nodes(world)
-    outcome = Outcome.PASSED
     if not scrubs_first:
         nodes.may_scrub.clear()
     await nodes.start(*all_but(nodes, WITNESS, lags))
     if not scrubs_first:
         await nodes.read_all()
-        if nodes.wrong_results and damage.file == DATABASE_NAME and damage.kind in _GAPS:
-            outcome = _GAPS[damage.kind]
-            nodes.wrong_results = [wrong for wrong in nodes.wrong_results if not wrong.is_stale]
+        await nodes.create(KEYS[-2])
     await nodes.scrub()
     if lags:
         await nodes.create(KEYS[-1])
         await nodes.read_all()
     rules.no_wrong_result(nodes.wrong_results)
     await rules.replicas_become_right(nodes, may_restart=True)
-    return outcome
+    return Outcome.PASSED
 
 
 async def start_single_node_with_damage(world: World, damage: Damage) -> Outcome:

@@ -29,6 +29,7 @@ from kvstore.storage.engine import (
     LeafComparison,
     OutOfDiskSpace,
     Pause,
+    RecordVersion,
     RowPage,
     RowSummary,
     ScanEntry,
@@ -40,7 +41,7 @@ from kvstore.storage.engine import (
     no_pause,
 )
 from kvstore.storage.fences import fences_digest
-from kvstore.storage.keyspace import hash_of, partition_of
+from kvstore.storage.keyspace import hash_of, hash_range_of
 from kvstore.storage.ranges import KeyRange, RangeBlock, RangeQuery, block_of
 from kvstore.storage.record import Hint, Record, ReplicaState
 from kvstore.storage.request_log import request_log_digest
@@ -398,14 +399,19 @@ class MemoryEngine:
         return ScrubPage(len(checked) + other_rows, corrupt_found, None)
 
     async def compare_leaves(self, leaves: range, leaf_count: int, rows_max: int, sums_of: SumLeaves) -> LeafComparison:
-        self._check_usable()
-        versions = [
-            (key, state.ballot, fences_digest(state.record.fences))
-            for key, state in self.directory.states.items()
-            if state.record is not None and partition_of(key, leaf_count) in leaves
-        ]
+        versions = await self.versions(
+            hash_range_of(leaves[0], leaf_count)[0], hash_range_of(leaves[-1], leaf_count)[1]
+        )
         stored = {leaf: total for leaf, total in self.directory.leaves.items() if leaf in leaves}
         return LeafComparison.of(leaves.stop, len(versions), stored, sums_of(versions))
+
+    async def versions(self, start: int, end: int) -> list[RecordVersion]:
+        self._check_usable()
+        return [
+            (key, state.ballot, fences_digest(state.record.fences))
+            for key, state in self.directory.states.items()
+            if state.record is not None and start <= hash_of(key) < end
+        ]
 
     async def repair_rows(self, rows: Sequence[int]) -> None:
         self._check_usable()

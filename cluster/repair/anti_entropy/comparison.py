@@ -20,7 +20,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
@@ -154,10 +154,19 @@ class ReplicaComparer:
         reply = await session.compare(request)
         if not isinstance(reply, RootsCompared):
             return None
+        if services.replica.trust.unconfirmed:
+            for partition in set(partitions).difference(reply.differing):
+                self._note_equal(session, partition, differing=())
         for partition, watermark in reply.watermarks:
             if partition in partitions and watermark > watermarks.get(partition, NONE):
                 self._on_higher_watermark(partition, watermark)
         return reply
+
+    def _note_equal(self, session: PeerSession, partition: int, differing: Iterable[int]) -> None:
+        """Count the peer towards confirming the partition's leaves, except for those that differ."""
+        services = self._services
+        equal = set(services.trees.leaves_of(partition)).difference(differing)
+        services.replica.trust.note_equal(session.node_id, equal, services.other_replicas(partition))
 
     async def _recheck_leaves(self, session: PeerSession, differing: dict[int, set[int]], leaves_max: int) -> None:
         """Remove from `differing` the hash tree leaves that match the peer's in a later check.
@@ -202,11 +211,15 @@ class ReplicaComparer:
         operations = services.replica.partitions
         watermarks = services.watermarks.gc_watermarks
         # TCP sends only a few packets per round trip after an outage, so a quarter of the bytes saves round trips.
-        short = session.is_catching_up and session.has_partition_protocol
+        # Short sums cannot confirm a leaf, however.
+        confirms = not services.replica.trust.unconfirmed.isdisjoint(services.trees.leaves_of(partition))
+        short = session.is_catching_up and session.has_partition_protocol and not confirms
         while await self._has_purge_ended(partition):
             watermark = watermarks.get(partition)
             sums = pack(services.trees.leaf_sums(partition, short=short), short=short)
             reply = await session.compare(CompareLeaves(partition, sums, short))
+            if confirms and isinstance(reply, LeavesCompared):
+                self._note_equal(session, partition, reply.leaves)
             if session.should_stop or (watermarks.get(partition) == watermark and not operations.is_purging(partition)):
                 return reply
         return STILL_PURGING

@@ -91,6 +91,9 @@ class AntiEntropy:
     async def run(self) -> None:
         """Compare with the peers periodically until cancelled. Each peer has its own task, so none delays another."""
         self._started_s = self._clock.monotonic_s()
+        if self._services.replica.trust.unconfirmed:  # Only comparisons that this node starts confirm its leaves.
+            for node_id in self._services.topology().peers_of(self._services.node_id):
+                self._missed_polls[node_id] = QUIET_POLLS
         while True:
             await asyncio.sleep(self._interval_s * (0.75 + self._services.context.random.random() / 2))
             for node_id in self._services.topology().peers_of(self._services.node_id):

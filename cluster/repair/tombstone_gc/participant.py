@@ -58,9 +58,7 @@ class GcParticipant:
         elif isinstance(request, RaiseBarrier):
             self._open_barrier(request, respond, token)
         elif isinstance(request, ConfirmBarrier):
-            # A write that is being displaced becomes visible to the barrier only once it is on disk.
-            commits = self._services.commits
-            commits.on_durable(commits.ticket, lambda: respond(token, self._confirm_barrier(request)))
+            self._services.tasks.spawn(self._check_and_confirm(request, respond, token), "confirm a GC barrier")
         elif not self._may_purge(request.partition, request.watermark):
             respond(token, Unhealthy("it can no longer guarantee that its records are unchanged since the comparison"))
         else:
@@ -125,6 +123,14 @@ class GcParticipant:
             except StorageError as error:
                 reason = str(error)
         respond(token, BarrierReply(reason is None, reason or "", purgeable))
+
+    async def _check_and_confirm(self, request: ConfirmBarrier, respond: Respond, token: int) -> None:
+        """Confirm a barrier only with checked rows. If a lost page held a tombstone, the older value would win."""
+        services = self._services
+        reason = await services.replica.trust.check_partition(request.partition)
+        # A write that is being displaced becomes visible to the barrier only once it is on disk.
+        await services.commits.wait(services.commits.ticket)
+        respond(token, self._confirm_barrier(request) if reason is None else BarrierReply(False, reason))
 
     def _confirm_barrier(self, request: ConfirmBarrier) -> PeerReply:
         if (reason := self._blocking_reason(request.partition, request.watermark)) is not None:

@@ -346,6 +346,17 @@ async def test_background_scans_finish_while_ranges_are_read_without_a_pause(eng
             reader.cancel()
 
 
+async def test_versions_show_the_latest_records_of_a_hash_range(directories: EngineDirectories) -> None:
+    engine = await directories.open_engine()
+    names = [b"%d" % number for number in range(40)]
+    await engine.write(StorageBatch(dict.fromkeys(names, accepted(1)) | {b"promised": ReplicaState(5)}))
+    await engine.rows(0, HASH_SPACE, None, 1)  # This moves the rows from the state journal to the table.
+    await engine.write(StorageBatch(dict.fromkeys(names, accepted(2))))
+    for half in (range(HASH_SPACE // 2), range(HASH_SPACE // 2, HASH_SPACE)):
+        expected = [(name, 2, 0) for name in sorted(names) if hash_of(name) in half]
+        assert sorted(await engine.versions(half.start, half.stop)) == expected
+
+
 @pytest.mark.parametrize("keys_per_commit", [1, 20], ids=["table", "journal"])
 async def test_leaf_comparison_finds_only_the_stale_row_beside_constant_writes(
     directories: EngineDirectories, keys_per_commit: int
