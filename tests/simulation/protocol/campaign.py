@@ -20,6 +20,7 @@ from tests.simulation.protocol import (
 from tests.simulation.protocol.fast_path_proposers import FastPathProposer, PlainPromiseProposer
 from tests.simulation.protocol.forgetting_model import ForgettingModel
 from tests.simulation.protocol.listing_model import ListingModel
+from tests.simulation.protocol.lost_page_model import LostPageModel
 from tests.simulation.protocol.register_model import Rules
 
 
@@ -49,6 +50,7 @@ def main(seeds: int = 20_000, first: int = 0) -> int:
     schedules += [("prepared ballots and hidden weak writes", later_write_model.is_correct)]
     schedules += [("the clock in a recovery", recovery_clock_model.is_correct)]
     schedules += [("forgotten locks and tokens", lambda seed: ForgettingModel(seed).is_correct())]
+    schedules += [("a lost page", lambda seed: LostPageModel(seed).is_correct())]
     for name, is_correct in schedules:
         bad = [seed for seed in range(first, first + seeds) if not is_correct(seed)]
         found += len(bad)
