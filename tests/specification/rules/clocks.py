@@ -156,9 +156,11 @@ class ClockRules(WatchRules):
                 for index in self.dice.some((0, 1, 2), 1, 2):
                     self.environment.run(store.stop_node(index))
                     self.environment.run(store.start_node(index, loses_data=True))
-                client = store.connect(endpoints=self.dice.choice(store.endpoints), routing=False)
+                self.environment.run(store.stop_node(2))
+                self.environment.sleep(PAUSE_S)
+                client = store.connect(endpoints=store.endpoints[0], routing=False)
                 self.succeed(client.get, "another key")
-                for key in KEYS:  # A retry-safe put can move the ballots ahead by a moment.
+                for key in KEYS:  # A retry-safe put moves the ballots ahead by a moment if its first replica is down.
                     self.succeed(client.put, key, "1")
                 old_fence = self._next_fence(client)
                 self.command("restore", backup, "-o", "json", KVSTORE_ENDPOINTS=spare.address)
