@@ -10,6 +10,9 @@ could otherwise miss the value. A Paxos promise can forbid that write, so there 
 4. Return NeedsReadBack. The key's primary then runs a CASPaxos round that changes nothing.
 
 Reads compare ballots and never values, because two different writes can have equal values.
+
+A majority can agree on a record that lacks an acknowledged weak write (overlap.py). A strong read therefore returns it
+only if R replicas have shown nothing newer. Otherwise it takes step 4, and then merges a write that is still missing.
 """
 
 from __future__ import annotations
@@ -21,6 +24,7 @@ import msgspec
 
 from kvstore.cluster.protocol.acceptor import ballot_in, newest
 from kvstore.cluster.protocol.messages.replication import Accept, Accepted, ReadRecord, RecordReply
+from kvstore.cluster.protocol.overlap import newest_lacking
 from kvstore.cluster.protocol.quorum import VoteCounter
 from kvstore.cluster.protocol.steps import Backoff, Replies, SendRequest
 from kvstore.storage.ballot import NONE
@@ -52,10 +56,13 @@ class _Read:
     votes: VoteCounter = len
     held: dict[int, Record | None] = field(init=False, default_factory=dict)
     """The record of each replica that replied in the latest round, by node id. Values may have been left out."""
+    replies: dict[int, RecordReply] = field(init=False, default_factory=dict)
+    """The replies to the latest read request, by node id."""
 
     def _store_records(self, replies: Replies) -> dict[int, Record | None]:
         """Store the records from the replies in `held`, and return them."""
-        self.held = {node_id: reply.record for node_id, reply in replies if type(reply) is RecordReply}
+        self.replies = {node_id: reply for node_id, reply in replies if type(reply) is RecordReply}
+        self.held = {node_id: reply.record for node_id, reply in self.replies.items()}
         return self.held
 
 
@@ -74,17 +81,36 @@ class StrongRead(_Read):
         )
         held = self._store_records(replies)
         agreed = self._agreement(held)
-        if agreed is not None and nearest in held and ballot_in(held[nearest]) == ballot_in(agreed.record):
+        has_value = agreed is not None and nearest in held and ballot_in(held[nearest]) == ballot_in(agreed.record)
+        if agreed is not None and has_value and self.is_current(agreed.record):
             return agreed
         attempt = 0
         while True:
             replies = yield SendRequest(ReadRecord(self.key, value=True), self.needed, linger=True)
             held = self._store_records(replies)
             if self.votes(held) >= self.needed:
-                agreed = self._agreement(held)
-                return agreed if agreed is not None else (yield from self.write_back(held))
+                result = self._agreement(held) or (yield from self.write_back(held))
+                return result if isinstance(result, Agreed) and self.is_current(result.record) else NeedsReadBack()
             attempt += 1
             yield Backoff(attempt)
+
+    def is_current(self, record: Record | None) -> bool:
+        """Return True if `needed` replicas have shown nothing that is newer than this committed record.
+
+        A higher ballot counts as newer, because it may belong to a merge that was committed after the others replied.
+        """
+        ballot = ballot_in(record)
+        node_ids = [node_id for node_id in self._reflected_by(record) if ballot_in(self.held[node_id]) <= ballot]
+        return self.votes(node_ids) >= self.needed
+
+    def write_to_merge(self, committed: Record | None) -> Record | None:
+        """Return the weak write that must be merged before the read may end, given the result of its read-back."""
+        if self.votes(self._reflected_by(committed)) >= self.needed:
+            return None
+        return newest_lacking(committed, self.replies.values())
+
+    def _reflected_by(self, record: Record | None) -> list[int]:
+        return [node_id for node_id, reply in self.replies.items() if newest_lacking(record, (reply,)) is None]
 
     def write_back(self, held: dict[int, Record | None]) -> Generator[SendRequest, Replies, Agreed | NeedsReadBack]:
         """Write the newest record to a majority of replicas, so that no later read can return an older one."""
@@ -116,6 +142,8 @@ class NewestRecord(msgspec.Struct, frozen=True, gc=False):
 
     record: Record | None
     node_ids: tuple[int, ...]
+    lacking: Record | None = None
+    """A weak write that a replica has shown and that `record` may lack. The read must return it if so."""
 
 
 class WeakRead(_Read):
@@ -128,7 +156,8 @@ class WeakRead(_Read):
         while True:
             held = self._store_records(replies)
             if self.votes(held) >= self.needed:
-                return NewestRecord(newest(list(held.values())), tuple(held))
+                record = newest(list(held.values()))
+                return NewestRecord(record, tuple(held), newest_lacking(record, self.replies.values()))
             if attempt:
                 yield Backoff(attempt)
             attempt += 1

@@ -15,7 +15,7 @@ from typing import final
 
 import msgspec
 
-from kvstore.cluster.protocol.messages.replication import Change, PeerResult, ReplicaRequest
+from kvstore.cluster.protocol.messages.replication import Change, PeerResult, ReplicaRequest, StoreDeferred
 
 Replies = list[tuple[int, PeerResult]]
 """The replies to one request as (node id, reply) pairs, in order of arrival."""
@@ -25,7 +25,7 @@ Replies = list[tuple[int, PeerResult]]
 class SendRequest(msgspec.Struct, frozen=True, gc=False):
     """Sends a request to replicas, and waits until `needed` of them have granted it or that has become impossible."""
 
-    request: ReplicaRequest
+    request: ReplicaRequest | StoreDeferred
     needed: int
     node_ids: tuple[int, ...] | None = None
     """The replicas to send the request to, or None for all replicas of the key."""

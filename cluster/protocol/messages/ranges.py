@@ -8,12 +8,14 @@ from kvstore.storage.ballot import Ballot
 from kvstore.storage.ranges import RangeBlock, RangeQuery
 
 
-class RangeReply(Struct, frozen=True, array_like=True, gc=False, tag=110):
+class RangeReply(Struct, frozen=True, array_like=True, omit_defaults=True, gc=False, tag=110):
     """The reply to ReadRange and ReadMarkedRange: what the replica has on disk in the first part of the range."""
 
     block: RangeBlock
     watermarks: dict[int, Ballot]
     """The replica's GC watermarks that are above those in the query, by partition."""
+    lacking: dict[bytes, int] = {}
+    """The first keys whose rows may lack a deferred or displaced write, each with the size of that write's value."""
 
 
 class ReadRange(Struct, frozen=True, array_like=True, omit_defaults=True, gc=False, tag=110):

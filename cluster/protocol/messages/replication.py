@@ -51,12 +51,14 @@ UNKNOWN_BALLOT = -1
 # -- replies ---------------------------------------------------------------------------------------------------
 
 
-class RecordReply(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=20):
+class RecordReply(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, gc=False, tag=20):
     """The reply to ReadRecord: the replica's record of the key, or None if the replica has no record."""
 
     record: Record | None
     digest: bool
     """True if the value was left out of the record."""
+    displaced: Record | None = None
+    """The replica's newest deferred or displaced write of the key. It has its value only if the read asked for one."""
 
 
 class DigestReply(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=30):
@@ -84,6 +86,10 @@ class Accepted(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=22):
     promised_next: bool
     """True if the replica also promised the proposer's next ballot, so that the key's next write can skip the prepare.
     """
+
+
+class WriteStored(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=130):
+    """The reply to StoreDeferred: the write is on the replica's disk, and the replica shows it to reads."""
 
 
 class AcceptedMany(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=39):
@@ -270,6 +276,15 @@ class AcceptMany(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=7):
     accepts: list[Accept]
 
 
+@final
+class StoreDeferred(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=130):
+    """Asks a replica to keep a deferred write whose coordinator is no replica of the key. It needs OVERLAP_PROTOCOL."""
+
+    reply_type: ClassVar[type] = WriteStored
+    key: Key
+    record: Record
+
+
 class Forward(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=4):
     """Asks the key's primary to propose a write. The primary drops the request if it arrives after its deadline."""
 
@@ -333,6 +348,7 @@ PeerRequest = (
     | PrepareMany
     | Accept
     | AcceptMany
+    | StoreDeferred
     | Forward
     | ForwardMany
     | Scan
@@ -363,6 +379,7 @@ PeerReply = (
     | PromisedMany
     | Accepted
     | AcceptedMany
+    | WriteStored
     | Refused
     | Unhealthy
     | WrongEpoch

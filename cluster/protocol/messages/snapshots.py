@@ -11,11 +11,13 @@ from kvstore.storage.ranges import KeyRange, RangeBlock, RangeQuery
 from kvstore.storage.record import Record
 
 
-class SnapshotAck(Struct, frozen=True, array_like=True, gc=False, tag=70):
+class SnapshotAck(Struct, frozen=True, array_like=True, omit_defaults=True, gc=False, tag=70):
     """Confirms that a snapshot request was carried out."""
 
     values: int = 0
     """In the reply to ResumeCommits: the number of values in the whole cluster, estimated from one partition."""
+    lacking: dict[bytes, int] = {}
+    """In the reply to MarkRange: as in RangeReply, for the marked ranges."""
 
 
 class ReadSnapshotReply(Struct, frozen=True, array_like=True, gc=False, tag=71):

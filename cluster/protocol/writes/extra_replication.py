@@ -45,5 +45,9 @@ class ExtraReplication:
             yield Backoff(attempt)
 
     def has_record(self, reply: PeerResult) -> bool:
-        """Return True if the reply shows that the replica has the record on disk, or a record with a higher ballot."""
-        return type(reply) is Accepted or (type(reply) is Refused and reply.ballot > self.record.ballot)
+        return has_copy(reply, self.record)
+
+
+def has_copy(reply: PeerResult, record: Record) -> bool:
+    """Return True if the reply to an accept shows that the replica has the record, or one with a higher ballot."""
+    return type(reply) is Accepted or (type(reply) is Refused and reply.ballot > record.ballot)

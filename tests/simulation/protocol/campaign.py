@@ -10,6 +10,7 @@ from functools import partial
 
 from tests.simulation.protocol import (
     later_write_model,
+    overlap_model,
     rebalancing_model,
     recovery_clock_model,
     register_presets,
@@ -46,6 +47,7 @@ def main(seeds: int = 20_000, first: int = 0) -> int:
     for model in (rebalancing_model, request_log_model):
         schedules += [(name, partial(model.is_correct, options=options)) for name, options in model.PRESETS.items()]
     schedules += [("one clock far ahead", partial(wrong_clock_model.is_correct, rules=Rules()))]
+    schedules += [("overlapping quorums", overlap_model.is_correct)]
     schedules += [("snapshot listings", lambda seed: ListingModel(seed).is_serializable())]
     schedules += [("prepared ballots and hidden weak writes", later_write_model.is_correct)]
     schedules += [("the clock in a recovery", recovery_clock_model.is_correct)]

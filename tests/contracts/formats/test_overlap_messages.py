@@ -1,0 +1,29 @@
+"""Pinned messages of peer protocol 21 that carry deferred and displaced writes."""
+
+from kvstore.cluster.link.frames import ReplyFrame, RequestFrame, decode_replies, decode_requests
+from kvstore.cluster.model.requests import WriteOk
+from kvstore.cluster.protocol.messages.ranges import RangeReply
+from kvstore.cluster.protocol.messages.replication import ForwardReply, RecordReply, StoreDeferred, WriteStored
+from kvstore.cluster.protocol.messages.snapshots import SnapshotAck
+from kvstore.storage.ranges import RangeBlock
+from kvstore.storage.record import Record
+
+WRITE = Record(2, 2, True, b"v")
+REQUESTS = RequestFrame(7, 8, 9, [(0, StoreDeferred(b"k", WRITE))])
+REPLIES = [
+    WriteStored(),
+    RecordReply(None, False, displaced=WRITE),
+    RangeReply(RangeBlock(None, {}, [], {}, {}, 0), {}, lacking={b"k": 1}),
+    SnapshotAck(lacking={b"k": 1}),
+    ForwardReply(WriteOk(2, 1, ("n1",), hinted=True, deferred=True, unreplicated=False)),
+]
+
+
+def test_pinned_protocol_21_messages_are_decoded():
+    requests = bytes.fromhex("9507080991920093cc82c4016b990202c3c40176a000c0c0c0c400")
+    replies = bytes.fromhex(
+        "950795920091cc8292019414c0c2990202c3c40176a000c0c0c09202946e96c080908080008081c4016b01920393460081c4"
+        "016b019204921b9701020191a26e31c3c3c20000cb0000000000000000"
+    )
+    assert decode_requests(requests) == REQUESTS
+    assert decode_replies(replies) == ReplyFrame(7, list(enumerate(REPLIES)))
