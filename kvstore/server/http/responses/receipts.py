@@ -9,14 +9,11 @@ Node names contain only a-z, 0-9, '.' and '-', so nothing in the header needs es
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 
+from kvstore.cluster.model.requests import DELIVERY_FLAGS, WriteOk
 from kvstore.server.member.cluster_view import ClusterView
 
-HINTED = ", hinted=1"
-"""The KV-Receipt header field that says this node has stored the write on disk to deliver it later, for example to a
-replica that is unreachable.
-"""
 ESTIMATE = ", estimate=1"
 """The KV-Receipt header field that says a value includes this node's waiting changes, so its version is not stored."""
 
@@ -44,6 +41,15 @@ def batch_receipt(view: ClusterView, level: str, needed: int | None) -> str:
 
 def _coordinator_fields(view: ClusterView) -> str:
     return f'coordinator="{view.node_name}", epoch={view.topology.epoch}'
+
+
+def delivery_flags(outcome: WriteOk) -> list[str]:
+    """Return the names of the flags that say how a weak or eventual write still has to reach its replicas."""
+    return [flag for flag in DELIVERY_FLAGS if getattr(outcome, flag)]
+
+
+def flag_fields(flags: Iterable[str]) -> str:
+    return "".join(f", {flag}=1" for flag in flags)
 
 
 def age_field(written_ms: int, now_ms: int) -> str:

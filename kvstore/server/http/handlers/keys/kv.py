@@ -53,7 +53,7 @@ from kvstore.server.http.pipeline import sessions
 from kvstore.server.http.pipeline.context import RequestContext
 from kvstore.server.http.responses.failures import key_problem, version_lost_problem
 from kvstore.server.http.responses.problems import Problem
-from kvstore.server.http.responses.receipts import ESTIMATE, HINTED, age_field, format_receipt
+from kvstore.server.http.responses.receipts import ESTIMATE, age_field, delivery_flags, flag_fields, format_receipt
 from kvstore.server.http.responses.response import JSON_HEADERS, NOSNIFF, Response, http_date
 from kvstore.server.member.cluster_operations import OnOutcome
 from kvstore.server.member.cluster_view import ClusterView
@@ -266,7 +266,7 @@ def _write_response(context: RequestContext, write: WriteRequest, outcome: Write
     version = version_text(outcome.version)
     receipt = format_receipt(view, level, write.needed, outcome.acks, outcome.replicas)
     if outcome.hinted:
-        receipt += HINTED
+        receipt += flag_fields(delivery_flags(outcome))
     etag = "" if write.value is None else f'ETag: "{version}"\r\n'
     body = _encode(WriteReceipt(write.key.decode(), version, level, outcome.acks, view.topology.n))
     return Response(200, f"{etag}{JSON_HEADERS}KV-Receipt: {receipt}\r\n", body)

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from kvstore.api.limits import BATCH_BODY_BYTES_MAX
 from kvstore.cluster.model.consistency import Level
+from kvstore.cluster.model.requests import DELIVERY_FLAGS
 from kvstore.server.http.handlers.copies import exempt_policies, reject_copy_if_promoted
 from kvstore.server.http.handlers.keys.kv import reparse_query
 from kvstore.server.http.handlers.multi_key.batch_parsing import CHANGE_NAMES, ReceivedOperation, parse_batch, summarize
@@ -19,7 +20,7 @@ from kvstore.server.http.handlers.multi_key.batch_run import prepare_run
 from kvstore.server.http.parsing.parameters import QueryParams
 from kvstore.server.http.pipeline import sessions
 from kvstore.server.http.pipeline.context import RequestContext
-from kvstore.server.http.responses.receipts import HINTED, batch_receipt
+from kvstore.server.http.responses.receipts import batch_receipt, flag_fields
 from kvstore.server.http.responses.response import Response, json_response
 
 
@@ -42,8 +43,8 @@ async def post_batch(context: RequestContext) -> Response:
         context.audit_entries = run.audit_entries(operations)
         results = await run.results(operations, exempted)
     receipt = batch_receipt(service.view, params.level, _replicas_needed(operations, params))
-    if params.level is not Level.STRONG and any("hinted" in result for result in results):
-        receipt += HINTED  # each result says whether its own write was hinted
+    if params.level is not Level.STRONG:  # Each result has the flags of its own write.
+        receipt += flag_fields(flag for flag in DELIVERY_FLAGS if any(flag in result for result in results))
     return json_response({"results": results}, headers=f"KV-Receipt: {receipt}\r\n")
 
 

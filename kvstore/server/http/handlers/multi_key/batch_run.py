@@ -59,6 +59,7 @@ from kvstore.server.http.responses.problems import (
     overloaded,
     problem_document,
 )
+from kvstore.server.http.responses.receipts import delivery_flags
 from kvstore.storage.ballot import version_text
 
 RESPONSE_BYTES_MAX = BATCH_BYTES_MAX
@@ -425,7 +426,7 @@ class BatchRun:
             if type(outcome) is WriteOk:
                 version = version_text(outcome.version)
                 result: Result = {"status": 200, "key": request.key.decode(), "version": version, "acks": outcome.acks}
-                return result | {"hinted": 1} if outcome.hinted else result
+                return result | dict.fromkeys(delivery_flags(outcome), 1) if outcome.hinted else result
             if isinstance(request, BatchChange):
                 return self._change_result(request, outcome)
             if isinstance(request, ReadRequest) and isinstance(outcome, ReadOk):

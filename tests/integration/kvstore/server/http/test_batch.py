@@ -38,15 +38,21 @@ async def test_results_are_in_the_order_of_the_operations(node: HttpNode) -> Non
 
 
 async def test_hinted_write_is_reported_in_the_receipt_and_in_its_result(node: HttpNode) -> None:
-    node.operations.next_outcome = WriteOk(7 << 22, 1, ("n1",), hinted=True)
+    node.operations.next_outcome = WriteOk(7 << 22, 1, ("n1",), hinted=True, unreplicated=True)
     response = await post_batch(
         node,
         {"op": "put", "key": "a", "value": "kept for others"},
         {"op": "get", "key": "a"},
         query="?consistency=eventual",
     )
-    assert response.headers["KV-Receipt"] == 'consistency=eventual, n=1, needed=1, coordinator="n1", epoch=1, hinted=1'
-    assert [result.get("hinted") for result in response.json["results"]] == [1, None]
+    assert (
+        response.headers["KV-Receipt"]
+        == 'consistency=eventual, n=1, needed=1, coordinator="n1", epoch=1, hinted=1, unreplicated=1'
+    )
+    assert [(each.get("hinted"), each.get("unreplicated")) for each in response.json["results"]] == [
+        (1, 1),
+        (None, None),
+    ]
 
 
 async def test_invalid_operation_does_not_affect_the_others(node: HttpNode) -> None:

@@ -373,11 +373,12 @@ async def test_large_value_round_trips(start_node: StartNode) -> None:
     assert (await node.request("GET", "/v1/kv/k")).body == value
 
 
-async def test_receipt_reports_a_hinted_write(node: HttpNode) -> None:
-    node.operations.next_outcome = WriteOk(INJECTED_VERSION, 1, ("n1",), hinted=True)
+@pytest.mark.parametrize("flag", ["deferred", "unreplicated"])
+async def test_receipt_reports_a_hinted_write(node: HttpNode, flag: str) -> None:
+    node.operations.next_outcome = WriteOk(INJECTED_VERSION, 1, ("n1",), hinted=True, **{flag: True})
     response = await node.request("PUT", "/v1/kv/k?consistency=eventual", data=b"v")
     assert response.headers["KV-Receipt"] == (
-        'consistency=eventual, n=1, needed=1, acks=1, replicas="n1", coordinator="n1", epoch=1, hinted=1'
+        f'consistency=eventual, n=1, needed=1, acks=1, replicas="n1", coordinator="n1", epoch=1, hinted=1, {flag}=1'
     )
 
 
