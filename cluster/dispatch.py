@@ -6,6 +6,8 @@ from collections.abc import Awaitable, Callable, Coroutine
 from functools import partial
 from typing import Any, get_args
 
+from msgspec.structs import replace
+
 from kvstore.cluster.assembly import NodeComponents
 from kvstore.cluster.coordination.reading.row_sizes import serve_row_sizes
 from kvstore.cluster.link.relay_handler import RelayHandler
@@ -17,7 +19,7 @@ from kvstore.cluster.protocol.messages.heartbeats import Heartbeat
 from kvstore.cluster.protocol.messages.locks import LockPeerRequest
 from kvstore.cluster.protocol.messages.outbox import InspectOutbox
 from kvstore.cluster.protocol.messages.policies import AdoptPolicies, ReadQuotaUsage
-from kvstore.cluster.protocol.messages.ranges import ReadRange
+from kvstore.cluster.protocol.messages.ranges import RangeReply, ReadRange
 from kvstore.cluster.protocol.messages.rebalancing import PrimaryHandoffRequest, ProgressRequest, StreamRequest
 from kvstore.cluster.protocol.messages.relays import Relay
 from kvstore.cluster.protocol.messages.repair import (
@@ -43,6 +45,7 @@ from kvstore.cluster.protocol.messages.replication import (
     ReplicaRequest,
     Respond,
     Scan,
+    StoreDeferred,
     TopologyRequest,
     UnderEpoch,
     Unhealthy,
@@ -61,6 +64,8 @@ from kvstore.cluster.protocol.messages.traces import FetchSpans
 from kvstore.cluster.protocol.messages.usage import ReadRowSizes
 from kvstore.cluster.protocol.messages.watches import ListExpiringKeys, ReadChangeLog, ReadWatchProgress
 from kvstore.cluster.recovery.source import serve_recovery
+from kvstore.cluster.replica.displaced_index import first_lacking
+from kvstore.storage.ranges import RangeQuery
 
 Handler = Callable[[Any, int, Respond, int], None]
 """Handles one type of request. The arguments are those of RequestDispatcher.dispatch."""
@@ -105,6 +110,7 @@ class RequestDispatcher:
             (AcceptMany, _inline(node.replica.handle_accepts)),
             (PrepareMany, _inline(node.replica.handle_prepares)),
             (ReplicaRequest, self._handle_single_key),
+            (StoreDeferred, _inline(node.weak_writes.handover.handle)),
             (Forward | ForwardMany, node.forward_handler.handle),
             (Scan | ReadRange, self._in_task(self._scan, "scan")),
             (UnderEpoch, self._handle_earlier_epoch),
@@ -202,12 +208,23 @@ class RequestDispatcher:
         reason = self._health.read_rejection(allows_unverified) if self._health.flags else None
         if reason is None:
             epoch = self._topology().epoch
-            reply = await (self._replica.scan(scan) if isinstance(scan, Scan) else self._replica.read_range(scan.query))
+            reply = await (self._replica.scan(scan) if isinstance(scan, Scan) else self._read_range(scan.query))
             if not self._topology().serves(epoch):
                 reply = Unhealthy("partitions were moved during the scan")
             # Check the health again, because rows may have been lost during the scan.
             reason = self._health.read_rejection(allows_unverified) if self._health.flags else None
         respond(token, Unhealthy(reason) if reason is not None else reply)
+
+    async def _read_range(self, query: RangeQuery) -> RangeReply | Unhealthy:
+        """Read a block, and name the keys whose rows lacked a displaced write before the read or do so after it."""
+        displaced = self._replica.states.displaced
+        before = displaced.lacking_in(query.keys)
+        reply = await self._replica.read_range(query)
+        if isinstance(reply, Unhealthy) or not (before or displaced.newest):
+            return reply
+        covered = query.keys if reply.block.last is None else query.keys.through(reply.block.last)
+        lacking = {key: size for key, size in before.items() if key in covered} | displaced.lacking_in(covered)
+        return replace(reply, lacking=first_lacking(lacking, reverse=query.keys.reverse))
 
 
 def _client_keys(request: PeerRequest) -> int:

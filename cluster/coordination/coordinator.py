@@ -19,6 +19,8 @@ from contextlib import contextmanager
 from functools import partial
 from typing import Any, assert_never
 
+from msgspec.structs import replace
+
 from kvstore.cluster.coordination.driver import OnOutcome
 from kvstore.cluster.coordination.expiry import new_read_back
 from kvstore.cluster.coordination.fencing.granted_fences import GrantedFences
@@ -291,6 +293,11 @@ class Coordinator:
         rejection = await self.check_fence(fence, request.key, request.timeout_s)
         if rejection is not None:
             return rejection
+        topology = self._topology()
+        if request.needed + topology.majority - 1 > topology.n:  # A proposal can miss the writes of a minority.
+            found = await self.read(replace(request, timeout_s=deadline_s - self._context.clock.monotonic_s()))
+            if not isinstance(found, ReadOk):
+                return found
         if self._hooks.wait is not None:
             await self._hooks.wait([request.key], deadline_s - self._context.clock.monotonic_s())
         change = new_read_back(self._context, fence)

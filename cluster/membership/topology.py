@@ -232,6 +232,11 @@ class Topology(msgspec.Struct, frozen=True, dict=True, omit_defaults=True):
         return tuple(partition for partition, node_ids in others if set(node_ids) != set(self.owners[partition]))
 
     @cached_property
+    def losing(self) -> frozenset[int]:
+        """Return the ids of the nodes that are in the old replica set of some partition, but not in its new one."""
+        return frozenset(node_id for sets in self.replica_sets for node_id in sets[0] if node_id not in sets[-1])
+
+    @cached_property
     def replica_ids(self) -> Placement:
         """Return, for each partition, the ids of the nodes in any of its replica sets, in order of preference."""
         return tuple(tuple(dict.fromkeys(chain(*sets))) for sets in self.replica_sets)
@@ -278,6 +283,11 @@ class Topology(msgspec.Struct, frozen=True, dict=True, omit_defaults=True):
     def replicas_of(self, key: bytes) -> tuple[int, ...]:
         """Return the ids of the nodes that hold the key, in order of preference."""
         return self.replica_ids[partition_of(key, self.partitions)]
+
+    def lasting_replicas_of(self, key: bytes) -> tuple[int, ...]:
+        """Return the ids of the nodes that are in every replica set of the key."""
+        sets = self.replica_sets[partition_of(key, self.partitions)]
+        return sets[0] if len(sets) == 1 else tuple(node_id for node_id in sets[0] if node_id in sets[1])
 
     def votes_of(self, key: bytes) -> VoteCounter:
         """Return the function that counts the votes of the key's replicas."""

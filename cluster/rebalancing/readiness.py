@@ -60,8 +60,9 @@ def blockers(topology: Topology, reports: Reports, down: Collection[int] = ()) -
         ):
             yield f"{name}: it has not finished its own recovery"
     receiving = gaining_members(topology, change).union(change.joining)
-    leaving = topology.leaving.difference(change.given_up)
-    for node_id in sorted(receiving | leaving):
+    losing = topology.losing if change.phase is ChangePhase.STREAMING else ()
+    giving = topology.leaving.union(losing).difference(change.given_up)
+    for node_id in sorted(receiving | giving):
         name = topology.name_of(node_id)
         report = reports.get(node_id)
         if report is None and node_id not in down:
@@ -74,8 +75,9 @@ def blockers(topology: Topology, reports: Reports, down: Collection[int] = ()) -
             )
         elif node_id in receiving and (reason := _not_ready_reason(topology, report, reports)) is not None:
             yield f"{name}: {reason}"
-        elif node_id in leaving and report.pending_writes and change.phase is ChangePhase.STREAMING:
-            yield f"{name}: it must deliver {report.pending_writes} pending weak writes before it can leave"
+        elif node_id in giving and report.pending_writes and change.phase is ChangePhase.STREAMING:
+            goal = "leave" if node_id in topology.leaving else "give up its partitions"
+            yield f"{name}: it must deliver {report.pending_writes} pending weak writes before it can {goal}"
 
 
 def _not_ready_reason(topology: Topology, report: ProgressReply, reports: Reports) -> str | None:

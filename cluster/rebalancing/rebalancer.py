@@ -140,7 +140,6 @@ class Rebalancer:
     def _progress_reply(self, topology: Topology, request: ProgressRequest) -> ProgressReply:
         services = self._services
         stream = self._stream
-        is_leaving = int(services.node_id in topology.leaving)
         is_quiet = all(run.epoch >= topology.epoch for run in services.context.deadlines)
         return ProgressReply(
             health_flags=services.health.flags,
@@ -148,7 +147,7 @@ class Rebalancer:
             is_cleaned_up=self._cleanup_task is None or self._cleanup_task.done(),
             is_drained=is_quiet and not self._are_watches_behind(),
             unreachable=services.down_members(topology),
-            pending_writes=is_leaving and self._count_pending_writes(topology, request) + self._count_waiting_changes(),
+            pending_writes=self._count_pending_writes(topology, request),
             progress=stream.fractions_done if stream else {},
             keys=stream.checkpoint.keys if stream else 0,
             bytes=stream.checkpoint.bytes if stream else 0,
@@ -162,6 +161,22 @@ class Rebalancer:
         return f"{topology.name_of(self._services.node_id)}: {state}" if state and is_forced else ""
 
     def _count_pending_writes(self, topology: Topology, request: ProgressRequest) -> int:
+        """Return the number of writes that this node must deliver before it can leave or give up a partition."""
+        if self._services.node_id in topology.leaving:
+            return self._count_writes_before_leaving(topology, request) + self._count_waiting_changes()
+        if not request.is_streamed or self._services.node_id not in topology.losing:
+            return 0
+        # After the switch, no read asks this node for the deferred and displaced writes of those partitions.
+        stored = self._displaced_writes.keys_and_versions()
+        if self._displaced_when_streamed is None:
+            self._displaced_when_streamed = {write for write in stored if self._gives_up(topology, write[0])}
+        return len(self._displaced_when_streamed & stored)
+
+    def _gives_up(self, topology: Topology, key: bytes) -> bool:
+        sets = topology.replica_sets[self._services.trees.partition_of(key)]
+        return self._services.node_id in sets[0] and self._services.node_id not in sets[-1]
+
+    def _count_writes_before_leaving(self, topology: Topology, request: ProgressRequest) -> int:
         """Return the number of writes that this node must deliver to other nodes before it can leave the cluster.
 
         These are mainly hints and displaced writes (weak writes that were set aside to be proposed again). Under load

@@ -7,7 +7,8 @@ new replica goes through each partition block by block (blocks.py compares the r
 - If the old replicas agree on a key, an ordinary accept sends its record and promise to each new replica that lacks
   them.
 - If the old replicas differ, or that accept is rejected, a consensus round with both majorities resolves the key. Any
-  weak write on a replica that gives up the partition is re-proposed first.
+  weak write on a replica that gives up the partition is re-proposed first. Each node that gains the partition must
+  then have the result, because a write with `w=all` must be visible to a read of any one replica.
 
 The promise must be copied too. Otherwise the new replicas could choose a lower ballot, which an unfinished accept that
 never saw it could later overrule. Every replica that gives up the partition must be listed, unless it was removed while
@@ -48,6 +49,7 @@ from kvstore.cluster.protocol.messages.replication import (
     UnderEpoch,
     Unhealthy,
 )
+from kvstore.cluster.protocol.writes.extra_replication import has_copy
 from kvstore.cluster.rebalancing.blocks import plan_copies, rows_up_to
 from kvstore.cluster.rebalancing.partition_source import size_of
 from kvstore.cluster.rebalancing.throttle import Throttle
@@ -166,7 +168,8 @@ class PartitionStream:
         for (source, lacking), agreed in to_copy.items():
             to_resolve += await self._copy(partition, source, lacking, agreed)
         losing = [node_id for node_id in sources if node_id not in new]
-        await for_each_concurrently(to_resolve, partial(self._resolve, losing), CONCURRENT_ROUNDS)
+        gaining = [node_id for node_id in targets if node_id not in old]
+        await for_each_concurrently(to_resolve, partial(self._resolve, losing, gaining), CONCURRENT_ROUNDS)
         if end is not None:
             self.checkpoint.reached[partition] = end
             return
@@ -239,7 +242,7 @@ class PartitionStream:
             raise self._blocked_by([source], "its partition data arrived with a wrong checksum; retrying")
         return states
 
-    async def _resolve(self, losing: list[int], key: bytes) -> None:
+    async def _resolve(self, losing: list[int], gaining: list[int], key: bytes) -> None:
         """Make the replicas agree on a key through a consensus round.
 
         `losing` lists the replicas that give up the partition. Any weak write that they hold is proposed again first,
@@ -248,13 +251,20 @@ class PartitionStream:
         for reply in (await self._require_replies(losing, ReadRecord(key, value=True), RecordReply)).values():
             if reply.record is not None and reply.record.weak:
                 await self._propose(key, Merge(reply.record))
-        await self._propose(key, FORCED_READ_BACK)
+        outcome = await self._propose(key, FORCED_READ_BACK)
+        if isinstance(outcome, ReadBackResult) and (record := outcome.record) is not None:
+            missed = [node_id for node_id in gaining if self._topology.name_of(node_id) not in outcome.replicas]
+            replies = await self._services.broadcast(missed, Accept(key, record, NONE, record.weak), REPLY_TIMEOUT_S)
+            if lacking := [node_id for node_id, reply in replies.items() if not has_copy(reply, record)]:
+                raise self._blocked_by(lacking, "it has not accepted the value of a key yet")
 
-    async def _propose(self, key: bytes, change: Change) -> None:
+    async def _propose(self, key: bytes, change: Change) -> WriteOk | ReadBackResult:
         deadline_s = self._services.context.clock.monotonic_s() + REPLY_TIMEOUT_S
-        if not isinstance(await self._services.propose(key, change, deadline_s), WriteOk | ReadBackResult):
+        outcome = await self._services.propose(key, change, deadline_s)
+        if not isinstance(outcome, WriteOk | ReadBackResult):
             reason = "too few of these replicas accept writes, so they cannot agree on the value of a key"
             raise self._blocked_by(self._topology.replicas_of(key), reason)
+        return outcome
 
     async def _require_replies(
         self, node_ids: Iterable[int], request: PeerRequest, reply_type: type[Reply]

@@ -79,6 +79,7 @@ class Replica:
         self.states = states
         self.space = SpaceBudget(engine, states.commits)
         self._cache = self.states.cache
+        self._displaced = states.displaced
         self._tasks = tasks
         leaves = LeafCheck(engine, states, tasks)
         self.trust = LeafTrust(engine, states.trees, leaves)
@@ -99,7 +100,8 @@ class Replica:
         elif entry is None:
             self._loader.submit(request, respond, token)
         elif type(request) is ReadRecord:
-            self._reply(entry.ticket, respond, token, _read_reply(entry.state.record, request.value))
+            found = _read_reply(entry.state.record, self._displaced.newest.get(request.key), request.value)
+            self._reply(entry.ticket, respond, token, found)
         else:
             reply = self._decide(request, entry)
             self._reply(entry.ticket, respond, token, reply)
@@ -299,8 +301,13 @@ class Replica:
         return [entry.state if entry is not None and entry.ticket <= committed else None for entry in entries]
 
     def handle_digest_read(self, digest_read: DigestRead, respond: Respond, token: int) -> None:
-        """Reply with the ballot of each key, or with UNKNOWN_BALLOT for a key that cannot be read immediately."""
+        """Reply with the ballot of each key, or with UNKNOWN_BALLOT for a key that needs a read of its own."""
         states = self._readable_states(digest_read.keys)
+        if self._displaced.newest:
+            states = [
+                None if state is None or self._displaced.is_lacking(key, state.record) else state
+                for key, state in zip(digest_read.keys, states, strict=True)
+            ]
         respond(token, DigestReply([UNKNOWN_BALLOT if state is None else state.ballot for state in states]))
 
     def peek(self, key: bytes) -> ReplicaState | None:
@@ -423,7 +430,9 @@ def _discard_reply(token: int, reply: PeerReply) -> None:
     """Ignore the result of a Paxos accept request that has already been reported to its sender as skipped."""
 
 
-def _read_reply(record: Record | None, value: bool) -> RecordReply:
+def _read_reply(record: Record | None, displaced: Record | None, value: bool) -> RecordReply:
+    if displaced is not None and not value:
+        displaced = displaced.without_value()
     if value or record is None or record.value is None:
-        return RecordReply(record, False)
-    return RecordReply(record.without_value(), True)
+        return RecordReply(record, False, displaced)
+    return RecordReply(record.without_value(), True, displaced)

@@ -13,6 +13,7 @@ from itertools import repeat
 from kvstore.cluster.model.locks.state import LOCK_PREFIX
 from kvstore.cluster.protocol.acceptor import AcceptorDecision
 from kvstore.cluster.replica import hash_trees
+from kvstore.cluster.replica.displaced_index import DisplacedIndex
 from kvstore.cluster.replica.hash_trees import HashTrees, digest_of_record
 from kvstore.cluster.replica.held_locks import HeldLocks
 from kvstore.cluster.replica.record_cache import CacheEntry, RecordCache
@@ -49,6 +50,7 @@ class KeyStates:
         self.on_displaced = on_displaced
         """Is called after an overwritten weak write has been saved on disk to be proposed again."""
         self.cache = RecordCache(cache_bytes_max)
+        self.displaced = DisplacedIndex(self.cache, commits)
         self.held_locks = HeldLocks()
         self.corrupt: dict[bytes, str] = {}
         """The keys whose checksum did not match, each with an error message. The replica rejects requests for them."""
@@ -95,7 +97,7 @@ class KeyStates:
         elif self.cache.replace(key, entry, state, ticket, digest):
             self.shrink()
         if decision.displaced is not None:
-            ticket = self._write_displaced(key, decision.displaced)
+            ticket = self._displace(key, decision.displaced)
         return ticket
 
     def write_all(self, changed: list[StateChange]) -> None:
@@ -129,7 +131,7 @@ class KeyStates:
                 if before is not None and before.weak and hooks.on_weak_overwritten:
                     hooks.on_weak_overwritten(key, before.version, record)
                 if decision.displaced is not None:
-                    self._write_displaced(key, decision.displaced)
+                    self._displace(key, decision.displaced)
         self.exclude_all_from_purge(states)
         ticket = self.commits.put_all(states, self.trees.replace_digests(digests))
         if accepted:
@@ -145,6 +147,11 @@ class KeyStates:
         disk.
         """
         self.commits.on_durable(self._write_displaced(key, record), on_durable)
+
+    def _displace(self, key: bytes, record: Record) -> int:
+        """Save a record that an accept has replaced. Reads see it at once, because their replies await the commit."""
+        self.displaced.add(key, record)
+        return self._write_displaced(key, record)
 
     def _write_displaced(self, key: bytes, record: Record) -> int:
         ticket = self.commits.put_displaced(key, record)

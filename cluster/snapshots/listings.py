@@ -5,6 +5,9 @@
     read   a key has the record that a majority preserves; without one, or with an intent, the attempt fails
     hold   after a failed attempt, all members delay writes to the range during the next mark and seal (write_gate.py)
 
+A replica's reply to the mark names the keys whose records lack a deferred or displaced write. The attempt then fails,
+unless each has had a strong read since the listing began.
+
 The moment of the listing lies between the last mark that counts and the first seal. See
 docs/design/protocol.md#snapshot-listings.
 """
@@ -14,7 +17,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 
 from msgspec.structs import replace
@@ -35,6 +38,7 @@ from kvstore.cluster.model.requests import (
     ReplicasUnavailable,
     TimedOut,
 )
+from kvstore.cluster.protocol.limits import LACKING_KEYS_MAX
 from kvstore.cluster.protocol.messages.replication import PeerResult
 from kvstore.cluster.protocol.messages.snapshots import (
     DropMark,
@@ -88,6 +92,9 @@ class _Listing:
     possibly_expired: int = 0
     skips_expired: bool = False
     outlasted_holds: int = 0
+    unsettled: dict[bytes, int] = field(default_factory=dict)
+    """The keys with deferred or displaced writes that need a strong read before the next attempt, with their sizes."""
+    settled: set[bytes] = field(default_factory=set)
 
 
 class SnapshotListings:
@@ -117,11 +124,13 @@ class SnapshotListings:
         listing = _Listing(ranges, request, self._now_s() + request.timeout_s, self._context.ballots.cluster_time_ms())
         await self._require_support(request.timeout_s / 2)
         keys = KeySet(ranges)
-        deferred = {key: len(record.value or b"") for key, record in self._deferred.items() if key in keys}
-        if failure := await self._lister.settle(deferred, request, listing.deadline_s):
-            return failure
+        listing.unsettled = {key: len(record.value or b"") for key, record in self._deferred.items() if key in keys}
         take: Callable[[_Listing], Awaitable[ListingSnapshot | _Failure | None]] = self._mark_and_seal
         while self._now_s() < listing.deadline_s:
+            if failure := await self._lister.settle(listing.unsettled, request, listing.deadline_s):
+                return failure
+            listing.settled.update(listing.unsettled)
+            listing.unsettled = {}
             if not self._context.peer_health.is_clock_right:
                 return ReplicasUnavailable(request.needed, 0, (), CLOCK_WRONG)
             outcome: ListingSnapshot | ListOutcome | None = await take(listing)
@@ -181,6 +190,9 @@ class SnapshotListings:
             if MarkRefused(MarkRefusal.TOO_MANY) in replies.values():
                 return NodeOverloaded(1.0)
             return TimedOut(needed, votes, topology.names(marked)) if self._now_s() >= listing.deadline_s else None
+        if _has_unsettled_keys(listing, replies, reads_all=needed == topology.n):
+            self._services.notify(asked, DropMark(name))
+            return None
         # Another listing may have skipped the values that had expired by the time to which the clock has caught up.
         expiry_ms = max(listing.expiry_ms, context.ballots.floor_ms)
         self._services.notify((node_id for node_id in asked if node_id not in marked), DropMark(name))
@@ -314,6 +326,16 @@ class SnapshotListings:
         context = self._context
         alive = filter(context.transport.is_alive, self._topology().by_node_id)
         return [node for node in alive if context.peer_health.supports_protocol(node, LISTING_SNAPSHOT_PROTOCOL)]
+
+
+def _has_unsettled_keys(listing: _Listing, replies: Mapping[int, PeerResult], *, reads_all: bool) -> bool:
+    """Note the keys that need a strong read, and return True if the attempt must fail.
+
+    A full reply may leave out more of them. A read of all replicas merges the named ones, which makes room for those.
+    """
+    named = [reply.lacking for reply in replies.values() if isinstance(reply, SnapshotAck)]
+    listing.unsettled = {key: size for sizes in named for key, size in sizes.items() if key not in listing.settled}
+    return bool(listing.unsettled) or (reads_all and any(len(sizes) >= LACKING_KEYS_MAX for sizes in named))
 
 
 def _acknowledged(replies: Mapping[int, PeerResult]) -> list[int]:

@@ -25,6 +25,7 @@ from kvstore.cluster.protocol.messages.snapshots import (
     SealRange,
     SnapshotAck,
 )
+from kvstore.cluster.replica.displaced_index import first_lacking
 from kvstore.cluster.runtime.workers import batched
 from kvstore.cluster.snapshots.open_snapshots import Changes, OpenSnapshots, ReplicaSnapshot
 from kvstore.storage.ballot import NONE
@@ -108,9 +109,9 @@ class RangeMarks(OpenSnapshots[_Mark]):
             return _GONE
         if len(self._snapshots) >= MARKS_MAX:
             return MarkRefused(MarkRefusal.TOO_MANY)
-        self._add(request.snapshot, _Mark(services, request.ranges))
+        self._add(request.snapshot, mark := _Mark(services, request.ranges))
         self._marked = None
-        return SnapshotAck()
+        return SnapshotAck(lacking=first_lacking(services.replica.states.displaced.lacking_in(mark.keys)))
 
     def _seal(self, name: str, expiry_ms: int) -> MarkRefused | None:
         """Seal a mark unless it is sealed already. Return the refusal if this replica cannot serve the listing."""

@@ -20,7 +20,9 @@ from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.requests import ReadOk, ReadOutcome, ReadRequest, ReplicasUnavailable, VersionMissing
 from kvstore.cluster.model.snapshot_entries import RESTORE_KEY, RestoreMarker
 from kvstore.cluster.protocol.messages.replication import Prepare, ReadRecord, RecordReply, Refused
+from kvstore.cluster.protocol.overlap import lacks
 from kvstore.storage.ballot import NONE, unix_ms_of, version_text
+from kvstore.storage.record import Record
 
 REPLICA_TIMEOUT_S = 0.25
 """How long each replica has to reply when a read first looks for a minimum version. The timeout grows with each retry.
@@ -58,7 +60,7 @@ async def read_at_least(services: NodeServices, reader: KeyReader, request: Read
                 and await _gc_watermark(services, node_id, key, timeout_s) >= version
             ):
                 return outcome  # The key was deleted, and its tombstone has been purged.
-            if reply.record is not None and reply.record.version >= version and request.level is not Level.STRONG:
+            if request.level is not Level.STRONG and _may_return(reply.record, version, outcome.record):
                 names = tuple(sorted({*outcome.replicas, *topology.names([node_id])}))
                 return ReadOk(reader.visible_record(key, reply.record), len(names), names)
             if reply.record is None or reply.record.version < version:
@@ -82,6 +84,11 @@ async def read_at_least(services: NodeServices, reader: KeyReader, request: Read
         if is_on_no_replica and not isinstance(outcome, ReadOk):  # The last read had too little time.
             return VersionMissing(request.needed, 0, ())
     return outcome
+
+
+def _may_return(record: Record | None, version: int, found: Record | None) -> bool:
+    """Return True if one replica's record has the version, and does not hide a weak write that the read has found."""
+    return record is not None and record.version >= version and not (found and found.weak and lacks(record, found))
 
 
 async def restored_ms(services: NodeServices, reader: KeyReader, timeout_s: float) -> int | None:

@@ -2,7 +2,8 @@
 
 A strong read asks a majority of the key's replicas. If they disagree, the key's primary runs a read-back proposal,
 which commits the current value. A weak or eventual read returns the newest record among the replicas that it asks.
-protocol/reader.py has the algorithms, and digest_reads.py has the fast path of strong reads.
+protocol/reader.py has the algorithms, and digest_reads.py has the fast path of strong reads. protocol/overlap.py says
+how a read finds the weak writes that no record shows.
 """
 
 from __future__ import annotations
@@ -33,8 +34,10 @@ from kvstore.cluster.model.requests import (
     ReplicasUnavailable,
     TimedOut,
     Unknown,
+    WriteOk,
 )
-from kvstore.cluster.protocol.messages.replication import ChangeOutcome, ReadBackResult, ReadRecord, RecordReply
+from kvstore.cluster.protocol.messages.replication import Change, ChangeOutcome, ReadBackResult, ReadRecord, RecordReply
+from kvstore.cluster.protocol.overlap import lacks
 from kvstore.cluster.protocol.reader import Agreed, NeedsReadBack, NewestRecord, StrongRead, WeakRead
 from kvstore.cluster.protocol.writes.retries import LoggedResult
 from kvstore.cluster.runtime.tasks import await_callback, call_safely
@@ -46,6 +49,7 @@ READ_BACK_TIMEOUT_S = 5.0
 """The timeout of the background check that a weak read starts when it finds a key locked by a transaction."""
 OUTCOME_LOOKUP_S = 0.25
 """When a weak read finds a key locked by a transaction, how long it waits to learn whether the transaction committed.
+The limit does not apply to a read whose quorum overlaps every majority.
 """
 
 
@@ -61,6 +65,7 @@ class KeyReader:
         self.context = services.context
         self.own_id = services.node_id
         self._replica = services.replica
+        self._displaced = services.replica.states.displaced
         self._topology = services.topology
         self._is_readable = services.context.peer_health.is_readable
         self._sick = services.context.peer_health.sick
@@ -104,7 +109,8 @@ class KeyReader:
             state = self._replica.peek_committed(request.key)
             if state is not None and self._sick.get(own_id) is not Sickness.HUNG_DISK:  # A hung disk misses all writes.
                 names = (topology.by_node_id[own_id].name,)
-                self.finish_weak_read(request, state.record, names, request.timeout_s, on_outcome)
+                displaced = self._displaced.newest.get(request.key)
+                self.finish_weak_read(request, state.record, displaced, names, request.timeout_s, on_outcome)
                 return
         alive = self._preferred_replicas(node_ids)
         if votes(alive) < request.needed:
@@ -124,6 +130,8 @@ class KeyReader:
         two_are_enough = request.needed == topology.majority == 2 and len(alive) > 1 and votes(alive[:2]) >= 2
         if is_strong and two_are_enough and alive[0] == own_id:
             state = self._replica.peek_readable(request.key)
+            if self._displaced.newest and state is not None and self._displaced.is_lacking(request.key, state.record):
+                state = None
             if state is not None and not needs_read_back(self.context, state.record):
                 self._digest_reads.add(alive[1], request.key, state.record, read, topology.epoch)
                 return
@@ -142,16 +150,20 @@ class KeyReader:
         def on_merged(_: ChangeOutcome) -> None:
             self.begin_read(replace(request, timeout_s=deadline_s - now_s()), on_outcome, with_deferred=False)
 
-        def on_read(found: ReadOutcome) -> None:
-            if isinstance(found, ReadOk) and not (found.record and Merge(deferred).is_superseded_by(found.record)):
-                found = replace(found, record=self.visible_record(request.key, deferred))
-            on_outcome(found)
-
         if request.level is Level.STRONG:
             merge_by_s = deadline_s - request.timeout_s / 2
             self.context.submit(request.key, Merge(deferred), self._topology().majority, merge_by_s, on_merged)
         else:
-            self.begin_read(request, on_read, with_deferred=False)
+            self.begin_read(request, partial(self._show_write, request.key, deferred, on_outcome), with_deferred=False)
+
+    def _show_write(
+        self, key: bytes, write: Record, on_outcome: Callable[[ReadOutcome], None], found: ReadOutcome
+    ) -> None:
+        """Complete a weak read with a weak write in place of the record that it has found, if that lacks the write."""
+        if isinstance(found, ReadOk) and lacks(found.record, write):
+            self.context.ballots.absorb(write.ballot)
+            found = replace(found, record=self.visible_record(key, write))
+        on_outcome(found)
 
     async def _read_unverified(
         self, node_id: int, request: ReadRequest, on_outcome: Callable[[ReadOutcome], None]
@@ -161,7 +173,7 @@ class KeyReader:
         if isinstance(reply, RecordReply):
             self.context.ballots.absorb(NONE if reply.record is None else reply.record.ballot)
             names = self._topology().names((node_id,))
-            self.finish_weak_read(request, reply.record, names, request.timeout_s, on_outcome)
+            self.finish_weak_read(request, reply.record, reply.displaced, names, request.timeout_s, on_outcome)
         else:
             on_outcome(ReplicasUnavailable(request.needed, 0, ()))
 
@@ -169,16 +181,19 @@ class KeyReader:
         self,
         request: ReadRequest,
         record: Record | None,
+        write: Record | None,
         replicas: tuple[str, ...],
         remaining_s: float,
         on_outcome: Callable[[ReadOutcome], None],
     ) -> None:
         """Complete a weak or eventual read within `remaining_s` seconds, given the newest record that the replicas
-        sent.
+        sent, and a weak write that this record may lack.
 
         A transaction responds to its client before it unlocks its keys. So a read that finds a locked key looks up
         whether the transaction has committed. The read returns the new value if so, and the old value otherwise.
         """
+        if write is not None:
+            on_outcome = partial(self._show_write, request.key, write, on_outcome)
         if record is None or not (record.expires_at_ms or record.content_type == INTENT_TYPE):
             on_outcome(ReadOk(record, len(replicas), replicas))
             return
@@ -190,14 +205,20 @@ class KeyReader:
             on_outcome(ReadOk(self.visible_record(request.key, record), len(replicas), replicas))
             return
 
+        topology = self._topology()
+        must_know = request.needed + topology.majority > topology.n
+
         def on_transaction_record(found: ReadOutcome) -> None:
+            if must_know and not isinstance(found, ReadOk):
+                on_outcome(found)
+                return
             outcome = txn_record_of(found.record).outcome if isinstance(found, ReadOk) else None
             committed = NONE if outcome is None else outcome.version_of(intent.attempt, request.key)
             visible = self.visible_record(request.key, record, is_committed=committed == intent.version)
             on_outcome(ReadOk(visible, len(replicas), replicas))
 
-        timeout_s = min(OUTCOME_LOOKUP_S, remaining_s / 2)
-        lookup = ReadRequest(intent.attempt.record_key, Level.STRONG, self._topology().majority, timeout_s)
+        timeout_s = remaining_s if must_know else min(OUTCOME_LOOKUP_S, remaining_s / 2)
+        lookup = ReadRequest(intent.attempt.record_key, Level.STRONG, topology.majority, timeout_s)
         self.begin_read(lookup, on_transaction_record)
 
     def visible_record(self, key: bytes, record: Record | None, *, is_committed: bool = False) -> Record | None:
@@ -287,20 +308,37 @@ class _ReadRun:
             return
         needs_commit = isinstance(result, Agreed) and self.waits and needs_read_back(context, result.record)
         if isinstance(result, NeedsReadBack) or needs_commit:
-            change = new_read_back(context)
-            context.submit(self.request.key, change, self.topology.majority, self.deadline_s, self._on_read_back)
+            self._propose(new_read_back(context), self._on_read_back if needs_commit else self._merge_if_lacking)
             return
         names = self.topology.names(result.node_ids)
         if result.record is not None:  # A client's next write through this node must be ordered after what it read.
             context.ballots.absorb(result.record.ballot)
         if isinstance(result, NewestRecord):
             remaining_s = self.deadline_s - context.clock.monotonic_s()
-            call_safely(self.reader.finish_weak_read, self.request, result.record, names, remaining_s, self.on_outcome)
+            finish = partial(self.reader.finish_weak_read, self.request, result.record, result.lacking)
+            call_safely(finish, names, remaining_s, self.on_outcome)
         elif isinstance(result, Agreed):
             call_safely(self.on_outcome, ReadOk(result.record, len(names), names))
         else:
             assert_never(result)
         repair_replicas(context, self.topology, self.request.key, result.record, self._read.held)
+
+    def _propose(self, change: Change, on_outcome: Callable[[ChangeOutcome], None]) -> None:
+        self.reader.context.submit(self.request.key, change, self.topology.majority, self.deadline_s, on_outcome)
+
+    def _merge_if_lacking(self, outcome: ChangeOutcome) -> None:
+        """Complete a strong read after its read-back, unless the committed record lacks a replica's weak write."""
+        assert isinstance(self._read, StrongRead)
+        if isinstance(outcome, ReadBackResult) and (write := self._read.write_to_merge(outcome.record)) is not None:
+            self._propose(Merge(write), self._on_merged)
+        else:
+            self._on_read_back(outcome)
+
+    def _on_merged(self, outcome: ChangeOutcome) -> None:
+        if isinstance(outcome, WriteOk | ReadBackResult):
+            self._propose(new_read_back(self.reader.context), self._on_read_back)
+        else:
+            self._on_read_back(outcome)
 
     def _on_read_back(self, outcome: ChangeOutcome) -> None:
         """Complete a strong read with the record that the key's primary committed for it, or report the failure.
@@ -311,6 +349,8 @@ class _ReadRun:
         if isinstance(outcome, ReadBackResult) and not is_intent(outcome.record):
             names = tuple(sorted({*outcome.replicas, *self.topology.names(self._read.held)}))
             call_safely(self.on_outcome, ReadOk(outcome.record, len(names), names))
+            if self.request.needed > self.topology.majority:  # The read-back may have left out a differing replica.
+                repair_replicas(self.reader.context, self.topology, self.request.key, outcome.record, self._read.held)
         elif isinstance(outcome, ReplicasUnavailable | NodeOverloaded):
             call_safely(self.on_outcome, outcome)
         elif isinstance(outcome, ReadBackResult | Unknown | LoggedResult):

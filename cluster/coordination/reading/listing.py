@@ -3,7 +3,7 @@
 A page is built from the blocks that range_reader.py returns. At the strong level, a key on whose ballot a majority
 agrees is listed as a strong read would return it. At the weak and eventual levels, the newest record is listed.
 A key that a block leaves undecided gets its own read at the same level: its replicas differ, a transaction has locked
-it, its value has expired, or this node has a deferred write of it.
+it, its value has expired, or this node or a replica has a deferred or displaced write of it.
 
 The strong read of an expired value commits a tombstone, so that a node with a slower clock cannot show the value again.
 That would take too long for a large number of expired values, so a page skips those. It first makes the other nodes'
@@ -39,6 +39,7 @@ from kvstore.cluster.model.requests import (
     ReplicasUnavailable,
     TimedOut,
 )
+from kvstore.cluster.protocol.limits import LACKING_KEYS_MAX
 from kvstore.cluster.protocol.versions import RANGE_PROTOCOL
 from kvstore.cluster.runtime.workers import in_batches
 from kvstore.storage.engine import ScanEntry
@@ -49,7 +50,7 @@ TIMEOUT_FRACTION = 0.5
 """A page reads no further block after this fraction of its timeout. It is returned as it is, with a cursor."""
 EXPIRED_READS_MAX = 16
 """If a page meets more undecided keys than this, it skips expired values instead of reading each of them."""
-READS_PER_BLOCK_MAX = 256
+READS_PER_BLOCK_MAX = LACKING_KEYS_MAX - 1
 """A block is cut short after this many undecided keys, so that a page can end soon after its time is up."""
 STRONG_READS_AT_ONCE = 32
 """The limit on concurrent strong reads in a key listing. A listing reads a key separately if, say, its replicas differ.
@@ -161,10 +162,10 @@ class KeyLister:
                 read.dead_until_ms = await self._skip_expired_until_ms(read.topology, read.is_strong)
                 read.possibly_expired = 0
                 may_skip_expired = False
-            elif len(block.undecided) > READS_PER_BLOCK_MAX and not query.wants_rows:
-                read.page.wants_rows = True  # Only a block with rows can be cut short.
+            elif (block.lacking or len(block.undecided) > READS_PER_BLOCK_MAX) and not query.wants_rows:
+                read.page.wants_rows = True  # Only a block with rows can have keys taken out, or be cut short.
             else:
-                _leave_undecided(block, query.keys, deferred)
+                _leave_undecided(block, query.keys, deferred | block.lacking)
                 failure = await self._decide(read, block, query.keys)
                 return block if failure is None else failure
 

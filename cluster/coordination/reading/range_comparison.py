@@ -40,6 +40,8 @@ class MergedBlock(Struct, gc=False):
     replied: tuple[int, ...]
     differing: int = 0
     """How many of the undecided keys are undecided because no majority has the same ballot."""
+    lacking: dict[bytes, int] = {}
+    """The keys for which a replica has named a deferred or displaced write. They are still among the rows."""
 
 
 def choose_quorums(topology: Topology, preferred: Sequence[int], needed: int | None) -> Quorums | None:
@@ -93,12 +95,14 @@ def merge_by_digest(blocks: Blocks, quorums: Quorums, keys: KeyRange, last: byte
 
 
 def merge_by_key(
-    blocks: Blocks, topology: Topology, query: RangeQuery, *, is_strong: bool
+    blocks: Blocks, topology: Topology, query: RangeQuery, needed: int, *, is_strong: bool
 ) -> tuple[MergedBlock, Counter[int]]:
     """Merge blocks that have ballots and rows, as far as all of them reach.
 
     At the strong level, a key has the record that a majority holds, and is undecided if there is none. At the other
-    levels it has the newest record. Also return how many keys each node holds in another state than the chosen one.
+    levels it has the newest record. It is also undecided unless `needed` replicas hold that record or none, because any
+    other record may be a newer weak write, whatever its ballot. Also return how many keys each node holds in another
+    state than the chosen one.
     """
     keys = query.keys
     last = keys.first_of(block.last for block in blocks.values())
@@ -112,8 +116,11 @@ def merge_by_key(
     differing = 0
     for key in sorted(filter(covered.__contains__, suspects)):
         held = {node: blocks[node].ballots.get(key, NONE) for node in topology.replicas_of(key) if node in blocks}
-        ballot = shared_ballot(held, topology.majority, topology.votes_of(key)) if is_strong else _newest(held.values())
-        if ballot is not None and ballot < NONE and max(held.values()) > -ballot:
+        votes = topology.votes_of(key)
+        ballot = shared_ballot(held, topology.majority, votes) if is_strong else _newest(held.values())
+        if votes([node_id for node_id in held if held[node_id] in (ballot, NONE)]) < needed:
+            ballot = None
+        elif ballot is not None and ballot < NONE and max(held.values()) > -ballot:
             ballot = None  # A replica has a newer value, which may be a renewal from before the old one expired.
         elif NONE in held.values() and _may_depend_on_omitted_record(ballot, max(held.values()), query, is_strong):
             ballot = None

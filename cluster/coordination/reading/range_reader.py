@@ -101,11 +101,15 @@ class _BlockRead(NamedTuple):
     snapshot: ListingSnapshot | None
     needed: int
     deadline_s: float
+    lacking: dict[bytes, int]
+    """The keys for which any reply has named a deferred or displaced write."""
 
-    def note_refusals(self, replies: Mapping[int, PeerResult]) -> None:
-        """Remove the nodes that no longer have the snapshot from its replicas."""
+    def note_replies(self, replies: Mapping[int, PeerResult]) -> None:
+        """Collect the lacking keys, and remove the nodes that no longer have the snapshot from its replicas."""
         for node_id, reply in replies.items():
-            if self.snapshot is not None and isinstance(reply, MarkRefused):
+            if isinstance(reply, RangeReply):
+                self.lacking.update(reply.lacking)
+            elif self.snapshot is not None and isinstance(reply, MarkRefused):
                 self.snapshot.node_ids = [other for other in self.snapshot.node_ids if other != node_id]
                 self.snapshot.is_too_large |= reply.reason is MarkRefusal.TOO_LARGE
 
@@ -141,21 +145,30 @@ class RangeReader:
         snapshot: ListingSnapshot | None = None,
     ) -> MergedBlock | ReplicasUnavailable | TimedOut:
         """Return the first part of the query's range, as `needed` replicas of each partition report it."""
+        read = _BlockRead(topology, snapshot, needed, deadline_s, {})
+        block = await self._read(read, query, is_strong)
+        if isinstance(block, MergedBlock):
+            block.lacking = read.lacking
+        return block
+
+    async def _read(
+        self, read: _BlockRead, query: RangeQuery, is_strong: bool
+    ) -> MergedBlock | ReplicasUnavailable | TimedOut:
+        topology, snapshot, needed, deadline_s, _ = read
         alive = self._readable(topology, snapshot)
         if (fewest_votes := votes_below_quorum(topology, alive, needed)) is not None:
-            merged = None if is_strong or needed > 1 else await self._read_unverified(topology, query, deadline_s)
+            merged = None if is_strong or needed > 1 else await self._read_unverified(read, query)
             return merged or ReplicasUnavailable(needed, fewest_votes, topology.names(alive))
         if self._epoch != topology.epoch:
             self._epoch = topology.epoch
             self._watermarks = self._digest_watermarks = ()
         capable = [node_id for node_id in alive if self._reads_ranges(node_id)]
         needs_all = is_strong and query.dead_until_ms > 0
-        read = _BlockRead(topology, snapshot, needed, deadline_s)
         if (quorums := self._choose(topology, capable, needed, needs_all)) is not None:
             ask = partial(self._ask_for_blocks, read)
             merged = await self._read_by_digest(ask, query, quorums)
             if merged is None and snapshot is not None and len(self._readable(topology, snapshot)) < len(alive):
-                return await self.read(topology, query, needed, deadline_s, is_strong=is_strong, snapshot=snapshot)
+                return await self._read(read, query, is_strong)
             if merged is None and (others := self._choose(topology, capable, needed, needs_all)) not in (None, quorums):
                 merged = await self._read_by_digest(ask, query, others or quorums)  # A node was slow.
             if merged is not None:
@@ -170,7 +183,7 @@ class RangeReader:
         if (fewest_votes := votes_below_quorum(topology, blocks, needed)) is not None:
             failure = TimedOut if self._now_s() >= deadline_s else ReplicasUnavailable
             return failure(needed, fewest_votes, topology.names(sorted(blocks)))
-        merged, outvoted = merge_by_key(blocks, topology, query, is_strong=is_strong)
+        merged, outvoted = merge_by_key(blocks, topology, query, needed, is_strong=is_strong)
         self._avoid(node_id for node_id, keys in outvoted.items() if keys > OUTVOTED_KEYS_MAX)
         return merged
 
@@ -190,13 +203,16 @@ class RangeReader:
         request = ReadRange(query) if self._reads_ranges(node_id) else legacy_scans.as_scan(query)
         return self._context.for_epoch(read.topology.epoch, request)
 
-    async def _read_unverified(self, topology: Topology, query: RangeQuery, deadline_s: float) -> MergedBlock | None:
+    async def _read_unverified(self, read: _BlockRead, query: RangeQuery) -> MergedBlock | None:
         """Read a block from one replica of each partition, including those that restarted without a majority."""
 
         async def ask(queries: Mapping[int, RangeQuery]) -> Blocks | None:
             requests = {node_id: ReadRange(one, allows_unverified=True) for node_id, one in queries.items()}
-            return _blocks_of_all(await broadcast(self._context.transport, requests, deadline_s - self._now_s()))
+            replies = await broadcast(self._context.transport, requests, read.deadline_s - self._now_s())
+            read.note_replies(replies)
+            return _blocks_of_all(replies)
 
+        topology = read.topology
         running = self._readable(topology, None) + self._context.peer_health.unverified(topology.by_node_id)
         quorums = self._choose(topology, list(filter(self._reads_ranges, running)), 1, needs_all=False)
         return None if quorums is None else await self._read_by_digest(ask, query, quorums)
@@ -264,7 +280,7 @@ class RangeReader:
         )
         self._avoid(node_id for node_id, reply in replies.items() if isinstance(reply, NoReply))
         self._learn_watermarks(read.topology, replies)
-        read.note_refusals(replies)
+        read.note_replies(replies)
         return _blocks_of_all(replies)
 
     def _prepare_retry(self, query: RangeQuery, scanned: int, attempts: int) -> RangeQuery | None:
@@ -298,7 +314,7 @@ class RangeReader:
         replies = await broadcast(
             self._context.transport, requests, timeout_s, is_enough=is_enough, stragglers_s=stragglers_s
         )
-        read.note_refusals(replies)
+        read.note_replies(replies)
         return {
             node_id: reply.block if isinstance(reply, RangeReply) else legacy_scans.as_block(reply, query)
             for node_id, reply in replies.items()

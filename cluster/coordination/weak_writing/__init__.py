@@ -27,7 +27,8 @@ weak_write_run.py decides what happens if a replica misses or refuses it.
 - A *displaced* write was refused by a replica or overwritten there by a strong proposal, and stays on disk until the
   key's primary has committed it or a newer write (displaced_writes.py).
 - A *deferred* write is a displaced write that its coordinator has acknowledged from its own disk, because a replica
-  refused it or would have done so (displaced_writes.py).
+  refused it or would have done so (displaced_writes.py). A coordinator that is no replica first has one store a copy
+  (handover.py).
 - A *superseded* write has lost to a newer one, which is counted and logged only if a network partition separated the
   two (superseded_writes.py).
 

@@ -5,7 +5,7 @@ stays on this node's disk until its key has committed that write or a newer one.
 (model/changes.py) under its original version, so any number of nodes can retry it any number of times.
 
 A deferred write is a displaced write that this node has acknowledged although no replica may have it. Its merge starts
-at once, and this node's reads show it until then.
+at once, and this node's reads show it until then. A replica shows both kinds of write to the reads of all nodes.
 """
 
 from __future__ import annotations
@@ -21,17 +21,19 @@ from kvstore.cluster.coordination.weak_writing.pending_versions import PendingVe
 from kvstore.cluster.coordination.weak_writing.superseded_writes import SupersededWrites
 from kvstore.cluster.model.changes import FORCED_READ_BACK, READ_BACK, Merge
 from kvstore.cluster.model.requests import WriteOk
+from kvstore.cluster.protocol.acceptor import ballot_in
 from kvstore.cluster.protocol.messages.replication import (
     Change,
     ChangeOutcome,
-    PeerResult,
+    PeerReply,
     ReadBackResult,
     ReadRecord,
     RecordReply,
 )
+from kvstore.cluster.protocol.overlap import holds_weak, may_forget
 from kvstore.cluster.runtime.clock import sleep_to_tick
 from kvstore.cluster.runtime.tasks import call_safely
-from kvstore.storage.ballot import NONE, node_id_of, unix_ms_of
+from kvstore.storage.ballot import BALLOT_MAX, NONE, node_id_of, unix_ms_of
 from kvstore.storage.record import Record, is_intent
 
 INTERVAL_S = 0.5
@@ -78,6 +80,7 @@ class DisplacedWrites:
         self._services = services
         self._partition_of = services.trees.partition_of
         self._delete_from_disk = services.commits.drop_displaced
+        self._index = services.replica.states.displaced
         self.on_added = on_added
         self._records: dict[bytes, dict[int, Record]] = {}
         self.deferred: dict[bytes, Record] = {}
@@ -115,6 +118,7 @@ class DisplacedWrites:
         if record.version in records:
             return
         records[record.version] = record
+        self._index.add(key, record)
         partition = self._partition_of(key)
         self._versions.add(partition, (key, record.version), record.version)
         self._count += 1
@@ -150,11 +154,19 @@ class DisplacedWrites:
 
         def on_durable() -> None:
             self._mark_deferred(key, record)
+            on_stored()
+
+        self.store(key, record, on_durable)
+        self._merge(key, record, on_merged)
+
+    def store(self, key: bytes, record: Record, on_stored: Callable[[], None]) -> None:
+        """Store a weak write on disk in place of the key's older ones, so that a hot key cannot fill the storage."""
+
+        def on_durable() -> None:
             self._remove_up_to(key, record.version - 1)
             on_stored()
 
         self._services.replica.states.store_displaced(key, record, on_durable)
-        self._merge(key, record, on_merged)
 
     def _mark_deferred(self, key: bytes, record: Record) -> None:
         if record.version in self._records.get(key, ()) and record.version >= self.deferred.get(key, record).version:
@@ -205,11 +217,24 @@ class DisplacedWrites:
         # Move the key to the end, so that keys whose primary does not reply cannot block the others forever.
         records = self._records[key] = self._records.pop(key)
         record = records[max(records)]
+        if self._is_merged_by_coordinator(key, record):
+            self._remove_up_to(key, record.version)
+            return
         self._retrying[key] = stored_size(key, record)
         if record.value is not None and self._is_majority_full(key):
             self._propose(key, READ_BACK, partial(self._on_read_back, key, record))
         else:
             self._merge(key, record)
+
+    def _is_merged_by_coordinator(self, key: bytes, record: Record) -> bool:
+        """Return True if this replica has accepted another node's write since storing it, as after a handover.
+
+        A second merge would only leave a promise, which would defer the key's next weak write too.
+        """
+        if node_id_of(record.version) == self._services.node_id or not self._is_writable_replica(key):
+            return False
+        state = self._services.replica.peek_committed(key)
+        return state is not None and holds_weak(state.record, record.version)
 
     def _is_majority_full(self, key: bytes) -> bool:
         """Return True if only full disks keep the key's replicas from taking a value."""
@@ -252,13 +277,14 @@ class DisplacedWrites:
             self.superseded.on_rejected(key, record.version, committed.value_version)
         # If a majority already had the write, nothing was proposed, and the replica that rejected it still lacks it.
         was_committed = committed is not None and committed.version == record.version
-        if (was_committed and self._may_need_repair(key, record)) or self._would_vanish(key, record, outcome):
-            self._propose(key, FORCED_READ_BACK, partial(self._on_repaired, key, record.version))
-            self._finish(key, NONE)
+        repair = partial(self._repair, key, record.version)
+        if was_committed and self._may_need_repair(key, record):
+            repair()
         else:
-            self._finish(key, record.version)
-        if on_merged is not None and isinstance(outcome, WriteOk):
-            on_merged(outcome)
+            self._finish_if_shown(key, record.version, outcome, repair)
+        if on_merged is not None:
+            names = outcome.replicas
+            on_merged(outcome if isinstance(outcome, WriteOk) else WriteOk(record.version, len(names), names))
 
     def _may_need_repair(self, key: bytes, record: Record) -> bool:
         """Return True if this node coordinated the write, or if its own replica may lack it.
@@ -271,43 +297,41 @@ class DisplacedWrites:
         state = self._services.replica.peek(key)
         return state is None or state.version < record.version
 
-    def _would_vanish(self, key: bytes, record: Record, outcome: WriteOk | ReadBackResult) -> bool:
-        """Return True if this node's weak reads show a merged write only because it is still stored as deferred."""
-        services = self._services
-        topology = self._topology()
-        if not self._is_deferred(key, record):
-            return False
-        if (neighbour := self._neighbour(key)) is not None:
-            return topology.name_of(neighbour) not in outcome.replicas
-        if services.health.flags or services.node_id not in topology.replicas_of(key):
-            return False
-        state = services.replica.peek(key)
-        is_missing = state is None or state.version < record.version
-        return is_missing and topology.name_of(services.node_id) not in outcome.replicas
-
-    def _neighbour(self, key: bytes) -> int | None:
-        """Return the other node that serves all of this node's weak reads of a key, if it can still get the write."""
-        node_ids = self._topology().replicas_of(key)
-        if self._services.node_id in node_ids:
-            return None
-        remoteness = self._services.remoteness
-        nearest, *others = sorted(node_ids, key=remoteness)
-        peer_health = self._context.peer_health
-        is_running = peer_health.is_writable(nearest) or peer_health.unverified((nearest,))
-        return nearest if is_running and others and remoteness(nearest) < remoteness(others[0]) else None
+    def _repair(self, key: bytes, version: int) -> None:
+        """Send the key's committed record to all replicas again. The merge ends, and leaves the write stored."""
+        self._propose(key, FORCED_READ_BACK, partial(self._on_repaired, key, version))
+        self._finish(key, NONE)
 
     def _on_repaired(self, key: bytes, version: int, outcome: ChangeOutcome) -> None:
-        if not isinstance(outcome, ReadBackResult):
-            self._finish(key, None)
-        elif key in self.deferred and (neighbour := self._neighbour(key)) is not None:
-            read = ReadRecord(key, value=False, allows_unverified=True)
-            self._context.transport.send(neighbour, read, partial(self._on_neighbour_read, key, version))
+        if isinstance(outcome, ReadBackResult):
+            self._finish_if_shown(key, version, outcome, partial(self._finish, key, None))
         else:
-            self._finish(key, version)
+            self._finish(key, None)
 
-    def _on_neighbour_read(self, key: bytes, version: int, node_id: int, reply: PeerResult) -> None:
-        is_missing = isinstance(reply, RecordReply) and (reply.record is None or reply.record.version < version)
-        self._finish(key, NONE if is_missing else version)
+    def _finish_if_shown(
+        self, key: bytes, version: int, outcome: WriteOk | ReadBackResult, otherwise: Callable[[], None]
+    ) -> None:
+        """Delete a committed write, unless this node's replica would then hide it from reads (protocol/overlap.py)."""
+        services = self._services
+        if not self._is_writable_replica(key) or self._topology().name_of(services.node_id) in outcome.replicas:
+            self._finish(key, version)
+            return
+        if isinstance(outcome, ReadBackResult):
+            ballot = ballot_in(outcome.record)
+        else:  # A merge reports only a version, which is also its ballot if the write got a new one.
+            ballot = BALLOT_MAX if outcome.version == version else outcome.version
+
+        def on_read(_: int, reply: PeerReply) -> None:
+            if isinstance(reply, RecordReply) and may_forget(reply.record, version, ballot):
+                self._finish(key, version)
+            else:
+                otherwise()
+
+        services.replica.handle(ReadRecord(key, value=False), on_read, 0)
+
+    def _is_writable_replica(self, key: bytes) -> bool:
+        node_id = self._services.node_id
+        return node_id in self._topology().replicas_of(key) and self._context.peer_health.is_writable(node_id)
 
     def _finish(self, key: bytes, delivered: int | None) -> None:
         """End a proposal. `delivered` is the version up to which the key's writes are done, or None after a failure."""
@@ -328,6 +352,7 @@ class DisplacedWrites:
         """
         if key in self.deferred and self.deferred[key].version <= version:
             del self.deferred[key]
+        self._index.remove_up_to(key, version)
         records = self._records.get(key, {})
         partition = self._partition_of(key)
         for old in [old for old in records if old <= version]:

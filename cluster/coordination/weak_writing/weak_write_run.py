@@ -5,11 +5,12 @@ A write ends in one of these ways:
 * Enough replicas accept it. The write succeeds. Hints for replicas that seem to be down are on disk before the
   response is sent. Replicas that turn out to be down get theirs later (minority_writes.py).
 * It needs one acknowledgement, and a replica refuses it or would do so. The write is deferred (displaced_writes.py),
-  and succeeds once it is on this node's disk.
+  and succeeds once it is on this node's disk. If this node is no replica, one must store it too (handover.py).
 * It is an eventual write that needs one acknowledgement, and no replica accepts it. The write still succeeds:
     - If no replica is reachable, or none replies in time, it is stored as an only-copy hint. Messages that were
       already sent may still arrive, under the same ballot.
     - If all replicas reject it and it cannot be merged now, it is stored as a displaced write and re-proposed later.
+    - If it is deferred and no replica stores it in time, this node's copy is enough.
 * Any other write that reaches too few replicas is reported as not applied or as having an unknown outcome. If a replica
   rejected it, it is also stored as a displaced write.
 
@@ -25,6 +26,7 @@ from typing import assert_never
 from kvstore.cluster.coordination.driver import HasDeadline, ProtocolDriver
 from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.coordination.weak_writing.displaced_writes import DisplacedWrites
+from kvstore.cluster.coordination.weak_writing.handover import Handover
 from kvstore.cluster.coordination.weak_writing.hints import HintedHandoff
 from kvstore.cluster.coordination.weak_writing.minority_writes import MinorityWrites
 from kvstore.cluster.membership.topology import Topology
@@ -59,6 +61,7 @@ class WeakWriteContext:
         self.hints = hints
         self.displaced = displaced
         self.minority_writes = MinorityWrites(services, hints, displaced.deferred)
+        self.handover = Handover(services, displaced, self._can_store)
         self._health = services.health
         self._topology = services.topology
         self.in_flight: dict[int, bytes] = {}
@@ -76,13 +79,18 @@ class WeakWriteContext:
         return not self._health.flags or self._health.serves_weak_alone
 
     def may_defer(self, write: PendingWrite, record: Record) -> bool:
-        """Return True if the write may be acknowledged once it is on this node's disk, to be merged afterwards.
+        """Return True if the write may be acknowledged once it is on one replica's disk, to be merged afterwards.
 
         A write that asks for a majority may not, even if that is one replica, because no atomic operation may miss it.
         """
-        has_capacity = self.displaced.has_merge_capacity and self.hints.has_capacity(write.key, record)
+        key = write.key
         needs_one = write.batch.needed == 1 < self._topology().majority
-        return needs_one and self.is_able and has_capacity and self.may_hold_only_copy
+        if not (needs_one and self._can_store(key, record) and self.may_hold_only_copy):
+            return False
+        return self.handover.is_own_copy_enough(key) or bool(self.handover.targets(key))
+
+    def _can_store(self, key: bytes, record: Record) -> bool:
+        return self.is_able and self.displaced.has_merge_capacity and self.hints.has_capacity(key, record)
 
     def new_record(self, write: PendingWrite, above: int) -> Record:
         """Return the record for a write under a new ballot higher than `above`, and register the write as in flight."""
@@ -213,7 +221,7 @@ class WeakWriteRun(HasDeadline):
         is_hintable = self._write.batch.is_hintable and not protocol.saw_future_version
         if protocol.is_displaced and self._shared.hints.has_capacity(self._key, self._record):
             self._enter(Phase.STORING)
-            on_stored = self._on_only_copy_stored if is_hintable else self._fail
+            on_stored = self._on_displaced_stored if is_hintable else self._fail
             self._shared.services.replica.states.store_displaced(self._key, self._record, on_stored)
         elif is_hintable and not protocol.is_displaced:
             self.hint()
@@ -230,8 +238,27 @@ class WeakWriteRun(HasDeadline):
     def _store_deferred(self) -> None:
         if self._phase is Phase.RESERVING:
             self._enter(Phase.STORING)
-            on_stored = partial(self._on_only_copy_stored, is_deferred=True)
-            self._shared.displaced.defer(self._key, self._record, on_stored, self._on_merged)
+            self._shared.displaced.defer(self._key, self._record, self._on_deferred_stored, self._on_merged)
+            if not self._shared.handover.is_own_copy_enough(self._key):
+                self._hand_over()
+
+    def _on_deferred_stored(self) -> None:
+        """If a membership change has begun to move the key away meanwhile, only the merge acknowledges the write."""
+        self._follow(is_deferred=True)
+        if self._shared.handover.is_own_copy_enough(self._key):
+            self._acknowledge_stored(self._shared.services.node_id)
+
+    def _hand_over(self) -> None:
+        commits = self._shared.services.commits
+        when_stored = partial(commits.on_durable, commits.ticket)
+
+        def on_end(replica: int | None = None) -> None:
+            if replica is not None or self._write.batch.is_hintable:
+                when_stored(partial(self._acknowledge_stored, replica))
+
+        steps = self._shared.handover.run(self._key, self._record, lambda: self._phase is not Phase.REPORTED)
+        deadline_s = self._write.batch.replica_deadline_s
+        ProtocolDriver(self._context, self._key, steps, deadline_s, on_end, on_end, node_ids=self._node_ids).start()
 
     def _on_merged(self, outcome: WriteOk) -> None:
         self._shared.minority_writes.discard(self._record.version)
@@ -245,23 +272,35 @@ class WeakWriteRun(HasDeadline):
     def _store_hint(self) -> None:
         if self._phase is not Phase.RESERVING:
             return
-        if self._shared.hints.add(self._key, self._record, self._node_ids, True, self._on_only_copy_stored):
+        if self._shared.hints.add(self._key, self._record, self._node_ids, True, self._on_hint_stored):
             self._enter(Phase.STORING)
             self._untrack()
         else:
             self._fail(HINT_STORAGE_FULL)
 
-    def _on_only_copy_stored(self, is_deferred: bool = False) -> None:
-        """Acknowledge a write that is on this node's disk only, from where it will be delivered to the replicas."""
+    def _on_hint_stored(self) -> None:
+        self._follow()
+        self._acknowledge_stored(None)
+
+    def _on_displaced_stored(self) -> None:
+        self._follow()
+        is_replica = self._shared.handover.is_own_copy_enough(self._key)
+        self._acknowledge_stored(self._shared.services.node_id if is_replica else None)
+
+    def _follow(self, is_deferred: bool = False) -> None:
+        """Note that the write is on this node's disk, from where it will be delivered to the replicas."""
         self._untrack()
-        if self._phase is Phase.REPORTED:
-            return
-        self._shared.minority_writes.add(self._key, self._record, (), needs_hint=False, is_deferred=is_deferred)
-        if self._shared.may_hold_only_copy:
-            own_name = self._topology.names([self._shared.services.node_id])
-            self._report(WriteOk(self._record.version, 1, own_name, True, is_deferred, not is_deferred))
-        else:
+        if self._phase is not Phase.REPORTED:
+            self._shared.minority_writes.add(self._key, self._record, (), needs_hint=False, is_deferred=is_deferred)
+
+    def _acknowledge_stored(self, replica: int | None) -> None:
+        """Acknowledge a write that no replica has accepted. `replica` is the one that shows it to reads, if any."""
+        if not self._shared.may_hold_only_copy:
             self._fail()
+            return
+        is_shown = replica is not None
+        name = self._shared.services.topology().name_of(self._shared.services.node_id if replica is None else replica)
+        self._report(WriteOk(self._record.version, 1, (name,), True, deferred=is_shown, unreplicated=not is_shown))
 
     # -- outcomes ----------------------------------------------------------------------------------------------------
 

@@ -268,7 +268,7 @@ async def test_rejected_write_that_cannot_be_merged_is_stored_as_displaced_and_s
     assert_hinted(await cluster.put(3, key, b"weak", level=Level.WEAK, timeout_s=1))
     await promise_far_ahead(cluster, key)
     written = assert_hinted(await cluster.put(3, key, b"eventual", level=Level.EVENTUAL))
-    assert (written.acks, written.replicas) == (1, ("n3",))
+    assert (written.acks, written.deferred, written.unreplicated) == (1, True, False)
     assert {record.value for record in non_replica.engine.directory.displaced_writes.values()} == {b"eventual"}
     assert hints_on_disk(non_replica) == []
     non_replica.context.submit = submit
