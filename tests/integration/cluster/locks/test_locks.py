@@ -537,6 +537,18 @@ async def test_concurrent_vote_on_all_nodes_has_one_winner() -> None:
         assert sum(outcome.is_new for outcome in voted) == 1
 
 
+async def test_vote_expires_by_the_clock_while_the_ballots_are_days_ahead() -> None:
+    cluster = await form_cluster()
+    for node in cluster.nodes:
+        node.ballots.absorb_time(node.clock.wall_ms() + 2 * 86_400_000)
+    for node in (*cluster.nodes, cluster.nodes[0]):
+        outcome = await node.locks.propose("round", Proposal("a", b"1"), 5.0, ttl_ms=2_000)
+        assert isinstance(outcome, VoteOutcome)
+        assert outcome.is_new
+        assert outcome.decision.decided_ms == pytest.approx(node.clock.wall_ms(), abs=100)
+        await asyncio.sleep(2.1)
+
+
 @pytest.mark.extended
 @pytest.mark.parametrize("seed", range(SEEDS))
 async def test_lock_has_at_most_one_holder_under_random_network_faults(seed: int) -> None:
