@@ -19,6 +19,7 @@ from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.coordination.weak_writing.outages import POLL_S
 from kvstore.cluster.coordination.weak_writing.pending_versions import PendingVersions
 from kvstore.cluster.coordination.weak_writing.superseded_writes import SupersededWrites
+from kvstore.cluster.membership.health import HealthFlag
 from kvstore.cluster.model.changes import FORCED_READ_BACK, READ_BACK, Merge
 from kvstore.cluster.model.requests import WriteOk
 from kvstore.cluster.protocol.acceptor import ballot_in
@@ -311,8 +312,14 @@ class DisplacedWrites:
     def _finish_if_shown(
         self, key: bytes, version: int, outcome: WriteOk | ReadBackResult, otherwise: Callable[[], None]
     ) -> None:
-        """Delete a committed write, unless this node's replica would then hide it from reads (protocol/overlap.py)."""
+        """Delete a committed write, unless this node's replica would then hide it from reads (protocol/overlap.py).
+
+        An unhealthy replica may not catch up for a long time, and is not awaited unless it has only just started.
+        """
         services = self._services
+        if services.health.flags == HealthFlag.UNVERIFIED and services.node_id in self._topology().replicas_of(key):
+            self._finish(key, None)
+            return
         if not self._is_writable_replica(key) or self._topology().name_of(services.node_id) in outcome.replicas:
             self._finish(key, version)
             return
