@@ -65,7 +65,6 @@ from kvstore.cluster.protocol.messages.usage import ReadRowSizes
 from kvstore.cluster.protocol.messages.watches import ListExpiringKeys, ReadChangeLog, ReadWatchProgress
 from kvstore.cluster.recovery.source import serve_recovery
 from kvstore.cluster.replica.displaced_index import first_lacking
-from kvstore.storage.ranges import RangeQuery
 
 Handler = Callable[[Any, int, Respond, int], None]
 """Handles one type of request. The arguments are those of RequestDispatcher.dispatch."""
@@ -77,7 +76,12 @@ RANGE_READ_KEYS = 50
 _REFRESH_READS = tuple(
     read
     for key in (TOKENS_KEY, POLICIES_KEY)
-    for read in (DigestRead([key]), ReadRecord(key, value=True), ReadRecord(key, value=False))
+    for read in (
+        DigestRead([key]),
+        ReadRecord(key, value=True),
+        ReadRecord(key, value=False),
+        ReadRecord(key, value=True, is_only_replica=True),
+    )
 )
 """The reads with which nodes refresh the access tokens and the policies. They are not client traffic."""
 
@@ -208,18 +212,18 @@ class RequestDispatcher:
         reason = self._health.read_rejection(allows_unverified) if self._health.flags else None
         if reason is None:
             epoch = self._topology().epoch
-            reply = await (self._replica.scan(scan) if isinstance(scan, Scan) else self._read_range(scan.query))
+            reply = await (self._replica.scan(scan) if isinstance(scan, Scan) else self._read_range(scan))
             if not self._topology().serves(epoch):
                 reply = Unhealthy("partitions were moved during the scan")
             # Check the health again, because rows may have been lost during the scan.
             reason = self._health.read_rejection(allows_unverified) if self._health.flags else None
         respond(token, Unhealthy(reason) if reason is not None else reply)
 
-    async def _read_range(self, query: RangeQuery) -> RangeReply | Unhealthy:
+    async def _read_range(self, request: ReadRange) -> RangeReply | Unhealthy:
         """Read a block, and name the keys whose rows lacked a displaced write before the read or do so after it."""
-        displaced = self._replica.states.displaced
+        query, displaced = request.query, self._replica.states.displaced
         before = displaced.lacking_in(query.keys)
-        reply = await self._replica.read_range(query)
+        reply = await self._replica.read_range(query, is_only_replica=request.is_only_replica)
         if isinstance(reply, Unhealthy) or not (before or displaced.newest):
             return reply
         covered = query.keys if reply.block.last is None else query.keys.through(reply.block.last)

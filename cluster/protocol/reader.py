@@ -151,7 +151,8 @@ class WeakRead(_Read):
 
     def run(self) -> Generator[SendRequest | Backoff, Replies, NewestRecord]:
         """Yield the read requests to send, and return the newest record once enough replicas have replied."""
-        replies = yield SendRequest(ReadRecord(self.key, value=True), self.needed, self.first, hedge=True)
+        read = ReadRecord(self.key, value=True, is_only_replica=self.needed == 1)
+        replies = yield SendRequest(read, self.needed, self.first, hedge=True)
         attempt = 0
         while True:
             held = self._store_records(replies)
@@ -161,7 +162,7 @@ class WeakRead(_Read):
             if attempt:
                 yield Backoff(attempt)
             attempt += 1
-            replies = yield SendRequest(ReadRecord(self.key, value=True), self.needed)
+            replies = yield SendRequest(read, self.needed)
 
 
 def shared_ballot(ballots: Mapping[int, int], majority: int, votes: VoteCounter) -> int | None:

@@ -95,7 +95,7 @@ class Replica:
             respond(token, Unhealthy(reason))
             return
         entry = self._cache.get(request.key)
-        if type(request) is ReadRecord and request.allows_unverified and not self.trust.is_checked(request.key):
+        if type(request) is ReadRecord and request.is_only_replica and not self.trust.is_checked(request.key):
             self._tasks.spawn(self._check_and_read(request, respond, token), "check a leaf for a read")
         elif entry is None:
             self._loader.submit(request, respond, token)

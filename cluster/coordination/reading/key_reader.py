@@ -168,7 +168,7 @@ class KeyReader:
     async def _read_unverified(
         self, node_id: int, request: ReadRequest, on_outcome: Callable[[ReadOutcome], None]
     ) -> None:
-        read = ReadRecord(request.key, value=True, allows_unverified=True)
+        read = ReadRecord(request.key, value=True, allows_unverified=True, is_only_replica=True)
         reply = await self._services.send(node_id, read, request.timeout_s)
         if isinstance(reply, RecordReply):
             self.context.ballots.absorb(NONE if reply.record is None else reply.record.ballot)

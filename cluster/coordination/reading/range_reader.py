@@ -200,14 +200,17 @@ class RangeReader:
     def _request(self, read: _BlockRead, node_id: int, query: RangeQuery) -> PeerRequest:
         if read.snapshot is not None:
             return ReadMarkedRange(read.snapshot.name, query)
-        request = ReadRange(query) if self._reads_ranges(node_id) else legacy_scans.as_scan(query)
+        request: PeerRequest = ReadRange(query, is_only_replica=read.needed == 1)
+        if not self._reads_ranges(node_id):
+            request = legacy_scans.as_scan(query)
         return self._context.for_epoch(read.topology.epoch, request)
 
     async def _read_unverified(self, read: _BlockRead, query: RangeQuery) -> MergedBlock | None:
         """Read a block from one replica of each partition, including those that restarted without a majority."""
 
         async def ask(queries: Mapping[int, RangeQuery]) -> Blocks | None:
-            requests = {node_id: ReadRange(one, allows_unverified=True) for node_id, one in queries.items()}
+            request = partial(ReadRange, allows_unverified=True, is_only_replica=True)
+            requests = {node_id: request(one) for node_id, one in queries.items()}
             replies = await broadcast(self._context.transport, requests, read.deadline_s - self._now_s())
             read.note_replies(replies)
             return _blocks_of_all(replies)

@@ -227,6 +227,8 @@ class ReadRecord(msgspec.Struct, frozen=True, array_like=True, omit_defaults=Tru
     value: bool
     allows_unverified: bool = False
     """True for a weak read that no verified replica can serve. See NodeHealth.serves_weak_alone."""
+    is_only_replica: bool = False
+    """True if the read asks no other replica, so that this one must have checked its rows (replica/leaf_trust.py)."""
 
 
 class DigestRead(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=6):

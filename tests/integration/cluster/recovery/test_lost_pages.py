@@ -7,6 +7,7 @@ import asyncio
 import pytest
 
 from kvstore.cluster.membership.health import HealthFlag
+from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.requests import Condition, ConditionKind, ListOk, ReadOk, WriteOk
 from kvstore.cluster.protocol.messages.locks import ListHeldLocks
 from kvstore.cluster.protocol.messages.ranges import ReadRange
@@ -158,6 +159,32 @@ async def test_confirmed_row_is_outvoted_like_that_of_a_lagging_replica() -> Non
     cluster = await lose_page("update", lags=False)
     cluster.network.cut_off(WITNESS)
     assert (await cluster.get(VICTIM, KEY)).record.value == b"new"
+
+
+@pytest.mark.parametrize("loss", LOSSES)
+@pytest.mark.parametrize("is_cached", [False, True])
+async def test_confirmed_row_does_not_answer_a_get_of_one_replica(loss: str, is_cached: bool) -> None:
+    cluster = await lose_page(loss, lags=False)
+    if is_cached:
+        await cluster.send(VICTIM, ReadRecord(KEY, value=True))
+    found = await cluster.get(VICTIM, KEY, level=Level.WEAK)
+    assert (found.record and found.record.value) == LOSSES[loss][1]
+
+
+@pytest.mark.parametrize("loss", LOSSES)
+async def test_confirmed_row_does_not_answer_a_listing_of_one_replica(loss: str) -> None:
+    cluster = await lose_page(loss, lags=False)
+    page = await cluster.page(VICTIM, KEY, level=Level.WEAK)
+    assert {entry.key: entry.value for entry in page.entries}.get(KEY) == LOSSES[loss][1]
+
+
+async def test_node_without_a_majority_does_not_serve_a_lost_row() -> None:
+    cluster = await lose_page("update", lags=True)
+    cluster.network.cut_off(WITNESS)
+    cluster.network.cut_off(LAGGARD)
+    node = await cluster.start_node(VICTIM, await cluster.kill(VICTIM))
+    await until(lambda: node.health.serves_weak_alone)
+    assert not isinstance(await cluster.get(VICTIM, KEY, level=Level.WEAK), ReadOk)
 
 
 async def test_confirmed_row_does_not_bring_back_a_value_after_the_purge_of_its_tombstone() -> None:
