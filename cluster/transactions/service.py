@@ -112,7 +112,26 @@ class TransactionService:
         request.record_keys.append(pending.record_key)
         may_share = can_be_batched(request, self._services.topology().majority)
         outcome = await self._batcher.submit(pending) if may_share and not self._older_members(BATCH_PROTOCOL) else None
-        return outcome or await self._run_with_retries(pending)
+        outcome = outcome or await self._run_with_retries(pending)
+        if isinstance(outcome, TxnCompleted) and outcome.is_replay and isinstance(outcome.result, TxnApplied):
+            return await self._replicate_replayed(pending, outcome)
+        return outcome
+
+    async def _replicate_replayed(self, pending: PendingTransaction, replayed: TxnCompleted) -> TxnCompleted | Unknown:
+        """Copy the written keys to as many replicas as a retry needs. Its stored outcome proves only a majority."""
+        needed, majority = pending.request.needed, self._services.topology().majority
+        keys = sorted({key for key, operation in pending.request.operations if operation.writes})
+        if needed <= majority or not keys:
+            return replayed
+        # An unlock by an attempt that holds no lock changes nothing, but unlike a read-back it waits for all copies.
+        unlock = ResolveIntent(TxnAttempt(pending.record_key, 0, self._services.node_id, 0))
+        copies = await asyncio.gather(
+            *(self._services.propose(key, unlock, pending.deadline_s, needed) for key in keys)
+        )
+        confirmed = [copy.replicas for copy in copies if isinstance(copy, ReadBackResult)]
+        if len(confirmed) < len(keys):
+            return Unknown(needed, majority, (), None)
+        return replace(replayed, replicas=confirmed[0])
 
     async def _check_request(self, request: TransactionRequest, deadline_s: float) -> TransactionOutcome | None:
         """Return the reason to reject a transaction before any key is locked, or None if the transaction may run."""

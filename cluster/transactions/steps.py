@@ -23,6 +23,7 @@ from kvstore.cluster.model.intents import (
     WriteIntent,
     ignoring_read_lock,
 )
+from kvstore.cluster.model.keys import REGISTER_PREFIX
 from kvstore.cluster.model.requests import ReadOk, ReadOutcome, ReadRequest, TimedOut
 from kvstore.cluster.protocol.messages.replication import Change, ChangeOutcome, ReadBackResult
 from kvstore.cluster.protocol.versions import JOINT_CONFIRMATION_PROTOCOL
@@ -181,6 +182,9 @@ class StepRunner:
                 self._read(key, step, batch.deadline_s, partial(self._on_read, batch, index))
             elif self.claim_first_ballot and type(step) is WriteIntent and (ballot := self.claim_first_ballot(key)):
                 self._coordinator.submit(replace(batch, first_ballot=ballot), (index,))
+            elif batch.needed > self._majority and key.startswith(REGISTER_PREFIX):
+                # `w` applies to the request's own keys. Their histories can have other replicas.
+                self._coordinator.submit(replace(batch, needed=self._majority), (index,))
             else:
                 self._coordinator.submit(batch, (index,))
 

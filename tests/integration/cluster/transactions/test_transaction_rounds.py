@@ -10,7 +10,7 @@ from kvstore.cluster.coordination.driver import DEADLINE_CHECK_S
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.intents import CommitOrAbort, ResolveIntent
 from kvstore.cluster.model.operations import AppendAction, AtomicOperation, SetAction
-from kvstore.cluster.model.requests import ReadOk, ReplicasUnavailable
+from kvstore.cluster.model.requests import ReadOk, ReplicasUnavailable, Unknown
 from kvstore.cluster.protocol.messages.heartbeats import Heartbeat
 from kvstore.cluster.protocol.messages.replication import (
     Accept,
@@ -112,6 +112,17 @@ async def test_records_of_concurrent_transactions_get_an_expiry_time_at_every_pr
 async def test_transaction_that_needs_more_than_a_majority_responds_after_the_unlock() -> None:
     cluster, keys = await with_two_keys()
     assert isinstance(await write_new(cluster, keys, needed=3), TxnCompleted)
+    assert [cluster.values_on_disk(key) for key in keys] == [[b"new"] * 3] * 2
+
+
+async def test_retry_that_needs_more_than_a_majority_succeeds_only_once_enough_replicas_have_the_values() -> None:
+    cluster, keys = await with_two_keys()
+    cluster.network.add_rule(Delivery.SILENT, Accept, target=2)
+    for _ in range(2):
+        assert isinstance(await write_new(cluster, keys, needed=3), Unknown)
+    cluster.network.heal()
+    retried = await write_new(cluster, keys, needed=3)
+    assert (retried.is_replay, len(retried.replicas)) == (True, 3)
     assert [cluster.values_on_disk(key) for key in keys] == [[b"new"] * 3] * 2
 
 
