@@ -1,4 +1,7 @@
-"""Checks that every public method has a rule, or a reason for having none. `make lint` runs this module."""
+"""Checks that every public method has a rule, or a reason for having none, and that every `r` and `w` is tried.
+
+`make lint` runs this module.
+"""
 
 from __future__ import annotations
 
@@ -7,8 +10,12 @@ import sys
 from collections.abc import Iterator
 
 import kvstore
+from kvstore.server.http.handlers.reference.document import build_document
+from tests.contracts.released.facts import openapi_facts
+from tests.contracts.released.names import commands, option_names, python_names
 from tests.specification.machine import rules_of
 from tests.specification.machines import AREAS, machine_class
+from tests.specification.rules.quorums.calls import CALLS
 
 CLASSES = ("Client", "Session", "Lock", "Election", "Observer", "Registration", "Mirror", "Watch")
 """The rules call the synchronous and the asynchronous form of each class."""
@@ -38,6 +45,19 @@ def public_methods() -> set[str]:
     }
 
 
+def untried_quorums() -> list[tuple[str, str]]:
+    """Return each method, command and route that takes `r` or `w` and is not tried with it, with that parameter."""
+    taken = {(name, each[0]) for name, parameters in python_names().items() for each in parameters or ()}
+    taken |= {(name, option.removeprefix("-")) for name, command in commands() for option in option_names(command)}
+    for route, facts in openapi_facts(build_document(1 << 20, 3, 64)).items():
+        taken |= {(route.removesuffix(" in /openapi.json"), fact.removeprefix("takes query:")) for fact in facts}
+    tried = set()
+    for call in CALLS:
+        names = {"HTTP": call.route, "command": f"kvstore {call.method}"}
+        tried.add((names.get(call.interface, f"{call.interface}.{call.method}"), call.parameter))
+    return sorted(each for each in taken - tried if each[1] in ("r", "w"))
+
+
 def omissions() -> Iterator[str]:
     public, covered = (
         public_methods(),
@@ -49,6 +69,8 @@ def omissions() -> Iterator[str]:
         yield f"tests/specification: {method}() is named by a rule or a reason, but is not a public method."
     for method in sorted(covered & REASONS.keys()):
         yield f"tests/specification/coverage.py: {method}() has a rule, so remove its reason."
+    for name, parameter in untried_quorums():
+        yield f"tests/specification: `{parameter}` of {name} is never tried. Add a call to rules/quorums/calls.py."
 
 
 if __name__ == "__main__":

@@ -21,6 +21,7 @@ from tests.specification.rules.locks import LockRules
 from tests.specification.rules.mirrors import MirrorRules
 from tests.specification.rules.outages import RestartRules, SiteRules
 from tests.specification.rules.policy_changes import PolicyChangeRules
+from tests.specification.rules.quorums import QuorumRules
 from tests.specification.rules.quotas import QuotaRules
 from tests.specification.rules.rate_limits import RateLimitRules
 from tests.specification.rules.registrations import RegistrationRules
@@ -51,6 +52,7 @@ AREAS = {
     "quotas": (QuotaRules, RestartRules),
     "policy-changes": (PolicyChangeRules,),
     "clocks": (ClockRules,),
+    "quorums": (QuorumRules,),
     "everything": (
         *(RollbackRules, RetryRules, WeakChangeRules, ListingRules, LockRules, WatchRules, RegistrationRules),
         *(TransferRules, BackupRules, RestartRules),

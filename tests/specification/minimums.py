@@ -10,6 +10,7 @@ from typing import NamedTuple
 from tests.specification.machine import Rule, rules_of
 from tests.specification.machines import AREAS, machine_class
 from tests.specification.rules.commands.formats import FORMATS
+from tests.specification.rules.quorums.calls import CALLS
 
 RULE_MIN = 8
 CALLER_MIN = 3
@@ -44,6 +45,7 @@ RESULTS = {
     "read_request": {"status 304": 5},
     "consul_pass_lock_on": {"consul lock: lock delay": 5, "consul lock: lock is already held": 5},
     "consul_blocking_query": {"blocking query that wakes": 5},
+    "try_every_quorum": {f"quorums of {call}": 1 for call in CALLS},
     "move_session_to_site": {"session refused at the site": 3},
 }
 """What must occur besides the rules, under the rule that is most likely to produce it."""
@@ -80,6 +82,7 @@ ONLY_ON_NODES = {
     "whoami_command",
 }
 ONLY_ON_CLUSTERS = {
+    "try_every_quorum",
     "start_ahead_while_a_member_is_down",
     "start_behind_while_a_member_is_down",
     "roll_back_after_a_short_jump",

@@ -1,6 +1,8 @@
 """The runs of `make test-all`, which must catch every mutant. `make test` runs a sample of them."""
 
 SEED = 1
+QUORUM_EXAMPLES = 20
+"""The calls that take `r` or `w` are divided among this many examples."""
 EXAMPLES = {
     "file": {
         **{"keys": 8, "history": 8, "locks": 4, "watches": 4, "copies": 3, "backups": 2, "everything": 2},
@@ -20,8 +22,9 @@ EXAMPLES = {
         "mirrors": 1,
         "policy-changes": 1,
         "clocks": 1,
+        "quorums": QUORUM_EXAMPLES,
     },
-    "large": {"keys": 2, "everything": 1, "clocks": 1},
+    "large": {"keys": 2, "everything": 1, "clocks": 1, "quorums": QUORUM_EXAMPLES},
     "etcd": {"keys": 3, "locks": 2, "watches": 2, "copies": 1, "mirrors": 1},
     "namespaced-file": {"keys": 1, "history": 1, "locks": 1, "watches": 1, "quotas": 1},
 }
@@ -30,13 +33,13 @@ EXAMPLES = {
 QUICK_AREAS = {
     "file": tuple(EXAMPLES["file"]),
     "node": ("keys", "history", "locks", "http", "tokens", "quotas", "cache-outages", "mirrors", "policy-changes"),
-    "cluster": ("outages",),
+    "cluster": ("outages", "quorums"),
     "etcd": ("keys",),
     "namespaced-file": ("keys", "locks"),
 }
 """`make test` runs the first example of each of these areas."""
 
-WITHOUT_NAMESPACES = ("adapters", "backups", "cache-outages", "commands", "copies", "http")
+WITHOUT_NAMESPACES = ("adapters", "backups", "cache-outages", "commands", "copies", "http", "quorums")
 """These areas reach a store through its address, which cannot name a namespace."""
 ALL_EXAMPLES = EXAMPLES | {
     f"namespaced-{store}": {area: count for area, count in areas.items() if area not in WITHOUT_NAMESPACES}

@@ -12,6 +12,7 @@ PROBLEMS = {
     "BadFence": (400, "bad-fence"),
     "BadKey": (400, "bad-key"),
     "BadJson": (400, "bad-json"),
+    "QuorumTooSmall": (400, "quorum-too-small"),
     "QuorumTooLarge": (400, "quorum-too-large"),
     "Unauthenticated": (401, "unauthenticated"),
     "NotAllowed": (403, "forbidden"),
@@ -31,6 +32,7 @@ PROBLEMS = {
     "UnsupportedMediaType": (415, "unsupported-media-type"),
     "IdempotencyKeyReused": (422, "idempotency-key-reused"),
     "RateLimited": (429, "rate-limited"),
+    "Unavailable": (503, "quorum-unavailable"),
 }
 """The status and the code for each error of a refusal. Among the operations on keys, only a touch raises NotFound."""
 

@@ -221,6 +221,16 @@ class Cluster(Target):
         lines = (line for each in self._nodes for line in each._metrics.exposition().decode().splitlines())
         return sum(float(line.split()[-1]) for line in lines if line.startswith(f"{name} "))
 
+    def stop_member(self, index: int) -> None:
+        """Stop a node for good. New clients get only the addresses of the others."""
+        self.endpoints.remove(f"http://{self._configs[index].http}")
+        self.environment.run(self.stop_node(index))
+
+    def replicas_up(self, key: str, stopped: Collection[int]) -> int:
+        """Return how many replicas of a key are left without these nodes."""
+        topology = self._nodes[0]._view.topology
+        return len({*topology.names(topology.replicas_of(key.encode()))} - {f"n{index}" for index in stopped})
+
     async def stop_node(self, index: int) -> None:
         await self._nodes[index].stop()
 
