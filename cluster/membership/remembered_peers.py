@@ -104,6 +104,11 @@ class RememberedPeers:
         """Return the ids of all peers about which this node remembers anything."""
         return frozenset(self._records)
 
+    def incarnations(self) -> dict[int, str]:
+        """Return the id of each peer's data directory, except for recovering peers, which may have a new one."""
+        runs = ((node_id, record.last) for node_id, record in self._records.items())
+        return {node_id: run.incarnation for node_id, run in runs if run.incarnation and not run.is_recovering}
+
     def state_before(self, node_id: int, boot: int) -> RememberedState | None:
         """Return what this node knew about a peer before its process with the boot id `boot` started, or None."""
         record = self._records.get(node_id)

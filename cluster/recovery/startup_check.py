@@ -5,6 +5,9 @@ its own whether its data directory is empty, belongs elsewhere or is out of date
 unverified until a majority of the members, itself included, have reported what they remember of it. If any peer has
 seen a later state, at startup or afterwards, the node starts a recovery (partition_recovery.py).
 
+New data directories remember nothing, so a majority of them would verify each other. The check is therefore held back
+while another member says that a cluster exists already (membership/founding.py).
+
 A node also recovers if its write-ahead log has lost commits, if an earlier recovery did not finish, if another process
 has started as the same member, if its rows do not match its hash trees, or if a row is corrupt and its key cannot be
 determined.
@@ -19,7 +22,7 @@ from itertools import chain
 from kvstore.cluster.membership.health import HealthFlag
 from kvstore.cluster.membership.topology import Topology, intersects_every_majority
 from kvstore.cluster.model.consistency import majority
-from kvstore.cluster.protocol.messages.heartbeats import HeartbeatReply, RememberedState
+from kvstore.cluster.protocol.messages.heartbeats import Heartbeat, HeartbeatReply, RememberedState
 
 UNVERIFIED_FROM = "unverified_from"
 """The node metadata key for the node's commit count at startup, kept until peers confirm that it has lost no state.
@@ -65,6 +68,11 @@ class CountQuality(IntEnum):
     """The peer has restarted since it last heard from the member, so the commit count it remembers may be too low."""
 
 
+def is_from_new_directory(message: Heartbeat | HeartbeatReply) -> bool:
+    """Return True if the sender's data directory has yet to pass its first startup check."""
+    return message.commit_sequence == 0 and bool(message.health_flags & HealthFlag.UNVERIFIED)
+
+
 class StartupCheck:
     """Detects state loss by comparing the state that this node started with to what its peers have seen.
 
@@ -104,6 +112,13 @@ class StartupCheck:
         self._replied: set[int] = set()
         self._count_qualities: dict[int, int] = {}
         self._is_recovered = False
+        self._new_peers: set[int] = set()
+        self.is_new = initial_sequence == 0
+        """True until the data directory has passed its first startup check or finished a recovery."""
+        self.has_verified_peer = False
+        """True once a peer that has passed its own check has replied, which shows that the cluster was founded."""
+        self.hold_reason: Callable[[], str | None] = lambda: None
+        """Returns why the node must not pass the check although enough peers may have replied, or None."""
         self.integrity = StateIntegrity.UNVERIFIED
         self.reason = ""
         """The message that says how this node is known to have lost state. It is empty if no loss is known."""
@@ -118,6 +133,7 @@ class StartupCheck:
         A peer that has not stored its record of this node could forget this run, and report nothing to the next data
         directory too. Its reply does not count towards the majority, but a loss that it reports still counts.
         """
+        (self._new_peers.add if is_from_new_directory(reply) else self._new_peers.discard)(node_id)
         if reply.health_flags & HealthFlag.RECOVERING:
             self._sources.discard(node_id)
             self._recovering.add(node_id)
@@ -132,10 +148,20 @@ class StartupCheck:
             self.mark_lost(reason)
         if reply.is_remembered_on_disk:
             self._replied.add(node_id)
+            self.has_verified_peer |= not reply.health_flags & HealthFlag.UNVERIFIED
             self._count_qualities[node_id] = reply.count_quality
             if reply.count_quality != CountQuality.UNRELIABLE or not reply.health_flags & HealthFlag.UNVERIFIED:
                 self._sources.add(node_id)
         return self.evaluate()
+
+    @property
+    def replied_names(self) -> set[str]:
+        """Return the names of the peers whose replies count."""
+        return set(map(self._topology().name_of, self._replied))
+
+    def may_confirm(self, heartbeat: Heartbeat) -> bool:
+        """Return False if this node's reply must not count for the sender, because the two would found a cluster."""
+        return not is_from_new_directory(heartbeat) or self.hold_reason() is None
 
     def _is_only_survivor(self, recovering: int) -> bool:
         """Return True if this node may trust its own state because its only peer is recovering.
@@ -157,6 +183,12 @@ class StartupCheck:
 
     def evaluate(self) -> StateIntegrity:
         """Finish the check if enough peers have replied, and return the integrity of this node's state."""
+        if self.integrity is not StateIntegrity.LOST and self.hold_reason() is not None:
+            self.integrity = StateIntegrity.UNVERIFIED
+            if self._recovering and self._members() <= {self._own_id, *self._recovering, *self._new_peers}:
+                # No member can ever verify this one, and a forced recovery needs it to count as lost.
+                self.mark_lost("the data directory is new, and all other members have lost state or are new too")
+            return self.integrity
         if self.integrity is not StateIntegrity.UNVERIFIED or not self._is_quorum(self._replied):
             return self.integrity
         # No peer knows of this node's very last commits, so only a recovery removes a doubt about its log. If the peers
@@ -165,6 +197,7 @@ class StartupCheck:
             self.mark_lost(self.log_doubt)
         elif not self.log_doubt or self._covers_all_writes(self._replied | self._recovering):
             self.integrity = StateIntegrity.INTACT
+            self.is_new = False
             self._distrust_unconfirmed_copy()
         return self.integrity
 
@@ -212,10 +245,13 @@ class StartupCheck:
         self.integrity = StateIntegrity.INTACT
         self.reason = ""
         self._is_recovered = True
+        self.is_new = False
 
     @property
     def waiting_message(self) -> str:
         """Return the message that tells operators which peers must still confirm that this node has lost no state."""
+        if (hold_reason := self.hold_reason()) is not None:
+            return hold_reason
         members = self._members()
         silent = map(self._topology().name_of, sorted(members - self._replied - {self._own_id}))
         if self.log_doubt and not self.is_copied:

@@ -59,6 +59,13 @@ def test_check_needs_replies_from_a_majority(members: int, replies: int) -> None
     assert check.evaluate() is StateIntegrity.INTACT
 
 
+def test_held_node_counts_as_lost_once_no_member_can_verify_it() -> None:
+    check = new_check(initial_sequence=0)
+    check.hold_reason = lambda: "n1 has a cluster"
+    assert check.record_reply(1, reply_with(None, HealthFlag.RECOVERING)) is StateIntegrity.UNVERIFIED
+    assert check.record_reply(2, reply_with(None, HealthFlag.UNVERIFIED)) is StateIntegrity.LOST
+
+
 def test_peer_that_replies_twice_counts_once() -> None:
     check = new_check(5)
     check.record_reply(1, reply_with(None))

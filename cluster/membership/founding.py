@@ -1,0 +1,155 @@
+"""The rules that keep one cluster from becoming two, and that recognize two clusters if they have formed all the same.
+
+A majority of new data directories founds a cluster, and may do so while the other listed members are silent. Nodes
+therefore tell each other their ClusterClaim in the peer handshake, even if they then reject each other.
+
+- A new node founds no cluster once a listed member has claimed one. If that is the cluster of its own settings, the
+  node waits until a member of it has reported what it remembers. Otherwise it waits for the operator.
+- Two clusters with the same settings have the same id. They differ in the data directories that they know, and their
+  members refuse to connect.
+- A cluster that has taken no write gives way to one that has, or to one that has changed its members.
+
+The module does no I/O. kvstore/server/member/cluster_survey.py collects the claims and acts on the results.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+import msgspec
+
+INFORMANTS = "informants"
+"""The node metadata key for the members whose claims keep this node from founding a cluster. It is empty if none do."""
+
+
+class ClusterClaim(msgspec.Struct, frozen=True, array_like=True):
+    """What a node says about the cluster that it belongs to."""
+
+    cluster_id: str
+    peer: str
+    """The HOST:PORT of the node's peer port."""
+    is_founded: bool = False
+    """True if the node has passed a startup check in this cluster, or is recovering its state from it."""
+    has_data: bool | None = False
+    """True if the node stores a write. It is None for an older release, which does not say."""
+    is_changed: bool = False
+    """True if the cluster's membership was ever changed."""
+    is_alone: bool = False
+    """True if the node has founded the cluster by itself, and has never begun to change its membership."""
+    directories: dict[int, int] = {}
+    """The CRC-32 of the id of each data directory that the node knows, by node id and including its own.
+
+    It is empty while the data directory is new or the node is recovering.
+    """
+    cluster_name: str = ""
+    """Empty for an older release."""
+
+
+class Informant(msgspec.Struct, frozen=True, array_like=True):
+    """A member that has claimed a cluster before this node had one with data."""
+
+    peer: str
+    needs_join: bool
+    """True if this node cannot become a member of that cluster with its present settings and data directory."""
+
+
+decode_informants = msgspec.msgpack.Decoder(dict[str, Informant]).decode
+
+
+def share_a_directory(one: ClusterClaim, other: ClusterClaim) -> bool:
+    """Return True if both nodes know some member with the same data directory."""
+    return not one.directories.items().isdisjoint(other.directories.items())
+
+
+def are_separate(one: ClusterClaim, other: ClusterClaim) -> bool:
+    """Return True if the two nodes belong to two clusters that were founded independently.
+
+    A node knows the majority that has verified it, and any two majorities have a member in common. A member replaces
+    its data directory only by recovering from the others, so two nodes of one cluster agree on some directory.
+    """
+    if not (one.is_founded and other.is_founded):
+        return False
+    if one.cluster_id != other.cluster_id:
+        return True
+    has_grown_apart = (one.is_alone and other.is_changed) or (other.is_alone and one.is_changed)
+    know_same_member = not one.directories.keys().isdisjoint(other.directories)
+    return (has_grown_apart or know_same_member) and not share_a_directory(one, other)
+
+
+class FoundingCheck:
+    """Decides from the claims of other nodes whether this node may found a cluster, or stay in one without data.
+
+    The caller stores the result of pack(), so that neither a restart nor the silence of an informant ends the wait.
+    """
+
+    def __init__(self, written: bytes | None) -> None:
+        """Load the informants from the bytes that pack() returned."""
+        self.informants = decode_informants(written) if written else {}
+        self.claims: dict[str, ClusterClaim] = {}
+        """The latest claim of each node, by name. The caller removes those of nodes that have gone silent."""
+        self.has_asked = False
+        """True once every listed member has answered this process, or has had the time to."""
+
+    def pack(self) -> bytes:
+        return msgspec.msgpack.encode(self.informants) if self.informants else b""
+
+    @property
+    def other_cluster(self) -> dict[str, str]:
+        """The peer addresses of the informants whose cluster this node can enter only with --join, by name."""
+        return {name: informant.peer for name, informant in self.informants.items() if informant.needs_join}
+
+    def record(self, own: ClusterClaim, name: str, claim: ClusterClaim, is_listed: bool) -> None:
+        """Record the claim of an authenticated node. `is_listed` is True if this node knows it as a member."""
+        self.claims[name] = claim
+        if own.is_founded or not is_listed:
+            return
+        if claim.is_founded:
+            self.informants[name] = Informant(claim.peer, claim.cluster_id != own.cluster_id or own.is_alone)
+        else:
+            self.informants.pop(name, None)
+        if not own.is_alone and any(each.has_data for each in self._own_cluster(own)):
+            # The node would not found its cluster but enter it, and one stray member must not keep it out.
+            self.informants = {name: each for name, each in self.informants.items() if not each.needs_join}
+
+    def awaited(self, replied: Collection[str]) -> list[str]:
+        """Return the informants that a new node must still hear from, given those that have replied to a heartbeat."""
+        return sorted(self.informants.keys() - replied)
+
+    def separate_nodes(self, own: ClusterClaim) -> list[str]:
+        """Return the names of the nodes that belong to a second cluster."""
+        return sorted(name for name, claim in self.claims.items() if are_separate(own, claim))
+
+    def refuses(self, own: ClusterClaim, claim: ClusterClaim, listed: Collection[str]) -> bool:
+        """Return True if this node must not exchange requests with a node that has the same cluster id.
+
+        While a listed member runs in a second cluster with that id, a node that belongs to neither is refused too. It
+        would recover from both, and so merge them.
+        """
+        if are_separate(own, claim) or (own.is_alone and self.other_cluster):
+            return True
+        separate_ids = {self.claims[name].cluster_id for name in self.separate_nodes(own) if name in listed}
+        return own.cluster_id in separate_ids and claim.has_data is not None and not share_a_directory(own, claim)
+
+    def give_way(self, own: ClusterClaim, listed: Collection[str]) -> str | None:
+        """Leave a cluster without data for a second cluster, after all listed members have been asked.
+
+        A node that this one does not list counts only if this one is alone, because it then lists nobody. A cluster
+        with another name never counts.
+
+        Return the name of a member of the second cluster if this node is a member of that cluster too, and must now
+        recover. Otherwise the members of the second cluster become informants.
+        """
+        if own.has_data or own.is_changed or any(each.has_data is not False for each in self._own_cluster(own)):
+            return None
+        for name in self.separate_nodes(own):
+            claim = self.claims[name]
+            is_related = (name in listed or own.is_alone) and claim.cluster_name in ("", own.cluster_name)
+            if is_related and (claim.has_data is not False or claim.is_changed):
+                if claim.cluster_id == own.cluster_id and not own.is_alone:
+                    return name
+                self.informants[name] = Informant(claim.peer, needs_join=True)
+        return None
+
+    def _own_cluster(self, own: ClusterClaim) -> list[ClusterClaim]:
+        same_id = (claim for claim in self.claims.values() if claim.cluster_id == own.cluster_id)
+        return [claim for claim in same_id if claim.is_founded and not are_separate(own, claim)]

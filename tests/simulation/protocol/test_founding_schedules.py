@@ -1,0 +1,50 @@
+"""Tests the rules that keep one cluster from becoming two under random schedules, and that each mutant is caught.
+
+`FoundingModel(seed, SCENARIOS[name]).run()` replays a schedule.
+"""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.simulation.protocol import founding_model
+from tests.simulation.protocol.founding_model import SCENARIOS, FoundingModel, ModelNode
+from tests.support.tiers import with_seeds
+
+MUTANT_SEEDS = 500
+
+
+def violation(seed: int, scenario: str, node_type: type[ModelNode] = ModelNode) -> str:
+    """Return the rule that a schedule breaks, or an empty string."""
+    try:
+        FoundingModel(seed, SCENARIOS[scenario], node_type).run()
+    except AssertionError as error:
+        return str(error)
+    return ""
+
+
+@pytest.mark.parametrize("scenario", SCENARIOS)
+@with_seeds(15, 300)
+def test_schedules_keep_one_cluster_or_keep_two_apart(scenario: str, seeds: range) -> None:
+    for seed in seeds:
+        assert not violation(seed, scenario), f"seed {seed}"
+
+
+@pytest.mark.parametrize(
+    ("mutant", "scenario", "broken_rule"),
+    [
+        (founding_model.AsksNobody, "from one to three", "founded beside a running member"),
+        (founding_model.IgnoresItsOwnCluster, "two of three are lost", "knows of a cluster"),
+        (founding_model.IgnoresAnotherCluster, "from one to three", "knows of a cluster"),
+        (founding_model.ForgetsAtRestart, "from one to three, with silence", "knows of a cluster"),
+        (founding_model.ConfirmsWhileItWaits, "two of three are lost, with silence", "knows of a cluster"),
+        (founding_model.ConfirmsNobodyWhileItWaits, "two of three are lost", "does not recover"),
+        (founding_model.TrustsTheClusterId, "two of three are lost, with silence", "exchanged data"),
+        (founding_model.AcceptsEveryNewNode, "two of three are lost, with silence", "recover from two clusters"),
+        (founding_model.KnowsOnlyItself, "two of three are lost, with silence", "exchanged data"),
+        (founding_model.NeverGivesWay, "the first node is lost", "an empty cluster serves"),
+        (founding_model.GivesWayWithData, "the first node is lost", "a node with data has stopped"),
+    ],
+)
+def test_schedules_catch_founding_mutant(mutant: type[ModelNode], scenario: str, broken_rule: str) -> None:
+    assert any(broken_rule in violation(seed, scenario, mutant) for seed in range(MUTANT_SEEDS))
