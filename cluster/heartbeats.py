@@ -152,7 +152,7 @@ class Heartbeats:
             health_flags=self._health_flags,
             remembered=remembered,
             ballot=self._ballots.highest,
-            is_remembered_on_disk=is_recorded,
+            is_remembered_on_disk=is_recorded and state_loss.startup_check.may_confirm(heartbeat),
             count_quality=state_loss.count_quality(heartbeat),
             protocol=LATEST_PROTOCOL,
             restore_state=self.restore.state,

@@ -222,6 +222,10 @@ class ClusterNode(NodeComponents):
         waiting = len(self.hints) + len(self.displaced_writes) + self.outbox.store.requests
         return UndeliveredWrites(waiting, oldest_s, self.superseded_writes.count)
 
+    def has_data(self) -> bool:
+        """Return True if this node stores a record, even a tombstone, or a write that it has yet to deliver."""
+        return any(map(self.trees.root, range(self.trees.partitions))) or self.undelivered_writes().waiting > 0
+
     def own_problems(self) -> list[str]:
         """Return the reasons why this node is unhealthy or sick. A hung disk has a health flag of its own."""
         sickness = self.peer_health.own_sickness

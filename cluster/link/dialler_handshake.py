@@ -23,6 +23,7 @@ from kvstore.cluster.link.handshake import (
     encode_handshake,
     is_valid_proof,
 )
+from kvstore.cluster.membership.founding import ClusterClaim
 
 
 class DiallingConnection(FramedConnection):
@@ -60,7 +61,7 @@ class DiallingConnection(FramedConnection):
         """
         raise NotImplementedError
 
-    def on_ready(self, identity: NodeIdentity) -> None:
+    def on_ready(self, identity: NodeIdentity, claim: ClusterClaim | None) -> None:
         """Handle HandshakeReady, the other node's confirmation that the handshake has succeeded.
 
         Only connections that send requests expect this message.
@@ -84,17 +85,24 @@ class DiallingConnection(FramedConnection):
             self.identity = message.identity
             self.on_authenticated(message)
         elif isinstance(message, HandshakeReady) and self.identity is not None:
-            self.on_ready(self.identity)
+            self.on_ready(self.identity, message.claim)
         else:
             raise PeerProtocolError(OUT_OF_ORDER)
 
-    def send_proof(self, welcome: Welcome, epoch: int, own_address: tuple[str, int] | None) -> None:
+    def send_proof(
+        self,
+        welcome: Welcome,
+        epoch: int,
+        own_address: tuple[str, int] | None,
+        claim: ClusterClaim | None = None,
+        asked: str = "",
+    ) -> None:
         """Prove to the other node that this node knows the cluster secret, and lift the handshake's limit on frame
         size.
         """
         self.frame_bytes_max = FRAME_BYTES_MAX
         proof = compute_proof(self._secret, DIALLER_ROLE, self._hello, welcome.identity, welcome.nonce)
-        self.send_frame(encode_handshake(Proof(proof, epoch, own_address)))
+        self.send_frame(encode_handshake(Proof(proof, epoch, own_address, claim=claim, asked=asked)))
 
     def _verify(self, welcome: Welcome) -> None:
         """Raise PeerProtocolError unless the listener is the node that was dialled and knows the cluster secret."""

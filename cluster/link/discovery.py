@@ -2,21 +2,33 @@
 
 Fetching uses the ordinary handshake between nodes, with ANY_NODE in place of the name of the node to reach. The member
 always ends that handshake with HandshakeRejected. The rejection carries the topology if the caller has proved that it
-knows the cluster secret. A caller that includes its own peer address also asks to join the cluster.
+knows the cluster secret. A caller that includes its own peer address also asks to join the cluster. One that
+includes its claim (membership/founding.py) gets the member's claim in return, whichever cluster that belongs to.
 """
 
 from __future__ import annotations
 
 import asyncio
 import secrets
+from collections.abc import Callable
 from dataclasses import dataclass
 
 from kvstore.cluster.link.dialler_handshake import DiallingConnection
-from kvstore.cluster.link.handshake import ANY_NODE, NONCE_BYTES, HandshakeRejected, Hello, NodeIdentity, Welcome
+from kvstore.cluster.link.handshake import (
+    ANY_NODE,
+    HANDSHAKE_TIMEOUT_S,
+    NONCE_BYTES,
+    HandshakeRejected,
+    Hello,
+    NodeIdentity,
+    Welcome,
+)
+from kvstore.cluster.link.local_node import LocalNode
 from kvstore.cluster.link.resolver import resolve
 from kvstore.cluster.link.tls import TlsConnectionError, TlsProvider, connect
 from kvstore.cluster.link.tls_failures import HTTP_PORT
-from kvstore.cluster.membership.topology import Topology, decode_topology
+from kvstore.cluster.membership.founding import ClusterClaim
+from kvstore.cluster.membership.topology import Member, Topology, decode_topology
 from kvstore.cluster.runtime.tasks import set_result_once
 
 DISCOVERY_TIMEOUT_S = 1.5
@@ -60,12 +72,29 @@ async def fetch_identity(host: str, port: int, identity: NodeIdentity) -> NodeId
     return connection.claimed_identity
 
 
+async def fetch_claim(
+    host: str, port: int, name: str, local: LocalNode, on_answering: Callable[[], None]
+) -> tuple[str, ClusterClaim] | None:
+    """Exchange claims with the member `name` at this peer address.
+
+    Return the name and the claim of the node that answered, or None if no node with valid credentials did.
+    `on_answering` is called when the node has proved the cluster secret, one round trip before its claim arrives.
+    """
+    connection = _ClaimConnection(local, name, on_answering)
+    await _discover(connection, host, port, local.tls, HANDSHAKE_TIMEOUT_S)
+    identity, reply = connection.identity, connection.reply
+    if identity is None or reply is None:
+        return None
+    is_member = bool(reply.topology) or reply.is_other_cluster
+    return identity.name, reply.claim or identity.assumed_claim(Member(name, -1, host, port).peer, is_member)
+
+
 async def _discover(
-    connection: _DiscoveryConnection, host: str, port: int, tls: TlsProvider | None
+    connection: _DiscoveryConnection, host: str, port: int, tls: TlsProvider | None, timeout_s: float | None = None
 ) -> Topology | DiscoveryFailure:
     try:
         addresses = await resolve(host)  # A slow lookup must not use up the timeout.
-        async with asyncio.timeout(DISCOVERY_TIMEOUT_S):
+        async with asyncio.timeout(timeout_s or DISCOVERY_TIMEOUT_S):
             await connect(connection, addresses, port, tls)
             return await connection.result
     except TimeoutError:
@@ -119,3 +148,22 @@ class _DiscoveryConnection(DiallingConnection):
     def connection_lost(self, exc: Exception | None) -> None:
         reason = str(exc) if isinstance(exc, TlsConnectionError) else "Connection closed by the peer"
         set_result_once(self.result, DiscoveryFailure(reason))
+
+
+class _ClaimConnection(_DiscoveryConnection):
+    """A connection to another node that runs the handshake only to exchange claims."""
+
+    def __init__(self, local: LocalNode, asked: str, on_answering: Callable[[], None]) -> None:
+        super().__init__(local.identity(), local.secret, None)
+        self._local = local
+        self._asked = asked
+        self._on_answering = on_answering
+        self.reply: HandshakeRejected | None = None
+
+    def on_authenticated(self, welcome: Welcome) -> None:
+        self._on_answering()
+        self.send_proof(welcome, 0, None, self._local.claim(), self._asked)
+
+    def on_rejected(self, rejection: HandshakeRejected) -> None:
+        self.reply = rejection
+        super().on_rejected(rejection)

@@ -12,6 +12,8 @@ TLS, each node's certificate must also contain its node name.
 A copy of a node's data directory has the same node name, cluster id and secret as the original, so a node on a copy
 could pass for the member. Before the listener sends HandshakeReady, it therefore connects to the member's address in
 the topology. It accepts the dialler only if the same process answers there (see check_caller_identity).
+
+Once a node has authenticated the other, it also says which cluster it belongs to (membership/founding.py).
 """
 
 from __future__ import annotations
@@ -23,6 +25,7 @@ from hashlib import sha256
 
 import msgspec
 
+from kvstore.cluster.membership.founding import ClusterClaim
 from kvstore.cluster.protocol.versions import REBALANCING_PROTOCOL, STATIC_MEMBERSHIP_PROTOCOL
 
 PROTOCOL_VERSION = STATIC_MEMBERSHIP_PROTOCOL
@@ -41,6 +44,10 @@ OUT_OF_ORDER = "Protocol error: a handshake message arrived out of order"
 HANDSHAKE_TIMED_OUT = "Timeout: the peer handshake did not finish in time"
 TLS_ONLY = "TLS required: the peer accepts only TLS connections. Give this node a certificate and --peer-tls-ca"
 TLS_UNEXPECTED = "TLS mismatch: the caller uses TLS, but this node's peer port does not. See --peer-tls-ca"
+SEPARATE_CLUSTERS = (
+    "Two clusters: the members have formed two separate clusters, which must not exchange data. "
+    "Run `kvstore status` for the next step"
+)
 NONCE_BYTES = 16
 HANDSHAKE_TIMEOUT_S = 5.0
 """A peer connection is closed if its handshake has not finished within this time."""
@@ -81,6 +88,10 @@ class NodeIdentity(msgspec.Struct, frozen=True, array_like=True):
         """Return the random id of the node's data directory."""
         return self.incarnation.partition(".")[0]
 
+    def assumed_claim(self, peer: str, is_founded: bool = True) -> ClusterClaim:
+        """Return the claim of a node of an older release, which sends none. `peer` is its peer address."""
+        return ClusterClaim(self.cluster_id, peer, is_founded, None, self.protocol >= REBALANCING_PROTOCOL)
+
 
 class Hello(msgspec.Struct, frozen=True, array_like=True, tag=1):
     """The first handshake message, in which the dialling node identifies itself."""
@@ -109,12 +120,18 @@ class Proof(msgspec.Struct, frozen=True, array_like=True, tag=3):
     there.
     """
     padding: bytes = PADDING
+    claim: ClusterClaim | None = None
+    """Older releases send none."""
+    asked: str = ""
+    """The name of the member whose claim a caller that has dialled ANY_NODE wants to know."""
 
 
 class HandshakeReady(msgspec.Struct, frozen=True, array_like=True, tag=4):
     """The last message of a successful handshake. The dialling node may send requests after receiving it."""
 
     padding: bytes = PADDING
+    claim: ClusterClaim | None = None
+    """Older releases send none."""
 
 
 OTHER_CLUSTER_CODE = "other-cluster"
@@ -136,6 +153,8 @@ class HandshakeRejected(msgspec.Struct, frozen=True, array_like=True, tag=5):
     """The sender's encoded topology. It is sent only to a node that has proved the cluster secret."""
     code: str = ""
     """The machine-readable reason for the rejection: OTHER_CLUSTER_CODE, or empty. Older releases ignore this field."""
+    claim: ClusterClaim | None = None
+    """The sender's claim. It is sent only to a node that has proved the cluster secret and has asked for it."""
 
     @classmethod
     def other_cluster(cls, cluster_name: str) -> HandshakeRejected:

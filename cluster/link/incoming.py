@@ -12,6 +12,7 @@ from functools import partial
 from math import inf
 
 import structlog
+from msgspec import structs
 
 from kvstore.cluster.link.frames import (
     FRAME_BYTES_MAX,
@@ -239,13 +240,20 @@ class _IncomingConnection(FramedConnection):
             raise PeerProtocolError(WRONG_SECRET)
         self._own_identity = None  # Any further message before the listener's decision is out of order.
         caller = hello.identity
+        candidate = None if proof.peer is None else Member(caller.name, -1, *proof.peer, caller.zone)
         if hello.dialled != ANY_NODE:
+            claim = proof.claim or caller.assumed_claim(candidate.peer if candidate else "")
+            if (reason := self._local.on_claim(caller.name, claim)) is not None:
+                raise PeerProtocolError(reason)  # The rejection has no topology, which a second cluster would adopt.
             self._listener._on_authenticated(caller, proof, partial(self._finish_handshake, caller))
             return
-        candidate = None if proof.peer is None else Member(caller.name, -1, *proof.peer, caller.zone)
         reply = self._local.on_discovery(caller.cluster_id, candidate)
         if reply is None:
             reply = HandshakeRejected("Discovery has finished", encode_topology(self._local.topology()))
+        if proof.claim is not None:
+            if proof.asked == own.name:
+                self._local.on_claim(caller.name, proof.claim)
+            reply = structs.replace(reply, claim=self._local.claim())
         self.send_frame(encode_handshake(reply))
         self.close()
 
@@ -262,7 +270,7 @@ class _IncomingConnection(FramedConnection):
         self._heard_s = self._local.clock.monotonic_s()
         self._check_idle()
         self.frame_bytes_max = FRAME_BYTES_MAX
-        self.send_frame(encode_handshake(HandshakeReady()))
+        self.send_frame(encode_handshake(HandshakeReady(claim=self._local.claim())))
 
     def is_superseded_by(self, identity: NodeIdentity) -> bool:
         """Return True if this connection comes from a different process with the same node name as `identity`."""

@@ -10,6 +10,7 @@ from kvstore.cluster.link.frames import RequestFrame
 from kvstore.cluster.link.handshake import HandshakeRejected, NodeIdentity
 from kvstore.cluster.link.span_recorder import WaitRecorder
 from kvstore.cluster.link.tls import TlsProvider
+from kvstore.cluster.membership.founding import ClusterClaim
 from kvstore.cluster.membership.topology import Member, Topology, decode_topology, encode_topology
 from kvstore.cluster.protocol.messages.replication import (
     PeerRequest,
@@ -80,6 +81,10 @@ class LocalNode:
     The arguments are the id or name of the cluster that the caller is looking for, and the caller as a candidate member
     if it asks to be admitted.
     """
+    claim: Callable[[], ClusterClaim | None] = lambda: None
+    """Returns what this node tells authenticated nodes about its cluster."""
+    on_claim: Callable[[str, ClusterClaim], str | None] = lambda name, claim: None
+    """Takes the name and claim of an authenticated node, and returns the reason to reject that node, or None."""
     recorder: WaitRecorder = field(default_factory=WaitRecorder)
     ticks: TickScheduler = field(default_factory=TickScheduler)
 

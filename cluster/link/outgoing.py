@@ -35,6 +35,7 @@ from kvstore.cluster.link.local_node import LocalNode
 from kvstore.cluster.link.resolver import resolve
 from kvstore.cluster.link.span_recorder import RecordedWait
 from kvstore.cluster.link.tls import TlsConnectionError, TlsLayer, connect
+from kvstore.cluster.membership.founding import ClusterClaim
 from kvstore.cluster.membership.topology import Member, Topology, encode_topology
 from kvstore.cluster.protocol.messages.heartbeats import HeartbeatReply
 from kvstore.cluster.protocol.messages.replication import (
@@ -72,7 +73,7 @@ FOUNDER_RETRY_S_MAX = 0.1
 """The longest delay before reconnecting to the cluster's first node (node id 0) once the membership has changed.
 
 That node may have founded the cluster alone. If it restarts with an empty data directory and its old settings, it
-founds a second cluster unless a member contacts it soon. It waits for only a few times this delay.
+recovers by itself only if a member contacts it before it serves. It waits for only a few times this delay.
 """
 IDENTIFY_TIMEOUT_S = HANDSHAKE_TIMEOUT_S / 2
 """The timeout for finding out which process listens at a peer's address. The check runs inside another handshake."""
@@ -302,7 +303,8 @@ class _OutgoingConnection(DiallingConnection):
             return
         topology = self._local.topology()
         own = topology.by_name.get(self._hello.identity.name)
-        self.send_proof(welcome, topology.epoch, None if own is None else (own.peer_host, own.peer_port))
+        address = None if own is None else (own.peer_host, own.peer_port)
+        self.send_proof(welcome, topology.epoch, address, self._local.claim())
 
     def on_rejected(self, rejection: HandshakeRejected) -> None:
         self._dialler.rejection = rejection.reason
@@ -310,9 +312,10 @@ class _OutgoingConnection(DiallingConnection):
             self._local.receive_topology(rejection.topology)
         raise PeerProtocolError(f"Rejected by the peer: {rejection.reason}")
 
-    def on_ready(self, identity: NodeIdentity) -> None:
+    def on_ready(self, identity: NodeIdentity, claim: ClusterClaim | None) -> None:
         dialler = self._dialler
-        reason = dialler._on_up(dialler.peer.node_id, identity)
+        reason = self._local.on_claim(identity.name, claim or identity.assumed_claim(dialler.peer.peer))
+        reason = reason or dialler._on_up(dialler.peer.node_id, identity)
         if reason is not None:
             raise PeerProtocolError(reason)
         dialler.rejection = ""

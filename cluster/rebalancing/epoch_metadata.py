@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from kvstore.cluster.membership.founding import INFORMANTS
 from kvstore.cluster.membership.remembered_peers import PEERS
 from kvstore.cluster.membership.topology import ChangePhase, Topology, encode_topology
 from kvstore.cluster.rebalancing.topology_register import VOTES_LOST
@@ -35,7 +36,7 @@ def admission_metadata(topology: Topology, node_id: int) -> dict[str, bytes]:
     """
     change = topology.change
     is_new = change is not None and change.phase is ChangePhase.ADMITTING and node_id in change.joining
-    metadata = epoch_metadata(topology, node_id) | {PEERS: b""}
+    metadata = epoch_metadata(topology, node_id) | {PEERS: b"", INFORMANTS: b""}
     if is_new:  # state that was lost under an earlier node id does not matter for the new id
         return metadata | {RECOVERY: b"", VOTES_LOST: b""}
     return metadata | {RECOVERY: NEW_DIRECTORY_REASON.encode()} if topology.is_changed else metadata

@@ -239,7 +239,16 @@ class StateLossDetector:
         """For a new topology, repeat the check for lost state, and restart any recovery if its replicas changed."""
         if replica_sets_changed and self._health.flags & HealthFlag.RECOVERING:
             self.recovery.begin(self.startup_check.reason)
-        self._apply_integrity(self.startup_check.evaluate())
+        self.repeat_startup_check()
+
+    def repeat_startup_check(self) -> None:
+        """Evaluate the startup check again. A verified node stops voting if the check is now held back."""
+        integrity = self.startup_check.evaluate()
+        if integrity is StateIntegrity.UNVERIFIED and not self._health.flags & HealthFlag.UNVERIFIED:
+            self._is_storing_verified = False
+            self._health.set_flag(HealthFlag.UNVERIFIED, self.startup_check.waiting_message)
+            self._on_changed()
+        self._apply_integrity(integrity)
 
     def _apply_integrity(self, integrity: StateIntegrity) -> None:
         is_unverified = self._health.reason_for(HealthFlag.UNVERIFIED) is not None

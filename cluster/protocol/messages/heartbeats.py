@@ -53,7 +53,7 @@ class HeartbeatReply(msgspec.Struct, frozen=True, array_like=True, gc=False, tag
     """True if the replying node has stored on disk which data directory the heartbeat's sender uses or used.
 
     If False, a restart could make the replying node forget the sender. So the sender must not take "never heard of you"
-    as proof that it is new.
+    as proof that it is new. It is also False if both nodes are new and must not found a cluster yet.
     """
     count_quality: int = 0
     """How far the heartbeat's sender can trust what the replying node remembers about its data directory. The values

@@ -1,7 +1,8 @@
 """Checks at startup that a node's data directory matches its settings, and handles the --new-cluster flag.
 
 A data directory normally stays in the cluster that it was created for. With --new-cluster, copies of a cluster's data
-directories are converted into a separate cluster.
+directories are converted into a separate cluster. A directory whose node waits because another cluster exists
+(cluster/membership/founding.py) becomes new again when the settings are corrected.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ from msgspec import structs
 from kvstore.api.settings.addresses import HostPort
 from kvstore.cluster.assembly import CLOCK_CEILING
 from kvstore.cluster.link.discovery import DiscoveryFailure
+from kvstore.cluster.membership.founding import INFORMANTS, FoundingCheck
 from kvstore.cluster.membership.membership import (
     address_mismatch,
     copies_have_all_writes,
@@ -21,7 +23,7 @@ from kvstore.cluster.membership.membership import (
     zone_mismatch,
 )
 from kvstore.cluster.membership.remembered_peers import PEERS, keep_only_incarnations
-from kvstore.cluster.membership.topology import PeerAddresses, Topology, decode_topology, encode_topology
+from kvstore.cluster.membership.topology import PeerAddresses, Topology, cluster_id_of, decode_topology, encode_topology
 from kvstore.cluster.rebalancing.epoch_metadata import NODE_ID, TOPOLOGY
 from kvstore.cluster.recovery.startup_check import DIRECTORY_IDENTITY, RECOVERY, UNVERIFIED_FROM
 from kvstore.cluster.replica.hash_trees import HashTrees
@@ -30,10 +32,12 @@ from kvstore.server.config.node_config import NodeConfig
 from kvstore.storage.engine import (
     LOG_IN_DOUBT_METADATA,
     LOG_TRUNCATED_METADATA,
+    OUTBOX_METADATA,
     DataDirectoryUnusable,
     StorageBatch,
     StorageEngine,
 )
+from kvstore.storage.sqlite.commit_count import COUNT_FILE_METADATA
 
 FetchTopology = Callable[[Topology, list[HostPort]], Awaitable[Topology | DiscoveryFailure]]
 """A function that asks the peers at the given addresses for their cluster topology, and returns the newest one. Its
@@ -87,6 +91,13 @@ async def load_topology(
         )
     configured = {member.name: (member.host, member.port) for member in config.members}
     zones = {member.name: member.zone for member in config.members} | {config.name: config.zone}
+    configured_id = cluster_id_of(
+        config.cluster_name, configured, config.replicas, config.partitions, is_of_copies=config.new_cluster
+    )
+    is_corrected = bool(config.join) or configured_id != known.cluster_id
+    if is_corrected and not known.is_changed and FoundingCheck(metadata.get(INFORMANTS)).other_cluster:
+        await _reset(config, engine)
+        return None
     if len(known.members) == len(configured) == 1 and not config.new_cluster:
         known = _relocate_single_node(known, *configured[config.name], "" if known.is_changed else zones[config.name])
     if known.is_changed or config.join:  # The settings describe only the cluster's initial members.
@@ -108,6 +119,22 @@ async def load_topology(
     if topology is not known:
         await _convert_copy(config, engine, known, topology, now_ms)
     return topology
+
+
+async def _reset(config: NodeConfig, engine: StorageEngine) -> None:
+    """Make a data directory without records new again. Raises DataDirectoryUnusable if it has taken a write."""
+    if any(engine.leaves.values()) or engine.leaves_are_corrupt or (await engine.hints(0, 1, 1)).hints:
+        raise separate_directory_error(config)
+    kept = (CLOCK_CEILING, COUNT_FILE_METADATA, UNVERIFIED_FROM, OUTBOX_METADATA)
+    dropped = {name for name in engine.metadata if not name.startswith(kept)}
+    await engine.write(StorageBatch(metadata={UNVERIFIED_FROM: b"0"}, drop_metadata=dropped))
+
+
+def separate_directory_error(config: NodeConfig) -> DataDirectoryUnusable:
+    return DataDirectoryUnusable(
+        f"Cannot join: {config.data} belongs to a separate cluster, and the keys of two clusters cannot be merged. "
+        "Nothing was changed. To join, start this node with an empty data directory"
+    )
 
 
 def _topology_of_copies(
@@ -236,6 +263,7 @@ async def _convert_copy(
             CLUSTER: config.cluster_name.encode(),
             PEERS: keep_only_incarnations(metadata.get(PEERS)),
             UNVERIFIED_FROM: b"",
+            INFORMANTS: b"",
             RECOVERY: b"",
             DIRECTORY_IDENTITY: b"",
             CLOCK_CEILING: str(ceiling_ms).encode(),

@@ -16,9 +16,9 @@ from kvstore.cluster.protocol.versions import REBALANCING_PROTOCOL
 from kvstore.cluster.rebalancing.epoch_metadata import NODE_ID, admission_metadata, epoch_metadata
 from kvstore.cluster.runtime.tasks import Tasks, set_result_once
 from kvstore.server.config.node_config import NodeConfig
-from kvstore.server.member.cluster_identity import CLUSTER, MEMBER, load_topology
+from kvstore.server.member.cluster_identity import CLUSTER, MEMBER, load_topology, separate_directory_error
 from kvstore.server.member.joining import Joiner
-from kvstore.storage.engine import DataDirectoryUnusable, StorageBatch, StorageEngine
+from kvstore.storage.engine import StorageBatch, StorageEngine
 from kvstore.storage.group_commit import GroupCommit
 
 
@@ -50,6 +50,8 @@ class MembershipState:
         self._ownership = {MEMBER: config.name.encode(), CLUSTER: config.cluster_name.encode()}
         self._admission_task: asyncio.Task[None] | None = None
         self._subscribers: list[Callable[[], None]] = []
+        self.other_cluster_reason: str | None = None
+        """Why this node serves no clients although it is a member according to its own topology, or None."""
         self.is_serving = False
         """True if this node accepts client requests."""
         self.admission: asyncio.Future[Topology] = asyncio.get_running_loop().create_future()
@@ -112,10 +114,7 @@ class MembershipState:
         """
         result = await self._joiner.fetch_from_seeds()
         if isinstance(result, DiscoveryFailure) and result.is_other_cluster:
-            raise DataDirectoryUnusable(
-                f"Cannot join: {self._config.data} belongs to a separate cluster, and the keys of two clusters cannot "
-                "be merged. Nothing was changed. To join, start this node with an empty data directory"
-            )
+            raise separate_directory_error(self._config)
 
     # -- identity and status -----------------------------------------------------------------------------------
 
@@ -156,7 +155,14 @@ class MembershipState:
             if self.is_joining:
                 return f"this node is not a member of a cluster; {self._joiner.status}"
             return f"this node was removed from its cluster, and may be stopped; {self._joiner.status}"
-        return "this node is leaving its cluster" if topology.is_ending and self.node_id in topology.leaving else None
+        if topology.is_ending and self.node_id in topology.leaving:
+            return "this node is leaving its cluster"
+        return self.other_cluster_reason
+
+    def stay_out(self, reason: str | None) -> None:
+        """Refuse clients because another cluster exists, or serve them again if `reason` is None."""
+        self.other_cluster_reason = reason
+        self._update_serving()
 
     def check_discovery(self, cluster: str) -> HandshakeRejected | None:
         """Check whether this node can give another node the topology of the cluster with the given id or name.

@@ -34,6 +34,7 @@ from kvstore.server.http.connections.listening_sockets import reserved_port
 from kvstore.server.http.server import HttpServer
 from kvstore.server.http.slow_requests import RequestTracer
 from kvstore.server.member.cluster_operations import STILL_FORMING, ClusterOperations
+from kvstore.server.member.cluster_survey import ClusterSurvey
 from kvstore.server.member.cluster_view import ClusterView
 from kvstore.server.member.membership_state import MembershipState
 from kvstore.server.member.sweeper import TokenAndCopySweeper
@@ -70,6 +71,7 @@ class Node:
     _state: MembershipState
     _transport: PeerTransport
     _cluster: ClusterNode
+    _survey: ClusterSurvey
     _view: ClusterView
     _http: HttpServer
 
@@ -123,6 +125,7 @@ class Node:
         self._state.subscribe(self._serve_peers_once_formed)
         database.commits.start()
         await self._cluster.load()
+        self._survey = ClusterSurvey(config, self._state, self._cluster, self._transport)
         self._view = ClusterView(config, self._state, self._cluster, self._transport, lambda: self._is_draining)
         self._http = HttpServer(
             config,
@@ -232,7 +235,7 @@ class Node:
         stored = StoredData(cluster)
         cluster.tasks.spawn(stored.run(), "count the stored data")
         parts = NodeParts(cluster, self._view, stats, stored, tls)
-        cluster.dispatcher.report_problems = lambda: report_problems(parts, self._http.service)
+        cluster.dispatcher.report_problems = lambda: report_problems(parts, self._http.service, self._survey)
         register_node_metrics(self._metrics, parts)
 
     async def _connect_to_peers(self, topology: Topology) -> None:
@@ -242,10 +245,13 @@ class Node:
         await self._transport.start(self._addresses.peer, listen.port, state.node_id)
         if state.is_founding and len(topology.members) == 1:
             # This node may have founded a cluster that has since grown, and then lost its data directory. Give the
-            # members of that cluster time to connect, so that the node does not found a second cluster.
+            # members of that cluster time to connect, so that the node recovers without an operator.
             await poll_until(lambda: state.topology().is_changed, 3 * FOUNDER_RETRY_S_MAX)
+            if state.topology().is_changed:
+                log.warning("this node lists only itself, but is a member of a larger cluster; add --join to its flags")
         if not state.is_joining:
             await self._cluster.start()
+            self._tasks.spawn(self._survey.run(), "look for a second cluster")
             self._tasks.spawn(TokenAndCopySweeper(state, self._cluster).run(), "remove expired tokens and copy marks")
             if self._state.is_founding:
                 self._cluster.first_balance.start()

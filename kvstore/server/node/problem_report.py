@@ -10,6 +10,7 @@ from kvstore.cluster.membership.health import HealthFlag
 from kvstore.cluster.model.problems import MemberReport, StoreProblem
 from kvstore.server.http.handlers.admin.status import describe_cluster
 from kvstore.server.http.pipeline.service import HttpService
+from kvstore.server.member.cluster_survey import ClusterSurvey
 from kvstore.server.node.metrics import NodeParts
 from kvstore.server.problems.kinds import Kind
 from kvstore.server.problems.members import local_problems, not_ready
@@ -27,10 +28,11 @@ _KINDS_BY_FLAG = {
 }
 
 
-def report_problems(node: NodeParts, http: HttpService) -> MemberReport:
+def report_problems(node: NodeParts, http: HttpService, survey: ClusterSurvey) -> MemberReport:
     cluster = node.cluster
     return MemberReport(
         problems=[
+            *_second_cluster(node.view.node_name, survey),
             *_readiness_problems(node),
             *_disk_problems(node),
             *local_problems(to_builtins(describe_cluster(http))),
@@ -45,6 +47,12 @@ def report_problems(node: NodeParts, http: HttpService) -> MemberReport:
     )
 
 
+def _second_cluster(name: str, survey: ClusterSurvey) -> Iterator[StoreProblem]:
+    if others := ", ".join(f"{other} ({peer})" for other, peer in survey.separate_nodes().items()):
+        cause = f"Two clusters have formed: {name} shares no keys or locks with {others}."
+        yield Kind.TWO_CLUSTERS.problem(cause, member=name)
+
+
 def _readiness_problems(node: NodeParts) -> Iterator[StoreProblem]:
     health = node.cluster.health
     kinds = {health.reason_for(flag): kind for flag, kind in _KINDS_BY_FLAG.items()}
@@ -53,9 +61,23 @@ def _readiness_problems(node: NodeParts) -> Iterator[StoreProblem]:
     kinds[node.view.no_majority_reason()] = Kind.NO_QUORUM
     for reason in node.view.not_ready_reasons():
         kind = kinds.get(reason, Kind.MEMBER_NOT_READY)
-        needs_restart = kind is Kind.DATA_LOST and node.cluster.state_loss.recovery.needs_restart
-        action = "Test its disk, and restart it as described while all other members run." if needs_restart else ""
-        yield not_ready(node.view.node_name, reason, kind, action)
+        yield not_ready(node.view.node_name, reason, kind, _recovery_advice(node) if kind is Kind.DATA_LOST else "")
+
+
+def _recovery_advice(node: NodeParts) -> str:
+    """Return the next step for a recovery that cannot finish by itself, and otherwise an empty string."""
+    cluster = node.cluster
+    if cluster.state_loss.recovery.needs_restart:
+        return "Test its disk, and restart it as described while all other members run."
+    topology, flags = cluster.topology(), cluster.peer_health.flags
+    intact = [peer for peer in topology.peers_of(cluster.node_id) if not flags.get(peer, 0) & HealthFlag.RECOVERING]
+    quorum_checks = map(cluster.state_loss.rounds.quorum_check, cluster.health.recovering)
+    if not topology.is_merging and not all(is_enough(intact) for is_enough in quorum_checks):
+        return (
+            "Too many replicas have lost their data to recover by themselves. Start one of them on its original data "
+            "directory, or run `kvstore cluster recover` to continue with the data that is left."
+        )
+    return ""
 
 
 def _disk_problems(node: NodeParts) -> Iterator[StoreProblem]:

@@ -14,6 +14,13 @@ _GUIDE = "docs/guides/troubleshooting.md"
 class Kind(Enum):
     """A kind without a next step gets one from the code that finds the problem."""
 
+    TWO_CLUSTERS = (
+        CRITICAL,
+        "Two clusters",
+        "Send all clients to the cluster that you keep, and save the keys of the other with `kvstore export`. Then "
+        "stop all nodes of the other, and start them with empty data directories and --join. "
+        f"See {_GUIDE}#two-clusters-have-formed.",
+    )
     NO_QUORUM = CRITICAL, "No quorum", "Start the members that are down, and repair the network or the unhealthy ones."
     MEMBER_DOWN = WARNING, "Member down", "Start it, or check its process and the network to its peer port."
     MEMBER_NOT_READY = WARNING, "Member not ready", f"If this lasts, read its log and look up the reason in {_GUIDE}."

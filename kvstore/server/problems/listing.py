@@ -44,8 +44,10 @@ def list_problems(overview: members.Overview, facts: ClusterFacts, caller: Calle
 
 
 def _member_problems(overview: members.Overview, facts: ClusterFacts) -> Iterator[StoreProblem]:
-    for report in facts.reports.values():
-        yield from report.problems
+    reported = [problem for report in facts.reports.values() for problem in report.problems]
+    splits = [problem for problem in reported if problem.kind == Kind.TWO_CLUSTERS.label]
+    yield from splits[:1]  # Every member reports the same split.
+    yield from (problem for problem in reported if problem not in splits)
     if (node := overview["node"]) not in facts.reports:
         yield from members.local_problems(overview)
         yield from (members.not_ready(node, reason) for reason in overview["convergence"]["unfit"])

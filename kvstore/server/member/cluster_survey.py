@@ -1,0 +1,234 @@
+"""Asks other nodes which cluster they belong to, and applies the rules of cluster/membership/founding.py.
+
+A new node asks all listed members. Later it asks only those that reject it, so a healthy cluster sends nothing.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from functools import partial
+from itertools import islice
+from zlib import crc32
+
+import structlog
+
+from kvstore.api.settings.addresses import HostPort
+from kvstore.cluster.link.discovery import fetch_claim
+from kvstore.cluster.link.handshake import HANDSHAKE_TIMEOUT_S, SEPARATE_CLUSTERS
+from kvstore.cluster.link.outgoing import REJECTED_RETRY_S_MAX
+from kvstore.cluster.link.transport import PeerTransport
+from kvstore.cluster.membership.founding import INFORMANTS, ClusterClaim, FoundingCheck
+from kvstore.cluster.node import ClusterNode
+from kvstore.cluster.recovery.startup_check import StateIntegrity
+from kvstore.cluster.runtime.tasks import poll_until
+from kvstore.server.config.node_config import NodeConfig
+from kvstore.server.member.membership_state import MembershipState
+
+INTERVAL_S = 1.0
+"""The pause between two rounds of questions. A claim from a second cluster starts the next round at once."""
+SILENT_AFTER_S = 1.2
+"""A member that has not begun to answer by then counts as silent. A starting node waits longer than this for a missing
+member before it reports that it is ready, so the questions do not delay a new cluster.
+"""
+CLAIM_KEPT_S = 2 * REJECTED_RETRY_S_MAX
+"""How long a claim counts after it arrived. A node that was rejected calls again within this time."""
+CLAIMS_MAX = 256
+"""The most claims that are kept, beyond which those of unlisted nodes are ignored."""
+DIRECTORIES_MAX = 200
+"""The most data directories in a claim, which must fit into one frame of the handshake."""
+log = structlog.get_logger()
+
+
+class ClusterSurvey:
+    """Keeps this node from founding a second cluster, and from mixing its data with that of a second cluster."""
+
+    def __init__(
+        self, config: NodeConfig, state: MembershipState, cluster: ClusterNode, transport: PeerTransport
+    ) -> None:
+        """Hold back the node's startup check, and begin to answer in handshakes. `run` asks the other nodes."""
+        self._config = config
+        self._state = state
+        self._cluster = cluster
+        self._transport = transport
+        self._now_s = cluster.clock.monotonic_s
+        self._startup_check = cluster.state_loss.startup_check
+        self._written = cluster.engine.metadata.get(INFORMANTS, b"")
+        self._check = FoundingCheck(self._written)
+        self._heard_s: dict[str, float] = {}
+        self._questions: dict[str, asyncio.Task[None]] = {}
+        self._answering: set[str] = set()
+        self._wake = asyncio.Event()
+        self._logged_nodes: list[str] = []
+        self._startup_check.hold_reason = self._hold_reason
+        transport.local.claim = self.claim
+        transport.local.on_claim = self._on_claim
+        self._apply_informants()
+
+    def claim(self) -> ClusterClaim:
+        """Return what this node tells other nodes about its cluster."""
+        cluster, check = self._cluster, self._startup_check
+        topology = self._state.topology()
+        has_data = cluster.has_data()
+        is_alone = len(topology.members) == 1 and not (topology.is_changed or cluster.topology_register.state.record)
+        is_lost = check.integrity is StateIntegrity.LOST
+        is_verified = not check.is_new and self._state.membership.is_formed and not self._check.other_cluster
+        asks_to_join = is_alone and bool(self._config.join) and not has_data
+        return ClusterClaim(
+            topology.cluster_id,
+            str(self._config.advertised_peer),
+            is_founded=self._state.is_member and (is_lost or is_verified) and not asks_to_join,
+            has_data=has_data,
+            is_changed=topology.is_changed,
+            is_alone=is_alone,
+            directories=self._known_directories() if is_verified and not is_lost else {},
+            cluster_name=self._config.cluster_name,
+        )
+
+    def _known_directories(self) -> dict[int, int]:
+        topology = self._state.topology()
+        known = self._cluster.state_loss.peers.incarnations() | {self._state.node_id: self._cluster.engine.incarnation}
+        node_ids = islice(sorted(known.keys() & topology.by_node_id), DIRECTORIES_MAX)
+        return {node_id: crc32(known[node_id].encode()) for node_id in node_ids}
+
+    def separate_nodes(self) -> dict[str, str]:
+        """Return the peer addresses of the running nodes that belong to a second cluster, by name."""
+        return {name: self._check.claims[name].peer for name in self._check.separate_nodes(self.claim())}
+
+    def _listed(self) -> dict[str, HostPort]:
+        """Return the other members. Until the first membership change, those in an edited --members count too."""
+        topology = self._state.topology()
+        configured = () if topology.is_changed else self._config.members
+        listed = {member.name: HostPort(member.host, member.port) for member in configured}
+        listed |= {member.name: HostPort(member.peer_host, member.peer_port) for member in topology.members}
+        listed.pop(self._config.name, None)
+        return listed
+
+    # -- collecting claims -------------------------------------------------------------------------------------
+
+    async def run(self) -> None:
+        """Ask the listed members and act on their claims, until cancelled. The cluster node must have started."""
+        while True:
+            self._wake.clear()
+            await self._ask_members()
+            self._check.has_asked = True
+            self._give_way()
+            self._apply_informants()
+            self._cluster.state_loss.repeat_startup_check()
+            self._log_separate_nodes()
+            with suppress(TimeoutError):
+                async with asyncio.timeout(INTERVAL_S):
+                    await self._wake.wait()
+
+    async def _ask_members(self) -> None:
+        for name in [name for name, heard_s in self._heard_s.items() if heard_s + CLAIM_KEPT_S < self._now_s()]:
+            self._forget(name)
+        self._questions = {name: task for name, task in self._questions.items() if not task.done()}
+        for name, address in self._members_to_ask().items():
+            if name not in self._questions:
+                self._questions[name] = self._cluster.tasks.spawn(self._ask(name, address), f"ask {name} for its claim")
+        if self._questions:
+            await asyncio.wait(self._questions.values(), timeout=SILENT_AFTER_S)
+            await poll_until(lambda: not self._answering, HANDSHAKE_TIMEOUT_S)
+
+    def _members_to_ask(self) -> dict[str, HostPort]:
+        listed = self._listed() if self._state.is_member else {}
+        if not listed:
+            return {}
+        own = self.claim()
+        if not own.is_founded or (not own.has_data and self._check.separate_nodes(own)):
+            return listed
+        rejecting = {name for names in self._transport.rejections().values() for name in names}
+        members = self._state.topology().by_name
+        return {name: address for name, address in listed.items() if name in rejecting or name not in members}
+
+    async def _ask(self, name: str, address: HostPort) -> None:
+        try:
+            on_answering = partial(self._answering.add, name)
+            answer = await fetch_claim(address.host, address.port, name, self._transport.local, on_answering)
+        finally:
+            self._answering.discard(name)
+        if answer is None:
+            self._forget(name)
+            return
+        # Another node may answer at a member's address. Its cluster stops a new node, but it speaks for no member.
+        responder, claim = answer
+        if responder == name or (claim.is_founded and not self.claim().is_founded):
+            self._record(name, claim, is_listed=True)
+
+    def _on_claim(self, name: str, claim: ClusterClaim) -> str | None:
+        """Record the claim from a handshake with an authenticated node, and return the reason to reject it, or None."""
+        own = self.claim()
+        member = self._state.topology().by_name.get(name)
+        is_connected = member is not None and self._transport.is_connected(member.node_id)
+        listed = self._listed()
+        has_room = name in listed or name in self._check.claims or len(self._check.claims) < CLAIMS_MAX
+        # A caller has not shown that it runs at the member's address, so it cannot speak for a connected member.
+        if has_room and not is_connected:
+            separate_before = self._check.separate_nodes(own)
+            self._record(name, claim, name in listed)
+            if self._check.separate_nodes(own) != separate_before:
+                self._wake.set()
+        return SEPARATE_CLUSTERS if self._check.refuses(own, claim, listed) else None
+
+    def _record(self, name: str, claim: ClusterClaim, is_listed: bool) -> None:
+        self._heard_s[name] = self._now_s()
+        self._check.record(self.claim(), name, claim, is_listed)
+        self._apply_informants()
+
+    def _forget(self, name: str) -> None:
+        self._heard_s.pop(name, None)
+        self._check.claims.pop(name, None)
+
+    # -- acting on them ----------------------------------------------------------------------------------------
+
+    def _give_way(self) -> None:
+        if self._check.claims and (name := self._check.give_way(self.claim(), self._listed())) is not None:
+            self._cluster.state_loss.report_loss(
+                f"the data directory is new: {name} knows this member with another one, and has the cluster's data"
+            )
+
+    def _apply_informants(self) -> None:
+        """Store the informants if they have changed, and refuse clients while one belongs to another cluster."""
+        check = self._check
+        if check.informants and self.claim().is_founded:
+            check.informants.clear()
+        if (packed := check.pack()) != self._written:
+            self._written = packed
+            self._cluster.commits.set_metadata(INFORMANTS, packed)
+        reason = self._join_advice()
+        if reason != self._state.other_cluster_reason:
+            self._state.stay_out(reason)
+            if reason is not None:
+                log.error("this node serves no requests, because a cluster exists already", reason=reason)
+
+    def _join_advice(self) -> str | None:
+        if not (informants := self._check.other_cluster):
+            return None
+        name, peer = min(informants.items())
+        return (
+            f"this node forms no cluster of its own, because {name} already belongs to one. To make it a member of "
+            f"that cluster, restart it with `--join {peer}` in place of --members. If that cluster is no longer "
+            "needed, stop its nodes, and restart this node with an empty data directory"
+        )
+
+    def _hold_reason(self) -> str | None:
+        """Return why this node must not pass its startup check, whatever its peers have replied, or None."""
+        startup_check = self._startup_check
+        if self._state.other_cluster_reason or not startup_check.is_new or startup_check.has_verified_peer:
+            return self._state.other_cluster_reason
+        if awaited := self._check.awaited(startup_check.replied_names):
+            return (
+                "this node's data directory is new, but the cluster exists already. The node serves no strong requests "
+                f"until a member that knows the cluster has accepted it. Waiting for: {', '.join(awaited)}. If no "
+                "member has its data any more, stop all nodes and start them with empty data directories"
+            )
+        if not self._check.has_asked and len(self._state.topology().members) > 1:
+            return "this node has just started, and is asking the other members whether the cluster exists already"
+        return None
+
+    def _log_separate_nodes(self) -> None:
+        names = self._check.separate_nodes(self.claim()) if self._check.claims else []
+        if names and names != self._logged_nodes:
+            log.error("Two clusters: other nodes have formed a separate cluster; run `kvstore status`", nodes=names)
+        self._logged_nodes = names
