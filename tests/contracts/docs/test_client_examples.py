@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import inspect
+import os
 import re
+import subprocess
+import sys
 from pathlib import Path
 from typing import Any
 
@@ -17,6 +20,7 @@ from tests.support.repository import ROOT
 
 PAGE = ROOT / "docs/guides/python-client.md"
 LOCKS_PAGE = PAGE.with_name("locks.md")
+QUORUMS_PAGE = ROOT / "docs/getting-started/quorums.md"
 PAGES = (
     PAGE,
     PAGE.with_name("local-file.md"),
@@ -26,6 +30,7 @@ PAGES = (
     PAGE.with_name("configuration.md"),
     PAGE.with_name("history.md"),
     ROOT / "docs/getting-started/consistency.md",
+    QUORUMS_PAGE,
     PAGE.with_name("three-sites.md"),
     *sorted(ROOT.glob("docs/advanced/*.md")),
 )
@@ -59,10 +64,26 @@ def test_python_examples_in_the_guides_run(tmp_path: Path, monkeypatch: pytest.M
             namespace["client"].close()
 
 
+@pytest.mark.cluster
+@pytest.mark.extended
+def test_commands_on_the_page_about_quorums_print_what_it_shows(tmp_path: Path) -> None:
+    commands = re.findall(r"^\$ (.*)\n(\w*)", QUORUMS_PAGE.read_text("utf-8"), re.MULTILINE)
+    with ClusterHarness(tmp_path) as cluster:
+        urls = dict(zip(PORTS, cluster.endpoints, strict=True))
+        path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
+        environment = {"PATH": path, "KVSTORE_ENDPOINTS": ",".join(cluster.endpoints)}
+        for command, shown in commands:
+            local = re.sub(r"http://127\.0\.0\.1:(\d+)", lambda address: urls[address[1]], command)
+            run = subprocess.run(local, shell=True, env=environment, capture_output=True, text=True, check=True)
+            assert not shown or run.stdout.strip() == shown
+        with kvstore.connect(cluster.endpoints) as client:
+            assert client.get("price", r="all").receipt.n == 2
+
+
 def test_every_expected_section_has_a_python_example() -> None:
     topics = {heading for path in PAGES for heading, _, _ in python_blocks(path)}
     assert topics == {
-        "Read flags from memory", "Invalid values", "Change several keys together",
+        "", "Read flags from memory", "Invalid values", "Change several keys together",
         "Bound the age", "React to changes", "Mirrors with asyncio",
         "Read and write", "Use asyncio", "Conditional writes", "Work with many keys", "Handle errors",
         "Open a file", "Atomic operations", "Transactions", "Retry a write safely", "Sessions", "Locks",
