@@ -8,12 +8,13 @@ import pytest
 from msgspec.structs import replace
 
 from kvstore.cluster.model.consistency import Level
-from kvstore.cluster.model.requests import ListOk, ListRequest, Unknown, WriteOk
+from kvstore.cluster.model.requests import FencingToken, ListOk, ListRequest, ReadRequest, Unknown, WriteOk
 from kvstore.cluster.protocol.limits import LACKING_KEYS_MAX
 from kvstore.cluster.protocol.messages.replication import Accept, Forward, Prepare, StoreDeferred
 from kvstore.cluster.protocol.versions import OVERLAP_PROTOCOL
 from kvstore.storage.ballot import NONE
 from kvstore.storage.record import Record
+from tests.integration.cluster.coordination.test_fenced_reads import grant_three_fences
 from tests.integration.cluster.coordination.weak_writing.hint_helpers import (
     DELIVERY_WAIT_S,
     block_anti_entropy,
@@ -235,3 +236,20 @@ async def test_write_waits_for_its_merge_if_the_replicas_are_too_old_to_keep_it(
     written = await cluster.put(via, KEY, b"new", level=Level.WEAK)
     assert written.acks >= 2
     assert not written.hinted
+
+
+async def test_fenced_read_of_all_replicas_finds_a_deferred_write():
+    cluster = await with_old_value()
+    await grant_three_fences(cluster, "lock")
+    await deferred_at_a_replica(cluster, b"new")
+    found = await cluster.get(cluster.topology.replicas_of(KEY)[0], KEY, needed=3, fence=FencingToken("lock", 3))
+    assert found.record.value == b"new"
+
+
+async def test_read_of_a_minimum_version_does_not_prefer_an_old_value_with_a_new_ttl():
+    cluster = await with_old_value()
+    await displaced_by_a_new_ttl(cluster, b"new")
+    node = cluster.nodes[cluster.topology.replicas_of(KEY)[0]]
+    touched = node.replica.peek(KEY).version
+    found = await node.router.read(ReadRequest(KEY, Level.WEAK, 3, 5.0, at_least=touched))
+    assert (found.record.value, found.record.version > touched) == (b"new", True)
