@@ -10,7 +10,7 @@ from kvstore.cluster.coordination.driver import DEADLINE_CHECK_S
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.intents import CommitOrAbort, ResolveIntent
 from kvstore.cluster.model.operations import AppendAction, AtomicOperation, SetAction
-from kvstore.cluster.model.requests import ReadOk, ReplicasUnavailable, Unknown
+from kvstore.cluster.model.requests import ReadOk, ReplicasUnavailable, TimedOut, Unknown
 from kvstore.cluster.protocol.messages.heartbeats import Heartbeat
 from kvstore.cluster.protocol.messages.replication import (
     Accept,
@@ -178,15 +178,24 @@ async def test_weak_read_shows_the_old_value_until_the_transaction_commits() -> 
     writing.cancel()
 
 
-async def test_slow_weak_read_does_not_look_up_the_transaction_outcome_beyond_its_timeout() -> None:
+@pytest.mark.parametrize(("needed", "expected"), [(1, ReadOk), (2, TimedOut)])
+async def test_weak_read_that_cannot_learn_the_outcome_fails_only_if_its_quorum_overlaps(needed, expected) -> None:
     cluster, keys = await with_two_keys()
     hold_back(cluster, ResolveIntent)
     await write_new(cluster, keys)
     cluster.network.add_rule(Delivery.DELIVERED, ReadRecord, reply_delay_s=0.07)
     now_s = asyncio.get_running_loop().time
     began_s = now_s()
-    assert isinstance(await cluster.get(2, keys[0], level=Level.WEAK, needed=2, timeout_s=0.09), ReadOk)
+    assert isinstance(await cluster.get(2, keys[0], level=Level.WEAK, needed=needed, timeout_s=0.09), expected)
     assert now_s() - began_s <= 0.09 + DEADLINE_CHECK_S
+
+
+async def test_weak_read_with_an_overlapping_quorum_waits_for_the_outcome_from_distant_replicas() -> None:
+    cluster, keys = await with_two_keys()
+    hold_back(cluster, ResolveIntent)
+    await write_new(cluster, keys)
+    cluster.network.add_rule(Delivery.DELIVERED, ReadRecord, reply_delay_s=0.3)
+    assert (await cluster.get(2, keys[0], level=Level.WEAK, needed=2)).record.value == b"new"
 
 
 async def test_attempt_does_not_commit_if_a_write_has_replaced_one_of_its_intents() -> None:
