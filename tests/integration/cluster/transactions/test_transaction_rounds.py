@@ -187,7 +187,7 @@ async def test_weak_read_that_cannot_learn_the_outcome_fails_only_if_its_quorum_
     now_s = asyncio.get_running_loop().time
     began_s = now_s()
     assert isinstance(await cluster.get(2, keys[0], level=Level.WEAK, needed=needed, timeout_s=0.09), expected)
-    assert now_s() - began_s <= 0.09 + DEADLINE_CHECK_S
+    assert now_s() - began_s <= 0.09 + 2 * DEADLINE_CHECK_S  # The lookup is a strong read, which has two stages.
 
 
 async def test_weak_read_with_an_overlapping_quorum_waits_for_the_outcome_from_distant_replicas() -> None:
