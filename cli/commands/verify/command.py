@@ -34,6 +34,7 @@ WORKLOADS = (
     "weak-changes",
     "mirror",
     "atomic-mirror",
+    "quorums",
 )
 """The workload names from kvstore/tools/verify/plan.py, repeated here so that `--help` need not import the client."""
 RATE_MAX = 5_000

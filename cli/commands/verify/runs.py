@@ -41,6 +41,7 @@ from kvstore.tools.verify.verdict import Verdict
 from kvstore.tools.verify.workloads.atomic_mirrors import AtomicMirrorWorkload
 from kvstore.tools.verify.workloads.capabilities import unsupported_workloads
 from kvstore.tools.verify.workloads.mirrors import MirrorWorkload
+from kvstore.tools.verify.workloads.quorums import QuorumWorkload
 from kvstore.tools.verify.workloads.snapshots import SnapshotWorkload
 from kvstore.tools.verify.workloads.weak_changes import WeakChangeWorkload
 from kvstore.values import Get
@@ -139,6 +140,8 @@ async def _survey_store(plan: RunPlan, members: Sequence[str]) -> Survey:
     )
     if NEEDS_REPLICAS in plan.workloads:
         skipped[NEEDS_REPLICAS] = "replicas can be inspected only on kvstore nodes"
+    if QuorumWorkload.name in plan.workloads:
+        skipped[QuorumWorkload.name] = "only kvstore nodes have read and write quorums"
     return {without_user(member): member for member in members}, skipped
 
 

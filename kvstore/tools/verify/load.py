@@ -16,6 +16,7 @@ from kvstore.errors import KvstoreError
 from kvstore.tools.verify.faults.schedule import KINDS, FaultSchedule
 from kvstore.tools.verify.history import History, OperationKind, Recorder
 from kvstore.tools.verify.plan import WORKLOADS, RunPlan
+from kvstore.tools.verify.workloads.quorums import QuorumWorkload
 from kvstore.tools.verify.workloads.weak_changes import WeakChangeWorkload
 from kvstore.tools.verify.workloads.worker import MemberClients, RunJournal, Workload, WorkloadClient
 from kvstore.values import Delete
@@ -130,8 +131,8 @@ class LoadGenerator:
         self._workers = [(workload, worker) for workload, worker in self._workers if workload.name not in self.skipped]
 
     def record_disk_loss(self, node: str) -> None:
-        if (name := WeakChangeWorkload.name) in self.plan.workloads:
-            recorder = self.journal.recorder
+        recorder = self.journal.recorder
+        for name in sorted({WeakChangeWorkload.name, QuorumWorkload.name}.intersection(self.plan.workloads)):
             recorder.ok(recorder.begin(next(self.journal.numbers), OperationKind.DISK_LOSS, node, workload=name))
 
     def history(self) -> History:

@@ -18,6 +18,7 @@ from kvstore.tools.verify.workloads.keys import ConvergenceWorkload, CounterWork
 from kvstore.tools.verify.workloads.locks import LockWorkload, VoteWorkload
 from kvstore.tools.verify.workloads.mirrors import MirrorWorkload
 from kvstore.tools.verify.workloads.mixed import MixedWorkload
+from kvstore.tools.verify.workloads.quorums import QuorumWorkload
 from kvstore.tools.verify.workloads.sessions import SessionWorkload
 from kvstore.tools.verify.workloads.snapshots import SnapshotWorkload
 from kvstore.tools.verify.workloads.watches import WatchWorkload
@@ -45,6 +46,7 @@ TRANSACTION_ERA_WORKLOADS: tuple[type[Workload], ...] = (
     WeakChangeWorkload,
     MirrorWorkload,
     AtomicMirrorWorkload,
+    QuorumWorkload,
 )
 """The test workloads that need transactions or other newer features, and so cannot run on older kvstore nodes."""
 WORKLOADS: Mapping[str, type[Workload]] = {kind.name: kind for kind in BASIC_WORKLOADS + TRANSACTION_ERA_WORKLOADS}

@@ -65,7 +65,7 @@ def test_read_commands_do_not_create_the_file(tmp_path: Path) -> None:
 def test_verify_uses_every_etcd_member_and_removes_its_keys(etcd: EtcdCluster, tmp_path: Path) -> None:
     cli = Cli([etcd.address])
     report = cli("verify", "--time", "1s", "--data", str(tmp_path), "-o", "json").json()
-    assert (report["verdict"], list(report["skipped"])) == ("valid", ["convergence", "history"])
+    assert (report["verdict"], list(report["skipped"])) == ("valid", ["convergence", "quorums", "history"])
     endpoints = {json.loads(line).get("node") for line in Path(report["history"]).read_text().splitlines()}
     assert endpoints - {None} == {f"etcd://{host}" for host in etcd.hosts}
     assert cli("count", "verify/").out == b"0\n"

@@ -14,19 +14,20 @@ import aiohttp
 from aiohttp import web
 
 from kvstore.api.failures.error_origin import PROBLEM_TYPE_PREFIX
-from kvstore.api.paths import CHANGES, HISTORY, WATCH_PROGRESS
+from kvstore.api.paths import BATCH, CHANGES, COUNT, HISTORY, LISTING, WATCH_PROGRESS
 
 INJECTION_RATE = 0.3
 """The probability that the proxy misbehaves when it has the chance. It always takes the first one."""
 RARE_BUGS = {"torn-snapshot", "no-compare", "refused-but-applied", "two-holders", "frozen-mirror", "torn-mirror"}
 """The bugs that take all their chances, mostly because they get few."""
 HOP_BY_HOP_HEADERS = {"content-length", "transfer-encoding", "connection", "host", "keep-alive"}
+STALE_ROUTES = {"stale-batch": BATCH, "stale-listing": LISTING, "stale-count": COUNT}
 BUGS = (
     "none", "lost-write", "lost-element", "stale-read", "two-winners", "two-holders", "double-count",
     "half-transaction", "torn-snapshot", "no-compare", "refused-but-applied", "double-increment", "forgotten-key",
     "lost-event", "late-event", "older-version", "no-snapshots", "older-member", "plain-listing",
     "lost-entry", "short-plan", "no-change-listing", "lost-append", "late-append", "forgotten-change-id",
-    "frozen-mirror", "no-mirrors", "torn-mirror",
+    "frozen-mirror", "no-mirrors", "torn-mirror", "stale-batch", "stale-listing", "stale-count",
 )  # fmt: skip
 
 
@@ -87,6 +88,8 @@ class FaultyNode:
             return web.json_response({"events": [0] * len(json.loads(body)["watches"])})
         if request.path == "/v1/watch":
             return await self._stream(request)
+        if request.path == STALE_ROUTES.get(self._bug) and (not body or b'"get"' in body):
+            return await self._repeat_first_read(request, body)
         if request.path == "/v1/txn":
             return await self._transact(request, json.loads(body))
         if "snapshot" in request.query and self._bug == "no-snapshots":
@@ -151,6 +154,14 @@ class FaultyNode:
         if self._bug == "late-append":
             self._withheld[request.path] = body
         return response
+
+    async def _repeat_first_read(self, request: web.BaseRequest, body: bytes) -> web.Response:
+        """Answer a batch of reads, a listing or a count with the first response for the same keys."""
+        response = await self._forward(request, body)
+        first = self._first_reads.setdefault(f"{request.query.get('prefix')} {body!r}", response)
+        if first is response or not self._should_inject():
+            return response
+        return web.Response(status=first.status, headers=first.headers, body=first.body)
 
     async def _list_without_snapshot(self, request: web.BaseRequest) -> web.Response:
         """Serve a page of a snapshot listing from a plain listing. The page is short, so that writes come between."""

@@ -18,7 +18,7 @@ from kvstore.tools.verify.verdict import Finding
 from kvstore.tools.verify.workloads import watches
 from kvstore.tools.verify.workloads.worker import Workload, WorkloadClient
 from tests.e2e.verify.campaign import SilentProgress
-from tests.e2e.verify.faulty_node import FaultyNode
+from tests.e2e.verify.faulty_node import STALE_ROUTES, FaultyNode
 from tests.support.cli_runner import Cli, CommandResult
 from tests.support.cluster_harness import ClusterHarness
 
@@ -48,6 +48,8 @@ async def findings_for(node: ClusterHarness, bug: str, workload: str, directory:
     injections = 4 if bug in {"two-holders", "no-compare"} else INJECTIONS  # Their chances are slow to come.
     if bug == "torn-mirror":  # The first events only repeat what the mirrors have listed.
         injections *= 10
+    if bug in STALE_ROUTES:  # The first response is often still right.
+        injections *= 6
     if bug == "lost-event":  # A watch may skip versions, so only the loss of a key's last event is a violation.
         injections *= 20
 
@@ -88,6 +90,7 @@ def test_violation_is_reported_with_its_history_and_timeline(node: ClusterHarnes
         ("double-count", "counter", "counter"),
         ("lost-append", "weak-changes", "set"),
         ("frozen-mirror", "mirror", "mirror"),
+        ("stale-listing", "quorums", "quorums"),
     ],
 )
 async def test_each_injected_bug_fails_its_check(
@@ -116,6 +119,9 @@ async def test_each_injected_bug_fails_its_check(
         ("short-plan", "history", "The plan for the time"),
         ("forgotten-change-id", "weak-changes", "applied twice"),
         ("late-append", "weak-changes", "out of order"),
+        ("stale-read", "quorums", "which is older than"),
+        ("stale-batch", "quorums", "which is older than"),
+        ("stale-count", "quorums", "A count"),
     ],
 )
 async def test_finding_describes_the_injected_bug(

@@ -40,6 +40,8 @@ READS = (
     OperationKind.AUDIT,
     OperationKind.ENTRIES,
     OperationKind.PLAN,
+    OperationKind.QUORUM_READ,
+    OperationKind.QUORUM_COUNT,
 )
 CONFLICTS = (ConditionFailed, LockHeld, LockLost)
 

@@ -1,0 +1,208 @@
+"""The quorums workload, which tests that a read reflects every acknowledged write if R + W > N.
+
+Each step changes a key, and at once reads it through random nodes, because a write usually reaches all replicas within
+milliseconds. Every request has a random level and a random `r` or `w`, except that one read of each step has the
+smallest `r` that must show the change.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from functools import cache, partial
+from typing import Any, NamedTuple
+
+from kvstore.api.settings.addresses import without_user
+from kvstore.client.async_client import AsyncClient
+from kvstore.cluster.model.consistency import Level, majority, quorum_size
+from kvstore.errors import KvstoreError
+from kvstore.tools.verify.history import OperationKind
+from kvstore.tools.verify.workloads.keys import KEYS_AT_ONCE, LEVELS
+from kvstore.tools.verify.workloads.worker import Completion, RotatingKeyWorkload, WorkloadClient
+from kvstore.values import BatchStep, Consistency, Count, Delete, Entry, Get, Put, Receipt, Value, Written
+
+ATOMIC_SHARE = 0.4
+"""The fraction of atomic operations among the changes of a group's first key.
+
+The other keys get none, because such operations blur the order of weak writes.
+"""
+DELETE_SHARE = 0.25
+"""The fraction of writes that delete. A count can be wrong only about a key that has just appeared or disappeared."""
+TTL_SHARE = 0.1
+"""The fraction of puts that have a TTL. It is low, because such a put excuses an absent key."""
+TTL_S = 0.3
+"""Short enough that a value often expires before the key's next write."""
+
+Found = Mapping[str, Value | Entry | None]
+
+
+class _Quorum(NamedTuple):
+    """The level of a request, its `r` or `w` as it is sent, and the number of replicas."""
+
+    level: Consistency
+    requested: Count | None
+    n: int
+
+    def fields(self, name: str, n: int = 0) -> dict[str, Any]:
+        """Return the fields for the history. If a receipt has another `n`, assume the lower quorum and the higher N."""
+        lower, higher = sorted((self.n, n or self.n))
+        return {"level": self.level, name: quorum_size(Level(self.level), lower, self.requested), "n": higher}
+
+    def smallest_overlap(self, level: Consistency) -> _Quorum:
+        """Return the smallest quorum at `level` that overlaps this one."""
+        size = self.n + 1 - quorum_size(Level(self.level), self.n, self.requested)
+        return _Quorum(level, max(size, quorum_size(Level(level), self.n, None)), self.n)
+
+
+class QuorumWorkload(RotatingKeyWorkload):
+    """Changes a group of keys in every way, and reads them with gets, batches, listings and counts."""
+
+    name = "quorums"
+    share = 0.5
+    steps_per_key = 40  # A delete with an unknown outcome excuses every later absence of its key.
+    picks_node = True
+    _n = 1
+    """The number of replicas in the latest receipt."""
+
+    async def set_up(self, worker: WorkloadClient) -> str | None:
+        """Learn N from a first write."""
+        await self._write(worker, _keys_of(self.next_key())[0], _Quorum("strong", None, self._n))
+        return None
+
+    async def step(self, worker: WorkloadClient) -> None:
+        rng = worker.rng
+        group = self.next_key()
+        key = rng.choice(_keys_of(group))
+        is_atomic = key == _keys_of(group)[0] and rng.random() < ATOMIC_SHARE
+        quorum = self._draw_quorum(worker, ["strong"] if is_atomic else LEVELS)
+        write = rng.choice((self._touch, self._replace)) if is_atomic else self._write
+        await write(worker if quorum.level == "strong" else self._at_random_node(worker), key, quorum)
+        reads = self._draw_quorum(worker), quorum.smallest_overlap(rng.choice(LEVELS))
+        await asyncio.gather(*(self._read(self._at_random_node(worker), group, key, each) for each in reads))
+
+    async def read_key(self, worker: WorkloadClient, key: str) -> Completion[Any]:
+        """Read the group of keys named `key` at the strong level."""
+        quorum = _Quorum("strong", None, self._n)
+        return await _record_reads(worker, _keys_of(key), quorum, "listing", partial(_list, worker.client, key, quorum))
+
+    def _at_random_node(self, worker: WorkloadClient) -> WorkloadClient:
+        """Return a worker for one of the permanent nodes. A replaced node may serve old data when it comes back."""
+        names = {without_user(address): name for name, address in self._members.addresses.items()}
+        pinned = worker.fork()
+        address, pinned.client = worker.rng.choice(list(self._members.clients.items()))
+        pinned.node = names[address]
+        return pinned
+
+    def _draw_quorum(self, worker: WorkloadClient, levels: Sequence[Consistency] = LEVELS) -> _Quorum:
+        level = worker.rng.choice(levels)
+        number = worker.rng.randint(majority(self._n) if level == "strong" else 1, self._n)
+        choices: tuple[Count | None, ...] = (None, None, None, "quorum", "all", number)
+        return _Quorum(level, worker.rng.choice(choices), self._n)
+
+    async def _write(self, worker: WorkloadClient, key: str, quorum: _Quorum) -> None:
+        """Put or delete a key, alone, in a batch or in a transaction."""
+        rng, client = worker.rng, worker.client
+        value = None if rng.random() < DELETE_SHARE else worker.new_value()
+        ttl = TTL_S if value is not None and rng.random() < TTL_SHARE else None
+        step = Delete(key) if value is None else Put(key, value, ttl=ttl)
+        via = rng.choice(("key", "key", "batch", "txn" if quorum.level == "strong" else "key"))
+
+        async def write() -> Any:
+            if via == "txn":  # With a second key, the transaction writes intents.
+                return (await client.txn([step, Delete(f"{self._prefix}{self.name}/other")], w=quorum.requested))[0]
+            if via == "batch":
+                return (await _batch(client, [step], consistency=quorum.level, w=quorum.requested))[0]
+            if value is None:
+                return await client.delete(key, consistency=quorum.level, w=quorum.requested)
+            return await client.put(key, value, ttl=ttl, consistency=quorum.level, w=quorum.requested)
+
+        await self._record_write(worker, key, quorum, write, value=value, via=via, **({"ttl": ttl} if ttl else {}))
+
+    async def _replace(self, worker: WorkloadClient, key: str, quorum: _Quorum) -> None:
+        """Write a key on the condition that it exists."""
+        value = worker.new_value()
+        put = partial(worker.client.put, key, value, if_match="*", consistency="strong", w=quorum.requested)
+        await self._record_write(worker, key, quorum, put, value=value, atomic=True)
+
+    async def _touch(self, worker: WorkloadClient, key: str, quorum: _Quorum) -> None:
+        await worker.call(OperationKind.TOUCH, key, partial(worker.client.touch, key, None, w=quorum.requested))
+
+    async def _record_write(
+        self, worker: WorkloadClient, key: str, quorum: _Quorum, write: Callable[[], Awaitable[Written]], **fields: Any
+    ) -> None:
+        def result_fields(written: Written) -> dict[str, Any]:
+            self._n = written.replicas or self._n
+            flags = _delivery_flags(written.receipt or Receipt())
+            return {"version": written.version, **quorum.fields("w", written.replicas), **flags}
+
+        await worker.call(OperationKind.QUORUM_WRITE, key, write, result_fields, **quorum.fields("w"), **fields)
+
+    async def _read(self, worker: WorkloadClient, group: str, key: str, quorum: _Quorum) -> None:
+        rng, client = worker.rng, worker.client
+        snapshot = quorum.level == "strong" and rng.random() < 0.5
+        listing = "snapshot" if snapshot else "listing"
+        options: dict[str, Any] = {"consistency": quorum.level, "r": quorum.requested}
+        keys = _keys_of(group)
+
+        async def get() -> Found:
+            return {key: await client.get(key, **options)}
+
+        async def batch() -> Found:
+            return dict(zip(keys, await _batch(client, list(map(Get, keys)), **options), strict=True))
+
+        match rng.choice(("get", "batch", "list", "count")):
+            case "get":
+                await _record_reads(worker, [key], quorum, "get", get)
+            case "batch":
+                await _record_reads(worker, keys, quorum, "batch", batch)
+            case "list":
+                await _record_reads(worker, keys, quorum, listing, partial(_list, client, group, quorum, snapshot))
+            case _:
+                prefix = rng.choice((f"{group}/", key))  # In the count of a group, two errors can cancel each other.
+                count = partial(client.count, prefix, snapshot=snapshot, **options)
+                fields = {**quorum.fields("r"), "via": listing}
+                await worker.call(OperationKind.QUORUM_COUNT, prefix, count, lambda found: {"value": found}, **fields)
+
+
+def _keys_of(group: str) -> list[str]:
+    return [f"{group}/{number}" for number in range(KEYS_AT_ONCE)]
+
+
+def _delivery_flags(receipt: Receipt) -> dict[str, bool]:
+    """Return how a write was stored. Release 0.5.0 reports only `hinted`, also if the write has reached no replica."""
+    is_only_hint = receipt.hinted and receipt.level == "eventual" and set(receipt.replicas) <= {receipt.coordinator}
+    if receipt.deferred:
+        return {"deferred": True}
+    return {"unreplicated": True} if receipt.unreplicated or is_only_hint else {}
+
+
+async def _batch(client: AsyncClient, steps: list[BatchStep], **options: Any) -> list[Any]:
+    """Return the results of a batch, or raise the first error among them."""
+    results: list[Any] = await client.batch(steps, **options)
+    for result in results:
+        if isinstance(result, KvstoreError):
+            raise result
+    return results
+
+
+async def _list(client: AsyncClient, group: str, quorum: _Quorum, snapshot: bool = False) -> Found:
+    entries = client.list(f"{group}/", values=True, snapshot=snapshot, consistency=quorum.level, r=quorum.requested)
+    return {entry.key: entry async for entry in entries}
+
+
+async def _record_reads(
+    worker: WorkloadClient, keys: list[str], quorum: _Quorum, via: str, read: Callable[[], Awaitable[Found]]
+) -> Completion[Found]:
+    """Send one request, and record it as a read of each key. Its task starts after all invocations are recorded."""
+    request = cache(lambda: asyncio.ensure_future(read()))
+
+    def result_fields(key: str, found: Found) -> dict[str, Any]:
+        value = found.get(key)
+        return {"value": None} if value is None else {"value": value.text, "version": value.version}
+
+    fields = {**quorum.fields("r"), "via": via}
+    calls = (
+        worker.fork().call(OperationKind.QUORUM_READ, key, request, partial(result_fields, key), **fields)
+        for key in keys
+    )
+    return (await asyncio.gather(*calls))[0]
