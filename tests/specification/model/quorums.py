@@ -49,3 +49,8 @@ def require_replicas(quorum: Quorum, up: int, n: int) -> None:
     if up < quorum.needed:
         lacks_majority = quorum.level == "strong" and up <= n // 2
         raise Refused("Unavailable", **({} if lacks_majority else {"needed": quorum.needed}))
+
+
+def must_see(r: int, w: int, n: int) -> bool:
+    """Return True if a read must show every put or delete that was acknowledged before it, whatever their levels."""
+    return r + w > n

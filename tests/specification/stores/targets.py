@@ -252,6 +252,15 @@ class Cluster(Target):
         await self._until(lambda each: each is not started or not each._view.not_ready_reasons(), 0.002)
 
     @contextmanager
+    def distant_members(self, delay_s: float) -> Iterator[None]:
+        """Delay all requests between the members, and afterwards wait until the delayed ones have arrived."""
+        delays_s = self.environment.loop.request_delays_s
+        delays_s.update({config.peer.port: delay_s for config in self._configs})
+        yield
+        delays_s.update({config.peer.port: 0.0 for config in self._configs})
+        self.environment.sleep(2 * delay_s)
+
+    @contextmanager
     def two_nodes_with_different_clocks(self, ahead_s: float) -> Iterator[None]:
         """Restart the cluster without its last node, and with the first node's clock ahead. End both afterwards."""
         (offset := self.environment.new_path()).write_text(str(round(1000 * ahead_s)))

@@ -23,6 +23,7 @@ from tests.specification.rules.http.base import json_request
 from tests.specification.rules.operations import for_client
 from tests.specification.rules.outages import DETECTION_S
 from tests.specification.rules.quorums.calls import CALLS, RANGE_METHODS, Attempt, Call
+from tests.specification.rules.quorums.overlap import OverlapChecks
 from tests.specification.rules.quorums.senders import Result, Senders
 from tests.specification.stores.targets import Target
 
@@ -33,7 +34,7 @@ EXIT_CODES = {400: 2, 503: 5}
 BATCH_OPERATIONS_MAX = 1_000
 
 
-class QuorumRules(Senders):
+class QuorumRules(Senders, OverlapChecks):
     steps_per_example = 1
 
     def __init__(self, target: type[Target], seed: int) -> None:
@@ -54,6 +55,7 @@ class QuorumRules(Senders):
         home = self.subject
         with closing(type(self.store)(self.environment)) as store:
             self.subject = self.new_subject(store)
+            self.check_overlapping_reads()
             self._prepare()
             stopped = self.dice.sample(range(store.size), 1 if store.size > store.replicas else store.replicas - 1)
             outages = [(index, [*self._attempts(stopped[:down])]) for down, index in enumerate(stopped, 1)]
