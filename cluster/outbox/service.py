@@ -239,7 +239,8 @@ class Outbox:
             else:
                 on_outcome(ReplicasUnavailable(1, 0, (), IN_DOUBT))
 
-        begin_read(replace(request, ignores_intent=True), on_read)
+        # A read of more replicas must not miss a transaction that has committed.
+        begin_read(replace(request, ignores_intent=request.needed == 1), on_read)
 
     def _on_read(self, key: bytes, outbox: KeyOutbox, deadline_s: float, on_outcome: OnOutcome, found: object) -> None:
         if isinstance(found, ReadOk):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from functools import partial
 
 import pytest
 
@@ -10,6 +11,7 @@ from kvstore.cluster.coordination.driver import DEADLINE_CHECK_S
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.intents import CommitOrAbort, ResolveIntent
 from kvstore.cluster.model.operations import AppendAction, AtomicOperation, SetAction
+from kvstore.cluster.model.outbox import ChangeRequest
 from kvstore.cluster.model.requests import ReadOk, ReplicasUnavailable, TimedOut, Unknown
 from kvstore.cluster.protocol.messages.heartbeats import Heartbeat
 from kvstore.cluster.protocol.messages.replication import (
@@ -23,6 +25,7 @@ from kvstore.cluster.protocol.messages.replication import (
     ReadRecord,
 )
 from kvstore.cluster.protocol.versions import LATEST_PROTOCOL, REQUEST_LOG_PROTOCOL
+from kvstore.cluster.runtime.tasks import await_callback
 from kvstore.cluster.transactions.abandoned import HELD_S_MAX
 from kvstore.cluster.transactions.outcomes import NotYetSupported, TransactionRequest, TxnCompleted, TxnIdempotencyKey
 from kvstore.storage.ballot import NONE
@@ -165,6 +168,17 @@ async def test_weak_read_shows_a_committed_value_before_the_unlock(level: Level,
     assert all(is_intent(node.replica.peek(key).record) for node in cluster.nodes for key in keys)
     found = await asyncio.gather(*(cluster.get(2, key, level=level, needed=needed) for key in keys))
     assert [outcome.record.value for outcome in found] == [b"new", b"new"]
+
+
+async def test_weak_read_of_a_majority_shows_a_committed_value_just_after_a_weak_append() -> None:
+    cluster, keys = await with_two_keys()
+    node = cluster.nodes[2]
+    change = ChangeRequest(keys[0], AppendAction(b"!", ""), 0, Level.WEAK, 5.0)
+    await await_callback(partial(node.router.begin_change, change))
+    await until(lambda: cluster.values_on_disk(keys[0]) == [b"old!"] * 3)
+    hold_back(cluster, ResolveIntent)
+    assert isinstance(await write_new(cluster, keys), TxnCompleted)
+    assert (await cluster.get(2, keys[0], level=Level.WEAK, needed=2)).record.value == b"new"
 
 
 async def test_weak_read_shows_the_old_value_until_the_transaction_commits() -> None:
