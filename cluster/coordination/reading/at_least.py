@@ -43,7 +43,7 @@ async def read_at_least(services: NodeServices, reader: KeyReader, request: Read
     rounds = 0
     deadline_s = now_s() + request.timeout_s
     outcome = await reader.read(request)
-    restore_began_ms = None
+    restored_at_ms = None
     is_on_no_replica = False
     while isinstance(outcome, ReadOk) and (outcome.record is None or outcome.record.version < version):
         topology = services.topology()
@@ -67,9 +67,9 @@ async def read_at_least(services: NodeServices, reader: KeyReader, request: Read
                 lagging.add(node_id)
         # A member that is down may hold the write as a hint, even if it is no replica of the key.
         is_on_no_replica |= not services.down_members(topology) and lagging.issuperset(topology.replicas_of(key))
-        if rounds >= LAG_ROUNDS and restore_began_ms is None:
-            restore_began_ms = await restored_ms(services, reader, min(REPLICA_TIMEOUT_S, deadline_s - now_s()))
-        if restore_began_ms and unix_ms_of(version) < restore_began_ms:
+        if rounds >= LAG_ROUNDS and restored_at_ms is None:
+            restored_at_ms = await restored_ms(services, reader, min(REPLICA_TIMEOUT_S, deadline_s - now_s()))
+        if restored_at_ms and unix_ms_of(version) < restored_at_ms:
             return VersionMissing(request.needed, 0, (), is_before_restore=True)
         if now_s() + 2 * PAUSE_S * rounds >= deadline_s:
             if is_on_no_replica:
@@ -92,13 +92,17 @@ def _may_return(record: Record | None, version: int, found: Record | None) -> bo
 
 
 async def restored_ms(services: NodeServices, reader: KeyReader, timeout_s: float) -> int | None:
-    """Return the Unix time in ms at which the last restore from backup began, 0 if there was none, None on failure."""
+    """Return the timestamp below which versions predate the last restore, 0 if there was none, or None on failure.
+
+    That is later than the restore itself if the old cluster's versions were ahead of the clocks.
+    """
     if timeout_s <= 0:
         return None
     found = await reader.read(ReadRequest(RESTORE_KEY, Level.STRONG, services.topology().majority, timeout_s))
     if not isinstance(found, ReadOk):
         return None
-    return RestoreMarker.decode(None if found.record is None else found.record.value).began_ms
+    marker = RestoreMarker.decode(None if found.record is None else found.record.value)
+    return marker.restore_fence if marker.began_ms else 0
 
 
 async def _gc_watermark(services: NodeServices, node_id: int, key: bytes, timeout_s: float) -> int:

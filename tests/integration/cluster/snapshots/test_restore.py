@@ -7,7 +7,9 @@ from contextlib import nullcontext
 import pytest
 from msgspec.structs import replace
 
+from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.locks import state
+from kvstore.cluster.model.requests import ReadRequest, VersionMissing
 from kvstore.cluster.model.snapshot_bodies import RestorePart
 from kvstore.cluster.model.snapshot_entries import SnapshotEntry
 from kvstore.cluster.protocol.messages.replication import Prepare
@@ -59,3 +61,14 @@ def test_second_restore_of_a_backup_that_is_ahead_continues_above_the_first(lead
     part = RestorePart("backup", fence=moment_ms + lead_ms)
     first, second = (part.with_margin(moment_ms, age_ms).with_margin(moment_ms + age_ms) for age_ms in (1_000, 16_000))
     assert second.fence - first.fence == 15_000
+
+
+@pytest.mark.parametrize("lead_ms", [-1_000, 2 * 86_400_000])
+async def test_read_that_needs_a_version_of_the_old_cluster_learns_of_the_restore(lead_ms: int) -> None:
+    cluster = await form_cluster()
+    node = cluster.nodes[0]
+    part = RestorePart("backup", version=ballot_of(node.ballots.now_ms() + lead_ms, 0, 0))
+    await node.restorer.restore_part(part)
+    await node.restorer.restore_part(replace(part, is_last=True))
+    outcome = await node.router.read(ReadRequest(b"newer", Level.WEAK, 1, 5.0, at_least=part.version + 1))
+    assert outcome == VersionMissing(1, 0, (), is_before_restore=True)
