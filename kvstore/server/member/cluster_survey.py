@@ -1,6 +1,7 @@
 """Asks other nodes which cluster they belong to, and applies the rules of cluster/membership/founding.py.
 
-A new node asks all listed members. Later it asks only those that reject it, so a healthy cluster sends nothing.
+A new node asks all listed members. Later it asks those that reject it and, until its first write, those that it is not
+connected to. A healthy cluster therefore sends nothing.
 """
 
 from __future__ import annotations
@@ -139,8 +140,9 @@ class ClusterSurvey:
         if not own.is_founded or (not own.has_data and self._check.separate_nodes(own)):
             return listed
         rejecting = {name for names in self._transport.rejections().values() for name in names}
-        members = self._state.topology().by_name
-        return {name: address for name, address in listed.items() if name in rejecting or name not in members}
+        members = self._state.topology().members
+        skipped = {each.name for each in members if own.has_data or self._transport.is_connected(each.node_id)}
+        return {name: address for name, address in listed.items() if name in rejecting or name not in skipped}
 
     async def _ask(self, name: str, address: HostPort) -> None:
         try:
