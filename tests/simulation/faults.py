@@ -25,9 +25,10 @@ from kvstore.client.mirrors.subscription import Subscription
 from kvstore.cluster.coordination.driver import ProtocolDriver
 from kvstore.cluster.coordination.fencing.granted_fences import GrantedFences
 from kvstore.cluster.coordination.forwarding.forwarding import ForwardedWrites
-from kvstore.cluster.coordination.reading.key_reader import _ReadRun
+from kvstore.cluster.coordination.reading.key_reader import KeyReader, _ReadRun
 from kvstore.cluster.coordination.reading.listing import KeyLister
 from kvstore.cluster.coordination.weak_writing.displaced_writes import DisplacedWrites
+from kvstore.cluster.coordination.weak_writing.handover import Handover
 from kvstore.cluster.coordination.weak_writing.hints import HintedHandoff
 from kvstore.cluster.coordination.weak_writing.minority_writes import MinorityWrites
 from kvstore.cluster.coordination.writing.primary import Primary
@@ -49,6 +50,7 @@ from kvstore.cluster.outbox.progress import DeliveryProgress
 from kvstore.cluster.outbox.service import Outbox
 from kvstore.cluster.outbox.store import KeyOutbox, OutboxStore
 from kvstore.cluster.outbox.sweeper import MarkerSweeper
+from kvstore.cluster.protocol import reader
 from kvstore.cluster.protocol.acceptor import Acceptor
 from kvstore.cluster.protocol.prepared import BallotExpiry, PreparedBallots
 from kvstore.cluster.protocol.quorum import JointVotes
@@ -88,6 +90,7 @@ from tests.simulation import (
     outbox_markers,
     outbox_sessions,
     partitions,
+    quorum_scenarios,
     scenarios,
     weak_races,
 )
@@ -201,6 +204,8 @@ _RACES = replace(coordinator_failures.QUIET, race_clients=3, duration_s=2.0, thi
 _SNAPSHOT_LISTINGS = replace(_TRANSACTIONS, snapshot_listings=0.3)
 _MIRRORS = replace(PARTITIONED, clients=2, keys=3, duration_s=3.0, loss=0.0, mirror_clients=3, mirror_delay_s=0.3)
 _ATOMIC_MIRRORS = replace(_TRANSACTIONS, keys=4, mirror_clients=3, atomic_mirrors=1.0, mirror_delay_s=0.05)
+_QUORUMS = replace(coordinator_failures.QUIET, quorum_clients=4, duration_s=4.0, think_s=0.1, delay_s=0.005)
+_ROUGH_QUORUMS = replace(_QUORUMS, timeout_s=2.0, tail=0.15, tail_s=0.2, reordering=True)
 HISTORY = replace(coordinator_failures.QUIET, history_clients=4, duration_s=3.0, think_s=0.1, delay_s=0.003)
 
 
@@ -994,7 +999,7 @@ MUTANTS = (
         "deferred-write-vanishes",
         "a deferred write stays visible until the replica at its coordinator's site has it",
         "a weak read misses an earlier weak write through the same node",
-        lambda: [patch.object(DisplacedWrites, "_would_vanish", lambda *_: False)],
+        lambda: [patch.object(Handover, "is_own_copy_enough", lambda *_: True)],
         large_sites.OPTIONS,
         large_sites.merge_before_the_local_replica,
     ),
@@ -1204,6 +1209,63 @@ MUTANTS = (
         lambda: [patch.object(PrefixCoverage, "_sweep", AsyncMock())],
         mirror_scenarios.OPTIONS,
         mirror_scenarios.decide_outside_the_rounds,
+    ),
+    Mutant(
+        "quorum-reply-without-deferred-write",
+        "A replica's reply to a read includes its deferred or displaced write.",
+        "A read of all replicas misses a write with w=1.",
+        lambda: [patch.object(reader, "newest_lacking", mutant_patches.newest_lacking_in_records)],
+        _QUORUMS,
+    ),
+    Mutant(
+        "quorum-weak-record-ranked-by-ballot",
+        "A read compares the weak writes in the replies with its result by version.",
+        "An older value with a higher ballot hides an acknowledged write.",
+        lambda: [patch.object(reader, "newest_lacking", mutant_patches.newest_lacking_in_displaced)],
+        _ROUGH_QUORUMS,
+    ),
+    Mutant(
+        "quorum-listing-without-deferred-writes",
+        "A replica's reply to a listing names the keys whose rows lack a stored write.",
+        "A listing or a count of all replicas misses a write with w=1.",
+        lambda: [patch("kvstore.cluster.dispatch.first_lacking", lambda *_, **__: {})],
+        _QUORUMS,
+    ),
+    Mutant(
+        "quorum-snapshot-without-deferred-writes",
+        "A snapshot listing first reads the keys whose rows lack a stored write.",
+        "A snapshot of all replicas misses a write with w=1.",
+        lambda: [patch("kvstore.cluster.snapshots.listings._has_unsettled_keys", lambda *_, **__: False)],
+        _QUORUMS,
+    ),
+    Mutant(
+        "quorum-listing-ranked-by-ballot",
+        "A listing reads a key separately unless R replicas hold the same record.",
+        "A listing of all replicas misses a write that one replica has accepted.",
+        lambda: [patch("kvstore.cluster.coordination.reading.range_reader.merge_by_key", mutant_patches.merge_any)],
+        _ROUGH_QUORUMS,
+    ),
+    Mutant(
+        "quorum-no-handover",
+        "A coordinator that is no replica has a replica store a deferred write.",
+        "A read of all replicas misses a write that only its coordinator has.",
+        lambda: [patch.object(Handover, "is_own_copy_enough", lambda *_: True)],
+        replace(_QUORUMS, nodes=5),
+    ),
+    Mutant(
+        "quorum-merged-write-forgotten",
+        "A replica keeps a deferred write until its own record shows it.",
+        "A read that asks this replica last misses the write.",
+        lambda: [patch.object(DisplacedWrites, "_finish_if_shown", mutant_patches.finish_at_once)],
+        quorum_scenarios.OPTIONS,
+        quorum_scenarios.read_around_a_merge,
+    ),
+    Mutant(
+        "quorum-intent-taken-for-aborted",
+        "A weak read that overlaps every majority waits for the outcome of a transaction.",
+        "It returns the value that a committed transaction has replaced.",
+        lambda: [patch.object(KeyReader, "begin_read", mutant_patches.read_without_outcome_lookup)],
+        _QUORUMS,
     ),
 )
 BY_NAME = {mutant.name: mutant for mutant in MUTANTS}

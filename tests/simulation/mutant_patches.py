@@ -5,7 +5,7 @@ Each replacement has the signature of the function that it replaces.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Generator, Sequence
+from collections.abc import Callable, Collection, Generator, Iterable, Sequence
 from typing import Any
 from unittest.mock import patch
 
@@ -13,9 +13,10 @@ from msgspec import structs
 from msgspec.structs import replace
 
 from kvstore.cluster.coordination.forwarding.forwarding import ForwardedWrites
-from kvstore.cluster.coordination.reading.key_reader import _ReadRun
+from kvstore.cluster.coordination.reading.key_reader import KeyReader, _ReadRun
 from kvstore.cluster.coordination.reading.listing import KeyLister
-from kvstore.cluster.coordination.reading.range_comparison import MergedBlock
+from kvstore.cluster.coordination.reading.range_comparison import MergedBlock, merge_by_key
+from kvstore.cluster.coordination.weak_writing.displaced_writes import DisplacedWrites
 from kvstore.cluster.coordination.weak_writing.hints import HintedHandoff
 from kvstore.cluster.coordination.writing.primary import Primary
 from kvstore.cluster.history.enforcement import PolicyEnforcer
@@ -28,10 +29,11 @@ from kvstore.cluster.model.history import Entry, History, PreparedChange
 from kvstore.cluster.model.intents import ResolveIntent, TxnAttempt, TxnRecord, txn_record_of
 from kvstore.cluster.model.listing_snapshot import ListingSnapshot
 from kvstore.cluster.model.locks.state import LockState, after_acquire, after_release
-from kvstore.cluster.model.requests import ReplicasUnavailable
+from kvstore.cluster.model.requests import ReadOk, ReadRequest, ReplicasUnavailable
 from kvstore.cluster.protocol.acceptor import Acceptor, newest
 from kvstore.cluster.protocol.messages.outbox import OutboxSummary
-from kvstore.cluster.protocol.messages.replication import Accept, Accepted, NoReply, PeerResult
+from kvstore.cluster.protocol.messages.replication import Accept, Accepted, NoReply, PeerResult, RecordReply
+from kvstore.cluster.protocol.overlap import newest_lacking
 from kvstore.cluster.protocol.prepared import PreparedBallot, PreparedBallots, prepared_from
 from kvstore.cluster.protocol.quorum import JointVotes
 from kvstore.cluster.protocol.reader import Agreed, StrongRead
@@ -367,3 +369,30 @@ def marker_of_the_node(self: Any, run: int, partition: int) -> bytes:
 
 def note_delays_without_sickness(self, node_id, delays) -> None:
     self.delays[node_id] = delays
+
+
+def newest_lacking_in_records(record: Record | None, replies: Iterable[RecordReply]) -> Record | None:
+    return newest_lacking(record, [replace(reply, displaced=None) for reply in replies])
+
+
+def newest_lacking_in_displaced(record: Record | None, replies: Iterable[RecordReply]) -> Record | None:
+    return newest_lacking(record, [replace(reply, record=None) for reply in replies])
+
+
+def merge_any(blocks: Any, topology: Topology, query: Any, needed: int, *, is_strong: bool) -> Any:
+    return merge_by_key(blocks, topology, query, 0, is_strong=is_strong)
+
+
+def finish_at_once(self: DisplacedWrites, key: bytes, version: int, *_: Any) -> None:
+    self._finish(key, version)
+
+
+_begin_read = KeyReader.begin_read
+
+
+def read_without_outcome_lookup(self: KeyReader, request: ReadRequest, on_outcome: Any, **options: Any) -> None:
+    """Answer a weak read's lookup of a transaction as if the transaction had no outcome yet."""
+    if getattr(on_outcome, "__name__", "") == "on_transaction_record":
+        on_outcome(ReadOk(None, 0, ()))
+    else:
+        _begin_read(self, request, on_outcome, **options)

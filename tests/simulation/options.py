@@ -194,7 +194,7 @@ class SimulationOptions:
 
 
 def draw_options(seed: int) -> SimulationOptions:
-    """Return the options of a seed. A quarter have history clients, another outbox clients, and some a lasting cut."""
+    """Return the options of a seed. It has history clients, outbox clients, quorum clients, or a lasting cut."""
     if seed % 10 == 9:
         return draw_partition_options(seed, "progress" if seed % 20 == 9 else "later write")
     options = _draw_options_without_history(seed)
@@ -205,7 +205,7 @@ def draw_options(seed: int) -> SimulationOptions:
         options = replace(options, marker_retention_s=0.5 if seed % 8 else 0.0)
         return replace(options, outbox_clients=3, move_bytes_per_s=moved, sweep_every_s=min(options.sweep_every_s, 10))
     if seed % 4 != 2:
-        return options
+        return with_quorum_clients(options)
     random = Random(f"history of {seed}")
     return replace(
         options,
@@ -234,7 +234,8 @@ def draw_mirror_options(seed: int) -> SimulationOptions:
 
 def draw_quorum_options(seed: int) -> SimulationOptions:
     """Return a seed's options with quorum clients, whether or not the seed has them by itself."""
-    return with_quorum_clients(_draw_options_without_history(seed) if seed % 10 == 9 else draw_options(seed))
+    options = _draw_options_without_history(seed) if seed % 10 == 9 else draw_options(seed)
+    return options if options.quorum_clients else with_quorum_clients(options)
 
 
 def with_quorum_clients(options: SimulationOptions) -> SimulationOptions:

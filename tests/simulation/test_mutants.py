@@ -9,6 +9,7 @@ import pytest
 from tests.simulation.faults import BY_NAME, catch
 from tests.support.tiers import quick_first
 
+QUICK_PREFIXES = ("forgetting-", "history-", "mirror-", "outbox-", "quorum-", "sick-")
 QUICK = (
     "ack-before-commit",
     "cached-ballot-shared",
@@ -64,7 +65,7 @@ QUICK = (
     "deferred-write-vanishes",
     "requests-stay-on-broken-link",
     "round-waits-for-silent-replica",
-    *(name for name in BY_NAME if name.startswith(("forgetting-", "history-", "mirror-", "outbox-", "sick-"))),
+    *(name for name in BY_NAME if name.startswith(QUICK_PREFIXES)),
 )
 """These mutants are caught within a few seeds. Which seed catches one changes with any new protocol message."""
 
