@@ -173,7 +173,7 @@ async def test_weak_read_shows_a_committed_value_before_the_unlock(level: Level,
 async def test_weak_read_of_a_majority_shows_a_committed_value_just_after_a_weak_append() -> None:
     cluster, keys = await with_two_keys()
     node = cluster.nodes[2]
-    change = ChangeRequest(keys[0], AppendAction(b"!", ""), 0, Level.WEAK, 5.0)
+    change = ChangeRequest(keys[0], AppendAction(b"!", "", 100), 0, Level.WEAK, 5.0)
     await await_callback(partial(node.router.begin_change, change))
     await until(lambda: cluster.values_on_disk(keys[0]) == [b"old!"] * 3)
     hold_back(cluster, ResolveIntent)
