@@ -205,7 +205,7 @@ _SNAPSHOT_LISTINGS = replace(_TRANSACTIONS, snapshot_listings=0.3)
 _MIRRORS = replace(PARTITIONED, clients=2, keys=3, duration_s=3.0, loss=0.0, mirror_clients=3, mirror_delay_s=0.3)
 _ATOMIC_MIRRORS = replace(_TRANSACTIONS, keys=4, mirror_clients=3, atomic_mirrors=1.0, mirror_delay_s=0.05)
 _QUORUMS = replace(coordinator_failures.QUIET, quorum_clients=4, duration_s=4.0, think_s=0.1, delay_s=0.005)
-_ROUGH_QUORUMS = replace(_QUORUMS, timeout_s=2.0, tail=0.15, tail_s=0.2, reordering=True)
+_LOSSY_QUORUMS = replace(_QUORUMS, loss=0.1, timeout_s=0.5, think_s=0.05)
 HISTORY = replace(coordinator_failures.QUIET, history_clients=4, duration_s=3.0, think_s=0.1, delay_s=0.003)
 
 
@@ -1222,7 +1222,7 @@ MUTANTS = (
         "A read compares the weak writes in the replies with its result by version.",
         "An older value with a higher ballot hides an acknowledged write.",
         lambda: [patch.object(reader, "newest_lacking", mutant_patches.newest_lacking_in_displaced)],
-        _ROUGH_QUORUMS,
+        _LOSSY_QUORUMS,
     ),
     Mutant(
         "quorum-listing-without-deferred-writes",
@@ -1236,14 +1236,14 @@ MUTANTS = (
         "A snapshot listing first reads the keys whose rows lack a stored write.",
         "A snapshot of all replicas misses a write with w=1.",
         lambda: [patch("kvstore.cluster.snapshots.listings._has_unsettled_keys", lambda *_, **__: False)],
-        _QUORUMS,
+        _LOSSY_QUORUMS,
     ),
     Mutant(
         "quorum-listing-ranked-by-ballot",
         "A listing reads a key separately unless R replicas hold the same record.",
         "A listing of all replicas misses a write that one replica has accepted.",
         lambda: [patch("kvstore.cluster.coordination.reading.range_reader.merge_by_key", mutant_patches.merge_any)],
-        _ROUGH_QUORUMS,
+        _LOSSY_QUORUMS,
     ),
     Mutant(
         "quorum-no-handover",

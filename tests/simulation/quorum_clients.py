@@ -58,9 +58,11 @@ class QuorumClient(SimulatedClient):
         random = self.random
         while self.loop.time() < self.world.load_ends_s:
             await asyncio.sleep(random.expovariate(2 / self.options.think_s))
-            prefix = f"q{len(self.world.quorum_calls) // CALLS_PER_GROUP}/"
+            current = len(self.world.quorum_calls) // CALLS_PER_GROUP
+            only_reads = random.random() < 0.25  # A write must also outlast later restarts and membership changes.
+            prefix = f"q{random.randint(0, current) if only_reads else current}/"
             keys = random.sample(_keys_under(prefix), KEYS)
-            if random.random() < 0.8:
+            if not only_reads:
                 await self._change(keys)
             reads = (self._get, self._get, self._get, self._list, self._count)
             await asyncio.gather(*(random.choice(reads)(prefix, keys[0]) for _ in range(random.randint(1, 2))))

@@ -28,6 +28,8 @@ The other keys get none, because such operations blur the order of weak writes.
 """
 DELETE_SHARE = 0.25
 """The fraction of writes that delete. A count can be wrong only about a key that has just appeared or disappeared."""
+EARLIER_GROUP_SHARE = 0.2
+"""The fraction of steps that also read older keys, whose writes must outlast restarts and membership changes."""
 TTL_SHARE = 0.1
 """The fraction of puts that have a TTL. It is low, because such a put excuses an absent key."""
 TTL_S = 0.3
@@ -79,6 +81,11 @@ class QuorumWorkload(RotatingKeyWorkload):
         await write(worker if quorum.level == "strong" else self._at_random_node(worker), key, quorum)
         reads = self._draw_quorum(worker), quorum.smallest_overlap(rng.choice(LEVELS))
         await asyncio.gather(*(self._read(self._at_random_node(worker), group, key, each) for each in reads))
+        if rng.random() < EARLIER_GROUP_SHARE:
+            group = self._key(rng.randrange(self._steps) // self.steps_per_key)
+            await self._read(
+                self._at_random_node(worker), group, rng.choice(_keys_of(group)), self._draw_quorum(worker)
+            )
 
     async def read_key(self, worker: WorkloadClient, key: str) -> Completion[Any]:
         """Read the group of keys named `key` at the strong level."""
