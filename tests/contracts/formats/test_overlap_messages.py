@@ -1,11 +1,17 @@
-"""Pinned messages of peer protocol 21 that carry deferred and displaced writes."""
+"""Pinned messages of peer protocol 21 for deferred and displaced writes, and for reads of one replica."""
 
 from kvstore.cluster.link.frames import ReplyFrame, RequestFrame, decode_replies, decode_requests
 from kvstore.cluster.model.requests import WriteOk
-from kvstore.cluster.protocol.messages.ranges import RangeReply
-from kvstore.cluster.protocol.messages.replication import ForwardReply, RecordReply, StoreDeferred, WriteStored
+from kvstore.cluster.protocol.messages.ranges import RangeReply, ReadRange
+from kvstore.cluster.protocol.messages.replication import (
+    ForwardReply,
+    ReadRecord,
+    RecordReply,
+    StoreDeferred,
+    WriteStored,
+)
 from kvstore.cluster.protocol.messages.snapshots import SnapshotAck
-from kvstore.storage.ranges import RangeBlock
+from kvstore.storage.ranges import KeyRange, RangeBlock, RangeQuery
 from kvstore.storage.record import Record
 
 WRITE = Record(2, 2, True, b"v")
@@ -27,3 +33,14 @@ def test_pinned_protocol_21_messages_are_decoded():
     )
     assert decode_requests(requests) == REQUESTS
     assert decode_replies(replies) == ReplyFrame(7, list(enumerate(REPLIES)))
+
+
+def test_pinned_reads_of_only_one_replica_are_decoded():
+    reads = [
+        ReadRecord(b"k", True, is_only_replica=True),
+        ReadRange(RangeQuery(KeyRange(b"a", b"b")), is_only_replica=True),
+    ]
+    written = bytes.fromhex(
+        "950708099292009501c4016bc3c2c39201946e9b93c40161c40162c20000cf4000000000000000c2c2010000c290c2c3c400"
+    )
+    assert decode_requests(written) == RequestFrame(7, 8, 9, list(enumerate(reads)))
