@@ -87,6 +87,8 @@ class FoundingCheck:
         self.informants = decode_informants(written) if written else {}
         self.claims: dict[str, ClusterClaim] = {}
         """The latest claim of each node, by name. The caller removes those of nodes that have gone silent."""
+        self._heard_directories: dict[str, dict[int, int]] = {}
+        """The data directories that each listed member last claimed to know."""
         self.has_asked = False
         """True once every listed member has answered this process, or has had the time to."""
 
@@ -101,6 +103,8 @@ class FoundingCheck:
     def record(self, own: ClusterClaim, name: str, claim: ClusterClaim, is_listed: bool) -> None:
         """Record the claim of an authenticated node. `is_listed` is True if this node knows it as a member."""
         self.claims[name] = claim
+        if is_listed and claim.directories:
+            self._heard_directories[name] = claim.directories
         if own.is_founded or not is_listed:
             return
         if claim.is_founded:
@@ -110,6 +114,18 @@ class FoundingCheck:
         if not own.is_alone and any(each.has_data for each in self._own_cluster(own)):
             # The node would not found its cluster but enter it, and one stray member must not keep it out.
             self.informants = {name: each for name, each in self.informants.items() if not each.needs_join}
+
+    def with_inherited(self, known: dict[int, int]) -> dict[int, int]:
+        """Add the data directories that only other members of this node's cluster know.
+
+        A recovery does not reveal the directory of a member that is down. If all others recovered meanwhile, that
+        member would have none in common with them, and would look like a second cluster.
+        """
+        inherited: dict[int, int] = {}
+        for heard in self._heard_directories.values():
+            if not heard.items().isdisjoint(known.items()):
+                inherited |= heard
+        return inherited | known
 
     def awaited(self, replied: Collection[str]) -> list[str]:
         """Return the informants that a new node must still hear from, given those that have replied to a heartbeat."""

@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 from contextlib import suppress
 from functools import partial
-from itertools import islice
 from zlib import crc32
 
 import structlog
@@ -89,8 +88,8 @@ class ClusterSurvey:
     def _known_directories(self) -> dict[int, int]:
         topology = self._state.topology()
         known = self._cluster.state_loss.peers.incarnations() | {self._state.node_id: self._cluster.engine.incarnation}
-        node_ids = islice(sorted(known.keys() & topology.by_node_id), DIRECTORIES_MAX)
-        return {node_id: crc32(known[node_id].encode()) for node_id in node_ids}
+        crcs = self._check.with_inherited({node_id: crc32(each.encode()) for node_id, each in known.items()})
+        return {node_id: crcs[node_id] for node_id in sorted(crcs.keys() & topology.by_node_id)[:DIRECTORIES_MAX]}
 
     def separate_nodes(self) -> dict[str, str]:
         """Return the peer addresses of the running nodes that belong to a second cluster, by name."""

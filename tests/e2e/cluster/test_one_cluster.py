@@ -301,3 +301,21 @@ def test_first_node_that_has_taken_a_write_on_a_new_disk_stays_apart(tmp_path: P
         nodes.wait_for_two_clusters("n1", "n2", "n3")
         assert nodes.get("n1").body == b"new"
         assert until_ok(lambda: nodes.get("n2")).body == b"old"
+
+
+@pytest.mark.extended
+def test_member_that_was_down_while_all_other_disks_were_replaced_is_no_second_cluster(tmp_path: Path) -> None:
+    with running(tmp_path, 5) as nodes:
+        nodes.flags += ["--replicas=5", "--clock-offset-max-s=1"]
+        nodes.found(*nodes.names)
+        with closing(Client(nodes.http_address("n1"))) as client:
+            until_ok(lambda: client.put("key", b"old", w="all"))
+        nodes.terminate("n5")
+        for name in nodes.names[:4]:
+            nodes.lose(name)
+            nodes.launch(name)
+            nodes.wait_ready(name)
+        nodes.launch("n5")
+        nodes.wait_ready("n5")
+        assert nodes.get("n5").body == b"old"
+        assert not nodes.problems("n1", "two-clusters")

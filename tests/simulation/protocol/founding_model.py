@@ -109,8 +109,11 @@ class ModelNode:
             self.has_data,
             self.topology.is_changed,
             len(self.topology.members) == 1,
-            known if is_verified and not is_lost else {},
+            self.with_inherited(known) if is_verified and not is_lost else {},
         )
+
+    def with_inherited(self, known: dict[int, int]) -> dict[int, int]:
+        return self.check.with_inherited(known)
 
     def hear(self, name: str, claim: ClusterClaim) -> None:
         self.check.record(self.claim(), name, claim, name in self.listed)
@@ -196,6 +199,13 @@ class KnowsOnlyItself(ModelNode):
         return replace(super().claim(), directories={self.node_id: self.directory})
 
 
+class InheritsNothing(ModelNode):
+    """A mutant that claims only the data directories that it has met itself."""
+
+    def with_inherited(self, known: dict[int, int]) -> dict[int, int]:
+        return known
+
+
 class NeverGivesWay(ModelNode):
     """A mutant that keeps serving an empty cluster beside one with data."""
 
@@ -245,6 +255,23 @@ class FoundingModel:
             for node, peer in permutations(self.nodes, 2):
                 self._send_heartbeat(node, peer)
         self._check_end()
+
+    def replace_all_but_one(self) -> None:
+        """Let the old members recover one after another while the last is down, and then bring that one back."""
+        *running, absent = self.old
+        for index, lost in enumerate(running):
+            running[index] = node = type(lost)(lost.node_id, lost.topology, lost.directory + 100)
+            node.origin, node.commits = OLD, 1
+            node.start("it is new")
+            for peer in running:
+                if peer is not node:
+                    self._exchange_claims(node, peer)
+                    node.peers.note_full_member(peer.node_id, str(peer.directory), 0, 1)
+            node.startup.mark_recovered()
+            for one, other in permutations(running, 2):
+                self._send_heartbeat(one, other)
+        for node in running:
+            self._send_heartbeat(absent, node)
 
     def _step(self) -> None:
         node, peer = self.random.sample(self.nodes, 2)

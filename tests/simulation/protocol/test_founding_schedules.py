@@ -8,7 +8,7 @@ from __future__ import annotations
 import pytest
 
 from tests.simulation.protocol import founding_model
-from tests.simulation.protocol.founding_model import SCENARIOS, FoundingModel, ModelNode
+from tests.simulation.protocol.founding_model import SCENARIOS, FoundingModel, ModelNode, Scenario
 from tests.support.tiers import with_seeds
 
 MUTANT_SEEDS = 500
@@ -48,3 +48,10 @@ def test_schedules_keep_one_cluster_or_keep_two_apart(scenario: str, seeds: rang
 )
 def test_schedules_catch_founding_mutant(mutant: type[ModelNode], scenario: str, broken_rule: str) -> None:
     assert any(broken_rule in violation(seed, scenario, mutant) for seed in range(MUTANT_SEEDS))
+
+
+def test_member_that_was_down_while_all_others_recovered_is_refused_only_by_a_mutant() -> None:
+    five_members = Scenario(5, (), 5)
+    FoundingModel(0, five_members).replace_all_but_one()
+    with pytest.raises(AssertionError, match="were kept apart"):
+        FoundingModel(0, five_members, founding_model.InheritsNothing).replace_all_but_one()
