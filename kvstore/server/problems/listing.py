@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from msgspec.structs import replace
+
 from kvstore.api.failures.error_mapping import rfc3339
 from kvstore.cluster.model.problems import StoreProblem
 from kvstore.server.auth.expiry import needs_renewal
@@ -26,10 +28,12 @@ ERRORS_MIN = 10
 """The statistics cover only ten seconds, in which a few errors show no lasting problem."""
 NAMED_KEYS_MAX = 3
 """The log names the other keys whose changes were dropped."""
+SPLIT_ADVICE = "A member that runs in the other cluster counts as down, so first keep only one of the two."
+_CAUSED_BY_SPLIT = (Kind.MEMBER_DOWN.label, Kind.NO_QUORUM.label)
 
 
 def list_problems(overview: members.Overview, facts: ClusterFacts, caller: Caller, now_ms: int) -> list[StoreProblem]:
-    return by_severity(
+    problems = by_severity(
         (
             *members.cluster_problems(overview, facts.reports),
             *_member_problems(overview, facts),
@@ -41,6 +45,9 @@ def list_problems(overview: members.Overview, facts: ClusterFacts, caller: Calle
             *_store_problems(facts, now_ms),
         )
     )
+    if any(problem.kind == Kind.TWO_CLUSTERS.label for problem in problems):
+        return [replace(each, action=SPLIT_ADVICE) if each.kind in _CAUSED_BY_SPLIT else each for each in problems]
+    return problems
 
 
 def _member_problems(overview: members.Overview, facts: ClusterFacts) -> Iterator[StoreProblem]:

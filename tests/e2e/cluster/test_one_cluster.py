@@ -280,6 +280,7 @@ def test_two_clusters_report_each_other_and_keep_their_data(tmp_path: Path, list
             advice = nodes.cli(name)("status").err
             assert advice.count("Two clusters have formed") == 1
             assert "--join" in advice
+            assert "Start it" not in advice
         assert until_ok(lambda: nodes.get("n1", consistency="eventual")).body == b"old"
         assert until_ok(lambda: nodes.get("n2")).body == b"new"
 
