@@ -73,17 +73,8 @@ _SINGLE_KEY_REQUESTS = frozenset({Forward, *get_args(ReplicaRequest)})
 _RANGE_READS = frozenset({ReadRange, ReadMarkedRange, ReadSnapshot, ReadSnapshotRange})
 RANGE_READ_KEYS = 50
 """When client traffic is measured, a page of a listing or a backup counts as this many keys."""
-_REFRESH_READS = tuple(
-    read
-    for key in (TOKENS_KEY, POLICIES_KEY)
-    for read in (
-        DigestRead([key]),
-        ReadRecord(key, value=True),
-        ReadRecord(key, value=False),
-        ReadRecord(key, value=True, is_only_replica=True),
-    )
-)
-"""The reads with which nodes refresh the access tokens and the policies. They are not client traffic."""
+_REFRESHED_KEYS = (TOKENS_KEY, POLICIES_KEY)
+"""The keys that nodes read to refresh the access tokens and the policies. Those reads are not client traffic."""
 
 
 class RequestDispatcher:
@@ -222,12 +213,13 @@ class RequestDispatcher:
     async def _read_range(self, request: ReadRange) -> RangeReply | Unhealthy:
         """Read a block, and name the keys whose rows lacked a displaced write before the read or do so after it."""
         query, displaced = request.query, self._replica.states.displaced
-        before = displaced.lacking_in(query.keys)
+        lacking_in = partial(displaced.lacking_in, with_deferred=request.wants_deferred)
+        before = lacking_in(query.keys)
         reply = await self._replica.read_range(query, is_only_replica=request.is_only_replica)
         if isinstance(reply, Unhealthy) or not (before or displaced.newest):
             return reply
         covered = query.keys if reply.block.last is None else query.keys.through(reply.block.last)
-        lacking = {key: size for key, size in before.items() if key in covered} | displaced.lacking_in(covered)
+        lacking = {key: size for key, size in before.items() if key in covered} | lacking_in(covered)
         return replace(reply, lacking=first_lacking(lacking, reverse=query.keys.reverse))
 
 
@@ -238,8 +230,10 @@ def _client_keys(request: PeerRequest) -> int:
     if type(request) in _RANGE_READS:
         return RANGE_READ_KEYS
     if type(request) is DigestRead:
-        return 0 if request in _REFRESH_READS else len(request.keys)
-    return int(type(request) in _SINGLE_KEY_REQUESTS and request not in _REFRESH_READS)
+        return 0 if len(request.keys) == 1 and request.keys[0] in _REFRESHED_KEYS else len(request.keys)
+    if type(request) is ReadRecord:
+        return int(request.key not in _REFRESHED_KEYS)
+    return int(type(request) in _SINGLE_KEY_REQUESTS)
 
 
 def _inline(serve: Callable[[Any, Respond, int], None]) -> Handler:

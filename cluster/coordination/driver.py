@@ -15,6 +15,8 @@ from functools import partial
 from random import Random
 from typing import Any, assert_never
 
+from msgspec.structs import replace
+
 from kvstore.cluster.link.outgoing import OnReply
 from kvstore.cluster.link.transport import Transport
 from kvstore.cluster.membership.health import PeerHealth
@@ -280,7 +282,7 @@ class ProtocolDriver(HasDeadline):
             request = step.request
             if node_id == step.value_from:
                 assert type(request) is ReadRecord
-                request = ReadRecord(request.key, value=True)
+                request = replace(request, value=True)
             context.transport.send(node_id, context.for_epoch(self.epoch, request), round_.on_reply)
 
     def _back_off(self, backoff: Backoff) -> None:

@@ -4,7 +4,8 @@ Overlapping quorums guarantee that one of the R replicas has acknowledged the wr
 weak write, though. The replica may have deferred the write, or a strong proposal may have displaced it, and an older
 value may have the higher ballot because it was proposed again or got a new TTL. Three rules close these gaps:
 
-1. A replica's reply to a read includes its newest deferred or displaced write of the key.
+1. A replica's reply to a read includes its newest displaced write of the key. That may be a deferred write, unless
+   the read is strong and R < N: such a read need not see a write with W = 1, and would have to wait for its merge.
 2. A replica keeps such a write until its own record shows it, and not only until a majority has committed it. A read
    can ask the other replicas before that commit, and this one afterwards.
 3. A read compares each weak write in the replies with its result by version, as a merge would (reader.py).

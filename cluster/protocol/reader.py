@@ -19,6 +19,7 @@ from __future__ import annotations
 
 from collections.abc import Generator, Mapping
 from dataclasses import KW_ONLY, dataclass, field
+from functools import partial
 
 import msgspec
 
@@ -69,6 +70,8 @@ class _Read:
 @dataclass(eq=False, kw_only=True)
 class StrongRead(_Read):
     majority: int
+    reads_all: bool = False
+    """True if `needed` is the number of replicas, so that the read must find deferred writes too."""
 
     def run(self) -> Steps:
         """Run the strong read as a generator that yields the requests to send.
@@ -76,9 +79,8 @@ class StrongRead(_Read):
         Return the record that a majority holds, or NeedsReadBack if the key's primary must decide.
         """
         nearest = self.first[0]
-        replies = yield SendRequest(
-            ReadRecord(self.key, value=False), self.needed, self.first, value_from=nearest, hedge=True
-        )
+        read = partial(ReadRecord, self.key, wants_deferred=self.reads_all)
+        replies = yield SendRequest(read(value=False), self.needed, self.first, value_from=nearest, hedge=True)
         held = self._store_records(replies)
         agreed = self._agreement(held)
         has_value = agreed is not None and nearest in held and ballot_in(held[nearest]) == ballot_in(agreed.record)
@@ -86,7 +88,7 @@ class StrongRead(_Read):
             return agreed
         attempt = 0
         while True:
-            replies = yield SendRequest(ReadRecord(self.key, value=True), self.needed, linger=True)
+            replies = yield SendRequest(read(value=True), self.needed, linger=True)
             held = self._store_records(replies)
             if self.votes(held) >= self.needed:
                 result = self._agreement(held) or (yield from self.write_back(held))
@@ -151,7 +153,7 @@ class WeakRead(_Read):
 
     def run(self) -> Generator[SendRequest | Backoff, Replies, NewestRecord]:
         """Yield the read requests to send, and return the newest record once enough replicas have replied."""
-        read = ReadRecord(self.key, value=True, is_only_replica=self.needed == 1)
+        read = ReadRecord(self.key, value=True, is_only_replica=self.needed == 1, wants_deferred=True)
         replies = yield SendRequest(read, self.needed, self.first, hedge=True)
         attempt = 0
         while True:

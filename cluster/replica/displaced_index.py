@@ -13,36 +13,44 @@ from kvstore.cluster.model.key_set import KeySet
 from kvstore.cluster.protocol.limits import LACKING_KEYS_MAX
 from kvstore.cluster.protocol.overlap import lacks
 from kvstore.cluster.replica.record_cache import RecordCache
-from kvstore.storage.group_commit import GroupCommit
 from kvstore.storage.ranges import KeyRange
-from kvstore.storage.record import Record
+from kvstore.storage.record import Record, is_intent
 
 
 class DisplacedIndex:
-    def __init__(self, cache: RecordCache, commits: GroupCommit) -> None:
-        self._cache = cache
-        self._commits = commits
-        self.newest: dict[bytes, Record] = {}
+    """A deferred write has only one acknowledgement, so most reads may ignore it, and need not wait for its merge."""
 
-    def add(self, key: bytes, write: Record) -> None:
-        if write.version >= self.newest.get(key, write).version:
-            self.newest[key] = write
+    def __init__(self, cache: RecordCache) -> None:
+        self._cache = cache
+        self.newest: dict[bytes, Record] = {}
+        self._newest_accepted: dict[bytes, Record] = {}
+        """The same, but only among the writes that this replica may once have accepted."""
+
+    def add(self, key: bytes, write: Record, *, was_accepted: bool) -> None:
+        for writes in (self.newest, self._newest_accepted) if was_accepted else (self.newest,):
+            if write.version >= writes.get(key, write).version:
+                writes[key] = write
 
     def remove_up_to(self, key: bytes, version: int) -> None:
-        if key in self.newest and self.newest[key].version <= version:
-            del self.newest[key]
+        for writes in (self.newest, self._newest_accepted):
+            if key in writes and writes[key].version <= version:
+                del writes[key]
 
-    def is_lacking(self, key: bytes, record: Record | None) -> bool:
-        """Return True if the key has a stored write that `record` does not reflect."""
-        return key in self.newest and lacks(record, self.newest[key])
+    def writes(self, with_deferred: bool) -> Mapping[bytes, Record]:
+        return self.newest if with_deferred else self._newest_accepted
 
-    def lacking_in(self, keys: KeyRange | KeySet) -> dict[bytes, int]:
-        """Return those of the keys whose rows on disk may lack a stored write, each with the size of that write."""
+    def is_lacking(self, key: bytes, record: Record | None, with_deferred: bool) -> bool:
+        """Return True if the key has a stored write that `record` does not reflect. No read returns an intent."""
+        write = self.writes(with_deferred).get(key)
+        return write is not None and not is_intent(record) and lacks(record, write)
+
+    def lacking_in(self, keys: KeyRange | KeySet, with_deferred: bool) -> dict[bytes, int]:
+        """Return those of the keys whose records may lack a stored write, each with the size of that write."""
+        writes = self.writes(with_deferred)
         found = {}
-        for key in filter(keys.__contains__, self.newest):
-            entry = self._cache.get(key)
-            if entry is None or entry.ticket > self._commits.committed or self.is_lacking(key, entry.state.record):
-                found[key] = len(self.newest[key].value or b"")
+        for key in filter(keys.__contains__, writes):
+            if (entry := self._cache.get(key)) is None or lacks(entry.state.record, writes[key]):
+                found[key] = len(writes[key].value or b"")
         return found
 
 

@@ -100,8 +100,8 @@ class Replica:
         elif entry is None:
             self._loader.submit(request, respond, token)
         elif type(request) is ReadRecord:
-            found = _read_reply(entry.state.record, self._displaced.newest.get(request.key), request.value)
-            self._reply(entry.ticket, respond, token, found)
+            displaced = self._displaced.writes(request.wants_deferred).get(request.key)
+            self._reply(entry.ticket, respond, token, _read_reply(entry.state.record, displaced, request.value))
         else:
             reply = self._decide(request, entry)
             self._reply(entry.ticket, respond, token, reply)
@@ -304,8 +304,9 @@ class Replica:
         """Reply with the ballot of each key, or with UNKNOWN_BALLOT for a key that needs a read of its own."""
         states = self._readable_states(digest_read.keys)
         if self._displaced.newest:
+            is_lacking = partial(self._displaced.is_lacking, with_deferred=digest_read.wants_deferred)
             states = [
-                None if state is None or self._displaced.is_lacking(key, state.record) else state
+                None if state is None or is_lacking(key, state.record) else state
                 for key, state in zip(digest_read.keys, states, strict=True)
             ]
         respond(token, DigestReply([UNKNOWN_BALLOT if state is None else state.ballot for state in states]))

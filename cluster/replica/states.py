@@ -50,7 +50,7 @@ class KeyStates:
         self.on_displaced = on_displaced
         """Is called after an overwritten weak write has been saved on disk to be proposed again."""
         self.cache = RecordCache(cache_bytes_max)
-        self.displaced = DisplacedIndex(self.cache, commits)
+        self.displaced = DisplacedIndex(self.cache)
         self.held_locks = HeldLocks()
         self.corrupt: dict[bytes, str] = {}
         """The keys whose checksum did not match, each with an error message. The replica rejects requests for them."""
@@ -150,7 +150,7 @@ class KeyStates:
 
     def _displace(self, key: bytes, record: Record) -> int:
         """Save a record that an accept has replaced. Reads see it at once, because their replies await the commit."""
-        self.displaced.add(key, record)
+        self.displaced.add(key, record, was_accepted=True)
         return self._write_displaced(key, record)
 
     def _write_displaced(self, key: bytes, record: Record) -> int:

@@ -177,9 +177,10 @@ class SnapshotListings:
             if votes_below_quorum(topology, asked, needed) is None:
                 break
         name = context.random.randbytes(12).hex()
+        reads_all = needed == topology.n
         replies = await broadcast(
             context.transport,
-            dict.fromkeys(asked, MarkRange(name, topology.epoch, list(listing.ranges))),
+            dict.fromkeys(asked, MarkRange(name, topology.epoch, list(listing.ranges), wants_deferred=reads_all)),
             listing.deadline_s - self._now_s(),
             is_enough=lambda replies: votes_below_quorum(topology, _acknowledged(replies), needed) is None,
             stragglers_s=stragglers_s,
@@ -190,7 +191,7 @@ class SnapshotListings:
             if MarkRefused(MarkRefusal.TOO_MANY) in replies.values():
                 return NodeOverloaded(1.0)
             return TimedOut(needed, votes, topology.names(marked)) if self._now_s() >= listing.deadline_s else None
-        if _has_unsettled_keys(listing, replies, reads_all=needed == topology.n):
+        if _has_unsettled_keys(listing, replies, reads_all=reads_all):
             self._services.notify(asked, DropMark(name))
             return None
         # Another listing may have skipped the values that had expired by the time to which the clock has caught up.

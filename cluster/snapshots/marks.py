@@ -111,7 +111,8 @@ class RangeMarks(OpenSnapshots[_Mark]):
             return MarkRefused(MarkRefusal.TOO_MANY)
         self._add(request.snapshot, mark := _Mark(services, request.ranges))
         self._marked = None
-        return SnapshotAck(lacking=first_lacking(services.replica.states.displaced.lacking_in(mark.keys)))
+        lacking = services.replica.states.displaced.lacking_in(mark.keys, request.wants_deferred)
+        return SnapshotAck(lacking=first_lacking(lacking))
 
     def _seal(self, name: str, expiry_ms: int) -> MarkRefused | None:
         """Seal a mark unless it is sealed already. Return the refusal if this replica cannot serve the listing."""

@@ -280,7 +280,8 @@ class Machine:
         skew_ms = (random.random() * 2 - 1) * options.skew_s * 1000
         self.clock = SimulatedClock(network.loop, skew_ms, drift, random.random() * 1e6)
         self.base_skew_ms = skew_ms
-        self._highest_skew_ms = 1000 * options.skew_s
+        self.highest_skew_ms = 1000 * options.skew_s
+        """How far any clock has been ahead. A script that moves only one clock must raise this on all machines."""
         self.directory = self.new_directory()
         self.directory_generation = 0
         """Increases whenever the data directory is replaced."""
@@ -362,8 +363,8 @@ class Machine:
         options, process = self.options, self.process
         if options.jumps_rate or process is None or not process.is_serving:
             return
-        self._highest_skew_ms = max(self._highest_skew_ms, self.clock.skew_ms)  # A script can move all clocks.
-        fastest_ms = WALL_START_MS + 1000 * self.network.loop.time() * (1 + options.drift) + self._highest_skew_ms
+        self.highest_skew_ms = max(self.highest_skew_ms, self.clock.skew_ms)  # A script can move all clocks.
+        fastest_ms = WALL_START_MS + 1000 * self.network.loop.time() * (1 + options.drift) + self.highest_skew_ms
         if (lead_ms := unix_ms_of(process.node.ballots.highest) - fastest_ms) > LEAD_MS_MAX + ROUNDING_MS:
             self.network.loop.errors.append(f"The ballots of {self.name} are {lead_ms:.0f} ms ahead of every clock")
 

@@ -277,6 +277,8 @@ async def list_at_a_slower_clock(world: SimulatedWorld) -> None:
     request = WriteRequest(KEY.encode(), b"expiring", "", Level.STRONG, 3, WITHIN_S, ttl_ms=2_000)
     await mirror.call(0, lambda node: node.router.write(request), WITHIN_S)
     world.machines[MIRROR_HOST].clock.skew_ms = 2_000
+    for machine in world.machines:
+        machine.highest_skew_ms = 2_000
     await asyncio.sleep(SETTLE_S)
     with patch.object(mirror, "node", side_effect=chain([MIRROR_HOST], repeat(0))):
         await mirror.require_current(WITHIN_S)

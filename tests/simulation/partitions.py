@@ -184,6 +184,8 @@ async def write_after_refusal_beside_silent_replica(world: SimulatedWorld) -> No
     primary, refusing, silent = world.topology.replicas_of(b"key")
     world.network.isolate(silent)
     await asyncio.sleep(GRACE_S)
+    for machine in world.machines:
+        machine.highest_skew_ms = 2_000
     ahead = Prepare(b"key", world.machines[refusing].process.node.ballots.ballot_at_age(-2_000))
     await client.send(refusing, lambda node: send_request(node.transport, refusing, ahead, 1.0))
     await client.require_progress(client.transact(primary, {"key": AddAction("1")}))

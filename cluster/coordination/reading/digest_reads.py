@@ -43,13 +43,17 @@ class DigestReads:
         self.pending: dict[int, _DigestReadCall] = {}
         """The requests that are still collecting keys, by node id."""
 
-    def add(self, node_id: int, key: bytes, record: Record | None, read: PendingRead, epoch: int) -> None:
+    def add(
+        self, node_id: int, key: bytes, record: Record | None, read: PendingRead, epoch: int, reads_all: bool = False
+    ) -> None:
         """Ask a replica, at the end of this event loop iteration, whether it holds the same record for a key."""
         if not self.pending:
             self._context.ticks.add_batch(self._flush)
         digest_read = self.pending.get(node_id)
         if digest_read is None:
             digest_read = self.pending[node_id] = _DigestReadCall(self._context, epoch)
+        if reads_all:
+            digest_read.wants_deferred = True
         digest_read.keys.append(key)
         digest_read.reads.append((read, record))
         if len(digest_read.keys) >= KEYS_MAX:
@@ -70,6 +74,7 @@ class _DigestReadCall(HasDeadline):
         """Create an empty request. `epoch` must be the oldest topology epoch among the reads that will share it."""
         self._context = context
         self.epoch = epoch
+        self.wants_deferred = False
         self.keys: list[bytes] = []
         self.reads: list[tuple[PendingRead, Record | None]] = []
 
@@ -80,7 +85,8 @@ class _DigestReadCall(HasDeadline):
         wait_s = SLOW_REPLICA_S + context.peer_health.distances.round_trip_s(node_id)
         self.slow_after_s = min(context.clock.monotonic_s() + wait_s, first_deadline_s)
         context.deadlines.add(self)
-        context.transport.send(node_id, context.for_epoch(self.epoch, DigestRead(self.keys)), self._on_reply)
+        request = DigestRead(self.keys, wants_deferred=self.wants_deferred)
+        context.transport.send(node_id, context.for_epoch(self.epoch, request), self._on_reply)
 
     def _on_reply(self, node_id: int, reply: PeerResult) -> None:
         if not self.reads:

@@ -130,10 +130,11 @@ class KeyReader:
         two_are_enough = request.needed == topology.majority == 2 and len(alive) > 1 and votes(alive[:2]) >= 2
         if is_strong and two_are_enough and alive[0] == own_id:
             state = self._replica.peek_readable(request.key)
-            if self._displaced.newest and state is not None and self._displaced.is_lacking(request.key, state.record):
+            reads_all = topology.n == 2
+            if self._displaced.newest and state and self._displaced.is_lacking(request.key, state.record, reads_all):
                 state = None
             if state is not None and not needs_read_back(self.context, state.record):
-                self._digest_reads.add(alive[1], request.key, state.record, read, topology.epoch)
+                self._digest_reads.add(alive[1], request.key, state.record, read, topology.epoch, reads_all)
                 return
         read.start()
 
@@ -168,7 +169,7 @@ class KeyReader:
     async def _read_unverified(
         self, node_id: int, request: ReadRequest, on_outcome: Callable[[ReadOutcome], None]
     ) -> None:
-        read = ReadRecord(request.key, value=True, allows_unverified=True, is_only_replica=True)
+        read = ReadRecord(request.key, value=True, allows_unverified=True, is_only_replica=True, wants_deferred=True)
         reply = await self._services.send(node_id, read, request.timeout_s)
         if isinstance(reply, RecordReply):
             self.context.ballots.absorb(NONE if reply.record is None else reply.record.ballot)
@@ -294,7 +295,9 @@ class _ReadRun:
         while votes(first) < needed:
             first = alive[: len(first) + 1]
         if request.level is Level.STRONG:
-            self._read = StrongRead(key, majority=topology.majority, needed=needed, first=first, votes=votes)
+            self._read = StrongRead(
+                key, majority=topology.majority, needed=needed, first=first, votes=votes, reads_all=needed == topology.n
+            )
         else:
             targets = alive if request.level is Level.EVENTUAL and reader.own_id not in alive else first
             self._read = WeakRead(key, needed=needed, first=targets, votes=votes)

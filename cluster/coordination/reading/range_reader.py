@@ -101,6 +101,7 @@ class _BlockRead(NamedTuple):
     snapshot: ListingSnapshot | None
     needed: int
     deadline_s: float
+    wants_deferred: bool
     lacking: dict[bytes, int]
     """The keys for which any reply has named a deferred or displaced write."""
 
@@ -145,7 +146,7 @@ class RangeReader:
         snapshot: ListingSnapshot | None = None,
     ) -> MergedBlock | ReplicasUnavailable | TimedOut:
         """Return the first part of the query's range, as `needed` replicas of each partition report it."""
-        read = _BlockRead(topology, snapshot, needed, deadline_s, {})
+        read = _BlockRead(topology, snapshot, needed, deadline_s, not is_strong or needed == topology.n, {})
         block = await self._read(read, query, is_strong)
         if isinstance(block, MergedBlock):
             block.lacking = read.lacking
@@ -154,7 +155,7 @@ class RangeReader:
     async def _read(
         self, read: _BlockRead, query: RangeQuery, is_strong: bool
     ) -> MergedBlock | ReplicasUnavailable | TimedOut:
-        topology, snapshot, needed, deadline_s, _ = read
+        topology, snapshot, needed, deadline_s, *_ = read
         alive = self._readable(topology, snapshot)
         if (fewest_votes := votes_below_quorum(topology, alive, needed)) is not None:
             merged = None if is_strong or needed > 1 else await self._read_unverified(read, query)
@@ -200,7 +201,7 @@ class RangeReader:
     def _request(self, read: _BlockRead, node_id: int, query: RangeQuery) -> PeerRequest:
         if read.snapshot is not None:
             return ReadMarkedRange(read.snapshot.name, query)
-        request: PeerRequest = ReadRange(query, is_only_replica=read.needed == 1)
+        request: PeerRequest = ReadRange(query, is_only_replica=read.needed == 1, wants_deferred=read.wants_deferred)
         if not self._reads_ranges(node_id):
             request = legacy_scans.as_scan(query)
         return self._context.for_epoch(read.topology.epoch, request)
@@ -209,7 +210,7 @@ class RangeReader:
         """Read a block from one replica of each partition, including those that restarted without a majority."""
 
         async def ask(queries: Mapping[int, RangeQuery]) -> Blocks | None:
-            request = partial(ReadRange, allows_unverified=True, is_only_replica=True)
+            request = partial(ReadRange, allows_unverified=True, is_only_replica=True, wants_deferred=True)
             requests = {node_id: request(one) for node_id, one in queries.items()}
             replies = await broadcast(self._context.transport, requests, read.deadline_s - self._now_s())
             read.note_replies(replies)

@@ -119,7 +119,7 @@ class DisplacedWrites:
         if record.version in records:
             return
         records[record.version] = record
-        self._index.add(key, record)
+        self._index.add(key, record, was_accepted=False)  # The replica has added a write that it displaced.
         partition = self._partition_of(key)
         self._versions.add(partition, (key, record.version), record.version)
         self._count += 1
@@ -129,6 +129,7 @@ class DisplacedWrites:
     def add_stored(self, key: bytes, record: Record) -> None:
         """Add a write that was found on disk at startup. If this node coordinated it, it may be a deferred write."""
         self.add(key, record)
+        self._index.add(key, record, was_accepted=True)  # The disk does not say.
         if node_id_of(record.version) == self._services.node_id:
             self._mark_deferred(key, record)
             self.superseded.outages.note_missed(record.version)
@@ -164,7 +165,7 @@ class DisplacedWrites:
         """Store a weak write on disk in place of the key's older ones, so that a hot key cannot fill the storage."""
 
         def on_durable() -> None:
-            self._remove_up_to(key, record.version - 1)
+            self._delete_up_to(key, record.version - 1)
             on_stored()
 
         self._services.replica.states.store_displaced(key, record, on_durable)
@@ -354,12 +355,14 @@ class DisplacedWrites:
                 asyncio.get_running_loop().call_soon(self._start_merges)
 
     def _remove_up_to(self, key: bytes, version: int) -> None:
-        """Delete the key's weak writes up to `version` from the retry list, once that version or a newer one is
-        committed.
-        """
+        """Forget the key's weak writes up to `version`, once that version or a newer one is committed."""
+        self._index.remove_up_to(key, version)
+        self._delete_up_to(key, version)
+
+    def _delete_up_to(self, key: bytes, version: int) -> None:
+        """Delete the key's weak writes up to `version` from the disk and from the retry list."""
         if key in self.deferred and self.deferred[key].version <= version:
             del self.deferred[key]
-        self._index.remove_up_to(key, version)
         records = self._records.get(key, {})
         partition = self._partition_of(key)
         for old in [old for old in records if old <= version]:

@@ -328,9 +328,11 @@ class WeakWriteRun(HasDeadline):
     def _failure(self, reason: str = "") -> Unknown | ReplicasUnavailable:
         names = tuple(sorted(self._protocol.acknowledged_by))
         needed = self._write.batch.needed
+        holders = [node_id for node_id in self._node_ids if self._topology.name_of(node_id) in names]
+        got = self._topology.votes_of(self._key)(holders)  # During a membership change, the weaker replica set counts.
         if self._protocol.may_be_applied or self._phase is Phase.STORING:
-            return Unknown(needed, len(names), names, self._record.version)
-        return ReplicasUnavailable(needed, len(names), names, reason)
+            return Unknown(needed, got, names, self._record.version)
+        return ReplicasUnavailable(needed, got, names, reason)
 
     def _report(self, outcome: WriteOutcome) -> None:
         if self._phase is not Phase.REPORTED:

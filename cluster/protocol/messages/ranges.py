@@ -26,3 +26,5 @@ class ReadRange(Struct, frozen=True, array_like=True, omit_defaults=True, gc=Fal
     """True for a weak read that no verified replica can serve. See NodeHealth.serves_weak_alone."""
     is_only_replica: bool = False
     """True if the read asks no other replica, so that this one must have checked its rows (replica/leaf_trust.py)."""
+    wants_deferred: bool = False
+    """As in ReadRecord."""

@@ -229,9 +229,11 @@ class ReadRecord(msgspec.Struct, frozen=True, array_like=True, omit_defaults=Tru
     """True for a weak read that no verified replica can serve. See NodeHealth.serves_weak_alone."""
     is_only_replica: bool = False
     """True if the read asks no other replica, so that this one must have checked its rows (replica/leaf_trust.py)."""
+    wants_deferred: bool = False
+    """True if the reply must also show a deferred write, and not only one that the replica had accepted."""
 
 
-class DigestRead(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=6):
+class DigestRead(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, gc=False, tag=6):
     """Asks a replica which record it holds for each of several keys. The reply has only ballots, and no values.
 
     The replica reports only what it knows without waiting.
@@ -240,6 +242,8 @@ class DigestRead(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=6):
     keys: list[Key]
     wants_sizes: bool = False
     """Asks for the sizes of the values in place of the ballots. Older nodes ignore it, and send no sizes."""
+    wants_deferred: bool = False
+    """As in ReadRecord."""
 
 
 class Prepare(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=2):

@@ -109,12 +109,14 @@ class HoldReply(Struct, frozen=True, array_like=True, gc=False, tag=113):
     """True if no write to the held range is running on the member."""
 
 
-class MarkRange(Struct, frozen=True, array_like=True, gc=False, tag=112):
+class MarkRange(Struct, frozen=True, array_like=True, omit_defaults=True, gc=False, tag=112):
     """Asks a replica to preserve the current records of some key ranges."""
 
     snapshot: str
     epoch: int
     ranges: list[KeyRange]
+    wants_deferred: bool = False
+    """As in ReadRecord."""
 
 
 class SealRange(Struct, frozen=True, array_like=True, gc=False, tag=113):

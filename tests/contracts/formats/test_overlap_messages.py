@@ -4,13 +4,14 @@ from kvstore.cluster.link.frames import ReplyFrame, RequestFrame, decode_replies
 from kvstore.cluster.model.requests import WriteOk
 from kvstore.cluster.protocol.messages.ranges import RangeReply, ReadRange
 from kvstore.cluster.protocol.messages.replication import (
+    DigestRead,
     ForwardReply,
     ReadRecord,
     RecordReply,
     StoreDeferred,
     WriteStored,
 )
-from kvstore.cluster.protocol.messages.snapshots import SnapshotAck
+from kvstore.cluster.protocol.messages.snapshots import MarkRange, SnapshotAck
 from kvstore.storage.ranges import KeyRange, RangeBlock, RangeQuery
 from kvstore.storage.record import Record
 
@@ -42,5 +43,19 @@ def test_pinned_reads_of_only_one_replica_are_decoded():
     ]
     written = bytes.fromhex(
         "950708099292009501c4016bc3c2c39201946e9b93c40161c40162c20000cf4000000000000000c2c2010000c290c2c3c400"
+    )
+    assert decode_requests(written) == RequestFrame(7, 8, 9, list(enumerate(reads)))
+
+
+def test_pinned_reads_that_want_deferred_writes_are_decoded():
+    reads = [
+        ReadRecord(b"k", True, wants_deferred=True),
+        DigestRead([b"k"], wants_deferred=True),
+        ReadRange(RangeQuery(KeyRange(b"a", b"b")), wants_deferred=True),
+        MarkRange("name", 1, [], wants_deferred=True),
+    ]
+    written = bytes.fromhex(
+        "950708099492009601c4016bc3c2c2c39201940691c4016bc2c39202956e9b93c40161c40162c20000cf4000000000000000"
+        "c2c2010000c290c2c2c392039570a46e616d650190c3c400"
     )
     assert decode_requests(written) == RequestFrame(7, 8, 9, list(enumerate(reads)))

@@ -32,7 +32,9 @@ def shared_disk(tmp_path: Path) -> Iterator[Path]:
     subprocess.run(["umount", str(tmp_path)], check=True)
 
 
-def check_cause_is_named(cluster: ClusterHarness, client: Client, cause: str, *, with_requests: bool = True) -> None:
+def check_cause_is_named(
+    cluster: ClusterHarness, client: Client, cause: str, *, with_requests: bool = True, advice: str = ""
+) -> None:
     wait_until(lambda: cause in unready_reasons(client), f"n1 to report {cause}")
     cli = Cli([cluster.url("n1")])
     texts = [unready_reasons(client), cli("status").out.decode(), cli("health").err]
@@ -42,7 +44,7 @@ def check_cause_is_named(cluster: ClusterHarness, client: Client, cause: str, *,
         texts.append(client.call("POST", "/v1/batch?timeout=1s", batch, JSON).json()["results"][0]["detail"])
     for text in texts:
         assert cause in text
-        assert not [words for words in MISLEADING if words in text], text
+        assert not [words for words in MISLEADING if words in text and words != advice], text
 
 
 def test_full_disks_are_not_reported_as_a_lost_quorum(shared_disk: Path) -> None:
@@ -84,7 +86,7 @@ def test_forced_recovery_keeps_the_keys_when_two_nodes_have_lost_their_data(tmp_
         for name in ("n2", "n3"):
             shutil.rmtree(cluster.data(name))
             cluster.spawn(name)
-        check_cause_is_named(cluster, n1, "n2, n3: recovering lost data")
+        check_cause_is_named(cluster, n1, "n2, n3: recovering lost data", advice="cluster recover")
         wait_until(lambda: is_up(clients["n2"]), "n2 to respond")
         wait_until(lambda: "from n3 (n3: recovering lost data)" in unready_reasons(clients["n2"]), "n2 to wait for n3")
         assert Cli([cluster.url("n1")])("cluster", "recover", "--accept-data-loss").code == 0

@@ -87,7 +87,7 @@ class OverlapModel(RegisterModel):
         shown = [
             version
             for version in replica.displaced_writes
-            if (rules.shows_deferred if version in self.deferred else rules.shows_displaced)
+            if (rules.shows_deferred and request.wants_deferred if version in self.deferred else rules.shows_displaced)
         ]
         return RecordReply(replica.state.record, False, replica.displaced_writes[max(shown)] if shown else None)
 
@@ -147,7 +147,9 @@ class OverlapModel(RegisterModel):
         return "ok", (self.overlap_rules.compares_versions and end.lacking) or end.record
 
     def _read_strong(self, node: int, needed: int, first: tuple[int, ...]) -> Steps:
-        read = self.overlap_rules.strong_read(KEY, majority=MAJORITY, needed=needed, first=first)
+        read = self.overlap_rules.strong_read(
+            KEY, majority=MAJORITY, needed=needed, first=first, reads_all=needed == REPLICAS
+        )
         end = yield from self._run_with_retries(read.run(), node)
         if end is None or isinstance(end, Agreed):
             return ("ok", end.record) if end else ("fail", None)

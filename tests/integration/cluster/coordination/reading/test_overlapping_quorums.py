@@ -32,7 +32,7 @@ KEY = b"in/key"
 async def with_old_value(count=4):
     cluster = await form_cluster(count)
     block_anti_entropy(cluster)
-    assert isinstance(await cluster.put(0, KEY, b"old", needed=3), WriteOk)
+    assert isinstance(await cluster.put(0, KEY, b"old", needed=cluster.topology.n), WriteOk)
     await asyncio.sleep(0.01)
     return cluster
 
@@ -178,12 +178,31 @@ async def test_listing_finds_more_deferred_writes_than_one_reply_names(reverse):
     assert [row.value for row in page.entries] == [b"new"] * len(keys)
 
 
-async def test_strong_read_of_a_majority_does_not_wait_for_a_deferred_write_of_another_node():
+@pytest.mark.parametrize("read", [get, listing, snapshot])
+async def test_strong_read_of_a_majority_does_not_wait_for_a_deferred_write_of_another_node(read):
     cluster = await with_old_value(3)
     primary, other, _ = cluster.topology.replicas_of(KEY)
     await deferred_at_a_replica(cluster, b"new")
+    cluster.network.cut_off(other)
     cluster.network.add_rule(Delivery.SILENT, Forward, Prepare, Accept)
-    assert [await get(cluster, via, Level.STRONG, 2) for via in (primary, primary, other, other)] == [b"old"] * 4
+    assert await read(cluster, primary, Level.STRONG, 2) == b"old"
+
+
+@pytest.mark.parametrize("read", [get, listing, snapshot])
+async def test_default_strong_read_of_two_replicas_finds_a_deferred_write(read):
+    cluster = await with_old_value(2)
+    primary, other = cluster.topology.replicas_of(KEY)
+    await put_without_merge(cluster, other, b"new")
+    assert await read(cluster, primary, Level.STRONG, 2) == b"new"
+
+
+async def test_displaced_write_stays_visible_after_a_deferred_one_has_replaced_it_on_disk():
+    cluster = await with_old_value(3)
+    first, second, third = cluster.topology.replicas_of(KEY)
+    await displaced_after_two_acknowledgements(cluster, b"new")
+    await cluster.send(first, StoreDeferred(KEY, new_weak_record(cluster, b"new")))
+    cluster.network.cut_off(second)
+    assert await get(cluster, third, Level.STRONG, 2) == b"new"
 
 
 async def test_replica_shows_a_merged_write_until_its_own_record_has_it():
