@@ -24,7 +24,7 @@ class DisplacedIndex:
         self._cache = cache
         self.newest: dict[bytes, Record] = {}
         self._newest_accepted: dict[bytes, Record] = {}
-        """The same, but only among the writes that this replica may once have accepted."""
+        """The newest stored write of each key among those that this replica may once have accepted."""
 
     def add(self, key: bytes, write: Record, *, was_accepted: bool) -> None:
         for writes in (self.newest, self._newest_accepted) if was_accepted else (self.newest,):
