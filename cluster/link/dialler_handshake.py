@@ -21,7 +21,7 @@ from kvstore.cluster.link.handshake import (
     compute_proof,
     decode_handshake,
     encode_handshake,
-    is_valid_proof,
+    find_proven_secret,
 )
 from kvstore.cluster.membership.founding import ClusterClaim
 
@@ -34,10 +34,12 @@ class DiallingConnection(FramedConnection):
     """
 
     _hello: Hello
+    _shared_secret: bytes
+    """The secret that the listener has proved, and that this node proves in return."""
 
-    def __init__(self, secret: bytes) -> None:
+    def __init__(self, secrets: tuple[bytes, ...]) -> None:
         super().__init__()
-        self._secret = secret
+        self._secrets = secrets
         self.claimed_identity: NodeIdentity | None = None
         """The identity that the listening node claimed in its handshake reply. It may not be authenticated yet."""
         self.identity: NodeIdentity | None = None
@@ -101,7 +103,7 @@ class DiallingConnection(FramedConnection):
         size.
         """
         self.frame_bytes_max = FRAME_BYTES_MAX
-        proof = compute_proof(self._secret, DIALLER_ROLE, self._hello, welcome.identity, welcome.nonce)
+        proof = compute_proof(self._shared_secret, DIALLER_ROLE, self._hello, welcome.identity, welcome.nonce)
         self.send_frame(encode_handshake(Proof(proof, epoch, own_address, claim=claim, asked=asked)))
 
     def _verify(self, welcome: Welcome) -> None:
@@ -114,5 +116,8 @@ class DiallingConnection(FramedConnection):
                 raise PeerProtocolError(reason)
             if listener.name != hello.dialled:
                 raise PeerProtocolError(f"Wrong node: {hello.dialled} was dialled, but {listener.name} answered")
-        if not is_valid_proof(welcome.proof, self._secret, LISTENER_ROLE, hello, listener, welcome.nonce):
+        proofs = welcome.proof, welcome.second_proof
+        secret = find_proven_secret(proofs, self._secrets, LISTENER_ROLE, hello, listener, welcome.nonce)
+        if secret is None:
             raise PeerProtocolError(WRONG_SECRET)
+        self._shared_secret = secret

@@ -9,9 +9,9 @@ includes its claim (membership/founding.py) gets the member's claim in return, w
 from __future__ import annotations
 
 import asyncio
-import secrets
 from collections.abc import Callable
 from dataclasses import dataclass
+from secrets import token_bytes
 
 from kvstore.cluster.link.dialler_handshake import DiallingConnection
 from kvstore.cluster.link.handshake import (
@@ -51,7 +51,7 @@ async def fetch_topology(
     host: str,
     port: int,
     identity: NodeIdentity,
-    secret: bytes,
+    secrets: tuple[bytes, ...],
     join_address: tuple[str, int] | None = None,
     tls: TlsProvider | None = None,
 ) -> Topology | DiscoveryFailure:
@@ -59,7 +59,7 @@ async def fetch_topology(
 
     Pass this node's own peer address as `join_address` to ask to be admitted to the cluster.
     """
-    return await _discover(_DiscoveryConnection(identity, secret, join_address), host, port, tls)
+    return await _discover(_DiscoveryConnection(identity, secrets, join_address), host, port, tls)
 
 
 async def fetch_identity(host: str, port: int, identity: NodeIdentity) -> NodeIdentity | None:
@@ -67,7 +67,7 @@ async def fetch_identity(host: str, port: int, identity: NodeIdentity) -> NodeId
 
     The caller needs neither the cluster secret nor a certificate, so the identity is not verified.
     """
-    connection = _DiscoveryConnection(identity, b"", None)
+    connection = _DiscoveryConnection(identity, (b"",), None)
     await _discover(connection, host, port, None)
     return connection.claimed_identity
 
@@ -108,14 +108,16 @@ async def _discover(
 class _DiscoveryConnection(DiallingConnection):
     """A connection to another node that runs the handshake only to fetch that node's cluster topology."""
 
-    def __init__(self, own_identity: NodeIdentity, secret: bytes, join_address: tuple[str, int] | None) -> None:
-        super().__init__(secret)
+    def __init__(
+        self, own_identity: NodeIdentity, secrets: tuple[bytes, ...], join_address: tuple[str, int] | None
+    ) -> None:
+        super().__init__(secrets)
         self._own_identity = own_identity
         self._join_address = join_address
         self.result: asyncio.Future[Topology | DiscoveryFailure] = asyncio.get_running_loop().create_future()
 
     def make_hello(self) -> Hello:
-        return Hello(self._own_identity, ANY_NODE, secrets.token_bytes(NONCE_BYTES))
+        return Hello(self._own_identity, ANY_NODE, token_bytes(NONCE_BYTES))
 
     def data_received(self, data: bytes) -> None:
         if self.identity is None and data.startswith(b"HTTP/"):
@@ -154,7 +156,7 @@ class _ClaimConnection(_DiscoveryConnection):
     """A connection to another node that runs the handshake only to exchange claims."""
 
     def __init__(self, local: LocalNode, asked: str, on_answering: Callable[[], None]) -> None:
-        super().__init__(local.identity(), local.secret, None)
+        super().__init__(local.identity(), local.secrets, None)
         self._local = local
         self._asked = asked
         self._on_answering = on_answering

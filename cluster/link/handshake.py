@@ -9,6 +9,9 @@ Each proof is an HMAC over both nonces, both identities and the sender's role, s
 nor reflected back to its sender. Later traffic is encrypted and signed only if the connection uses TLS (tls.py). With
 TLS, each node's certificate must also contain its node name.
 
+While the cluster secret is being changed, a node has two secrets. The listener proves both, and the dialler replies
+with one that they share. Releases up to 0.5.0 check only the listener's first proof.
+
 A copy of a node's data directory has the same node name, cluster id and secret as the original, so a node on a copy
 could pass for the member. Before the listener sends HandshakeReady, it therefore connects to the member's address in
 the topology. It accepts the dialler only if the same process answers there (see check_caller_identity).
@@ -21,6 +24,7 @@ from __future__ import annotations
 import codecs
 import hmac
 import json
+from collections.abc import Sequence
 from hashlib import sha256
 
 import msgspec
@@ -39,7 +43,10 @@ DIALLER_ROLE = "dialler"
 """The role name in the dialling node's proof. It is part of the HMAC input, so it must never change."""
 LISTENER_ROLE = "listener"
 """The role name in the listening node's proof. It is part of the HMAC input, so it must never change."""
-WRONG_SECRET = "Authentication failed: wrong cluster secret. Give all nodes the same --cluster-secret-file"
+WRONG_SECRET = (
+    "Authentication failed: wrong cluster secret. Give all nodes the same --cluster-secret-file, "
+    "or use --second-secret-file while you change it"
+)
 OUT_OF_ORDER = "Protocol error: a handshake message arrived out of order"
 HANDSHAKE_TIMED_OUT = "Timeout: the peer handshake did not finish in time"
 TLS_ONLY = "TLS required: the peer accepts only TLS connections. Give this node a certificate and --peer-tls-ca"
@@ -108,6 +115,8 @@ class Welcome(msgspec.Struct, frozen=True, array_like=True, tag=2):
     identity: NodeIdentity
     nonce: bytes
     proof: bytes
+    second_proof: bytes = b""
+    """The proof of the listener's second secret, if it has one. Older releases send none."""
 
 
 class Proof(msgspec.Struct, frozen=True, array_like=True, tag=3):
@@ -203,11 +212,15 @@ def _normalize_secret(secret: bytes) -> bytes:
     return text.strip().encode() if encoding in _BOM_ENCODINGS or text.isascii() else secret
 
 
-def is_valid_proof(
-    proof: bytes, secret: bytes, role: str, hello: Hello, listener: NodeIdentity, listener_nonce: bytes
-) -> bool:
-    """Check a peer's proof of the cluster secret, in constant time."""
-    return hmac.compare_digest(proof, compute_proof(secret, role, hello, listener, listener_nonce))
+def find_proven_secret(
+    proofs: Sequence[bytes], secrets: Sequence[bytes], role: str, hello: Hello, listener: NodeIdentity, nonce: bytes
+) -> bytes | None:
+    """Return the first of `secrets` that one of a peer's proofs matches, or None. `nonce` is the listener's."""
+    for secret in secrets:
+        expected = compute_proof(secret, role, hello, listener, nonce)
+        if any(hmac.compare_digest(proof, expected) for proof in proofs):
+            return secret
+    return None
 
 
 def check_caller_identity(name: str, address: str, caller: NodeIdentity, found: NodeIdentity | str) -> str | None:

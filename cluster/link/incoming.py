@@ -47,7 +47,7 @@ from kvstore.cluster.link.handshake import (
     compute_proof,
     decode_handshake,
     encode_handshake,
-    is_valid_proof,
+    find_proven_secret,
     peer_port_response,
 )
 from kvstore.cluster.link.local_node import LocalNode
@@ -228,15 +228,15 @@ class _IncomingConnection(FramedConnection):
         self._hello = hello
         self._own_identity = own
         self._nonce = local.random.randbytes(NONCE_BYTES)
-        proof = compute_proof(local.secret, LISTENER_ROLE, hello, own, self._nonce)
-        self.send_frame(encode_handshake(Welcome(own, self._nonce, proof)))
+        proofs = (compute_proof(secret, LISTENER_ROLE, hello, own, self._nonce) for secret in local.secrets)
+        self.send_frame(encode_handshake(Welcome(own, self._nonce, *proofs)))
 
     def _handle_proof(self, proof: Proof, hello: Hello, own: NodeIdentity) -> None:
         """Verify that the caller knows the cluster secret.
 
         Then send the topology if that is all the caller wants. Otherwise, start checking that the caller is a member.
         """
-        if not is_valid_proof(proof.proof, self._local.secret, DIALLER_ROLE, hello, own, self._nonce):
+        if find_proven_secret([proof.proof], self._local.secrets, DIALLER_ROLE, hello, own, self._nonce) is None:
             raise PeerProtocolError(WRONG_SECRET)
         self._own_identity = None  # Any further message before the listener's decision is out of order.
         caller = hello.identity

@@ -48,7 +48,8 @@ class LocalNode:
     """The settings and callbacks that all peer connections need from the node that they belong to."""
 
     identity: Callable[[], NodeIdentity]
-    secret: bytes
+    secrets: tuple[bytes, ...]
+    """The cluster secret, followed by the second secret if there is one. An empty secret stands for none."""
     tls: TlsProvider | None = None
     http_scheme: str = "http"
     clock: Clock

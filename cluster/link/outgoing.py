@@ -275,7 +275,7 @@ class _OutgoingConnection(DiallingConnection):
 
     def __init__(self, dialler: PeerDialler, *, only_identifies: bool = False) -> None:
         """Create a connection. With `only_identifies`, the handshake stops once the peer has proved its identity."""
-        super().__init__(dialler._local.secret)
+        super().__init__(dialler._local.secrets)
         loop = asyncio.get_running_loop()
         self._dialler = dialler
         self._node_id = dialler.peer.node_id

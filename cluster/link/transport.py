@@ -274,17 +274,17 @@ class PeerTransport:
     def _is_trusted_for_topology(self, identity: NodeIdentity) -> bool:
         """Return True if this node may take a newer topology from the caller.
 
-        A CA may also issue certificates to parties that are not nodes. So a caller that is not a known member, and has
-        shown a certificate but no cluster secret, is not trusted. The exception is a node that knows no other member,
-        and so has no other source for the topology.
+        A CA may also issue certificates to parties that are not nodes. So a node that accepts callers without a
+        cluster secret trusts only known members. The exception is a node that knows no other member, and so has no
+        other source for the topology.
         """
         members = self.local.topology().by_name
-        return self.local.tls is None or bool(self.local.secret) or identity.name in members or len(members) == 1
+        return self.local.tls is None or all(self.local.secrets) or identity.name in members or len(members) == 1
 
     async def _fetch_topology_then_decide(
         self, identity: NodeIdentity, peer: tuple[str, int], on_decision: OnDecision
     ) -> None:
-        result = await fetch_topology(*peer, self.local.identity(), self.local.secret, tls=self.local.tls)
+        result = await fetch_topology(*peer, self.local.identity(), self.local.secrets, tls=self.local.tls)
         if isinstance(result, Topology):
             self.local.on_topology(result)
         self._decide(identity, on_decision)

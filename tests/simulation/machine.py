@@ -203,7 +203,7 @@ class NodeProcess:
         self.node.anti_entropy.catches_up = options.catches_up
         self.local_node = LocalNode(
             identity=lambda: self.identity,
-            secret=b"",
+            secrets=(b"",),
             clock=self.clock,
             random=self.random,
             topology=lambda: self.topology,

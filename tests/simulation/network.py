@@ -210,7 +210,7 @@ class SimulatedNetwork:
         address: str,
         port: int,
         identity: NodeIdentity,
-        secret: bytes,
+        secrets: tuple[bytes, ...],
         candidate_address: tuple[str, int] | None,
         tls: None,
     ) -> Topology | DiscoveryFailure:

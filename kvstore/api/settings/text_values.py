@@ -142,7 +142,7 @@ def suspicious_path_part(text: str) -> str | None:
     return None if found is None else found[0].strip()
 
 
-def secret(text: str) -> bytes:
+def secret(text: str, *, may_be_empty: bool = False) -> bytes:
     """Read the secret from the file at the given path, and strip whitespace. Return b"" if the path is empty."""
     if not strip_quotes(text):
         return b""
@@ -151,6 +151,8 @@ def secret(text: str) -> bytes:
             content = file.read(SECRET_BYTES_MAX + 1)
     except OSError as error:
         raise ValueError(f"the secret file must be a file that can be read ({error.strerror})") from None
+    if may_be_empty and len(content) <= SECRET_BYTES_MAX and not content.strip():
+        return b""
     if not SECRET_BYTES_MIN <= len(content.strip()) <= SECRET_BYTES_MAX:
         raise ValueError(
             f"the secret file must have {SECRET_BYTES_MIN} to {SECRET_BYTES_MAX} bytes in it, the same on every node"

@@ -53,6 +53,7 @@ def load_config(
     if problems:
         raise ConfigError(problems)
     values["cluster_secret"] = values.pop("cluster_secret_file")
+    values["second_secret"] = values.pop("second_secret_file")
     listed_zone = next(member.zone for member in values["members"] if member.name == values["name"])
     values["zone"] = values["zone"] or listed_zone
     return NodeConfig(**values)

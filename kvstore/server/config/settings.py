@@ -115,6 +115,10 @@ def _parse_file(text: str) -> Path | None:
     return text_values.path(text) if strip_quotes(text) else None
 
 
+def _parse_second_secret(text: str) -> bytes | None:
+    return text_values.secret(text, may_be_empty=True) if strip_quotes(text) else None
+
+
 def _parse_token_file(text: str) -> Path | None:
     file = _parse_file(text)
     try:
@@ -229,6 +233,13 @@ class NodeConfig:
     )
     """The contents of the secret file. Empty if there is no secret, which is allowed only on a loopback address or with
     mutual TLS."""
+    second_secret: bytes | None = _setting(
+        _Value("FILE", "", _parse_second_secret),
+        "A file with a second cluster secret that this node also accepts. Use this only while changing the secret. An "
+        "empty file accepts nodes that have no secret.",
+        name="second_secret_file",
+        is_secret=True,
+    )
     allow_insecure: bool = _setting(
         _SWITCH, "Allow serving HTTP on a non-loopback address without TLS or without authentication."
     )
@@ -346,6 +357,11 @@ class NodeConfig:
         _Value("LEVEL", "info", one_of("debug", "info", "warning", "error")),
         "The lowest level to log: debug, info, warning or error.",
     )
+
+    @property
+    def cluster_secrets(self) -> tuple[bytes, ...]:
+        """The secrets that this node proves and accepts, starting with the cluster secret."""
+        return (self.cluster_secret,) if self.second_secret is None else (self.cluster_secret, self.second_secret)
 
     @property
     def advertised_peer(self) -> HostPort:

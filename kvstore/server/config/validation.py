@@ -106,11 +106,17 @@ def _check_exposure(values: Mapping[str, Any]) -> list[str]:
     peer = values.get("peer_listen") or values.get("peer")
     http = values.get("http")
     has_peer_tls = values.get("peer_tls_ca") and not values.get("allow_plaintext")
-    if peer and not peer.is_loopback and values.get("cluster_secret_file") == b"" and not has_peer_tls:
+    needs_secret = peer and not peer.is_loopback and not has_peer_tls
+    if needs_secret and values.get("cluster_secret_file") == b"":
         problems.append(
             f"Insecure peer port: {flag} {peer} is reachable from other machines, but nodes do not authenticate each "
             "other. Give every node the same --cluster-secret-file, use --peer-tls-ca without --allow-plaintext, "
             "or listen on 127.0.0.1"
+        )
+    elif needs_secret and values.get("second_secret_file") == b"":
+        problems.append(
+            f"Insecure peer port: {flag} {peer} is reachable from other machines, but the empty --second-secret-file "
+            "lets anyone connect. Put a secret into that file, or use --peer-tls-ca without --allow-plaintext"
         )
     is_http_exposed = http and not http.is_loopback and values.get("allow_insecure") is False
     if is_http_exposed and (weaknesses := _http_weaknesses(values)):

@@ -92,7 +92,7 @@ class Joiner:
         own = None if candidate_address is None else (candidate_address.host, candidate_address.port)
         others = [peer for peer in peers if peer != config.advertised_peer]
         requests = (
-            fetch_topology(peer.host, peer.port, self._identity(), config.cluster_secret, own, self._tls)
+            fetch_topology(peer.host, peer.port, self._identity(), config.cluster_secrets, own, self._tls)
             for peer in others
         )
         results = await asyncio.gather(*requests)

@@ -180,7 +180,7 @@ class Node:
         # The ClusterNode needs the transport and so does not exist yet. The lambdas look it up when they are called.
         local_node = LocalNode(
             identity=self._state.identity,
-            secret=self._config.cluster_secret,
+            secrets=self._config.cluster_secrets,
             tls=tls.get(PEER),
             http_scheme="https" if HTTP in tls else "http",
             clock=self._clock,

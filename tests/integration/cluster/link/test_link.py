@@ -31,6 +31,7 @@ from kvstore.cluster.link.frames import (
 from kvstore.cluster.link.handshake import (
     OTHER_CLUSTER_CODE,
     PROTOCOL_VERSION,
+    WRONG_SECRET,
     HandshakeReady,
     HandshakeRejected,
     NodeIdentity,
@@ -66,6 +67,7 @@ from kvstore.cluster.runtime.ticks import TickScheduler
 from kvstore.storage.record import Record
 
 SECRET = b"a secret that both of them know"
+SECRET_SETTINGS = [(b"",), (b"old",), (b"new",), (b"old", b"new"), (b"new", b""), (b"", b"other")]
 HOST = "127.0.0.1"
 TIMEOUT_S = 10.0
 """A generous limit for events that normally take milliseconds."""
@@ -105,7 +107,7 @@ class LinkedPair:
     def _local_node(self, name: str, topology: Callable[[], Topology]) -> LocalNode:
         return LocalNode(
             identity=lambda: _identity(name),
-            secret=SECRET,
+            secrets=(SECRET,),
             clock=SystemClock(),
             random=Random(name),
             topology=topology,
@@ -549,8 +551,21 @@ async def test_discovery_recognizes_another_cluster_by_its_code_or_by_the_text_o
 ) -> None:
     local = dataclasses.replace(pair._local_node("a", lambda: TOPOLOGY), on_discovery=lambda *_: rejection)
     pair.listener = PeerListener(local, lambda _, __, decided: decided(None))
-    failure = await fetch_topology(HOST, await pair.listen(), _identity("new"), SECRET)
+    failure = await fetch_topology(HOST, await pair.listen(), _identity("new"), (SECRET,))
     assert failure == DiscoveryFailure(f"Rejected by the peer: {rejection.reason}", is_other_cluster)
+
+
+@pytest.mark.parametrize("listening", SECRET_SETTINGS)
+@pytest.mark.parametrize("dialling", SECRET_SETTINGS)
+async def test_handshake_succeeds_only_between_nodes_that_share_a_secret(
+    pair: LinkedPair, listening: tuple[bytes, ...], dialling: tuple[bytes, ...]
+) -> None:
+    local = dataclasses.replace(
+        pair._local_node("a", lambda: TOPOLOGY), secrets=listening, on_discovery=lambda *_: None
+    )
+    pair.listener = PeerListener(local, lambda _, __, decided: decided(None))
+    result = await fetch_topology(HOST, await pair.listen(), _identity("new"), dialling)
+    assert result == (TOPOLOGY if set(listening) & set(dialling) else DiscoveryFailure(WRONG_SECRET))
 
 
 async def test_discovery_reports_a_release_that_has_no_membership_changes(pair: LinkedPair) -> None:
@@ -561,7 +576,7 @@ async def test_discovery_reports_a_release_that_has_no_membership_changes(pair: 
         _write_frame(writer, encode([5, f"{LEGACY_OTHER_CLUSTER}; compare --cluster-name"]))
         writer.close()
 
-    failure = await fetch_topology(HOST, await pair.start_fake_peer(reject), _identity("new"), SECRET)
+    failure = await fetch_topology(HOST, await pair.start_fake_peer(reject), _identity("new"), (SECRET,))
     assert isinstance(failure, DiscoveryFailure)
     assert failure.message.startswith("Version too old")
     assert not failure.is_other_cluster

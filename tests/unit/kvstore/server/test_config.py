@@ -238,6 +238,40 @@ def test_purge_delay_must_exceed_the_longest_request_plus_clock_offsets() -> Non
     assert "190" in error
 
 
+@pytest.mark.parametrize(
+    ("content", "second"), [(b"", b""), (b"\r\n", b""), (b"a secret with\ntwo lines\n", b"a secret with\ntwo lines")]
+)
+def test_second_secret_is_the_whole_file_and_may_be_empty(tmp_path: Path, content: bytes, second: bytes) -> None:
+    (file := tmp_path / "second").write_bytes(content)
+    config = load_config(VALID_FLAGS, {"KVSTORE_SECOND_SECRET_FILE": str(file)})
+    assert config.cluster_secrets == (b"", second)
+    assert "two lines" not in repr(config)
+
+
+def test_empty_variable_sets_no_second_secret() -> None:
+    assert load_config(VALID_FLAGS, {"KVSTORE_SECOND_SECRET_FILE": ""}).second_secret is None
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "words"),
+    [
+        ("0123456789abcdef", "", "the empty --second-secret-file"),
+        ("0123456789abcdef", "hunter2", "must have 16 to"),
+        (None, "0123456789abcdef", "nodes do not authenticate each other"),
+    ],
+)
+def test_second_secret_cannot_weaken_a_reachable_peer_port(
+    tmp_path: Path, first: str | None, second: str, words: str
+) -> None:
+    flags = {"peer_listen": "0.0.0.0:7101"}
+    for name, content in (("cluster_secret_file", first), ("second_secret_file", second)):
+        if content is not None:
+            (tmp_path / name).write_text(content)
+            flags[name] = str(tmp_path / name)
+    (error,) = config_errors(**flags)
+    assert words in error
+
+
 def test_short_cluster_secret_is_rejected_without_showing_it(tmp_path: Path) -> None:
     secret = tmp_path / "secret"
     secret.write_bytes(b"hunter2\n")
@@ -308,7 +342,7 @@ def test_every_setting_has_help_and_a_default_that_parses() -> None:
 @given(st.text(max_size=30))
 def test_setting_parsers_raise_only_value_errors(text: str) -> None:
     for setting in SETTINGS:
-        if setting.name in {"cluster_secret_file", "data"}:
+        if setting.name in {"cluster_secret_file", "second_secret_file", "data"}:
             continue
         with suppress(ValueError):
             setting.read(text)
