@@ -71,6 +71,8 @@ class ClusterView:
 
     topology: Topology
     """The topology under which this node serves requests."""
+    is_outside_cluster: bool
+    """True if this node serves no data because it is waiting to join, is about to leave, or was removed."""
 
     def __init__(
         self,
@@ -97,6 +99,7 @@ class ClusterView:
 
     def _follow_topology(self) -> None:
         self.topology = self._membership.topology
+        self.is_outside_cluster = self._not_serving_reason() is not None
 
     def mark_started(self) -> None:
         """Begin the PEER_WAIT_S seconds after startup in which this node is ready only if all peers are connected."""

@@ -126,6 +126,24 @@ def test_membership_change_survives_ctrl_c_and_node_crashes_until_it_is_aborted(
         assert read_values(cluster, "n4") == VALUES
 
 
+def test_node_keeps_client_connections_open_only_while_it_is_a_member(tmp_path: Path) -> None:
+    with ClusterHarness(tmp_path, 1, replicas=1) as cluster, closing(Client(cluster.http_address(cluster.add()))) as n2:
+        cli = Cli([cluster.url("n1")])
+
+        def outcomes() -> set[tuple[int, str | None]]:
+            """Repeat a request, because the second one on a connection bypasses aiohttp's parser."""
+            responses = [n2.put("key", b"value", timeout="20s") for _ in range(2)]
+            return {(response.status, response.headers.get("connection")) for response in responses}
+
+        assert outcomes() == {(503, "close")}
+        run_cluster_commands(cli, "join n2", "commit")
+        cluster.wait_ready("n2")
+        assert outcomes() == {(200, None)}
+        run_cluster_commands(cli, "leave n2", "commit")
+        wait_until(lambda: "was removed" in str(cluster.unready_reason("n2")), "n2 to learn that it was removed")
+        assert outcomes() == {(503, "close")}
+
+
 def test_replace_a_node_change_an_address_and_recover_from_a_lost_majority(tmp_path: Path) -> None:
     with ClusterHarness(tmp_path) as cluster:
         cli = Cli(cluster.endpoints)

@@ -169,7 +169,7 @@ class Router:
     def note_response(self, endpoint: str, headers: Mapping[str, str]) -> None:
         """Check a response's headers against the routing table, and schedule an early refresh if they disagree."""
         table = self._table
-        if headers.get("Connection") == "close":  # The node is shutting down.
+        if headers.get("Connection") == "close":  # The node is shutting down, or is not a member.
             self.note_failure(endpoint)
         signature = table.signatures.get(endpoint) if table is not None else None
         receipt = headers.get("KV-Receipt")

@@ -267,6 +267,8 @@ class Dispatcher:
             response.common_headers = self._common_headers(context.request_id)
             if context.session is not None:
                 response.common_headers += f"{sessions.HEADER}: {context.session}\r\n"
+            if self._view.is_outside_cluster:  # A TCP load balancer picks another node only for a new connection.
+                response.keep_alive = False
             if response.status not in RETRY_LATER_STATUSES:
                 self._overload.served += 1
             context.ended_s = self.clock()

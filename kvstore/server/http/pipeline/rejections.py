@@ -152,7 +152,7 @@ class RejectionSender:
         Rejections are most frequent when the node has the least CPU time to spare, so they must be cheap.
         """
         path = next(filter(request.raw_path.startswith, _CACHED_PATHS), None)
-        if path is None or self._dispatcher.draining or self._is_every_request_logged:
+        if path is None or not response.keep_alive or self._is_every_request_logged:
             return
         if any(name in request.headers for name in _UNCACHED_HEADERS):
             return
