@@ -24,11 +24,13 @@ from __future__ import annotations
 import codecs
 import hmac
 import json
+import re
 from collections.abc import Sequence
 from hashlib import sha256
 
 import msgspec
 
+from kvstore.cluster.link.resolver import is_ip_address
 from kvstore.cluster.membership.founding import ClusterClaim
 from kvstore.cluster.protocol.versions import REBALANCING_PROTOCOL, STATIC_MEMBERSHIP_PROTOCOL
 
@@ -151,6 +153,20 @@ _OTHER_CLUSTER_LEGACY_TEXT = "it belongs to another cluster"
 Older nodes start their own rejections with this text and search for it in the ones that they receive, so it must stay
 byte for byte. Only HandshakeRejected may use this constant.
 """
+_COPY_ADVICE = (
+    "The caller runs on a copy of that node's data directory or has moved, so it cannot take part in this cluster. "
+    "To form a separate cluster from copies, start each copy with --new-cluster. "
+    "If the node has moved, use `kvstore cluster address`"
+)
+_DNS_ADVICE = (
+    "If the node has restarted with a new IP address, a DNS cache may still have the old one, and the node rejoins "
+    "by itself when that entry expires. If this lasts, check the DNS record and the firewall, and that the caller "
+    "does not run on a copy of that node's data directory"
+)
+_LEGACY_UNANSWERED_CHECK = re.compile(
+    r"(Identity check failed: \S+ is the node at (\S+), and nothing answers there .*\. )The caller runs on a copy .*"
+)
+"""Matches the rejection in which releases up to 0.5.0 take an outdated DNS entry for a copy. It has no error code."""
 
 
 class HandshakeRejected(msgspec.Struct, frozen=True, array_like=True, tag=5):
@@ -170,6 +186,12 @@ class HandshakeRejected(msgspec.Struct, frozen=True, array_like=True, tag=5):
         """Return the rejection that a member of `cluster_name` sends to a node that looks for a different cluster."""
         reason = f"{_OTHER_CLUSTER_LEGACY_TEXT}, called {cluster_name}. Check --cluster-name"
         return cls(reason, code=OTHER_CLUSTER_CODE)
+
+    @property
+    def explanation(self) -> str:
+        """Return the reason for the operator, with the outdated advice of an older release replaced."""
+        legacy = _LEGACY_UNANSWERED_CHECK.fullmatch(self.reason[:2_000])
+        return legacy[1] + _DNS_ADVICE if legacy and _has_host_name(legacy[2]) else self.reason
 
     @property
     def is_other_cluster(self) -> bool:
@@ -235,12 +257,12 @@ def check_caller_identity(name: str, address: str, caller: NodeIdentity, found: 
     if caller.is_same_process(found):
         return None
     finding = f"nothing answers there ({found})" if isinstance(found, str) else "another process answers there"
-    return (
-        f"Identity check failed: {name} is the node at {address}, and {finding}. "
-        "The caller runs on a copy of that node's data directory or has moved, so it cannot take part in this cluster. "
-        "To form a separate cluster from copies, start each copy with --new-cluster. "
-        "If the node has moved, use `kvstore cluster address`"
-    )
+    advice = _DNS_ADVICE if isinstance(found, str) and _has_host_name(address) else _COPY_ADVICE
+    return f"Identity check failed: {name} is the node at {address}, and {finding}. {advice}"
+
+
+def _has_host_name(address: str) -> bool:
+    return not is_ip_address(address.rpartition(":")[0].strip("[]"))
 
 
 def check_compatible(own: NodeIdentity, other: NodeIdentity) -> str | None:

@@ -307,10 +307,10 @@ class _OutgoingConnection(DiallingConnection):
         self.send_proof(welcome, topology.epoch, address, self._local.claim())
 
     def on_rejected(self, rejection: HandshakeRejected) -> None:
-        self._dialler.rejection = rejection.reason
+        self._dialler.rejection = rejection.explanation
         if self.identity is not None:
             self._local.receive_topology(rejection.topology)
-        raise PeerProtocolError(f"Rejected by the peer: {rejection.reason}")
+        raise PeerProtocolError(f"Rejected by the peer: {rejection.explanation}")
 
     def on_ready(self, identity: NodeIdentity, claim: ClusterClaim | None) -> None:
         dialler = self._dialler
