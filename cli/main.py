@@ -5,7 +5,12 @@ A command's module is imported only when that command runs, so that `kvstore ser
 
 from __future__ import annotations
 
+import sys
+
 from kvstore.cli.common import signals
+
+if sys.argv[1:2] == ["serve"]:  # The command does this too, but only after the slow imports.
+    signals.ignore_hangup()
 
 with signals.handling_signals():  # The user may press Ctrl-C during these imports.
     import gc

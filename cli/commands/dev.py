@@ -141,8 +141,9 @@ def dev_command(
 ) -> ExitCode:
     """Run a development cluster on this machine.
 
-    The cluster runs until Ctrl-C or SIGTERM. The nodes are called n1, n2 and so on. Once they are ready,
-    DATA/cluster.json lists their addresses, where DATA is the --data directory. Each node logs to DATA/NAME/node.log.
+    The cluster runs until Ctrl-C or SIGTERM, or until the terminal closes. The nodes are called n1, n2 and so on. Once
+    they are ready, DATA/cluster.json lists their addresses, where DATA is the --data directory. Each node logs to
+    DATA/NAME/node.log.
     """
     data_dir = data.absolute()
     layout = resolve_layout(data_dir, layout_options, new_cluster)

@@ -10,6 +10,7 @@ import click
 from kvstore.api.settings.text_values import suspicious_path_part
 from kvstore.cli.common.errors import CommandFailed, ExitCode
 from kvstore.cli.common.options import option
+from kvstore.cli.common.signals import ignore_hangup
 from kvstore.cli.common.terminal.output import note
 from kvstore.server.config.settings import SETTINGS, Setting
 
@@ -32,9 +33,11 @@ def _option_for(setting: Setting) -> click.Option:
 def serve_command(config: Path | None, **flags: str | None) -> int:
     """Run one node in the foreground.
 
-    On SIGTERM or SIGINT, the node finishes the requests in progress and stops. Command-line options take precedence
-    over environment variables, which take precedence over the TOML file.
+    On SIGTERM or SIGINT, the node finishes the requests in progress and stops. On SIGHUP, it reloads its
+    certificates and reopens its audit log. Command-line options take precedence over environment variables, which take
+    precedence over the TOML file.
     """
+    ignore_hangup()
     from kvstore.server.config.environment import describe_unknown_variables  # noqa: PLC0415 - `serve --help` needs no configuration
     from kvstore.server.config.node_config import ConfigError, load_config  # noqa: PLC0415 - `serve --help` needs no configuration
 

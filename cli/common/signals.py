@@ -76,6 +76,12 @@ def install_signal_handlers() -> None:
             _set_handler(number, _on_signal)
 
 
+def ignore_hangup() -> None:
+    """Ignore SIGHUP, which must not stop a node. A node that is still starting has nothing to reload."""
+    if hasattr(signal, "SIGHUP"):
+        _set_handler(signal.SIGHUP, signal.SIG_IGN)
+
+
 def reset_inherited_signals() -> None:
     """Undo the signal settings of the parent process under which no command can work. Child processes inherit this.
 

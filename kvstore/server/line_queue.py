@@ -23,6 +23,7 @@ class LineQueue:
         self._queued = bytearray()
         self._gap_lines = 0
         self._is_writing = False
+        self._is_woken = False
         self._is_closed = False
         self.dropped_lines = 0
         context = copy_context()  # It holds the fields that every log event gets.
@@ -31,7 +32,7 @@ class LineQueue:
     @property
     def is_idle(self) -> bool:
         """True if no line is queued or being written."""
-        return not (self._queued or self._is_writing)
+        return not (self._queued or self._is_woken or self._is_writing)
 
     def put(self, lines: bytes) -> None:
         """Queue lines without waiting. After one is dropped, all are dropped until the thread empties the queue."""
@@ -43,6 +44,12 @@ class LineQueue:
             else:
                 self._queued += lines
                 self._changed.notify_all()
+
+    def wake(self) -> None:
+        """Make the thread call `write` even if no line is queued."""
+        with self._changed:
+            self._is_woken = True
+            self._changed.notify_all()
 
     def flush(self, timeout_s: float) -> bool:
         """Block until all lines are written. Return False if that takes longer than `timeout_s`."""
@@ -60,9 +67,10 @@ class LineQueue:
             with self._changed:
                 self._is_writing = False
                 self._changed.notify_all()
-                self._changed.wait_for(lambda: self._queued or self._is_closed)
-                if not self._queued:
+                self._changed.wait_for(lambda: self._queued or self._is_woken or self._is_closed)
+                if not (self._queued or self._is_woken):
                     return
+                self._is_woken = False
                 self._is_writing = True
                 lines, self._queued = self._queued, bytearray()
                 gap_lines, self._gap_lines = self._gap_lines, 0

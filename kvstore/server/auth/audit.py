@@ -13,7 +13,6 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
 from pathlib import Path
 
 import msgspec
@@ -49,6 +48,7 @@ class AuditLog:
             self._file = self._open()
         except OSError as error:
             raise OSError(f"Cannot write the audit log {path}: {error.strerror}. Check --audit-log") from None
+        self._is_reopen_requested = False
         self._is_failing = False
         self._has_partial_line = False
         self._failed_lines = 0
@@ -78,6 +78,16 @@ class AuditLog:
         if not is_behind:
             self._wait_for_write()
 
+    def reopen(self) -> None:
+        """Open the path again, and wait for that unless the file is behind. If it fails, the old file stays in use."""
+        if self._is_closed:
+            return
+        is_behind = not self._queue.is_idle
+        self._is_reopen_requested = True
+        self._queue.wake()
+        if not is_behind:
+            self._wait_for_write()
+
     def close(self) -> None:
         """Write the queued lines within a time limit, and close the file. Later entries are ignored."""
         self._is_closed = True
@@ -101,6 +111,8 @@ class AuditLog:
     def _append(self, lines: bytes, dropped_after: int) -> None:
         wait_for_disk()
         self._reopen_if_due()
+        if not lines:
+            return
         remaining = b"\n" * self._has_partial_line + lines
         try:
             while remaining:
@@ -124,9 +136,18 @@ class AuditLog:
         return os.open(self._path, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_NONBLOCK, 0o600)
 
     def _reopen_if_due(self) -> None:
-        if time.monotonic() - self._opened_s >= REOPEN_INTERVAL_S:
-            self._opened_s = time.monotonic()
-            with suppress(OSError):  # Keep the old file if the path cannot be opened.
-                old = self._file
-                self._file = self._open()
-                os.close(old)
+        if is_requested := self._is_reopen_requested:
+            self._is_reopen_requested = False
+        elif time.monotonic() - self._opened_s < REOPEN_INTERVAL_S:
+            return
+        self._opened_s = time.monotonic()
+        try:
+            old, self._file = self._file, self._open()
+            os.close(old)
+        except OSError as error:
+            if is_requested:
+                log.error(
+                    "cannot reopen the audit log; the old file stays in use",
+                    file=str(self._path),
+                    reason=error.strerror,
+                )

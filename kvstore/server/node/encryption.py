@@ -1,4 +1,4 @@
-"""Sets up TLS on the ports that are configured for it, and logs a warning if some traffic stays unencrypted."""
+"""Sets up TLS on the ports that are configured for it, and warns of settings that weaken the ports' protection."""
 
 from __future__ import annotations
 
@@ -32,8 +32,14 @@ def start_tls(config: NodeConfig, tasks: Tasks) -> dict[str, PortTls]:
         raise ConfigError([str(error)]) from None
     for port, tls in ports.items():
         tasks.spawn(tls.run(), f"watch the certificate files of the {port} port")
+        tasks.spawn(tls.reload_on_request(), f"reload the certificate files of the {port} port on request")
     if PEER not in ports and not (config.peer_listen or config.peer).is_loopback:
         log.warning("traffic between nodes is unencrypted although HTTP uses TLS; set --peer-tls-ca to encrypt it")
     if config.allow_plaintext:
         log.warning("unencrypted connections are allowed; remove --allow-plaintext once all nodes and clients use TLS")
     return ports
+
+
+def warn_of_second_secret(config: NodeConfig) -> None:
+    if config.second_secret is not None:
+        log.warning("a second cluster secret is accepted; remove --second-secret-file once all nodes have the new one")

@@ -41,7 +41,7 @@ from kvstore.server.member.sweeper import TokenAndCopySweeper
 from kvstore.server.metrics import Metrics
 from kvstore.server.node.allocator import trim_when_cache_shrinks
 from kvstore.server.node.database import NodeDatabase
-from kvstore.server.node.encryption import start_tls
+from kvstore.server.node.encryption import start_tls, warn_of_second_secret
 from kvstore.server.node.metrics import NodeParts, register_node_metrics
 from kvstore.server.node.prerequisites import ListenAddresses
 from kvstore.server.node.problem_report import report_problems
@@ -94,6 +94,7 @@ class Node:
         self._metrics = Metrics()
         self._commit_timer = CommitTimer(self._clock.monotonic_s, self._metrics, self._recorder)
         self.database = NodeDatabase(config, self._recorder, self._commit_timer)
+        self._tls: Mapping[str, PortTls] = {}
         self._is_draining = False
 
     async def start(self) -> None:
@@ -113,7 +114,8 @@ class Node:
     async def _start(self) -> None:
         config = self._config
         database = self.database
-        tls = start_tls(config, self._tasks)
+        tls = self._tls = start_tls(config, self._tasks)
+        warn_of_second_secret(config)
         await database.open()
         self._tasks.spawn(database.watch_files(), "watch the database files")
         directory_identity = file_birth_time(config.data / DATABASE_NAME)
@@ -161,6 +163,14 @@ class Node:
         on_drained()
         await self._tasks.cancel_all()
         await self.database.close()
+
+    def reload_files(self) -> None:
+        """Reload the certificates and reopen the audit log. This is also safe while the node starts or stops."""
+        log.info("received SIGHUP; reloading the certificates and reopening the audit log, if there are any")
+        for tls in self._tls.values():
+            tls.request_reload()
+        if hasattr(self, "_http") and (audit := self._http.service.audit) is not None:
+            audit.reopen()
 
     @property
     def admission(self) -> asyncio.Future[Topology]:
@@ -235,7 +245,9 @@ class Node:
         stored = StoredData(cluster)
         cluster.tasks.spawn(stored.run(), "count the stored data")
         parts = NodeParts(cluster, self._view, stats, stored, tls)
-        cluster.dispatcher.report_problems = lambda: report_problems(parts, self._http.service, self._survey)
+        cluster.dispatcher.report_problems = lambda: report_problems(
+            self._config, parts, self._http.service, self._survey
+        )
         register_node_metrics(self._metrics, parts)
 
     async def _connect_to_peers(self, topology: Topology) -> None:

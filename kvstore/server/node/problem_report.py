@@ -8,6 +8,7 @@ from msgspec import to_builtins
 
 from kvstore.cluster.membership.health import HealthFlag
 from kvstore.cluster.model.problems import MemberReport, StoreProblem
+from kvstore.server.config.settings import NodeConfig
 from kvstore.server.http.handlers.admin.status import describe_cluster
 from kvstore.server.http.pipeline.service import HttpService
 from kvstore.server.member.cluster_survey import ClusterSurvey
@@ -28,7 +29,7 @@ _KINDS_BY_FLAG = {
 }
 
 
-def report_problems(node: NodeParts, http: HttpService, survey: ClusterSurvey) -> MemberReport:
+def report_problems(config: NodeConfig, node: NodeParts, http: HttpService, survey: ClusterSurvey) -> MemberReport:
     cluster = node.cluster
     return MemberReport(
         problems=[
@@ -37,7 +38,7 @@ def report_problems(node: NodeParts, http: HttpService, survey: ClusterSurvey) -
             *_disk_problems(node),
             *local_problems(to_builtins(describe_cluster(http))),
             *_delivery_problems(node),
-            *_security_problems(node, http),
+            *_security_problems(config, node, http),
         ],
         refused_writes=cluster.quotas.refused_writes(),
         old_secret_ages_s=http.access.old_secrets.ages_s() if http.access else {},
@@ -105,8 +106,13 @@ def _delivery_problems(node: NodeParts) -> Iterator[StoreProblem]:
         yield Kind.OUTBOX_FULL.problem(f"Outbox full: {name} rejects weak increments and appends.", member=name)
 
 
-def _security_problems(node: NodeParts, http: HttpService) -> Iterator[StoreProblem]:
+def _security_problems(config: NodeConfig, node: NodeParts, http: HttpService) -> Iterator[StoreProblem]:
     name = node.view.node_name
+    if config.second_secret is not None:
+        accepted = "a second cluster secret" if all(config.cluster_secrets) else "nodes without a cluster secret"
+        yield Kind.SECRET_CHANGE_UNFINISHED.problem(
+            f"Secret change unfinished: {name} accepts {accepted}.", member=name
+        )
     for port, tls in node.tls.items():
         if tls.expires.timestamp() - http.wall_ms() / 1000 < CERTIFICATE_NOTICE_S:
             cause = f"The certificate of the {port} port of {name}, or its CA, is valid only until {tls.expires}."

@@ -1,11 +1,15 @@
-"""The entry point of `kvstore serve`: tunes the process, runs a node, and stops it on SIGTERM or SIGINT."""
+"""The entry point of `kvstore serve`: tunes the process, runs a node, and passes signals on to it."""
 
 from __future__ import annotations
 
 import asyncio
 import gc
+import signal
 import sys
+from collections.abc import Callable, Iterator
 from concurrent.futures import Future
+from contextlib import contextmanager
+from contextvars import copy_context
 from typing import Any
 
 import structlog
@@ -18,7 +22,7 @@ from kvstore.server.logs import configure
 from kvstore.server.node.allocator import tune_allocator
 from kvstore.server.node.exits import CLOSE_TIMEOUT_S, EXIT_FAILED, exit_within, watch_stop_signals
 from kvstore.server.node.node import Node
-from kvstore.server.node.prerequisites import wait_for_prerequisites
+from kvstore.server.node.prerequisites import ListenAddresses, wait_for_prerequisites
 from kvstore.storage.engine import CorruptPages, StorageError
 
 GC_THRESHOLD = 50_000
@@ -58,26 +62,46 @@ async def serve(config: NodeConfig, stop_signal: Future[None]) -> int:
     except ConfigError as error:
         print(f"kvstore: {config.name} cannot start: {error}", file=sys.stderr)
         return EXIT_FAILED
+    return await _run_node(config, addresses, stop)
+
+
+async def _run_node(config: NodeConfig, addresses: ListenAddresses, stop: asyncio.Future[Any]) -> int:
     node = Node(config, addresses)
-    try:
+    with _on_hangup(lambda: node.reload_files()):  # noqa: PLW0108 - `node` may be replaced below.
         try:
-            await node.start()
-        except CorruptPages as corruption:
-            if not node.database.mark_corrupt(str(corruption)):
-                raise
-            await node.stop()
-            node = Node(config, addresses)
-            await node.start()
-        # A node gets a new node id when it is admitted to a cluster, so it restarts within the same process.
-        while stop not in (await asyncio.wait([stop, node.admission], return_when=asyncio.FIRST_COMPLETED))[0]:
-            await node.stop()
-            node = node.successor()
-            await node.start()
-    except (StorageError, ConfigError, OSError) as error:
-        print(f"kvstore: {config.name} cannot start: {error}", file=sys.stderr)
+            try:
+                await node.start()
+            except CorruptPages as corruption:
+                if not node.database.mark_corrupt(str(corruption)):
+                    raise
+                await node.stop()
+                node = Node(config, addresses)
+                await node.start()
+            # A node gets a new node id when it is admitted to a cluster, so it restarts within the same process.
+            while stop not in (await asyncio.wait([stop, node.admission], return_when=asyncio.FIRST_COMPLETED))[0]:
+                await node.stop()
+                node = node.successor()
+                await node.start()
+        except (StorageError, ConfigError, OSError) as error:
+            print(f"kvstore: {config.name} cannot start: {error}", file=sys.stderr)
+            await node.stop(on_drained=exit_within)
+            return EXIT_FAILED
+        log.info("stopping")
         await node.stop(on_drained=exit_within)
-        return EXIT_FAILED
-    log.info("stopping")
-    await node.stop(on_drained=exit_within)
-    log.info("stopped")
-    return 0
+        log.info("stopped")
+        return 0
+
+
+@contextmanager
+def _on_hangup(callback: Callable[[], None]) -> Iterator[None]:
+    """Run `callback` on the event loop after each SIGHUP, even if the signal was ignored, as under nohup.
+
+    The loop's add_signal_handler() would restore the default action at the end, so a late signal would kill the node.
+    """
+    loop, context = asyncio.get_running_loop(), copy_context()
+    previous = signal.signal(signal.SIGHUP, lambda *_: loop.call_soon_threadsafe(callback, context=context))
+    signal.siginterrupt(signal.SIGHUP, False)
+    try:
+        yield
+    finally:
+        signal.signal(signal.SIGHUP, previous)

@@ -54,6 +54,12 @@ class Kind(Enum):
     TOKEN_EXPIRED = CRITICAL, "Token expired"
     TOKEN_EXPIRING = WARNING, "Token expiring"
     OLD_SECRET_IN_USE = WARNING, "Old secret in use"
+    SECRET_CHANGE_UNFINISHED = (
+        WARNING,
+        "Secret change unfinished",
+        "Once every member accepts the new secret, restart each with it as --cluster-secret-file, and without "
+        "--second-secret-file.",
+    )
     CERTIFICATE_EXPIRING = WARNING, "Certificate expiring", "Follow docs/guides/encryption.md#renew-certificates."
     AUDIT_LOG_FAILS = WARNING, "Audit log entries lost", "Check the disk and the permissions of the --audit-log path."
     MIXED_AUTHENTICATION = CRITICAL, "Nodes without authentication", "Start every node with --root-token-file."

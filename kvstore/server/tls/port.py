@@ -27,6 +27,8 @@ CHECK_INTERVAL_S = 0.5
 """How often the certificate files and open connections are checked. Changed files are loaded only after two checks have
 found the same contents, so that half-written files are not loaded.
 """
+SETTLE_S = 0.05
+"""The time between the two checks of a requested reload. It is short, because the files should be complete by then."""
 GRACE_CHECKS = 6
 """The number of periodic certificate checks for which a connection stays open after its certificate has become invalid.
 This gives a peer that has a new certificate time to reconnect.
@@ -66,6 +68,8 @@ class PortTls:
         self._credentials = load(files)
         self._remote_certificates: dict[TlsLayer, _RemoteCertificate] = {}
         self._reload_error = ""
+        self._reload_requested = asyncio.Event()
+        self._reloading = asyncio.Lock()
         self._is_expired = False
         self._logged: set[tuple[str, TlsFailure]] = set()
         self.failures = Counter({EXPIRED.label: 0, UNKNOWN_CA.label: 0})
@@ -145,7 +149,8 @@ class PortTls:
         """Reload changed certificate files and close connections that have become invalid, until cancelled."""
         while True:
             await asyncio.sleep(CHECK_INTERVAL_S)
-            await self._reload_if_changed()
+            async with self._reloading:
+                await self._reload_if_changed()
             now = datetime.now(UTC)
             was_expired = self._is_expired
             self._is_expired = now > self.expires
@@ -163,6 +168,21 @@ class PortTls:
                 remote.failed_checks = remote.failed_checks + 1 if failure else 0
                 if failure and remote.failed_checks > GRACE_CHECKS:
                     layer.refuse(failure)
+
+    def request_reload(self) -> None:
+        """Check the certificate files without waiting for the next periodic check."""
+        self._reload_requested.set()
+
+    async def reload_on_request(self) -> None:
+        """Serve request_reload() until cancelled. The reason for rejecting the files is logged again each time."""
+        while True:
+            await self._reload_requested.wait()
+            async with self._reloading:
+                self._reload_requested.clear()
+                self._reload_error = ""
+                await self._reload_if_changed()
+                await asyncio.sleep(SETTLE_S)
+                await self._reload_if_changed()
 
     async def _reload_if_changed(self) -> None:
         """Load the certificate files if they have changed. Rejected files are tried again, because they may become

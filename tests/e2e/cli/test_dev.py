@@ -4,17 +4,19 @@ from __future__ import annotations
 
 import contextlib
 import os
+import pty
 import shutil
 import signal
 import socket
 import sqlite3
+import subprocess
 from pathlib import Path
 
 import pytest
 
 from kvstore.storage.sqlite.schema import APPLICATION_ID, MEMBERS_CHANGED_VERSION
 from tests.support.cli_runner import Cli
-from tests.support.cluster_harness import is_running, wait_until
+from tests.support.cluster_harness import clean_environment, is_running, kvstore_command, wait_until
 from tests.support.dev_runner import Dev
 
 
@@ -96,6 +98,24 @@ def test_interrupted_startup_exits_quietly(dev: Dev) -> None:
     wait_until((dev.directory / "n3" / "node.log").exists, "the nodes to be started")
     assert dev.end(signal.SIGINT) == 0, dev.err.read_text()
     assert dev.err.read_text() == "kvstore dev: stopping the nodes\n"
+
+
+def test_closing_the_terminal_stops_the_nodes_gracefully(dev: Dev) -> None:
+    emulator, terminal = pty.openpty()
+    command = kvstore_command("dev", "--nodes=1", f"--data={dev.directory}", f"--base-port={dev.base_port}")
+    dev.process = subprocess.Popen(
+        command,
+        env=clean_environment(),
+        preexec_fn=lambda: os.login_tty(terminal),  # noqa: PLW1509 - it takes no lock
+    )
+    os.close(terminal)
+    with open(emulator, "rb") as output:
+        assert any(b"Ctrl-C stops the nodes" in line for line in output)
+        pid = dev.nodes()["n1"]["pid"]
+    assert dev.process.wait(60) == 0
+    assert not is_running(pid)
+    assert '"stopped"' in (dev.directory / "n1" / "node.log").read_text()
+    assert not (dev.directory / "cluster.json").exists()
 
 
 def test_port_in_use_is_reported_and_nothing_is_started(dev: Dev) -> None:
