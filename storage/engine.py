@@ -189,12 +189,25 @@ class ScanPage:
     complete: bool
 
 
+class DatabasePreview(msgspec.Struct, frozen=True):
+    """What a node can read from its database before it decides to use it."""
+
+    incarnation: str
+    metadata: Mapping[str, bytes]
+    is_empty: bool
+    """True if the database holds no record and no hint."""
+
+
+DatabaseCheck = Callable[[DatabasePreview], Awaitable[None]]
+
+
 class StorageError(Exception):
     """The base class of all storage errors.
 
     StorageError
     ├── DataDirectoryLocked       another process uses the data directory; nothing was changed
     ├── DataDirectoryUnusable     foreign database, unsupported schema or rejected setting; nothing was changed
+    │   ├── StaleLog              the write-ahead log does not belong to the database, which is sound
     │   └── DataDirectoryCorrupt  the whole database is unreadable or unreliable and must be replaced
     ├── RetryableWriteError       the transaction was rolled back and may be retried
     │   ├── OutOfDiskSpace        the disk is full
@@ -218,6 +231,10 @@ class DataDirectoryUnusable(StorageError):
 
 class DataDirectoryCorrupt(DataDirectoryUnusable):
     """The database is corrupt in a way that is not limited to individual records. Nothing was changed."""
+
+
+class StaleLog(DataDirectoryUnusable):
+    """The database is sound, but the write-ahead log beside it is older or belongs to another database."""
 
 
 class RetryableWriteError(StorageError):

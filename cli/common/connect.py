@@ -108,7 +108,7 @@ def _would_be_created(file: str) -> bool:
 
     The result is False if creating it would fail, so that the caller opens the store and gets the real error.
     """
-    from kvstore.storage.shared_file.filesystem_check import network_file_system_of  # noqa: PLC0415
+    from kvstore.storage.filesystem_check import network_file_system_of  # noqa: PLC0415
 
     path = os.path.realpath(file)
     try:

@@ -30,11 +30,11 @@ from pathlib import Path
 from typing import NamedTuple
 
 from kvstore.storage.engine import StorageError
+from kvstore.storage.filesystem_check import has_reliable_ctime
 from kvstore.storage.interruptions import raise_if_interruption
 from kvstore.storage.io_errors import log_failed_read
 from kvstore.storage.record import Record
 from kvstore.storage.shared_file import forks, schema
-from kvstore.storage.shared_file.filesystem_check import has_reliable_ctime
 from kvstore.storage.shared_file.rows import decode_entry_row
 from kvstore.storage.sqlite.errors import is_corruption
 from kvstore.storage.sqlite.pragmas import connect

@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import TypeVar
 
 from kvstore.storage.engine import CommitFailed, DataDirectoryUnusable, OutOfDiskSpace, StorageError
+from kvstore.storage.filesystem_check import network_file_system_of
 from kvstore.storage.fsync import sync_parent_directories
 from kvstore.storage.interruptions import raise_if_interruption
 from kvstore.storage.io_errors import log_failed_read
@@ -26,7 +27,6 @@ from kvstore.storage.record import Record
 from kvstore.storage.shared_file import errors, forks, schema
 from kvstore.storage.shared_file.direct import DirectReadDeclined, DirectReader
 from kvstore.storage.shared_file.errors import EntryCorrupt, FileBusy, FileFailed, FileReplaced, FileUnusable
-from kvstore.storage.shared_file.filesystem_check import network_file_system_of
 from kvstore.storage.shared_file.rows import file_checksum
 from kvstore.storage.shared_file.transaction import CommitState, ReadTransaction, WriteTransaction
 from kvstore.storage.sqlite.errors import is_malformed, primary_code

@@ -22,6 +22,7 @@ from kvstore.storage.engine import (
     CommitFailed,
     CommitHitCorruption,
     CorruptState,
+    DatabaseCheck,
     DataDirectoryCorrupt,
     DataDirectoryUnusable,
     DeadRow,
@@ -153,12 +154,18 @@ class SqliteEngine:
     def take_outbox_metadata(self) -> dict[str, bytes]:
         return {name: self.metadata.pop(name) for name in list(self.metadata) if name.startswith(OUTBOX_METADATA)}
 
-    async def open(self) -> None:
-        """Start the writer thread, open the database, replay the state journal and open the read connections."""
+    async def open(self, check: DatabaseCheck | None = None) -> None:
+        """Start the writer thread, open the database, replay the state journal and open the read connections.
+
+        `check` sees an existing database before anything is written, and refuses it by raising an error.
+        """
         assert self._thread is None, "open() must be called only once"
         self._loop = asyncio.get_running_loop()
         self._thread = WorkerThread("kvstore-writer")
         try:
+            preview = await self._in_thread(self._writer.inspect)
+            if preview is not None and check is not None:
+                await check(preview)
             self._journal = self._flusher.journal = await self._in_thread(self._writer.open)
             self.incarnation = self._writer.incarnation
             self.commit_sequence = self._writer.commit_sequence

@@ -33,7 +33,7 @@ import sys
 from array import array
 from collections.abc import Iterator, Sequence
 from enum import Enum
-from itertools import pairwise
+from itertools import pairwise, takewhile
 from struct import Struct
 from typing import NamedTuple
 
@@ -143,18 +143,42 @@ def may_hold_commits(log: bytes) -> bool:
     return len(log) > _HEADER_BYTES and _parse_header(log[:_HEADER_BYTES]) is not None
 
 
-def _count_missing_frames(log: bytes, index: bytes) -> int:
-    """Count the committed frames missing from the end of a write-ahead log, according to the log's index file.
+def committed_pages(log: bytes) -> list[int]:
+    """Return the page number in each frame that SQLite accepts, which are the valid ones up to their last commit."""
+    header = _parse_header(log[:_HEADER_BYTES]) if len(log) > _HEADER_BYTES else None
+    if header is None:
+        return []
+    valid = takewhile(lambda frame: frame.status is _FrameStatus.VALID, _parse_frames(log, header))
+    count = max((number for number, frame in enumerate(valid, 1) if frame.is_commit), default=0)
+    size = _FRAME_BYTES + header.page_bytes
+    return [_FRAME.unpack_from(log, _HEADER_BYTES + position * size)[0] for position in range(count)]
 
-    That file is never synced, so it is used only if its header is consistent and belongs to this log.
+
+def count_checkpointed_frames(log: bytes, index: bytes) -> int:
+    """Count the frames of this write-ahead log that checkpoints have copied into the database, or return 0."""
+    return _read_index(log, index)[1]
+
+
+def _count_missing_frames(log: bytes, index: bytes) -> int:
+    """Count the committed frames missing from the end of a write-ahead log, according to the log's index file."""
+    frames, checkpointed = _read_index(log, index)
+    if checkpointed >= frames:
+        return 0
+    return max(0, frames - max(0, len(log) - _HEADER_BYTES) // (_FRAME_BYTES + _PAGE_BYTES_USUAL))
+
+
+def _read_index(log: bytes, index: bytes) -> tuple[int, int]:
+    """Return the numbers of committed and of checkpointed frames that the log's index file states.
+
+    That file is never synced, so both are 0 unless its header is consistent and belongs to this log.
     """
     if len(index) < INDEX_HEADER.size:
-        return 0
+        return 0, 0
     header, copy, checkpointed = INDEX_HEADER.unpack(index)
     frames, salts = _INDEX.unpack(header)
-    if header != copy or checkpointed >= frames or (len(log) >= _HEADER_BYTES and _HEADER.unpack_from(log)[4] != salts):
-        return 0
-    return max(0, int(frames) - max(0, len(log) - _HEADER_BYTES) // (_FRAME_BYTES + _PAGE_BYTES_USUAL))
+    if header != copy or (len(log) >= _HEADER_BYTES and _HEADER.unpack_from(log)[4] != salts):
+        return 0, 0
+    return frames, checkpointed
 
 
 def _find_frame_corruption(frames: Sequence[_LogFrame]) -> LogDamage | None:

@@ -7,7 +7,9 @@ directories are converted into a separate cluster. A directory whose node waits 
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from functools import partial
+from typing import NamedTuple
 
 import structlog
 from msgspec import structs
@@ -54,6 +56,17 @@ bounds memory use.
 log = structlog.get_logger()
 
 
+class StartPlan(NamedTuple):
+    """How a node starts on a data directory that matches its settings."""
+
+    topology: Topology | None
+    """The node's topology, or None if the directory is new or becomes new again."""
+    must_reset: bool = False
+    copy_of: Topology | None = None
+    """The stored topology, if --new-cluster must convert the directory."""
+    warnings: Sequence[Callable[[], None]] = ()
+
+
 async def load_topology(
     config: NodeConfig,
     engine: StorageEngine,
@@ -76,18 +89,32 @@ async def load_topology(
     Raises:
         DataDirectoryUnusable: The data directory does not match the settings. Nothing has been changed.
     """
-    metadata = engine.metadata
+    plan = await plan_start(config, engine.metadata, directory_identity, fetch_topology)
+    for warn in plan.warnings:
+        warn()
+    if plan.must_reset:
+        await _reset(config, engine)
+    elif plan.topology is not None and plan.copy_of is not None:
+        await _convert_copy(config, engine, plan.copy_of, plan.topology, now_ms)
+    return plan.topology
+
+
+async def plan_start(
+    config: NodeConfig, metadata: Mapping[str, bytes], directory_identity: str, fetch_topology: FetchTopology | None
+) -> StartPlan:
+    """Decide what `load_topology` does, without writing or logging. Raises DataDirectoryUnusable."""
     _check_owner(config, metadata.get(MEMBER), config.name, "node")
     if not config.new_cluster:
         _check_owner(config, metadata.get(CLUSTER), config.cluster_name, "cluster")
     if TOPOLOGY not in metadata:
-        return None
+        return StartPlan(None)
     known = decode_topology(metadata[TOPOLOGY])
     if NODE_ID in metadata and int(metadata[NODE_ID]) not in known.by_node_id:
-        return known  # This node has been removed from the cluster.
+        return StartPlan(known)  # This node has been removed from the cluster.
     if config.name not in known.by_name:
         raise DataDirectoryUnusable(
-            f"Wrong data directory: {config.data} belongs to a cluster that has no member named {config.name}"
+            f"Wrong data directory: {config.data} belongs to a cluster that has no member named {config.name}. "
+            "Nothing was changed. Correct --name or --data"
         )
     configured = {member.name: (member.host, member.port) for member in config.members}
     zones = {member.name: member.zone for member in config.members} | {config.name: config.zone}
@@ -96,19 +123,21 @@ async def load_topology(
     )
     is_corrected = bool(config.join) or configured_id != known.cluster_id
     if is_corrected and not known.is_changed and FoundingCheck(metadata.get(INFORMANTS)).other_cluster:
-        await _reset(config, engine)
-        return None
+        return StartPlan(None, must_reset=True)
+    warnings: list[Callable[[], None]] = []
     if len(known.members) == len(configured) == 1 and not config.new_cluster:
+        stored = known
         known = _relocate_single_node(known, *configured[config.name], "" if known.is_changed else zones[config.name])
+        warnings.append(partial(_warn_of_relocation, stored, known))
     if known.is_changed or config.join:  # The settings describe only the cluster's initial members.
         zones = {}
         if not config.new_cluster:
-            return known
+            return StartPlan(known, warnings=warnings)
     if not config.new_cluster:
         if _is_relocated(config.name, known, configured, _is_copy(metadata, directory_identity)):
             await _check_membership_changed(config, known, configured, fetch_topology)
-        _warn_of_ignored_settings(config, known, address_mismatch(known, configured) or zone_mismatch(known, zones))
-        return known
+        difference = address_mismatch(known, configured) or zone_mismatch(known, zones)
+        return StartPlan(known, warnings=[*warnings, partial(_warn_of_ignored_settings, config, known, difference)])
     if (moved := zone_mismatch(known, zones)) is not None:
         raise DataDirectoryUnusable(
             f"Zone mismatch in {config.data}: {moved}. Zones determine which nodes store each key, so they cannot be "
@@ -116,9 +145,7 @@ async def load_topology(
             "`kvstore cluster zone` to change a zone"
         )
     topology = _topology_of_copies(config, metadata, known, configured, directory_identity)
-    if topology is not known:
-        await _convert_copy(config, engine, known, topology, now_ms)
-    return topology
+    return StartPlan(topology, copy_of=None if topology is known else known)
 
 
 async def _reset(config: NodeConfig, engine: StorageEngine) -> None:
@@ -145,7 +172,8 @@ def _topology_of_copies(
         topology = topology_from_copies(known, config.cluster_name, configured, config.replicas)
     except ValueError as reason:
         raise DataDirectoryUnusable(
-            f"Cannot use {config.data} for the new cluster: {reason}. Nothing was changed"
+            f"Cannot use {config.data} for the new cluster: {reason}. Nothing was changed. Start a copy of every "
+            "member, with the original names and --replicas"
         ) from None
     is_original = identity and metadata.get(DIRECTORY_IDENTITY) == identity.encode()
     if topology is not known and is_original and address_mismatch(known, configured) is None:
@@ -210,13 +238,17 @@ def _relocate_single_node(known: Topology, host: str, port: int, zone: str) -> T
     """Update the address and zone of a single-node cluster. This is safe because no other node depends on them."""
     (member,) = known.members
     moved = structs.replace(member, peer_host=host, peer_port=port, zone=zone or member.zone)
-    if moved != member:
+    return structs.replace(known, members=(moved,))
+
+
+def _warn_of_relocation(stored: Topology, relocated: Topology) -> None:
+    (member,) = stored.members
+    if relocated.members != stored.members:
         log.warning(
             "the address or zone of this single-node cluster has changed; if the data directory is a copy, "
             "use --new-cluster to give it its own cluster id",
             was=f"{member.peer_host}:{member.peer_port}",
         )
-    return structs.replace(known, members=(moved,))
 
 
 def _check_owner(config: NodeConfig, found: bytes | None, expected: str, kind: str) -> None:

@@ -16,10 +16,43 @@ from kvstore.cluster.protocol.versions import REBALANCING_PROTOCOL
 from kvstore.cluster.rebalancing.epoch_metadata import NODE_ID, admission_metadata, epoch_metadata
 from kvstore.cluster.runtime.tasks import Tasks, set_result_once
 from kvstore.server.config.node_config import NodeConfig
-from kvstore.server.member.cluster_identity import CLUSTER, MEMBER, load_topology, separate_directory_error
+from kvstore.server.member.cluster_identity import CLUSTER, MEMBER, load_topology, plan_start, separate_directory_error
 from kvstore.server.member.joining import Joiner
-from kvstore.storage.engine import StorageBatch, StorageEngine
+from kvstore.storage.engine import DatabasePreview, StorageBatch, StorageEngine
+from kvstore.storage.file_birth_time import file_birth_time
 from kvstore.storage.group_commit import GroupCommit
+from kvstore.storage.sqlite.data_directory import DATABASE_NAME
+
+
+async def check_database(config: NodeConfig, tls: TlsProvider | None, preview: DatabasePreview) -> None:
+    """Raise DataDirectoryUnusable if the database does not match the settings, before it is opened for writing."""
+    process = f"{preview.incarnation}.{secrets.token_hex(8)}"
+
+    def joiner(known: Topology) -> Joiner:
+        return Joiner(config, lambda: _identity_of(config, known, process), tls)
+
+    birth_time = file_birth_time(config.data / DATABASE_NAME)
+    plan = await plan_start(
+        config, preview.metadata, birth_time, lambda known, peers: joiner(known).fetch_from_peers(peers)
+    )
+    if plan.must_reset and not preview.is_empty:
+        raise separate_directory_error(config)
+    if (known := plan.topology) is not None and config.join and len(known.members) == 1 and not known.is_changed:
+        # The node forms a cluster by itself. It would keep running alone, while the operator waited for it to join.
+        result = await joiner(known).fetch_from_seeds()
+        if isinstance(result, DiscoveryFailure) and result.is_other_cluster:
+            raise separate_directory_error(config)
+
+
+def _identity_of(config: NodeConfig, topology: Topology, process: str) -> NodeIdentity:
+    return NodeIdentity(
+        REBALANCING_PROTOCOL if topology.is_changed else PROTOCOL_VERSION,
+        topology.cluster_id,
+        config.name,
+        process,
+        topology.by_name.get(config.name, config).zone,
+        str(config.advertised_http),
+    )
 
 
 class MembershipState:
@@ -84,8 +117,6 @@ class MembershipState:
         self.node_id = int(engine.metadata.get(NODE_ID) or topology.by_name[config.name].node_id)
         if known is None and not unknown_zones:
             self._persist(topology)
-        if known is not None and config.join and len(known.members) == 1 and not known.is_changed:
-            await self._check_same_cluster_as_seeds()
         self._update_serving()
 
     def _initial_topology(self) -> tuple[Topology, set[str]]:
@@ -107,15 +138,6 @@ class MembershipState:
     async def _fetch_topology(self, known: Topology, peers: list[HostPort]) -> Topology | DiscoveryFailure:
         return await Joiner(self._config, lambda: self.identity(known), self._tls).fetch_from_peers(peers)
 
-    async def _check_same_cluster_as_seeds(self) -> None:
-        """Raise DataDirectoryUnusable if a node that already forms a cluster by itself is started with --join.
-
-        Without this check the node would keep running alone, while the operator waited for it to join.
-        """
-        result = await self._joiner.fetch_from_seeds()
-        if isinstance(result, DiscoveryFailure) and result.is_other_cluster:
-            raise separate_directory_error(self._config)
-
     # -- identity and status -----------------------------------------------------------------------------------
 
     def topology(self) -> Topology:
@@ -127,16 +149,7 @@ class MembershipState:
 
         `topology` defaults to the current topology.
         """
-        config = self._config
-        topology = topology or self.topology()
-        return NodeIdentity(
-            REBALANCING_PROTOCOL if topology.is_changed else PROTOCOL_VERSION,
-            topology.cluster_id,
-            config.name,
-            f"{self._engine.incarnation}.{self._process_id}",
-            topology.by_name.get(config.name, config).zone,
-            str(config.advertised_http),
-        )
+        return _identity_of(self._config, topology or self.topology(), f"{self._engine.incarnation}.{self._process_id}")
 
     @property
     def is_member(self) -> bool:

@@ -17,11 +17,14 @@ from kvstore.server.stats.disk_timing import CommitTimer, TimedEngine
 from kvstore.storage.engine import (
     CommitFailed,
     CommitHitCorruption,
+    DatabaseCheck,
     DataDirectoryCorrupt,
     DataDirectoryUnusable,
+    StaleLog,
     StorageBatch,
     StorageError,
 )
+from kvstore.storage.filesystem_check import copy_on_write_file_system_of
 from kvstore.storage.group_commit import GroupCommit
 from kvstore.storage.sqlite.engine import SqliteEngine
 from kvstore.storage.sqlite.open_files import READS_TO_CONFIRM
@@ -53,13 +56,21 @@ class NodeDatabase:
         )
         self.commits = GroupCommit(self.engine, self._exit_after_failed_commit, self._commit_timer)
 
-    async def open(self) -> None:
+    async def open(self, check: DatabaseCheck | None) -> None:
         """Open the database. If it is corrupt and other nodes have replicas, replace it with an empty one.
 
-        Raises StorageError if the data directory cannot be used.
+        `check` can refuse the database before anything is written. Raises StorageError if the data directory cannot be
+        used.
         """
+        if (file_system := copy_on_write_file_system_of(str(self._config.data))) is not None:
+            log.warning(
+                "the data directory is on a copy-on-write file system, where a full disk can crash the node and keep "
+                "it from starting; move the directory to ext4 or XFS, or never let this disk fill up",
+                file_system=file_system,
+                data=str(self._config.data),
+            )
         try:
-            await self._open_or_replace()
+            await self._open_or_replace(check)
         except (StorageError, OSError) as error:
             usage = self.engine.disk_usage()
             if usage.set_aside and self.engine.free_bytes()[0] < STARTUP_BYTES:
@@ -73,21 +84,28 @@ class NodeDatabase:
         if (reason := self.engine.legacy_indexes_reason) is not None:
             log.warning("cannot upgrade the database's indexes; writes are slower until a restart can", reason=reason)
 
-    async def _open_or_replace(self) -> None:
+    async def _open_or_replace(self, check: DatabaseCheck | None) -> None:
         """Open the database. It counts as corrupt only if that fails repeatedly while its files can be read."""
         for attempts_left in reversed(range(READS_TO_CONFIRM)):
             try:
-                await self.engine.open()
+                await self.engine.open(check)
                 return
+            except StaleLog:  # A failed read can look like this too.
+                if not attempts_left:
+                    raise
+                await self._prepare_to_read_again()
             except DataDirectoryCorrupt as corruption:
                 if attempts_left:
                     log.warning("the disk failed or the database is corrupt; reading it again", error=str(corruption))
-                    await asyncio.to_thread(rule_out_read_errors, self._config.data)
-                    self._create_engine()
+                    await self._prepare_to_read_again()
                 elif self._has_other_replicas:
                     await self._replace_corrupt_database(corruption)
                 else:
                     raise
+
+    async def _prepare_to_read_again(self) -> None:
+        await asyncio.to_thread(rule_out_read_errors, self._config.data)
+        self._create_engine()
 
     async def watch_files(self) -> None:
         """Exit the process when the database or its log is removed or replaced, even if the node is idle."""

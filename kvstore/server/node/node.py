@@ -10,6 +10,7 @@ import dataclasses
 import os
 import time
 from collections.abc import Callable, Mapping
+from functools import partial
 from pathlib import Path
 from random import SystemRandom
 from typing import TYPE_CHECKING
@@ -36,7 +37,7 @@ from kvstore.server.http.slow_requests import RequestTracer
 from kvstore.server.member.cluster_operations import STILL_FORMING, ClusterOperations
 from kvstore.server.member.cluster_survey import ClusterSurvey
 from kvstore.server.member.cluster_view import ClusterView
-from kvstore.server.member.membership_state import MembershipState
+from kvstore.server.member.membership_state import MembershipState, check_database
 from kvstore.server.member.sweeper import TokenAndCopySweeper
 from kvstore.server.metrics import Metrics
 from kvstore.server.node.allocator import trim_when_cache_shrinks
@@ -116,7 +117,8 @@ class Node:
         database = self.database
         tls = self._tls = start_tls(config, self._tasks)
         warn_of_second_secret(config)
-        await database.open()
+        # A node that has just been admitted replaces its stored topology, so that one need not match the settings.
+        await database.open(None if self._admitted_to else partial(check_database, config, tls.get(PEER)))
         self._tasks.spawn(database.watch_files(), "watch the database files")
         directory_identity = file_birth_time(config.data / DATABASE_NAME)
         self._state = MembershipState(config, database.engine, database.commits, self._tasks, tls.get(PEER))

@@ -9,7 +9,7 @@ import asyncio
 import errno
 import sqlite3
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -29,8 +29,10 @@ from kvstore.storage.sqlite.data_directory import (
     COMMIT_COUNT_NAME,
     DATABASE_NAME,
     LOCK_NAME,
+    LOG_INDEX_NAME,
     LOG_NAME,
     RESERVE_NAME,
+    DataDirectory,
     read_file,
 )
 from kvstore.storage.sqlite.integrity import (
@@ -47,6 +49,7 @@ from kvstore.storage.sqlite.open_files import OpenFiles
 from kvstore.storage.sqlite.pragmas import read_pragma
 from kvstore.storage.sqlite.rows import SqlRow, format_key
 from kvstore.storage.sqlite.scrub import NEEDS_NEW_DATABASE, scrub_step
+from kvstore.storage.sqlite.writing.stale_log import reject_stale_log
 
 FINDINGS_MAX = 1_000
 """The check stops after finding this many cases of corruption.
@@ -94,6 +97,9 @@ class Inspection:
             files = stack.enter_context(
                 closing(OpenFiles(self._directory / name for name in (DATABASE_NAME, LOG_NAME)))
             )
+            if (self._directory / LOG_INDEX_NAME).exists():  # The comparison would create a missing index.
+                with suppress(sqlite3.Error, OSError):  # The checks below report what cannot be read.
+                    reject_stale_log(DataDirectory(self._directory))
             with self._report_unreadable(StoragePart.FILE, "a file"):
                 self.findings.extend(check_files(self._directory))
             with self._report_unreadable(StoragePart.RESERVE, RESERVE_NAME):

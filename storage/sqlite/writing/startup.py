@@ -15,14 +15,27 @@ from kvstore.storage.sqlite.integrity import directory_checksum, verified_blobs
 from kvstore.storage.sqlite.journals.journal_slots import OBSOLETE_MARKER_SLOT, pack_entry
 from kvstore.storage.sqlite.pragmas import apply_settings, read_pragma
 
+CORRUPTION_ADVICE = (
+    "If this data directory is a copy, copy it again while its node is stopped. Otherwise move it to another disk and "
+    "start with an empty one. The node then recovers its data from the other nodes. Without any, restore a backup."
+)
+
+
+def check_schema(connection: sqlite3.Connection, database: Path) -> int:
+    """Return the schema version, or 0 for a new database, without writing. Raises DataDirectoryUnusable."""
+    _check_format(connection, database)
+    version = read_pragma(connection, "user_version")
+    if version >= schema.SCHEMA_VERSION:
+        _verify_columns(connection, database)
+    return version
+
 
 def prepare_database(connection: sqlite3.Connection, database: Path, cache_bytes: int) -> None:
-    """Check the database's format, apply the writer's settings, and create or upgrade the tables if necessary.
+    """Check the database's schema, apply the writer's settings, and create or upgrade the tables if necessary.
 
     Raises ChecksumMismatch if the state journal of an older schema version is corrupt.
     """
-    _check_format(connection, database)
-    version = read_pragma(connection, "user_version")
+    version = check_schema(connection, database)
     is_new = version == 0
     if is_new:
         apply_settings(connection, schema.NEW_FILE_SETTINGS)
@@ -31,16 +44,14 @@ def prepare_database(connection: sqlite3.Connection, database: Path, cache_bytes
     if is_new:
         _create_tables(connection)
     elif version < schema.SCHEMA_VERSION:
-        _upgrade_schema(connection, version)
-    _verify_columns(connection, database)
+        _upgrade_schema(connection, database, version)
 
 
 def _verify_columns(connection: sqlite3.Connection, database: Path) -> None:
     """Detect damage to the stored table definitions, which have no checksum. A later release may add columns."""
     if missing := _required_columns() - _columns_of(connection):
         raise DataDirectoryCorrupt(
-            f"Corrupt database: the schema of {database} lacks the column {min(missing)}. Start with an empty data "
-            "directory, and restore a backup if no other node has the data."
+            f"Corrupt database: the schema of {database} lacks the column {min(missing)}. {CORRUPTION_ADVICE}"
         )
 
 
@@ -63,25 +74,32 @@ def verify_after_log_truncation(connection: sqlite3.Connection, truncation_reaso
     that remain in the log are then older than their neighbours in the database.
     """
     try:
-        for _ in range(2):
-            result = " ".join(connection.execute("PRAGMA integrity_check(1)").fetchone()[0].split())
-            if result == "ok":
-                return
+        if (result := _check_integrity(connection)) != "ok":
+            connection.execute("PRAGMA cache_spill = OFF")  # A repair that fails must not reach the log.
+            connection.execute("BEGIN IMMEDIATE")
             connection.execute("REINDEX")
+            result = _check_integrity(connection)
+            connection.execute("COMMIT" if result == "ok" else "ROLLBACK")
+            connection.execute("PRAGMA cache_spill = ON")
+        if result == "ok":
+            return
     except sqlite3.DatabaseError as error:
         result = str(error)
     raise DataDirectoryCorrupt(
         f"Corrupt database: {truncation_reason}. The rest of the log is inconsistent with the database ({result}). "
-        "Move this data directory to another disk and start with an empty one; the node then recovers its data from "
-        "the other nodes."
+        f"{CORRUPTION_ADVICE}"
     )
+
+
+def _check_integrity(connection: sqlite3.Connection) -> str:
+    return " ".join(connection.execute("PRAGMA integrity_check(1)").fetchone()[0].split())
 
 
 def checksum_error(database: Path, part: str) -> DataDirectoryCorrupt:
     """Return the error for a checksum mismatch in a part of the database that the whole node depends on."""
     return DataDirectoryCorrupt(
         f"Corrupt database: {database} cannot be used because {part} does not match its checksum. Nothing was changed. "
-        "The node may have lost Paxos promises, so replace this member and give it an empty data directory."
+        f"{CORRUPTION_ADVICE}"
     )
 
 
@@ -122,7 +140,7 @@ def _create_tables(connection: sqlite3.Connection) -> None:
     connection.execute("COMMIT")
 
 
-def _upgrade_schema(connection: sqlite3.Connection, version: int) -> None:
+def _upgrade_schema(connection: sqlite3.Connection, database: Path, version: int) -> None:
     """Upgrade a database of schema version 2 or 3 to the current format of the write journal, in one transaction."""
     connection.execute("BEGIN IMMEDIATE")
     entries: list[tuple[int, bytes, int]] = []
@@ -132,5 +150,6 @@ def _upgrade_schema(connection: sqlite3.Connection, version: int) -> None:
     connection.execute(schema.STATE_JOURNAL)
     for row, (number, content) in enumerate(verified_blobs(entries), OBSOLETE_MARKER_SLOT + 1):
         connection.execute(schema.WRITE_JOURNAL_ENTRY, (row, pack_entry(number, content)))
+    _verify_columns(connection, database)
     connection.execute(f"PRAGMA user_version = {schema.SCHEMA_VERSION}")
     connection.execute("COMMIT")

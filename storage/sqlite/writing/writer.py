@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import os
 import sqlite3
-from collections.abc import Callable, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from functools import partial
 from itertools import chain
 
@@ -18,6 +18,7 @@ from msgspec.structs import replace
 from kvstore.storage.disk_faults import wait_for_disk
 from kvstore.storage.engine import (
     CorruptPages,
+    DatabasePreview,
     DataDirectoryCorrupt,
     DataDirectoryUnusable,
     OutOfDiskSpace,
@@ -43,8 +44,16 @@ from kvstore.storage.sqlite.writing.checkpoints import Checkpointer
 from kvstore.storage.sqlite.writing.connection_guard import ConnectionGuard
 from kvstore.storage.sqlite.writing.in_place_promises import in_place_promise_statements, lacks_space_to_rewrite
 from kvstore.storage.sqlite.writing.lost_commits import LostCommitCheck
+from kvstore.storage.sqlite.writing.read_only import close_without_checkpoint, has_log, is_created, read_only_connection
 from kvstore.storage.sqlite.writing.reserve import DiskReserve
-from kvstore.storage.sqlite.writing.startup import checksum_error, prepare_database, verify_after_log_truncation
+from kvstore.storage.sqlite.writing.stale_log import reject_stale_log
+from kvstore.storage.sqlite.writing.startup import (
+    CORRUPTION_ADVICE,
+    check_schema,
+    checksum_error,
+    prepare_database,
+    verify_after_log_truncation,
+)
 from kvstore.storage.sqlite.writing.statements import batch_statements, metadata_statement
 
 
@@ -67,6 +76,10 @@ class SqliteWriter:
         self._reserve = DiskReserve(directory.path / RESERVE_NAME)
         self._checkpointer = Checkpointer(directory, self._reserve)
         self._count_file = CommitCountFile(directory.commit_count)
+        self._journal: StateJournal | None = None
+        """The state journal, if `inspect` could read it."""
+        self._is_accepted = False
+        """True once the database has passed all checks. Until then, its log must not be copied into it."""
 
     @property
     def shard(self) -> int | None:
@@ -76,23 +89,52 @@ class SqliteWriter:
         """
         return self._shard_position // ROWS_PER_SHARD % SHARDS if self.legacy_indexes_reason is None else None
 
-    def open(self) -> StateJournal:
-        """Lock the data directory, open the database, load the node's metadata, and return the replayed state journal.
+    def inspect(self) -> DatabasePreview | None:
+        """Lock the data directory, and load and verify the node's state without changing the database or its log.
 
-        Raises DataDirectoryLocked, DataDirectoryUnusable or DataDirectoryCorrupt.
+        Return None if the database is new. Raises DataDirectoryLocked or DataDirectoryUnusable.
         """
-        try:
-            self._prepare_directory()
+        directory = self._directory
+        with self._explain_errors():
+            directory.acquire()
+            if (reason := directory.corruption_reason) is not None:
+                raise DataDirectoryCorrupt(
+                    f"Corrupt database: {directory.database} was marked as corrupt when it was last used: {reason}"
+                )
+            if not is_created(directory):
+                return None
+            if with_log := has_log(directory):
+                reject_stale_log(directory)
+            with read_only_connection(directory, with_log=with_log) as connection:
+                if not (version := check_schema(connection, directory.database)):
+                    return None
+                self._load_metadata(connection)
+                if version >= schema.SCHEMA_VERSION:
+                    self._journal = self._load_journal(connection)
+                has_hints = connection.execute("SELECT 1 FROM hints LIMIT 1").fetchone() is not None
+            is_empty = not (has_hints or self.leaf_sums.are_corrupt or self.leaf_sums.current())
+            return DatabasePreview(self.incarnation, dict(self.metadata), is_empty)
+
+    def open(self) -> StateJournal:
+        """Open the database for writing, after `inspect`, and return the replayed state journal.
+
+        Raises DataDirectoryUnusable.
+        """
+        with self._explain_errors():
+            self._make_room_for_log_index()
             lost_commits = LostCommitCheck(self._directory, is_only_copy=self._is_only_copy)
             self._directory.ensure_database_file()
             connection = self._guard.connection = connect(self._directory.database)
             prepare_database(connection, self._directory.database, self._cache_bytes)
             self._directory.watch_files()
             self._directory.reserve_log_index(schema.LOG_INDEX_BYTES)
-            journal = self._load_state(connection)
+            if (journal := self._journal) is None:  # The tables have just been created or upgraded.
+                self._load_metadata(connection)
+                journal = self._load_journal(connection)
             count = lost_commits.compare_count(CommitCount(self.incarnation, self.commit_sequence), self.metadata)
             if lost_commits.reason is not None:
                 verify_after_log_truncation(connection, lost_commits.reason)
+            self._is_accepted = True
             if not self._checkpointer.checkpoint(connection):
                 self._checkpointer.trim_log_file(connection)
             lost_commits.store(connection, self.metadata)
@@ -106,13 +148,21 @@ class SqliteWriter:
                 self._checkpointer.checkpoint(connection)
             self._shard_position = self.commit_sequence * ROWS_PER_SHARD  # Restarts must not favour one shard.
             return journal
+
+    @contextmanager
+    def _explain_errors(self) -> Iterator[None]:
+        """Turn a failure to open the database into DataDirectoryUnusable, with advice for the operator."""
+        try:
+            yield
         except ChecksumMismatch as error:
             raise checksum_error(self._directory.database, "the journal of recent writes") from error
         except (sqlite3.Error, OSError, RetryableWriteError) as error:
-            error_type = DataDirectoryCorrupt if is_malformed(error) else DataDirectoryUnusable
-            raise error_type(
-                f"Cannot use the data directory {self._directory.path}: {str(error).removesuffix('.')}. Check its "
-                "permissions and its disk, or restore the directory. If the directory is lost, replace this member."
+            problem = f"Cannot use the data directory {self._directory.path}: {str(error).removesuffix('.')}."
+            if is_malformed(error):
+                raise DataDirectoryCorrupt(f"{problem} {CORRUPTION_ADVICE}") from error
+            raise DataDirectoryUnusable(
+                f"{problem} Check its permissions and its disk, or restore the directory. If the directory is lost, "
+                "replace this member."
             ) from error
 
     def commit(self, statements: Sequence[Statement], batch: StorageBatch, plan: CommitPlan) -> int:
@@ -232,7 +282,9 @@ class SqliteWriter:
     def close(self) -> None:
         """Close the database and unlock the data directory. Safe to call twice, or after a failed commit."""
         try:
-            if self._guard.connection is not None:
+            if self._guard.connection is not None and not self._is_accepted:
+                close_without_checkpoint(self._guard.connection, self._directory)
+            elif self._guard.connection is not None:
                 wait_for_disk()
                 self._guard.connection.close()  # SQLite runs a checkpoint when the last connection closes.
                 self._directory.close_files()
@@ -243,20 +295,14 @@ class SqliteWriter:
             self._reserve.close()
             self._directory.release()
 
-    def _prepare_directory(self) -> None:
-        """Lock the data directory, and make sure that SQLite will find enough disk space."""
-        self._directory.acquire()
+    def _make_room_for_log_index(self) -> None:
         self._reserve.open()
-        if (reason := self._directory.corruption_reason) is not None:
-            raise DataDirectoryCorrupt(
-                f"Corrupt database: {self._directory.database} was marked as corrupt when it was last used: {reason}"
-            )
         free, _ = self._directory.free_bytes()
         if free < schema.LOG_INDEX_BYTES:  # SQLite rebuilds the log's index when it opens the database.
             self._reserve.release(schema.LOG_INDEX_BYTES - free)
 
-    def _load_state(self, connection: sqlite3.Connection) -> StateJournal:
-        """Read and verify the data directory's id, its commit count, the metadata, the journal and the leaf sums."""
+    def _load_metadata(self, connection: sqlite3.Connection) -> None:
+        """Read and verify the data directory's id, its commit count and the node's metadata."""
         database = self._directory.database
         identity = connection.execute(schema.SELECT_DIRECTORY).fetchone()
         if identity is None or not matches_checksum(directory_checksum, identity):
@@ -267,6 +313,9 @@ class SqliteWriter:
                 raise checksum_error(database, f"the metadata entry {row[0]!r}")
             self.metadata[row[0]] = row[1]
         self.metadata.pop(ENTRY_COUNT_METADATA, None)
+
+    def _load_journal(self, connection: sqlite3.Connection) -> StateJournal:
+        """Read and verify the state journal and the leaf sums."""
         try:
             slots, entries = read_slots(connection)
             states, leaves = replay(entries)

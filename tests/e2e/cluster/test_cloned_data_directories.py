@@ -81,11 +81,13 @@ def load(original: ClusterHarness) -> Iterator[BackgroundLoad]:
 
 
 def clone_nodes(original: ClusterHarness, directory: Path, names: list[str], *flags: str) -> ClusterHarness:
-    """Copy the data directories of running nodes, and return an unstarted cluster that uses them on other ports."""
+    """Copy the data directories of paused nodes, and return an unstarted cluster that uses them on other ports."""
     copies = ClusterHarness(directory, flags=[*original.flags, *flags])
     copies.names = names
     for name in names:
+        original.pause(name)
         shutil.copytree(original.data(name), copies.data(name))
+        original.resume(name)
     return copies
 
 

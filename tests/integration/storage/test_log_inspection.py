@@ -559,7 +559,7 @@ async def simulate_crash(directory: Path, *, checkpointed: bool) -> WriteAheadLo
         assert connection is not None
         if checkpointed:
             connection.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchall()
-        return {name: (directory / name).read_bytes() for name in (DATABASE, LOG)}
+        return {name: (directory / name).read_bytes() for name in (DATABASE, LOG, f"{DATABASE}-shm")}
 
     saved = await engine._in_thread(read_files)
     await engine.close()

@@ -16,10 +16,10 @@ from pathlib import Path
 import pytest
 
 from kvstore.storage.engine import OutOfDiskSpace
+from kvstore.storage.filesystem_check import network_file_system_of
 from kvstore.storage.shared_file import schema
 from kvstore.storage.shared_file.errors import EntryCorrupt, FileBusy, FileUnusable
 from kvstore.storage.shared_file.file import SharedFile
-from kvstore.storage.shared_file.filesystem_check import network_file_system_of
 from kvstore.storage.shared_file.rows import RegisterRow
 from kvstore.storage.shared_file.transaction import WriteTransaction
 from kvstore.storage.sqlite.engine import SqliteEngine
@@ -125,7 +125,7 @@ def test_path_in_a_missing_directory_is_rejected(tmp_path: Path) -> None:
 
 def test_network_file_system_is_recognised(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     mounts = tmp_path / "mountinfo"
-    monkeypatch.setattr("kvstore.storage.shared_file.filesystem_check._MOUNTS", mounts)
+    monkeypatch.setattr("kvstore.storage.filesystem_check._MOUNTS", mounts)
     assert network_file_system_of("/app.db") is None
     mounts.write_text(
         "21 1 8:1 / / rw - ext4 /dev/sda1 rw\n"

@@ -15,8 +15,8 @@ import pytest
 import kvstore
 from kvstore.backends.file.store import FileStore
 from kvstore.client.sync.client import Client
+from kvstore.storage.filesystem_check import has_reliable_ctime
 from kvstore.storage.shared_file import direct
-from kvstore.storage.shared_file.filesystem_check import has_reliable_ctime
 from tests.support.requirements import cannot_run
 
 SPILLING_WRITER = """

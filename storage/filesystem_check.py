@@ -1,7 +1,6 @@
-"""Functions that identify the file system on which a shared file is stored.
+"""Functions that identify the file system on which a shared file or a data directory is stored.
 
-Network file systems are rejected, because they may keep a lock local to one host, lose it, or grant it twice. Only
-Linux makes the file system of a path easy to look up, so nothing is rejected on other systems.
+Only Linux makes the file system of a path easy to look up, so it counts as unknown on other systems.
 """
 
 from __future__ import annotations
@@ -15,6 +14,9 @@ _NETWORK = re.compile(
     r"nfs\d?|cifs|smb\d?|smbfs|ncpfs|afs|coda|ceph|lustre|gpfs|beegfs|pvfs2|orangefs|glusterfs"
     r"|fuse\.(sshfs|glusterfs|ceph|ceph-fuse|s3fs|rclone|gcsfuse|goofys|davfs2?|moosefs|mfs|curlftpfs|seaweedfs)"
 )
+"""These file systems may keep a lock local to one host, lose it, or grant it twice."""
+_COPY_ON_WRITE = frozenset({"btrfs", "zfs", "bcachefs", "nilfs2"})
+"""These file systems need free space even to overwrite a block, so a node cannot reserve space for a full disk."""
 _ESCAPE = re.compile(r"\\([0-7]{3})")
 _RELIABLE_CTIME = frozenset({"ext4", "xfs", "btrfs", "tmpfs", "overlay"})
 
@@ -23,6 +25,12 @@ def network_file_system_of(path: str) -> str | None:
     """Return the type of the network file system that contains `path`, or None if it is local or unknown."""
     kind = _file_system_of(path)
     return kind if _NETWORK.fullmatch(kind) else None
+
+
+def copy_on_write_file_system_of(path: str) -> str | None:
+    """Return the type of the copy-on-write file system that contains `path`, or None if it is another or unknown."""
+    kind = _file_system_of(path)
+    return kind if kind in _COPY_ON_WRITE else None
 
 
 def has_reliable_ctime(path: str) -> bool:

@@ -1,0 +1,14 @@
+"""Reads a node's data directory, to show that a refused start has not changed it."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from kvstore.storage.sqlite.data_directory import LOCK_NAME
+
+
+def read_data_files(directory: Path) -> dict[str, bytes]:
+    """Return the content of each file that is not empty, except the lock file, which holds a process id."""
+    return {
+        path.name: content for path in directory.iterdir() if path.name != LOCK_NAME and (content := path.read_bytes())
+    }
