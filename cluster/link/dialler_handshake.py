@@ -98,13 +98,15 @@ class DiallingConnection(FramedConnection):
         own_address: tuple[str, int] | None,
         claim: ClusterClaim | None = None,
         asked: str = "",
+        *,
+        sought: str = "",
     ) -> None:
         """Prove to the other node that this node knows the cluster secret, and lift the handshake's limit on frame
         size.
         """
         self.frame_bytes_max = FRAME_BYTES_MAX
         proof = compute_proof(self._shared_secret, DIALLER_ROLE, self._hello, welcome.identity, welcome.nonce)
-        self.send_frame(encode_handshake(Proof(proof, epoch, own_address, claim=claim, asked=asked)))
+        self.send_frame(encode_handshake(Proof(proof, epoch, own_address, claim=claim, asked=asked, sought=sought)))
 
     def _verify(self, welcome: Welcome) -> None:
         """Raise PeerProtocolError unless the listener is the node that was dialled and knows the cluster secret."""

@@ -89,6 +89,18 @@ async def fetch_claim(
     return identity.name, reply.claim or identity.assumed_claim(Member(name, -1, host, port).peer, is_member)
 
 
+async def fetch_process_in_use(
+    host: str, port: int, witness: NodeIdentity, name: str, local: LocalNode
+) -> NodeIdentity | None:
+    """Ask the process `witness` at this peer address which process it has a working connection to as the member `name`.
+
+    Return None if it has no such connection, does not answer, or runs an older release.
+    """
+    connection = _WitnessConnection(local, name)
+    await _discover(connection, host, port, local.tls)
+    return connection.reply.found if connection.reply and witness.is_same_process(connection.identity) else None
+
+
 async def _discover(
     connection: _DiscoveryConnection, host: str, port: int, tls: TlsProvider | None, timeout_s: float | None = None
 ) -> Topology | DiscoveryFailure:
@@ -114,6 +126,7 @@ class _DiscoveryConnection(DiallingConnection):
         super().__init__(secrets)
         self._own_identity = own_identity
         self._join_address = join_address
+        self.reply: HandshakeRejected | None = None
         self.result: asyncio.Future[Topology | DiscoveryFailure] = asyncio.get_running_loop().create_future()
 
     def make_hello(self) -> Hello:
@@ -132,6 +145,7 @@ class _DiscoveryConnection(DiallingConnection):
         self.send_proof(welcome, 0, self._join_address)
 
     def on_rejected(self, rejection: HandshakeRejected) -> None:
+        self.reply = rejection
         is_authenticated = self.identity is not None
         if is_authenticated and rejection.topology:
             set_result_once(self.result, decode_topology(rejection.topology))
@@ -160,12 +174,18 @@ class _ClaimConnection(_DiscoveryConnection):
         self._local = local
         self._asked = asked
         self._on_answering = on_answering
-        self.reply: HandshakeRejected | None = None
 
     def on_authenticated(self, welcome: Welcome) -> None:
         self._on_answering()
         self.send_proof(welcome, 0, None, self._local.claim(), self._asked)
 
-    def on_rejected(self, rejection: HandshakeRejected) -> None:
-        self.reply = rejection
-        super().on_rejected(rejection)
+
+class _WitnessConnection(_DiscoveryConnection):
+    """A connection to a member that runs the handshake only to ask about the process of another member."""
+
+    def __init__(self, local: LocalNode, sought: str) -> None:
+        super().__init__(local.identity(), local.secrets, None)
+        self._sought = sought
+
+    def on_authenticated(self, welcome: Welcome) -> None:
+        self.send_proof(welcome, 0, None, sought=self._sought)

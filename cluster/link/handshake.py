@@ -14,7 +14,8 @@ with one that they share. Releases up to 0.5.0 check only the listener's first p
 
 A copy of a node's data directory has the same node name, cluster id and secret as the original, so a node on a copy
 could pass for the member. Before the listener sends HandshakeReady, it therefore connects to the member's address in
-the topology. It accepts the dialler only if the same process answers there (see check_caller_identity).
+the topology. It accepts the dialler only if the same process answers there (see check_caller_identity). If nothing
+answers, the listener's DNS cache may be outdated, so it asks the other members (see is_vouched_for).
 
 Once a node has authenticated the other, it also says which cluster it belongs to (membership/founding.py).
 """
@@ -25,7 +26,7 @@ import codecs
 import hmac
 import json
 import re
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from hashlib import sha256
 
 import msgspec
@@ -135,6 +136,8 @@ class Proof(msgspec.Struct, frozen=True, array_like=True, tag=3):
     """Older releases send none."""
     asked: str = ""
     """The name of the member whose claim a caller that has dialled ANY_NODE wants to know."""
+    sought: str = ""
+    """The name of a member. A caller that has dialled ANY_NODE wants to know which process the listener uses as it."""
 
 
 class HandshakeReady(msgspec.Struct, frozen=True, array_like=True, tag=4):
@@ -180,6 +183,8 @@ class HandshakeRejected(msgspec.Struct, frozen=True, array_like=True, tag=5):
     """The machine-readable reason for the rejection: OTHER_CLUSTER_CODE, or empty. Older releases ignore this field."""
     claim: ClusterClaim | None = None
     """The sender's claim. It is sent only to a node that has proved the cluster secret and has asked for it."""
+    found: NodeIdentity | None = None
+    """The process of the member in Proof.sought, if the sender has a working connection to it."""
 
     @classmethod
     def other_cluster(cls, cluster_name: str) -> HandshakeRejected:
@@ -259,6 +264,15 @@ def check_caller_identity(name: str, address: str, caller: NodeIdentity, found: 
     finding = f"nothing answers there ({found})" if isinstance(found, str) else "another process answers there"
     advice = _DNS_ADVICE if isinstance(found, str) and _has_host_name(address) else _COPY_ADVICE
     return f"Identity check failed: {name} is the node at {address}, and {finding}. {advice}"
+
+
+def is_vouched_for(caller: NodeIdentity, in_use: Iterable[NodeIdentity | None]) -> bool:
+    """Return True if some member has a working connection to the caller's process, and none to another of that name.
+
+    `in_use` has each member's answer. Such a connection shows that the caller has answered at its address in the
+    topology. The address that a caller connects from shows nothing, because a copy answers at its own address too.
+    """
+    return {caller.is_same_process(process) for process in in_use if process is not None} == {True}
 
 
 def _has_host_name(address: str) -> bool:

@@ -72,13 +72,15 @@ SLOWEST_CLOCK_RATE = 0.999
 
 OnDecision = Callable[[str | None], None]
 """Finishes the handshake of an incoming connection. Takes the reason to reject the peer, or None to accept it."""
+OnAuthenticated = Callable[[NodeIdentity, Proof, str, OnDecision], None]
+"""Takes a caller's identity, its proof, the IP address that it connects from, and the callback for the decision."""
 log = structlog.get_logger()
 
 
 class PeerListener:
     """Listens on the peer port and accepts connections from other nodes."""
 
-    def __init__(self, local: LocalNode, on_authenticated: Callable[[NodeIdentity, Proof, OnDecision], None]) -> None:
+    def __init__(self, local: LocalNode, on_authenticated: OnAuthenticated) -> None:
         """Create the listener for the peer port.
 
         `on_authenticated` is called for each peer that has proved the cluster secret. It accepts or rejects the peer,
@@ -245,11 +247,15 @@ class _IncomingConnection(FramedConnection):
             claim = proof.claim or caller.assumed_claim(candidate.peer if candidate else "")
             if (reason := self._local.on_claim(caller.name, claim)) is not None:
                 raise PeerProtocolError(reason)  # The rejection has no topology, which a second cluster would adopt.
-            self._listener._on_authenticated(caller, proof, partial(self._finish_handshake, caller))
+            source = self.transport.get_extra_info("peername") if self.transport else None
+            self._listener._on_authenticated(
+                caller, proof, source[0] if source else "", partial(self._finish_handshake, caller)
+            )
             return
         reply = self._local.on_discovery(caller.cluster_id, candidate)
         if reply is None:
-            reply = HandshakeRejected("Discovery has finished", encode_topology(self._local.topology()))
+            found = self._local.process_in_use(proof.sought)
+            reply = HandshakeRejected("Discovery has finished", encode_topology(self._local.topology()), found=found)
         if proof.claim is not None:
             if proof.asked == own.name:
                 self._local.on_claim(caller.name, proof.claim)

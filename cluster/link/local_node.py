@@ -86,6 +86,8 @@ class LocalNode:
     """Returns what this node tells authenticated nodes about its cluster."""
     on_claim: Callable[[str, ClusterClaim], str | None] = lambda name, claim: None
     """Takes the name and claim of an authenticated node, and returns the reason to reject that node, or None."""
+    process_in_use: Callable[[str], NodeIdentity | None] = lambda name: None
+    """Takes a member's name, and returns the process to which this node has a working connection, or None."""
     recorder: WaitRecorder = field(default_factory=WaitRecorder)
     ticks: TickScheduler = field(default_factory=TickScheduler)
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from typing import NamedTuple
 
 import structlog
 
@@ -96,6 +97,14 @@ def shows_that_requests_arrive(replies: ReplyFrame) -> bool:
     return any(isinstance(reply, HeartbeatReply | WrongEpoch | Accepted | AcceptedMany) for _, reply in replies.items)
 
 
+class LearnedAddress(NamedTuple):
+    """The IP address of a peer's process, to which the peer's host name does not resolve yet."""
+
+    host: str
+    process: NodeIdentity
+    """The only process that is accepted at this address."""
+
+
 class PeerDialler:
     """Keeps one outgoing connection to a peer open, and sends requests over it."""
 
@@ -124,6 +133,28 @@ class PeerDialler:
         self._logged_reason = ""
         self.rejection = ""
         """The reason that the peer gave when it last rejected this node. Empty after a successful handshake."""
+        self.has_connected = False
+        self._learned: LearnedAddress | None = None
+        self._dials_host_name = False
+        """True if the next attempt ignores the learned address. The two take turns while neither works."""
+
+    @property
+    def process(self) -> NodeIdentity | None:
+        """Return the identity of the process that the connection leads to, or None if there is no connection."""
+        return self._connection.identity if self._connection is not None and self._connection.is_ready else None
+
+    @property
+    def host(self) -> str:
+        """Return the host name or the learned IP address at which this node looks for the peer."""
+        return self.peer.peer_host if self._learned is None or self._dials_host_name else self._learned.host
+
+    def learn_address(self, learned: LearnedAddress) -> None:
+        """Dial this address besides the peer's host name, until another process runs as the peer."""
+        self._learned, self._dials_host_name = learned, False
+        log.info("the peer's host name does not lead to it yet", peer=self.peer.name, address=learned.host)
+
+    def forget_address(self) -> None:
+        self._learned = None
 
     @property
     def is_up(self) -> bool:
@@ -159,10 +190,13 @@ class PeerDialler:
             self._connection.fail("Peer restarted: a new process has replaced the one that this connection led to")
         self.dial_now()
 
-    async def identify_peer(self) -> NodeIdentity | str:
-        """Return the identity of the process at the peer's address, or an error message. Uses a separate connection."""
+    async def identify_peer(self, host: str = "") -> NodeIdentity | str:
+        """Return the identity of the process at the peer's address, or an error message. Uses a separate connection.
+
+        `host` replaces the host in that address.
+        """
         connection = _OutgoingConnection(self, only_identifies=True)
-        reason = await self._handshake(connection, IDENTIFY_TIMEOUT_S)
+        reason = await self._handshake_at(host or self.peer.peer_host, connection, IDENTIFY_TIMEOUT_S)
         connection.fail("The identity check has finished")
         return connection.identity if reason is None and connection.identity is not None else reason or ""
 
@@ -174,7 +208,8 @@ class PeerDialler:
             reason = await self._connect_once()
             if self._local.clock.monotonic_s() - start_s > RETRY_S_MAX:
                 delay_s = RETRY_S_MIN
-            if reason != self._logged_reason:
+            # The errors of the host name and of a learned address would alternate forever, so log only the former.
+            if reason != self._logged_reason and not (self._logged_reason and self._dials_host_name):
                 self._logged_reason = reason
                 log.warning("no connection to peer", peer=self.peer.name, reason=reason)
             self._wake.clear()
@@ -196,6 +231,7 @@ class PeerDialler:
         if reason is not None:
             return reason
         self._connection = connection
+        self.has_connected = True
         self._on_heard(self.peer.node_id, True)
         self._logged_reason = ""
         log.info("connected to peer", peer=self.peer.name)
@@ -216,9 +252,17 @@ class PeerDialler:
 
     async def _handshake(self, connection: _OutgoingConnection, timeout_s: float) -> str | None:
         """Open the connection and run the handshake. Return an error message, or None on success."""
+        learned = None if self._dials_host_name else self._learned
+        connection.is_to_learned_address = learned is not None
+        reason = await self._handshake_at(self.host, connection, timeout_s)
+        if reason is not None:
+            self._dials_host_name = learned is not None and learned is self._learned
+        return reason
+
+    async def _handshake_at(self, host: str, connection: _OutgoingConnection, timeout_s: float) -> str | None:
         peer = self.peer
         try:
-            addresses = await resolve(peer.peer_host)  # A slow lookup must not use up the handshake's timeout.
+            addresses = await resolve(host)  # A slow lookup must not use up the handshake's timeout.
             async with asyncio.timeout(timeout_s):
                 await connect(connection, addresses, peer.peer_port, self._local.tls)
                 await connection.ready
@@ -229,7 +273,7 @@ class PeerDialler:
             return str(error)
         except (OSError, ValueError) as error:  # An invalid host name raises ValueError.
             cause = getattr(error, "strerror", None) or str(error)
-            return f"Cannot connect to {peer.peer_host}:{peer.peer_port}: {cause}. Check that the node is running there"
+            return f"Cannot connect to {host}:{peer.peer_port}: {cause}. Check that the node is running there"
         except asyncio.CancelledError:
             connection.fail(_STOPPING)
             raise
@@ -281,6 +325,7 @@ class _OutgoingConnection(DiallingConnection):
         self._node_id = dialler.peer.node_id
         self._local = dialler._local
         self._only_identifies = only_identifies
+        self.is_to_learned_address = False
         self._last_number = 0
         self._is_suspected = False
         self._in_flight: dict[int, tuple[OnReply, RecordedWait | None]] = {}
@@ -314,6 +359,9 @@ class _OutgoingConnection(DiallingConnection):
 
     def on_ready(self, identity: NodeIdentity, claim: ClusterClaim | None) -> None:
         dialler = self._dialler
+        learned = dialler._learned
+        if self.is_to_learned_address and not (learned and identity.is_same_process(learned.process)):
+            raise PeerProtocolError("Wrong process: the peer no longer runs at the address that it connected from")
         reason = self._local.on_claim(identity.name, claim or identity.assumed_claim(dialler.peer.peer))
         reason = reason or dialler._on_up(dialler.peer.node_id, identity)
         if reason is not None:

@@ -177,6 +177,10 @@ class Relays:
         since_s = max(self._reached_since_s[peer], self.peer_health.last_heartbeat_s.get(peer, -inf))
         return now_s - since_s >= CONNECT_S and self._own_id in self.links.missing_at(peer)
 
+    def is_reached_by_a_peer(self, target: int) -> bool:
+        """Return True if another member to which this node is connected reports a working link to the target."""
+        return any(self._may_relay(via, target) for via in self._topology().peers_of(self._own_id) if via != target)
+
     def _may_relay(self, via: int, target: int) -> bool:
         is_able = self.direct.is_alive(via) and self.peer_health.supports_protocol(via, PARTITION_PROTOCOL)
         return is_able and target not in self.links.missing_at(via)

@@ -7,11 +7,12 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from typing import Protocol
 
-from kvstore.cluster.link.discovery import fetch_topology
-from kvstore.cluster.link.handshake import NodeIdentity, Proof, check_caller_identity
+from kvstore.cluster.link.discovery import fetch_process_in_use, fetch_topology
+from kvstore.cluster.link.handshake import NodeIdentity, Proof, check_caller_identity, is_vouched_for
 from kvstore.cluster.link.incoming import OnDecision, PeerListener
 from kvstore.cluster.link.local_node import LocalNode
-from kvstore.cluster.link.outgoing import NOT_SENT, OnReply, PeerDialler
+from kvstore.cluster.link.outgoing import NOT_SENT, LearnedAddress, OnReply, PeerDialler
+from kvstore.cluster.link.resolver import is_ip_address
 from kvstore.cluster.membership.failure_detector import HEARTBEAT_INTERVAL_S, FailureDetector, half_rate_peers
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.protocol.messages.replication import NoReply, PeerRequest, PeerResult
@@ -164,7 +165,9 @@ class PeerTransport:
         """The most recent verified identity of each peer, by node id."""
         self.node_id = -1
         self._alive: set[int] = set()
+        self._have_dialled_in: set[int] = set()
         self._listener = PeerListener(local, self._on_authenticated)
+        local.process_in_use = self._process_in_use
 
     async def start(self, host: str | Sequence[str], port: int, node_id: int) -> None:
         """Start listening and dialling the other members. Raises OSError if the address cannot be bound."""
@@ -188,6 +191,7 @@ class PeerTransport:
                 del self._diallers[node_id]
                 self._dial_tasks.pop(node_id).cancel()
                 self._alive.discard(node_id)
+                self._have_dialled_in.discard(node_id)
             elif dialler.peer != peers[node_id] or dialler.rejection:
                 dialler.peer = peers[node_id]
                 dialler.dial_now()
@@ -238,6 +242,18 @@ class PeerTransport:
         """Return True if there is an open connection to the node, even if the node has stopped replying."""
         return node_id == self.node_id or (node_id in self._diallers and self._diallers[node_id].is_up)
 
+    def has_connected_both_ways(self, node_id: int) -> bool:
+        """Return True if this node has connected to the peer since it started, and the peer to this node."""
+        dialler = self._diallers.get(node_id)
+        return dialler is not None and dialler.has_connected and node_id in self._have_dialled_in
+
+    def _dialler_of(self, name: str) -> PeerDialler | None:
+        return next((dialler for dialler in self._diallers.values() if dialler.peer.name == name), None)
+
+    def _process_in_use(self, name: str) -> NodeIdentity | None:
+        dialler = self._dialler_of(name)
+        return dialler.process if dialler is not None and self.is_alive(dialler.peer.node_id) else None
+
     def _on_heard(self, node_id: int, ends_suspicion: bool) -> bool:
         is_alive = ends_suspicion or node_id in self._alive
         if is_alive:
@@ -258,7 +274,7 @@ class PeerTransport:
                 by_reason.setdefault(dialler.rejection, []).append(dialler.peer.name)
         return by_reason
 
-    def _on_authenticated(self, identity: NodeIdentity, proof: Proof, on_decision: OnDecision) -> None:
+    def _on_authenticated(self, identity: NodeIdentity, proof: Proof, source: str, on_decision: OnDecision) -> None:
         """Decide whether to accept an incoming peer that has proved the cluster secret.
 
         If the peer has a newer epoch, fetch its topology first, because the peer may be a member that this node does
@@ -266,10 +282,10 @@ class PeerTransport:
         """
         is_ahead = proof.epoch > max(self.local.topology().epoch, 1)
         if proof.peer is not None and is_ahead and self._is_trusted_for_topology(identity):
-            fetching = self._fetch_topology_then_decide(identity, proof.peer, on_decision)
+            fetching = self._fetch_topology_then_decide(identity, proof.peer, source, on_decision)
             self._tasks.spawn(fetching, f"fetch the topology from {identity.name}")
         else:
-            self._decide(identity, on_decision)
+            self._decide(identity, source, on_decision)
 
     def _is_trusted_for_topology(self, identity: NodeIdentity) -> bool:
         """Return True if this node may take a newer topology from the caller.
@@ -282,32 +298,56 @@ class PeerTransport:
         return self.local.tls is None or all(self.local.secrets) or identity.name in members or len(members) == 1
 
     async def _fetch_topology_then_decide(
-        self, identity: NodeIdentity, peer: tuple[str, int], on_decision: OnDecision
+        self, identity: NodeIdentity, peer: tuple[str, int], source: str, on_decision: OnDecision
     ) -> None:
         result = await fetch_topology(*peer, self.local.identity(), self.local.secrets, tls=self.local.tls)
         if isinstance(result, Topology):
             self.local.on_topology(result)
-        self._decide(identity, on_decision)
+        self._decide(identity, source, on_decision)
 
-    def _decide(self, identity: NodeIdentity, on_decision: OnDecision) -> None:
-        dialler = next((other for other in self._diallers.values() if other.peer.name == identity.name), None)
+    def _decide(self, identity: NodeIdentity, source: str, on_decision: OnDecision) -> None:
+        dialler = self._dialler_of(identity.name)
         if dialler is None:
             on_decision(f"Unknown node: {identity.name} is not a member of this cluster")
         elif identity.is_same_process(self.identities.get(dialler.peer.node_id)):
             on_decision(self._admit(dialler, identity))
         else:
-            verifying = self._verify_identity(dialler, identity, on_decision)
+            verifying = self._verify_identity(dialler, identity, source, on_decision)
             self._tasks.spawn(verifying, f"verify the identity of {identity.name}")
 
-    async def _verify_identity(self, dialler: PeerDialler, identity: NodeIdentity, on_decision: OnDecision) -> None:
+    async def _verify_identity(
+        self, dialler: PeerDialler, identity: NodeIdentity, source: str, on_decision: OnDecision
+    ) -> None:
         peer = dialler.peer
         found = await dialler.identify_peer()
-        reason = check_caller_identity(peer.name, peer.peer, identity, found)
-        on_decision(reason or self._admit(dialler, identity))
+        if (
+            isinstance(found, str)
+            and not is_ip_address(peer.peer_host)
+            and await self._is_at(source, dialler, identity)
+        ):
+            reason = self._admit(dialler, identity)
+            if reason is None:
+                dialler.learn_address(LearnedAddress(source, identity))
+        else:
+            reason = check_caller_identity(peer.name, peer.peer, identity, found) or self._admit(dialler, identity)
+        on_decision(reason)
+
+    async def _is_at(self, source: str, dialler: PeerDialler, identity: NodeIdentity) -> bool:
+        """Return True if the other members vouch for a caller, and it answers at the address that it connects from."""
+        questions = [
+            fetch_process_in_use(witness.host, witness.peer.peer_port, process, identity.name, self.local)
+            for witness in self._diallers.values()
+            if witness is not dialler and (process := self._process_in_use(witness.peer.name))
+        ]
+        in_use = await asyncio.gather(*questions)
+        if not is_vouched_for(identity, in_use) or not identity.is_same_process(await dialler.identify_peer(source)):
+            return False
+        return is_vouched_for(identity, [*in_use, self._process_in_use(identity.name)])
 
     def _admit(self, dialler: PeerDialler, identity: NodeIdentity) -> str | None:
         reason = self._on_up(dialler.peer.node_id, identity)
         if reason is None:
+            self._have_dialled_in.add(dialler.peer.node_id)
             dialler.reconnect_to(identity)
             self._listener.close_superseded(identity)
         return reason
@@ -320,5 +360,7 @@ class PeerTransport:
             return reason
         if node_id in self.identities and not identity.is_same_process(self.identities[node_id]):
             self.local.on_peer_restart(node_id)
+            if node_id in self._diallers:
+                self._diallers[node_id].forget_address()
         self.identities[node_id] = identity
         return None

@@ -7,6 +7,7 @@ from typing import Literal
 
 import msgspec
 
+from kvstore.cluster.link.resolver import is_ip_address
 from kvstore.cluster.link.transport import PeerTransport
 from kvstore.cluster.membership.failure_detector import HEARTBEAT_INTERVAL_S
 from kvstore.cluster.membership.health import FLAG_DESCRIPTIONS, HealthFlag
@@ -29,6 +30,12 @@ PEER_WAIT_S = 1.5
 Nodes that see different peers disagree about which node is a key's primary. Strong writes to that key could then
 conflict with each other instead of waiting in one queue. A peer that does not use the node yet would also refuse
 requests that need the node for their quorum.
+"""
+DNS_WAIT_S = 90.0
+"""How long after its start a node is not ready while a DNS cache may keep it apart from a member that is up.
+
+Their requests need a relay meanwhile, so a rolling restart must not stop the next member. The time covers two layers
+of caches that keep an entry for 30 s, as in Kubernetes. After it, the link counts as broken for another reason.
 """
 
 MemberState = Literal["self", "alive", "suspect", "down"]
@@ -91,7 +98,7 @@ class ClusterView:
         self.node_id = cluster.node_id
         self.node_name = config.name
         self.cluster_name = config.cluster_name
-        self._peer_wait_deadline_s = float("inf")
+        self._started_s = float("inf")
         self.restore_status = cluster.restore_status
         self.older_members = cluster.peer_health.older_members
         self.cluster_time_ms = cluster.ballots.cluster_time_ms
@@ -102,8 +109,8 @@ class ClusterView:
         self.is_outside_cluster = self._not_serving_reason() is not None
 
     def mark_started(self) -> None:
-        """Begin the PEER_WAIT_S seconds after startup in which this node is ready only if all peers are connected."""
-        self._peer_wait_deadline_s = self._clock.monotonic_s() + PEER_WAIT_S
+        """Begin the periods PEER_WAIT_S and DNS_WAIT_S, in which this node's readiness waits for its peers."""
+        self._started_s = self._clock.monotonic_s()
 
     def offers_request_ids(self) -> bool:
         """Return True if clients may put this node's time into request ids, which make their writes safe to retry."""
@@ -277,8 +284,13 @@ class ClusterView:
         if self._not_serving_reason() is not None:
             return reasons
         missing = [member.name for member in self.topology.members if self._state(member.node_id) == "down"]
-        if missing and self._clock.monotonic_s() < self._peer_wait_deadline_s:
+        if missing and self._clock.monotonic_s() < self._started_s + PEER_WAIT_S:
             reasons.append(f"this node has just started and is still connecting to {', '.join(missing)}")
+        elif not reasons and (unlinked := self._unlinked_peers()):
+            reasons.append(
+                f"this node has just started and still lacks a direct link with {', '.join(unlinked)}; "
+                "a DNS cache may have an old IP address"
+            )
         elif not reasons and (unaware := self._unaware_peers()):
             reasons.append(f"this node is waiting for these members to begin using it: {', '.join(unaware)}")
         if not missing and self._cluster.first_balance.is_pending:
@@ -286,6 +298,20 @@ class ClusterView:
         if not self._cluster.is_majority_visible():
             reasons.append(self.no_majority_reason())
         return reasons
+
+    def _unlinked_peers(self) -> list[str]:
+        """Return the members that are up, but that an outdated DNS entry may have kept apart from this new process."""
+        if self._clock.monotonic_s() >= self._started_s + DNS_WAIT_S:
+            return []
+        own = self.topology.by_node_id[self.node_id]
+        return [
+            member.name
+            for member in self.topology.members
+            if member.node_id != self.node_id
+            and not self._transport.has_connected_both_ways(member.node_id)
+            and not (is_ip_address(member.peer_host) and is_ip_address(own.peer_host))
+            and self._cluster.relays.is_reached_by_a_peer(member.node_id)
+        ]
 
     def _unaware_peers(self) -> list[str]:
         """Return the peers that do not count this node towards their quorums yet, just after a start or a recovery."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from kvstore.cluster.link.frames import ReplyFrame, RequestFrame, decode_replies, decode_requests
-from kvstore.cluster.link.handshake import HandshakeRejected, Proof, decode_handshake
+from kvstore.cluster.link.handshake import HandshakeRejected, NodeIdentity, Proof, decode_handshake
 from kvstore.cluster.model.changes import READ_BACK
 from kvstore.cluster.protocol.messages import rebalancing
 from kvstore.cluster.protocol.messages.heartbeats import Delays, Heartbeat, HeartbeatReply
@@ -105,3 +105,10 @@ def test_partition_listings_are_decoded_with_and_without_digests() -> None:
         "963390c30102c40164": rebalancing.ListPartitionReply([], True, 1, 2, digest=b"d"),
     }.items():
         assert msgspec.msgpack.decode(bytes.fromhex(sample), type=type(message)) == message
+
+
+def test_pinned_question_about_the_process_of_a_member_and_its_answer_are_decoded() -> None:
+    assert decode_handshake(bytes.fromhex("9803c4017000c0c400c0a0a26e33")) == Proof(b"p", padding=b"", sought="n3")
+    found = NodeIdentity(1, "c", "n3", "d.p", "z", "h:1")
+    answer = bytes.fromhex("9605a26e6fc400a0c09601a163a26e33a3642e70a17aa3683a31")
+    assert decode_handshake(answer) == HandshakeRejected("no", found=found)

@@ -35,11 +35,12 @@ from kvstore.cluster.link.handshake import (
     HandshakeReady,
     HandshakeRejected,
     NodeIdentity,
+    Proof,
     encode_handshake,
 )
-from kvstore.cluster.link.incoming import PeerListener
+from kvstore.cluster.link.incoming import OnDecision, PeerListener
 from kvstore.cluster.link.local_node import LocalNode, OnRequest
-from kvstore.cluster.link.outgoing import PeerDialler
+from kvstore.cluster.link.outgoing import LearnedAddress, PeerDialler
 from kvstore.cluster.link.transport import PeerTransport, send_request
 from kvstore.cluster.membership.topology import Member, Topology, initial_topology
 from kvstore.cluster.model.changes import Merge, PutChange
@@ -79,6 +80,10 @@ def _identity(name: str) -> NodeIdentity:
     return NodeIdentity(PROTOCOL_VERSION, TOPOLOGY.cluster_id, name, f"incarnation of {name}", "", f"{HOST}:80")
 
 
+def _accept(identity: NodeIdentity, proof: Proof, source: str, on_decision: OnDecision) -> None:
+    on_decision(None)
+
+
 async def until(condition: Callable[[], bool]) -> None:
     async with asyncio.timeout(TIMEOUT_S):
         while not condition():  # noqa: ASYNC110  # The polled objects offer no event to wait for.
@@ -101,7 +106,7 @@ class LinkedPair:
         self.events: list[object] = []
         """The commit position of each reply frame that arrived, and anything that the test appends in between."""
         self.on_request: OnRequest = lambda request, _, respond, token: self.requests.append((request, respond, token))
-        self.listener = PeerListener(self._local_node("a", lambda: TOPOLOGY), lambda _, __, decided: decided(None))
+        self.listener = PeerListener(self._local_node("a", lambda: TOPOLOGY), _accept)
         self._servers: list[asyncio.Server] = []
 
     def _local_node(self, name: str, topology: Callable[[], Topology]) -> LocalNode:
@@ -145,7 +150,7 @@ class LinkedPair:
 
     async def connect_transport(self) -> PeerTransport:
         """Connect node `b` through a transport, which adds the failure detector."""
-        self.listener = PeerListener(self._local_node("a", lambda: topology), lambda _, __, decided: decided(None))
+        self.listener = PeerListener(self._local_node("a", lambda: topology), _accept)
         topology = initial_topology("c", {"a": (HOST, await self.listen()), "b": (HOST, 2)}, {}, 2, 4)
         transport = PeerTransport(self._local_node("b", lambda: topology), self.tasks)
         await transport.start(HOST, 0, 1)
@@ -455,6 +460,17 @@ async def test_connection_is_closed_and_redialled_after_a_handshake_timeout(
     assert connections - disconnects <= 1
 
 
+async def test_learned_address_is_valid_only_for_the_process_that_was_found_there(pair: LinkedPair) -> None:
+    accept = Mock(side_effect=_accept)
+    pair.listener = PeerListener(pair._local_node("a", lambda: TOPOLOGY), accept)
+    dialler = pair.dial(await pair.listen(), "127.0.0.2")
+    dialler.learn_address(LearnedAddress(HOST, msgspec.structs.replace(_identity("a"), incarnation="earlier")))
+    await until(lambda: accept.call_count > 1 or dialler.has_connected)
+    assert not dialler.has_connected
+    dialler.learn_address(LearnedAddress(HOST, _identity("a")))
+    await until(lambda: dialler.is_up)
+
+
 async def test_identifying_an_unreachable_peer_leaves_no_unretrieved_exception(pair: LinkedPair) -> None:
     errors: list[object] = []
     asyncio.get_running_loop().set_exception_handler(lambda _, context: errors.append(context))
@@ -550,7 +566,7 @@ async def test_discovery_recognizes_another_cluster_by_its_code_or_by_the_text_o
     pair: LinkedPair, rejection: HandshakeRejected, is_other_cluster: bool
 ) -> None:
     local = dataclasses.replace(pair._local_node("a", lambda: TOPOLOGY), on_discovery=lambda *_: rejection)
-    pair.listener = PeerListener(local, lambda _, __, decided: decided(None))
+    pair.listener = PeerListener(local, _accept)
     failure = await fetch_topology(HOST, await pair.listen(), _identity("new"), (SECRET,))
     assert failure == DiscoveryFailure(f"Rejected by the peer: {rejection.reason}", is_other_cluster)
 
@@ -563,7 +579,7 @@ async def test_handshake_succeeds_only_between_nodes_that_share_a_secret(
     local = dataclasses.replace(
         pair._local_node("a", lambda: TOPOLOGY), secrets=listening, on_discovery=lambda *_: None
     )
-    pair.listener = PeerListener(local, lambda _, __, decided: decided(None))
+    pair.listener = PeerListener(local, _accept)
     result = await fetch_topology(HOST, await pair.listen(), _identity("new"), dialling)
     assert result == (TOPOLOGY if set(listening) & set(dialling) else DiscoveryFailure(WRONG_SECRET))
 
