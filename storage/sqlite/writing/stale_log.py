@@ -5,7 +5,8 @@ the final database beside the log of the first pass. Nothing ties a log to a dat
 pages over the new ones.
 
 This module reads the database with and without the log. After a crash or a power cut, the log leads to a sound database
-with at least as many commits, because a checkpoint copies only synced pages. A stale log does not.
+with at least as many commits, because a checkpoint copies only synced pages. A stale log does not, unless it holds only
+a compaction and happens to fit. Its rows then fail the check of the hash tree leaves, like those of a lost page.
 """
 
 from __future__ import annotations

@@ -78,6 +78,8 @@ class SqliteWriter:
         self._count_file = CommitCountFile(directory.commit_count)
         self._journal: StateJournal | None = None
         """The state journal, if `inspect` could read it."""
+        self._moved_pages_at: int | None = None
+        """The commit count at the last `compact` or `reclaim`, whose transactions are not counted."""
         self._is_accepted = False
         """True once the database has passed all checks. Until then, its log must not be copied into it."""
 
@@ -233,6 +235,7 @@ class SqliteWriter:
                     return range(0)
                 shift = max(end + 1, remaining.stop) - first
                 self._run_transaction(connection, partial(connection.execute, schema.MOVE_ROWS, (shift, first, last)))
+                self._moved_pages_at = self.commit_sequence
                 self._checkpointer.checkpoint_if_due(connection)
                 return range(last + 1, remaining.stop)
             except sqlite3.DatabaseError as error:
@@ -257,6 +260,7 @@ class SqliteWriter:
                     # executescript() runs all of them.
                     vacuum = partial(connection.executescript, f"PRAGMA incremental_vacuum({pages_max})")
                     self._run_transaction(connection, vacuum)
+                    self._moved_pages_at = self.commit_sequence
             finally:
                 if pages_max or is_log_long:
                     self._checkpointer.checkpoint(connection)  # The database file shrinks only at a checkpoint.
@@ -276,6 +280,10 @@ class SqliteWriter:
     def finish(self) -> None:
         """Copy the log into the database. `close` does that too, but ignores errors. Raises CommitFailed."""
         with self._guard as connection:
+            if self._moved_pages_at == self.commit_sequence:  # stale_log.py recognises an earlier log by its count.
+                with suppress(RetryableWriteError), rollback_on_error(connection):
+                    connection.execute(*self._count_commit(self.commit_sequence + 1))
+                    self._note_commit()
             self._checkpointer.checkpoint(connection)
             self._count_file.sync()
 

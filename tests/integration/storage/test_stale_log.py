@@ -88,6 +88,15 @@ async def test_log_of_the_first_pass_is_refused_until_it_is_removed(
     await engine.close()
 
 
+async def test_log_of_the_first_pass_is_refused_if_only_a_compaction_has_followed(tmp_path: Path) -> None:
+    source, copy = tmp_path / "source", tmp_path / "copy"
+    engine = await copy_while_running(source, copy, write_to_rows)
+    await compact(engine)
+    await engine.close()
+    shutil.copytree(source, copy, dirs_exist_ok=True)
+    await assert_refused_unchanged(copy, StaleLog, "older than the database")
+
+
 @each_kind_of_log
 async def test_log_of_another_database_is_refused(tmp_path: Path, work: Work) -> None:
     await (await copy_while_running(tmp_path / "source", tmp_path / "copy", work)).close()
