@@ -15,6 +15,7 @@ import sqlite3
 from typing import NamedTuple
 
 from kvstore.storage.engine import StaleLog
+from kvstore.storage.io_errors import log_failed_read
 from kvstore.storage.sqlite import schema
 from kvstore.storage.sqlite.commit_count import read_commit_count
 from kvstore.storage.sqlite.data_directory import (
@@ -28,6 +29,7 @@ from kvstore.storage.sqlite.errors import is_malformed, primary_code
 from kvstore.storage.sqlite.integrity import ChecksumMismatch, directory_checksum, matches_checksum
 from kvstore.storage.sqlite.journals.replay import read_slots
 from kvstore.storage.sqlite.log_inspection import INDEX_HEADER, committed_pages, count_checkpointed_frames
+from kvstore.storage.sqlite.open_files import READS_TO_CONFIRM
 from kvstore.storage.sqlite.pragmas import read_pragma
 from kvstore.storage.sqlite.writing.read_only import read_only_connection
 
@@ -81,20 +83,31 @@ def _is_log_stale(directory: DataDirectory) -> bool:
 
 def _read_position(directory: DataDirectory, *, with_log: bool) -> _Position | None:
     """Return None if the database is malformed, as it can be without its log in the middle of a checkpoint."""
-    try:
-        with read_only_connection(directory, with_log=with_log) as connection:
-            row = connection.execute(schema.SELECT_DIRECTORY).fetchone()
-            if row is None or not matches_checksum(directory_checksum, row):
-                return None
-            has_slots = read_pragma(connection, "user_version") >= schema.SCHEMA_VERSION
-            slots = read_slots(connection)[0].live if has_slots else ()
-            return _Position(row[0], row[1], tuple(number for number, _ in slots))
-    except (ChecksumMismatch, TypeError, UnicodeDecodeError, MemoryError):
-        return None
-    except sqlite3.Error as error:
-        if is_malformed(error) or primary_code(error) == sqlite3.SQLITE_ERROR:  # A table may exist only in the log.
+    failure: Exception | None = None
+    for _ in range(READS_TO_CONFIRM):  # SQLite can report a failed read as a malformed database.
+        try:
+            with read_only_connection(directory, with_log=with_log) as connection:
+                position = _query_position(connection)
+        except (ChecksumMismatch, TypeError, UnicodeDecodeError, MemoryError):
             return None
-        raise
+        except sqlite3.Error as error:
+            if not is_malformed(error) and primary_code(error) != sqlite3.SQLITE_ERROR:  # A table may be missing.
+                raise
+            failure = error
+        else:
+            if failure is not None:
+                log_failed_read(directory.database, failure)
+            return position
+    return None
+
+
+def _query_position(connection: sqlite3.Connection) -> _Position:
+    row = connection.execute(schema.SELECT_DIRECTORY).fetchone()
+    if row is None or not matches_checksum(directory_checksum, row):
+        raise ChecksumMismatch
+    has_slots = read_pragma(connection, "user_version") >= schema.SCHEMA_VERSION
+    slots = read_slots(connection)[0].live if has_slots else ()
+    return _Position(row[0], row[1], tuple(number for number, _ in slots))
 
 
 def _page_of_count(directory: DataDirectory) -> int:
