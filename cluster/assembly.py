@@ -245,6 +245,7 @@ class NodeComponents(ABC):
             on_changed=self._send_heartbeats,
             on_lost=self.topology_register.mark_votes_lost,
         )
+        self.policies.known_peers = lambda: self.state_loss.peers.node_ids
 
     def _build_snapshots_and_heartbeats(self) -> None:
         """Build the snapshot and heartbeat components together, because heartbeats report whether a backup is being
@@ -264,6 +265,7 @@ class NodeComponents(ABC):
             self.relays.links,
             self.weak_writes.minority_writes,
             self.fast_path.ballot_expiry,
+            self.policies,
         )
         self.restorer = BackupRestorer(
             services, self.locks.registers, self.restore_status, send_heartbeats=self.heartbeats.flush

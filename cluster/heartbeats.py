@@ -4,7 +4,7 @@ A heartbeat and its reply carry the node's health flags (membership/health.py), 
 its delays (monitors/sickness.py), the progress of its data directory, from which peers detect state loss
 (recovery/state_loss.py), and whether a restore is unfinished (snapshots/restore_status.py). A reply also reports the
 node's missing links (membership/links.py), and its weak writes that no majority has yet
-(coordination/weak_writing/minority_writes.py).
+(coordination/weak_writing/minority_writes.py), and renews the sender's lease on its policies (history/lease.py).
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ from math import inf
 
 from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.coordination.weak_writing.minority_writes import MinorityWrites
+from kvstore.cluster.history.policies import Policies
 from kvstore.cluster.link.transport import ask_live_nodes
 from kvstore.cluster.membership.failure_detector import HEARTBEAT_INTERVAL_S, half_rate_peers
 from kvstore.cluster.membership.health import HealthFlag
@@ -58,6 +59,7 @@ class Heartbeats:
         links: LinkReports,
         minority_writes: MinorityWrites,
         ballot_expiry: BallotExpiry,
+        policies: Policies,
     ) -> None:
         self.services = services
         self.state_loss = state_loss
@@ -67,6 +69,7 @@ class Heartbeats:
         self.links = links
         self.minority_writes = minority_writes
         self.ballot_expiry = ballot_expiry
+        self.policies = policies
         self._clock = self.services.context.clock
         self._ballots = self.services.context.ballots
         self._peer_health = self.services.context.peer_health
@@ -162,6 +165,8 @@ class Heartbeats:
             delays=self.sickness_monitor.delays(),
             has_read_errors=self.services.engine.recent_read_error is not None,
             agreed_ms=self.clock_monitor.agreed_time.now_ms(),
+            policies_version=self.policies.reported_version(),
+            members_without_lease=self.policies.members_without_lease(),
         )
         if reply.health_flags and reply.health_flags & STARTING_FLAGS:
             self.unaware_peers_s[heartbeat.node_id] = self._clock.monotonic_s()
@@ -183,6 +188,7 @@ class Heartbeats:
             self._ballots.catch_up(reply.expired_until_ms)
             self._peer_health.has_read_errors[node_id] = reply.has_read_errors
             self._peer_health.highest_ballots[node_id] = reply.ballot
+            self.policies.on_heartbeat_reply(node_id, reply, sent_s, heartbeat.wall_ms)
             self.links.record(node_id, reply.missing_links)
             if reply.minority_wait_ms is not None:
                 self.ballot_expiry.note_report(node_id, sent_s, reply.minority_wait_ms)

@@ -16,7 +16,14 @@ from kvstore.cluster.history.policies import Policies
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.history import Author
 from kvstore.cluster.model.outbox import ChangeRequest
-from kvstore.cluster.model.requests import FencedReadOutcome, ReadRequest, WriteOutcome, WriteRequest
+from kvstore.cluster.model.requests import (
+    FencedReadOutcome,
+    NoDiskSpace,
+    ReadRequest,
+    ReplicasUnavailable,
+    WriteOutcome,
+    WriteRequest,
+)
 from kvstore.cluster.outbox.service import Outbox
 from kvstore.cluster.quotas.guard import QuotaGuard
 from kvstore.cluster.quotas.ledger import Charge
@@ -50,12 +57,13 @@ class RequestRouter:
         self._coordinator = coordinator
         self._transactions = transactions
         self._policies = policies
+        self._has_lease = policies.lease.is_held
         self._guard = guard
         self._quotas = guard.ledger
         self._now_s = services.context.clock.monotonic_s
         self.enforcer = PolicyEnforcer(services, policies, coordinator, transact=self._execute)
         self.outbox = Outbox(
-            services, coordinator, policies, self.enforcer, self._quotas, self._transact_admitted, outbox_bytes_max
+            services, coordinator, policies, self.enforcer, self._quotas, self._deliver_changes, outbox_bytes_max
         )
         self._outbox_keys = self.outbox.store.by_key
 
@@ -69,6 +77,20 @@ class RequestRouter:
 
     def _needs_enforcing(self, request: WriteRequest) -> bool:
         return self._has_policy(request.key) and self.enforcer.needs_enforcing(request)
+
+    async def _confirm_policies(
+        self, key: bytes, needed: int, timeout_s: float
+    ) -> float | NoDiskSpace | ReplicasUnavailable:
+        """Catch up with the policies for a strong write that found no lease. Return the time left, or a rejection."""
+        deadline_s = self._now_s() + timeout_s
+        if await self._policies.confirm(timeout_s / 2):
+            return deadline_s - self._now_s()
+        topology = self._services.topology()
+        alive = self._services.context.peer_health.writable(topology.replicas_of(key))
+        rejection = self._coordinator.check_writable(needed, needs_disk_space=False)
+        if rejection is None and len(alive) >= needed:
+            return ReplicasUnavailable(needed, 0, (), "this node cannot confirm that its policies are current")
+        return rejection or ReplicasUnavailable(needed, len(alive), topology.names(alive))
 
     async def read(self, request: ReadRequest) -> FencedReadOutcome:
         """Read a key, honouring the request's consistency level, fencing token and minimum version."""
@@ -98,7 +120,9 @@ class RequestRouter:
         self, request: WriteRequest, on_outcome: Callable[[Any], None], author: Author | None = None
     ) -> None:
         """Start a write. `on_outcome` gets the outcome or an exception once, possibly before this method returns."""
-        if (
+        if request.level is Level.STRONG and not self._has_lease():
+            self._spawn(partial(self._confirm_and_write, request, author), on_outcome, "confirm the policies")
+        elif (
             request.fence is not None
             or (self._quotas.prefixes and self._has_quota(request.key))
             or (self._policies.prefixes and self._needs_enforcing(request))
@@ -106,6 +130,12 @@ class RequestRouter:
             self._spawn(partial(self._write_in_steps, request, author), on_outcome, "write in several steps")
         else:
             self._coordinator.begin_writes((request,), request.timeout_s, partial(report_single, on_outcome))
+
+    async def _confirm_and_write(self, request: WriteRequest, author: Author | None) -> WriteOutcome:
+        left_s = await self._confirm_policies(request.key, request.needed, request.timeout_s)
+        if not isinstance(left_s, float):
+            return left_s
+        return await self._write_in_steps(replace(request, timeout_s=left_s), author)
 
     async def _write_in_steps(self, request: WriteRequest, author: Author | None) -> WriteOutcome:
         if not self._has_quota(request.key):
@@ -138,6 +168,22 @@ class RequestRouter:
         The writes are independent, and have no fencing tokens. `on_outcomes` is called as they finish, and reports each
         write exactly once. All of them time out `timeout_s` from now, regardless of their own timeouts.
         """
+        if self._has_lease():
+            self._begin_confirmed(requests, timeout_s, on_outcomes, author)
+            return
+
+        def begin(result: object) -> None:
+            if isinstance(result, float):
+                self._begin_confirmed(requests, result, on_outcomes, author)
+            else:
+                on_outcomes([(index, result) for index in range(len(requests))])
+
+        confirm = partial(self._confirm_policies, requests[0].key, requests[0].needed, timeout_s)
+        self._spawn(confirm, begin, "confirm the policies")
+
+    def _begin_confirmed(
+        self, requests: Sequence[WriteRequest], timeout_s: float, on_outcomes: OnOutcomes, author: Author | None
+    ) -> None:
         if not (self._quotas.prefixes and any(self._has_quota(request.key) for request in requests)):
             self._begin_admitted(requests, timeout_s, on_outcomes, author)
             return
@@ -184,6 +230,23 @@ class RequestRouter:
 
     async def transact(self, request: TransactionRequest, author: Author | None = None) -> TransactionOutcome:
         """Run a transaction or an atomic operation under the policies of its keys."""
+        if self._has_lease():
+            return await self._transact_confirmed(request, author)
+        return await self._confirm_and_transact(request, partial(self._transact_confirmed, author=author))
+
+    async def _deliver_changes(self, request: TransactionRequest) -> TransactionOutcome:
+        """Run a transaction of the outbox, whose changes have passed their quotas already."""
+        if self._has_lease():
+            return await self._transact_admitted(request)
+        return await self._confirm_and_transact(request, self._transact_admitted)
+
+    async def _confirm_and_transact(
+        self, request: TransactionRequest, transact: Callable[[TransactionRequest], Awaitable[TransactionOutcome]]
+    ) -> TransactionOutcome:
+        left_s = await self._confirm_policies(request.operations[0][0], request.needed, request.timeout_s)
+        return await transact(replace(request, timeout_s=left_s)) if isinstance(left_s, float) else left_s
+
+    async def _transact_confirmed(self, request: TransactionRequest, author: Author | None) -> TransactionOutcome:
         has_quota = self._quotas.prefixes and any(self._has_quota(key) for key, _ in request.operations)
         if not has_quota or request.rejection:
             return await self._transact_admitted(request, author)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
@@ -21,6 +21,7 @@ from kvstore.values import Policy
 if TYPE_CHECKING:
     from kvstore import AsyncClient
 
+Result = TypeVar("Result")
 _FLAGS = [setting.flag for setting in SETTINGS]
 _QUOTA_FIELDS = (*(setting.name for setting in QUOTA_SETTINGS), "keys_used", "bytes_used")
 """The fields that are shown only if there is a quota."""
@@ -31,8 +32,8 @@ _QUOTA_FIELDS = (*(setting.name for setting in QUOTA_SETTINGS), "keys_used", "by
 def policy_command() -> None:
     """Set the history, value size limit and quota of a prefix.
 
-    Managing a policy requires the admin permission for its prefix. A majority can raise or remove a quota. For any
-    other change, all members must be up.
+    Managing a policy requires the admin permission for its prefix. A change needs a majority, and warns about the
+    members that have missed it.
     """
 
 
@@ -95,9 +96,13 @@ def update_command(options: CliOptions, /, prefix: str, unset: tuple[str, ...], 
     _change(options, lambda client: client.update_policy(prefix, **changes, timeout=options.timeout), "updating")
 
 
-def _change(options: CliOptions, call: Callable[[AsyncClient], Awaitable[Policy]], verb: str) -> None:
+def _with_warnings(options: CliOptions, call: Callable[[AsyncClient], Awaitable[Result]], verb: str) -> Result:
     with showing_client_log(lambda text: note(f"kvstore: warning: {escape_unprintable(text)}"), logging.WARNING):
-        policy = with_client(options, call, f"{verb} the policy")
+        return with_client(options, call, f"{verb} the policy")
+
+
+def _change(options: CliOptions, call: Callable[[AsyncClient], Awaitable[Policy]], verb: str) -> None:
+    policy = _with_warnings(options, call, verb)
     show_fields(_policy_fields(policy, _columns([policy])), options.output)
 
 
@@ -120,9 +125,7 @@ def remove_command(options: CliOptions, prefix: str) -> None:
 
     The recorded history stays until you erase it. Removing a policy that does not exist succeeds.
     """
-    removed = with_client(
-        options, lambda client: client.remove_policy(prefix, timeout=options.timeout), "removing the policy"
-    )
+    removed = _with_warnings(options, lambda client: client.remove_policy(prefix, timeout=options.timeout), "removing")
     show_fields({"prefix": prefix, "removed": removed}, options.output)
 
 

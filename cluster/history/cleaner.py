@@ -71,10 +71,10 @@ class HistoryCleaner:
 
     async def sweep(self, prefix: bytes = b"") -> None:
         """Trim and clean the histories of all keys with a prefix. Raises RegisterError."""
-        await self._policies.require_current(TIMEOUT_S)
         after = None
         while True:
             found = await self._keys.page(history_prefix(prefix), after, TIMEOUT_S)
+            await self._policies.require_current(TIMEOUT_S)
             for row in found.entries:
                 history = History.decode(b"", row.value)
                 coverage = self._policies.table.coverage_of(history.key)

@@ -1,49 +1,76 @@
-"""Keeps this node's copy of the policies, and puts a changed policy into force on all members.
+"""Keeps this node's copy of the policies, and puts a changed policy into force.
 
-A write only consults the copy, so a node without a majority still serves weak writes. That is safe because a change is
-reported as done only after every member has the new table on its disk. A node with a new data directory reads the table
-before its first write. After any other start, strong writes try to read it first, because the node may have missed a
-change while it was not a member. Reads, erasures and sweeps of history fail unless they can read it.
+A write only consults the copy, so a node without a majority still serves weak writes. A strong write also needs the
+lease in lease.py, or else reads the table first. A change is reported as done once every member has the new table on
+its disk, or once the leases of the others have expired. Releases before POLICY_LEASE_PROTOCOL take no lease, so a
+cluster with such a member needs all members for a change. Raising or removing a quota never needs more than the
+majority that stores it, because a member that misses the change admits no forbidden write.
 
-Raising or removing a quota needs only a majority, because a member that misses the change admits no forbidden write.
+A node with a new data directory reads the table before its first write. After any other start, strong writes try to
+read it first, because older members do not report a change. Reads, erasures and sweeps of history fail unless they can.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Container, Iterable, Set
+from contextlib import suppress
+from math import inf
+
+from msgspec import Struct, msgpack
 
 from kvstore.cluster.coordination.coordinator import Coordinator
 from kvstore.cluster.coordination.services import NodeServices
-from kvstore.cluster.link.transport import broadcast
+from kvstore.cluster.history.lease import EXPIRED_AFTER_S, PolicyLease, majorities
 from kvstore.cluster.locks.replicated_register import ReplicatedRegisters
+from kvstore.cluster.membership.health import HealthFlag
 from kvstore.cluster.model.history_loss import HistoryLoss, history_loss
-from kvstore.cluster.model.locks.register import NotChanged
+from kvstore.cluster.model.locks.register import MayBeChanged, NotChanged
 from kvstore.cluster.model.policies import NO_POLICY, POLICIES_KEY, POLICIES_MAX, PolicyChange, PolicyTable
+from kvstore.cluster.protocol.messages.heartbeats import HeartbeatReply
 from kvstore.cluster.protocol.messages.policies import AdoptPolicies, PoliciesAdopted
-from kvstore.cluster.protocol.messages.replication import Respond, Unhealthy
+from kvstore.cluster.protocol.messages.replication import PeerResult, Respond, Unhealthy
+from kvstore.cluster.protocol.versions import POLICY_LEASE_PROTOCOL
 from kvstore.cluster.runtime.tasks import poll_until
 from kvstore.cluster.write_path.batch import RunningWrites
 
 SAVED_POLICIES = "policies"
 """The node metadata key that stores the node's copy of the PolicyTable."""
+SAVED_LEASE_STATE = "policy_lease"
+"""The node metadata key that stores the LeaseState."""
 REFRESH_INTERVAL_S = 10.0
 """How often a node reads the table, which completes a change that was interrupted."""
 RETRY_S = 0.25
 FIRST_RETRY_S = 0.02
 READ_TIMEOUT_S = 2.0
-STRAGGLERS_S = 1.0
-"""How long a change that a majority has confirmed waits for the other members, if it does not need them."""
+ANNOUNCE_POLL_S = 0.01
 CLEANUP_KEYS_MAX = 10_000
 """The limit only bounds memory use."""
+
+
+class LeaseState(Struct, frozen=True, array_like=True):
+    """What a node must still know after a restart, to take part in changes that some members miss."""
+
+    version: int = 0
+    """See PolicyLease.version."""
+    members_with_lease: tuple[int, ...] = ()
+    """The other members that had POLICY_LEASE_PROTOCOL when this node last heard from them."""
 
 
 class TooManyPolicies(Exception):
     """The policy was not stored, because the table already has POLICIES_MAX prefixes."""
 
 
-class NeedsAllMembers(Exception):
+class NeedsMoreMembers(Exception):
     """The change was not stored, because it does more than raise or remove a quota."""
+
+
+class NotInForce(Exception):
+    """The change is stored, but strong writes may still follow the earlier policy on the members in `missing`."""
+
+    def __init__(self, missing: tuple[str, ...]) -> None:
+        super().__init__(missing)
+        self.missing = missing
 
 
 class LossNotAccepted(Exception):
@@ -99,6 +126,13 @@ class Policies:
         self.prefixes: tuple[bytes, ...] = ()
         """Writes to other keys need no attention, except from their quotas."""
         self._update_prefixes()
+        saved = services.engine.metadata.get(SAVED_LEASE_STATE)
+        self._lease_state = msgpack.decode(saved, type=LeaseState) if saved else LeaseState()
+        self.lease = PolicyLease(services.node_id, services.context.clock, services.topology, self._lease_state.version)
+        self._is_behind = asyncio.Event()
+        self.known_peers: Callable[[], Set[int]] = frozenset
+        """Returns the peers that this node has ever heard from."""
+        self._reported_without_lease: dict[int, tuple[int, ...]] = {}
 
     @property
     def is_loaded(self) -> bool:
@@ -118,11 +152,33 @@ class Policies:
         return True
 
     async def require_current(self, timeout_s: float) -> None:
-        """Read the table unless the node has done so since it started. Raises NotChanged."""
-        if not self.is_current:
+        """Read the table, unless the node has done so since it started and holds the lease. Raises NotChanged."""
+        if not (self.is_current and self.lease.is_held()):
             await self._read(timeout_s)
 
+    async def confirm(self, timeout_s: float) -> bool:
+        """Make sure that a strong write which found no lease may follow this node's copy. Return False if it may not.
+
+        The table's own replicas may be down while those of other keys are up, so a renewed lease serves too.
+        """
+        services = self._services
+        now_s = services.context.clock.monotonic_s
+        deadline_s = now_s() + timeout_s
+        if await self.refresh(timeout_s):
+            return True
+
+        def is_decided() -> bool:
+            topology = services.topology()
+            voters = services.context.peer_health.writable(list(topology.by_node_id), needs_space=False)
+            return self.lease.is_held() or not any(majorities(topology, set(voters)))
+
+        await poll_until(is_decided, deadline_s - now_s())
+        return self.lease.is_held()
+
     async def _read(self, timeout_s: float) -> None:
+        reported = self.lease.highest_reported  # A forced recovery can lose that version, which no read then reaches.
+        clock = self._services.context.clock
+        asked_s, asked_ms = clock.monotonic_s(), clock.wall_ms()
         record = await self._registers.keys.read(POLICIES_KEY, timeout_s)
         version, value = (record.version, record.value or b"") if record else (0, b"")
         if version >= self.version:
@@ -135,6 +191,8 @@ class Policies:
                 if value:
                     self._on_change()
         self.is_current = True
+        self.lease.note_table(max(version, reported), asked_s, asked_ms)
+        self._save_lease_state(self._lease_state.members_with_lease)
         self._update_prefixes()
         self._drop_finished_writes()
 
@@ -152,8 +210,70 @@ class Policies:
 
     async def run(self) -> None:
         while True:
-            is_read = await self.refresh()
-            await asyncio.sleep(REFRESH_INTERVAL_S if is_read else RETRY_S if self.is_loaded else FIRST_RETRY_S)
+            if not await self.refresh():
+                await asyncio.sleep(RETRY_S if self.is_loaded else FIRST_RETRY_S)
+            elif not self.lease.is_behind:
+                self._is_behind.clear()
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(REFRESH_INTERVAL_S):
+                        await self._is_behind.wait()
+
+    # -- heartbeats --------------------------------------------------------------------------------------------------
+
+    def reported_version(self) -> int | None:
+        """Return HeartbeatReply.policies_version. A saved table counts once the node knows that its disk is intact."""
+        if self.is_loaded and not self._services.health.flags & (HealthFlag.UNVERIFIED | HealthFlag.RECOVERING):
+            self.lease.is_trusted = True
+        return self.lease.version if self.lease.is_trusted else None
+
+    def members_without_lease(self) -> tuple[int, ...]:
+        """Return HeartbeatReply.members_without_lease."""
+        known = self._services.topology().by_node_id.keys() & self.known_peers()
+        return tuple(sorted(known.difference(self._lease_state.members_with_lease)))
+
+    def on_heartbeat_reply(self, node_id: int, reply: HeartbeatReply, sent_s: float, sent_ms: int) -> None:
+        if reply.policies_version is not None:
+            self.lease.note_reply(node_id, reply.policies_version, sent_s, sent_ms)
+        if self.lease.is_behind:
+            self._is_behind.set()
+        self._reported_without_lease.pop(node_id, None)
+        if reply.members_without_lease:
+            self._reported_without_lease[node_id] = reply.members_without_lease
+        with_lease = self._lease_state.members_with_lease
+        if (reply.protocol >= POLICY_LEASE_PROTOCOL) != (node_id in with_lease):
+            members = self._services.topology().by_node_id.keys()
+            self._save_lease_state(tuple(sorted(members & ({node_id} ^ set(with_lease)))))
+
+    def _save_lease_state(self, members_with_lease: tuple[int, ...]) -> None:
+        if (state := LeaseState(self.lease.version, members_with_lease)) != self._lease_state:
+            self._lease_state = state
+            self._services.commits.set_metadata(SAVED_LEASE_STATE, msgpack.encode(state))
+
+    # -- changes -----------------------------------------------------------------------------------------------------
+
+    def older_members(self) -> set[int]:
+        """Return the members that may run a release without leases, according to this node or to a live peer.
+
+        A member that none of them has heard from has never passed its startup check, and so has no table yet.
+        """
+        services = self._services
+        is_alive = services.context.transport.is_alive
+        older = {*services.older_members(POLICY_LEASE_PROTOCOL), *self.members_without_lease()}
+        older = older.union(*(report for node_id, report in self._reported_without_lease.items() if is_alive(node_id)))
+        members = services.topology().by_node_id.keys()
+        return {node_id for node_id in members & older if not services.can_serve(node_id, POLICY_LEASE_PROTOCOL)}
+
+    def why_needed(self, absent: Container[str]) -> str | None:
+        """Return why a change cannot be put into force without the members with these names, or None if it can."""
+        topology = self._services.topology()
+        present = {member.node_id for member in topology.members if member.name not in absent}
+        if len(present) == len(topology.members):
+            return None
+        if older := topology.names(self.older_members()):
+            return f"every member must confirm a policy while an older release may run on {', '.join(older)}"
+        if not all(majorities(topology, present)):
+            return "a majority of every partition's replicas must confirm a policy"
+        return None
 
     async def handle(self, request: AdoptPolicies, respond: Respond, token: int) -> None:
         if not await self.refresh(REFRESH_INTERVAL_S):  # On a slow network, several short reads would all time out.
@@ -164,7 +284,8 @@ class Policies:
         if self._outdated_writes:
             respond(token, Unhealthy("this node is still running writes under the earlier policies"))
         else:
-            respond(token, PoliciesAdopted(self._services.topology().epoch))
+            age_s = self._services.context.clock.monotonic_s() - self.lease.version_since_s
+            respond(token, PoliciesAdopted(self._services.topology().epoch, int(1000 * age_s)))
 
     async def change(
         self,
@@ -172,15 +293,17 @@ class Policies:
         change: PolicyChange,
         timeout_s: float,
         *,
-        is_member_down: bool = False,
+        may_only_relax_quota: bool = False,
         accept_loss: str | None = None,
     ) -> tuple[PolicyTable, PolicyTable]:
         """Change a prefix's policy atomically, and return the tables before and after. Announce the change afterwards.
 
         If `accept_loss` is given, the change may cause only the HistoryLoss with that id.
-        Raises RegisterError, TooManyPolicies, NeedsAllMembers or LossNotAccepted.
+        Raises RegisterError, TooManyPolicies, NeedsMoreMembers or LossNotAccepted.
         """
         now_ms = self._services.context.ballots.now_ms()
+        now_s = self._services.context.clock.monotonic_s
+        deadline_s = now_s() + timeout_s
         before: PolicyTable | None = None
 
         def unaccepted_loss(table: PolicyTable) -> HistoryLoss | None:
@@ -192,7 +315,7 @@ class Policies:
         def apply(value: bytes | None, _: int) -> bytes | None:
             nonlocal before
             table = PolicyTable.decode(value)
-            if is_member_down and not table.only_relaxes_quota(prefix, change, now_ms):
+            if may_only_relax_quota and not table.only_relaxes_quota(prefix, change, now_ms):
                 return None
             if unaccepted_loss(table):
                 return None
@@ -202,43 +325,68 @@ class Policies:
                 before = table
             return changed.encode() if is_needed else None
 
-        stored = PolicyTable.decode((await self._registers.of(POLICIES_KEY).change(apply, timeout_s)).value)
-        is_stored = stored.with_policy(prefix, change, now_ms).by_prefix == stored.by_prefix
-        if is_member_down and not (is_stored and (before or stored).only_relaxes_quota(prefix, change, now_ms)):
-            raise NeedsAllMembers
-        if loss := unaccepted_loss(stored):
-            raise LossNotAccepted(loss)
-        if not is_stored:
-            raise TooManyPolicies
-        self.cleanup.add(prefixes=[prefix])
-        return before or stored, stored
+        async def store() -> tuple[PolicyTable, PolicyTable]:
+            result = await self._registers.of(POLICIES_KEY).change(apply, deadline_s - now_s())
+            stored = PolicyTable.decode(result.value)
+            is_stored = stored.with_policy(prefix, change, now_ms).by_prefix == stored.by_prefix
+            only_relaxes_quota = is_stored and (before or stored).only_relaxes_quota(prefix, change, now_ms)
+            if may_only_relax_quota and not only_relaxes_quota:
+                raise NeedsMoreMembers
+            if loss := unaccepted_loss(stored):
+                raise LossNotAccepted(loss)
+            if not is_stored:
+                raise TooManyPolicies
+            self.cleanup.add(prefixes=[prefix])
+            return before or stored, stored
+
+        try:
+            return await store()
+        except MayBeChanged:
+            # The table's primary may just have failed. Both attempts are conditional on the version that they read.
+            if now_s() < deadline_s:
+                with suppress(NotChanged, NeedsMoreMembers, LossNotAccepted, TooManyPolicies):
+                    return await store()
+            raise
 
     async def announce(self, timeout_s: float) -> tuple[str, ...]:
-        """Make all members adopt the stored table. Return the names of those that have not confirmed it in time."""
-        now_s = self._services.context.clock.monotonic_s
-        deadline_s = now_s() + timeout_s
-        confirmed: set[int] = set()
-        while True:
-            topology = self._services.topology()
-            asked = sorted(topology.by_node_id.keys() - confirmed)
-            replies = await self._services.broadcast(asked, AdoptPolicies(), deadline_s - now_s())
-            adopted = {node_id: reply.epoch for node_id, reply in replies.items() if isinstance(reply, PoliciesAdopted)}
-            confirmed |= {node_id for node_id, epoch in adopted.items() if epoch <= topology.epoch}
-            missing = topology.names(replies.keys() - confirmed)
-            if not missing or now_s() + 2 * RETRY_S > deadline_s:
-                return missing
-            await asyncio.sleep(RETRY_S)
+        """Put the stored table into force, and return the names of the members that have not confirmed it.
 
-    async def announce_to_reachable(self, timeout_s: float) -> tuple[str, ...]:
-        """Make the reachable members adopt the stored table, and return the names of the others."""
+        A healthy member is awaited even if its lease has expired, because it may still be running earlier writes.
+        Raises NotInForce.
+        """
         services = self._services
-        topology, transport = services.topology(), services.context.transport
-        replies = await broadcast(
-            transport,
-            dict.fromkeys(filter(transport.is_alive, topology.by_node_id), AdoptPolicies()),
-            timeout_s,
-            is_enough=lambda replies: services.node_id in replies and 2 * len(replies) > len(topology.by_node_id),
-            stragglers_s=STRAGGLERS_S,
-        )
-        confirmed = {node_id for node_id, reply in replies.items() if isinstance(reply, PoliciesAdopted)}
-        return topology.names(topology.by_node_id.keys() - confirmed)
+        now_s, peer_health = services.context.clock.monotonic_s, services.context.peer_health
+        began_s = now_s()
+        adopted_s: dict[int, float] = {}
+        ask_at_s: dict[int, float] = {}
+        refused: set[int] = set()
+
+        def on_reply(node_id: int, reply: PeerResult) -> None:
+            ask_at_s[node_id] = now_s() + RETRY_S
+            if isinstance(reply, Unhealthy):
+                refused.add(node_id)
+            elif isinstance(reply, PoliciesAdopted) and reply.epoch <= services.topology().epoch:
+                adopted_s[node_id] = now_s() - reply.age_ms / 1000
+
+        def is_awaited(node_id: int) -> bool:
+            return peer_health.is_writable(node_id) and not peer_health.sickness_of(node_id) and node_id not in refused
+
+        while missing := sorted(services.topology().by_node_id.keys() - adopted_s.keys()):
+            topology, waited_s = services.topology(), now_s() - began_s
+            is_late = waited_s >= timeout_s
+            if not any(map(is_awaited, missing)):
+                has_leases = not self.older_members()
+                if has_leases and self.lease.is_in_force(adopted_s):
+                    return topology.names(missing)
+                live = set(filter(services.context.transport.is_alive, missing))
+                may_reach_majority = has_leases and all(majorities(topology, {*adopted_s, *live}))
+                can_succeed = may_reach_majority or len(live) == len(missing)
+                is_late |= waited_s >= EXPIRED_AFTER_S and not can_succeed
+            if is_late:
+                raise NotInForce(topology.names(missing))
+            for node_id in missing:
+                if ask_at_s.get(node_id, began_s) <= now_s():
+                    ask_at_s[node_id] = inf
+                    services.context.transport.send(node_id, AdoptPolicies(), on_reply)
+            await asyncio.sleep(ANNOUNCE_POLL_S)
+        return ()

@@ -60,4 +60,6 @@ PROBLEMS_PROTOCOL = 20
 """The protocol version from which nodes can send a report of their problems with their statistics."""
 OVERLAP_PROTOCOL = 21
 """The protocol version from which replicas show their deferred and displaced writes to reads that ask for them."""
+POLICY_LEASE_PROTOCOL = 21
+"""The protocol version from which a node begins a strong write only if it knows that its policies are current."""
 LATEST_PROTOCOL = OVERLAP_PROTOCOL

@@ -12,6 +12,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from kvstore.cluster.history.policies import NotInForce
 from kvstore.cluster.model.consistency import Level, majority
 from kvstore.cluster.model.intents import TxnApplied
 from kvstore.cluster.model.locks.register import RegisterError
@@ -137,12 +138,15 @@ class HistoryClient(SimulatedClient):
                 self._finish(call, Outcome.FAIL, error=type(outcome).__name__)
 
     async def set_policy(self, keep_versions: int, timeout_s: float = 0.0) -> bool:
-        """Set the policy, or remove it if `keep_versions` is 0. Return True if all members have confirmed that."""
+        """Set the policy, or remove it if `keep_versions` is 0. Return True if the change is in force."""
         timeout_s = timeout_s or self.options.timeout_s
 
         async def change(node: ClusterNode) -> dict[str, Any] | None:
             await node.policies.change(PREFIX.encode(), Policy(keep_versions) if keep_versions else None, timeout_s)
-            return None if await node.policies.announce(timeout_s) else {}
+            with suppress(NotInForce):
+                await node.policies.announce(timeout_s)
+                return {}
+            return None
 
         return await self._record(OperationKind.POLICY, PREFIX, change, timeout_s, value=keep_versions) is not None
 

@@ -285,7 +285,7 @@ def test_member_that_missed_a_relaxed_quota_reads_it_before_it_refuses_a_write(k
         await set_policy(site, keys_max=1)
         await fill(site, [2])
         update = PolicyUpdate(keys_max=keys_max)
-        await site.send(lambda node: node.policies.change(PREFIX, update, 4.0, is_member_down=True))
+        await site.send(lambda node: node.policies.change(PREFIX, update, 4.0, may_only_relax_quota=True))
         for host in (0, 1):
             await site.send(lambda node: node.policies.refresh(), host)
         assert isinstance(await site.put("site/more", b"v", host=2), WriteOk)

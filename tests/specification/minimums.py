@@ -82,6 +82,7 @@ ONLY_ON_NODES = {
     "whoami_command",
 }
 ONLY_ON_CLUSTERS = {
+    "change_policy_without_a_member",
     "try_every_quorum",
     "start_ahead_while_a_member_is_down",
     "start_behind_while_a_member_is_down",

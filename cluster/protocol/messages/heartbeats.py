@@ -76,6 +76,10 @@ class HeartbeatReply(msgspec.Struct, frozen=True, array_like=True, gc=False, tag
     """True if a disk read has recently failed on the replying node. It only explains errors, and affects no routing."""
     agreed_ms: int = 0
     """The last Unix time on which a majority of the clocks agreed (monitors/agreed_time.py). Older nodes do not say."""
+    policies_version: int | None = 0
+    """The version of the replying node's policy table, or None if it may have lost a newer one (history/lease.py)."""
+    members_without_lease: tuple[int, ...] = ()
+    """The members that the replying node has heard from, but not with POLICY_LEASE_PROTOCOL when it last did."""
 
 
 class Heartbeat(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=10):

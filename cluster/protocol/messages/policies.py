@@ -12,6 +12,8 @@ class PoliciesAdopted(msgspec.Struct, frozen=True, array_like=True, gc=False, ta
 
     epoch: int
     """The member's topology epoch, which shows whether the sender may have missed a new member."""
+    age_ms: int = 0
+    """For how long the member has reported this table in its heartbeat replies. Peer protocol 21 adds this field."""
 
 
 class AdoptPolicies(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=121):

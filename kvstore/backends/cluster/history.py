@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Mapping
 from typing import Any
 from urllib.parse import quote
@@ -24,6 +25,7 @@ from kvstore.cluster.model.policy_settings import SETTINGS
 from kvstore.errors import KvstoreError, NotApplied, NotFound, Unsupported
 
 _LAST_KEY = "\U0010ffff" * 8
+log = logging.getLogger("kvstore.client")
 
 
 class HttpHistory:
@@ -83,7 +85,7 @@ class HttpHistory:
         return await self._send("PATCH", POLICIES, {"prefix": prefix}, _policy_result_of, body)
 
     async def remove_policy(self, prefix: str) -> bool:
-        return await self._send("DELETE", POLICIES, {"prefix": prefix}, lambda body: convert(body["removed"], bool))
+        return await self._send("DELETE", POLICIES, {"prefix": prefix}, _removal_of)
 
     async def _send(
         self, method: str, path: str, query: Mapping[str, str], decode: Callable[[Any], Result], body: bytes = b""
@@ -141,6 +143,12 @@ def _step_of(item: Mapping[str, Any]) -> values.RollbackStep:
 def _policy_of(item: Mapping[str, Any]) -> values.Policy:
     durations = [setting.name for setting in SETTINGS if setting.unit == "ms" and item.get(setting.name)]
     return convert({**item, **{name: parse_duration(item[name]) for name in durations}}, values.Policy)
+
+
+def _removal_of(body: Any) -> bool:
+    for warning in convert(body.get("warnings", []), list[str]):
+        log.warning("%s", warning)
+    return convert(body["removed"], bool)
 
 
 def _policy_result_of(body: Mapping[str, Any]) -> PolicyResult:

@@ -258,10 +258,10 @@ class AsyncHistory(AsyncKeys):
         The policy is stored with the data, and applies to every client's writes that start after the call returns. A
         key with history accepts only strong writes. If prefixes are nested, history and the size limit each come from
         the longest prefix that sets them, and all quotas apply. In a cluster, the call needs the admin permission for
-        the prefix, and all members must be up unless the call only raises or removes a quota.
+        the prefix, and a majority. A member that is cut off applies the earlier policy to its weak writes.
 
-        The logger `kvstore.client` gets a warning if the call turns off a setting, or if nested policies hide each
-        other's settings. To change some settings and keep the others, use `update_policy()`.
+        The logger `kvstore.client` gets a warning if a member has missed the change, if the call turns off a setting,
+        or if nested policies hide each other's settings. To change only some settings, use `update_policy()`.
 
         Args:
             prefix: The policy applies to the keys that start with this text. An empty prefix matches all keys.

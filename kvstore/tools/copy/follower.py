@@ -40,7 +40,7 @@ POLICY_INTERVAL_S = 0.5
 """How often the policies are compared, because a watch does not report their changes."""
 POLICY_TIMEOUT_S = 2.0
 POLICY_RETRY_S = 10.0
-"""A cluster rejects policies while a member is down. Keys wait during an attempt, so attempts are short and rare."""
+"""A cluster with members down can reject policies. Keys wait during an attempt, so attempts are short and rare."""
 REFUSED_RETRY_S = 2.0
 REFUSED_RETRY_SHARE = 0.2
 """Retries that the target refuses again take at most about this fraction of the time, because new changes wait."""
@@ -295,7 +295,7 @@ async def _apply_each(policies: PolicyCopier, changes: list[PolicyChange]) -> Kv
     refusal: KvstoreError | None = None
     is_member_down = False
     for change in changes:
-        if is_member_down and not change.raises_limit:  # Only a higher quota does without all members.
+        if is_member_down and not change.raises_limit:  # A higher quota needs fewer members.
             continue
         try:
             await policies.apply([change], POLICY_TIMEOUT_S)

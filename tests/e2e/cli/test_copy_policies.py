@@ -19,6 +19,7 @@ from kvstore.backends.file.store import FileStore
 from kvstore.backends.store import CallOptions
 from kvstore.cluster.runtime.clock import SystemClock
 from tests.e2e.cli.test_copy import contents, finish, following, write
+from tests.e2e.cluster.mixed_cluster import MixedCluster, unpack_release
 from tests.support.cli_runner import Cli, wait_for_stderr
 from tests.support.cluster_harness import ClusterHarness, wait_until
 from tests.support.etcd import EtcdCluster
@@ -199,7 +200,7 @@ def test_keys_keep_arriving_while_the_target_cannot_take_a_policy(
 ) -> None:
     old = files[0]
     write(old, Put("first", "1"))
-    with ClusterHarness(tmp_path / "standby") as standby:
+    with MixedCluster(tmp_path, unpack_release("ac93259", tmp_path), "kvstore") as standby:  # It needs all members.
         new = ",".join(standby.endpoints[:2])
         with following(cli, old, new, "--policies") as copy:
             with kvstore.connect(old) as client:

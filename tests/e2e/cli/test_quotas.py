@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import json
 import sqlite3
 from contextlib import closing
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
-from urllib.error import HTTPError
-from urllib.request import Request, urlopen
+from urllib.request import urlopen
 
 import pytest
 
@@ -96,7 +94,7 @@ def test_refused_rollback_gives_advice_that_keeps_the_history(tmp_path: Path) ->
         assert Cli([store])("rollback", "--prefix=a/", *message.split()[-2:], "--yes").json()["restored"] == 1
 
 
-def test_majority_can_raise_and_remove_a_quota_but_change_nothing_else(tmp_path: Path, caplog) -> None:
+def test_majority_can_raise_remove_and_lower_a_quota(tmp_path: Path, caplog) -> None:
     with ClusterHarness(tmp_path) as cluster, kvstore.connect(cluster.url("n1"), timeout=60, routing=False) as client:
         client.set_policy("a/", keys_max=1, keep_versions=2)
         client.set_policy("b/", keys_max=1)
@@ -107,10 +105,7 @@ def test_majority_can_raise_and_remove_a_quota_but_change_nothing_else(tmp_path:
         assert "may apply on n3" in caplog.text
         assert client.remove_policy("b/")
         client.put_many({"a/2": "", "b/2": ""})
-        for body in ({"keys_max": 1}, {"bytes_max": 99}, {"keys_max": 3, "keep_versions": 3}, {"keep_versions": 2}):
-            url, headers = cluster.url("n1", "/v1/policies?prefix=a/"), {"Content-Type": "application/json"}
-            with pytest.raises(HTTPError) as refused:
-                urlopen(Request(url, json.dumps(body).encode(), headers, method="PATCH"))
-            with refused.value as response:
-                assert json.load(response)["outcome"] == "not-applied"
+        client.update_policy("a/", keys_max=1)
+        with pytest.raises(kvstore.QuotaExceeded):
+            client.put("a/3", "")
         assert client.update_policy("a/", keys_max=None) == Policy("a/", keep_versions=2)

@@ -109,7 +109,7 @@ async def test_history_equals_the_acknowledged_changes_under_kills_and_pauses(tm
                 assert [entry for entry in entries if entry[1] not in unknown] == expected
 
 
-def test_policy_needs_every_member_and_holds_at_a_node_that_restarts_alone(tmp_path: Path) -> None:
+def test_policy_needs_a_majority_and_holds_at_a_node_that_restarts_alone(tmp_path: Path) -> None:
     with ClusterHarness(tmp_path) as cluster:
         set_policy(cluster, keep_versions=5)
         cluster.kill("n2", "n3")

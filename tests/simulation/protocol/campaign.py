@@ -11,6 +11,7 @@ from functools import partial
 from tests.simulation.protocol import (
     later_write_model,
     overlap_model,
+    policy_lease_model,
     rebalancing_model,
     recovery_clock_model,
     register_presets,
@@ -51,6 +52,7 @@ def main(seeds: int = 20_000, first: int = 0) -> int:
     schedules += [("snapshot listings", lambda seed: ListingModel(seed).is_serializable())]
     schedules += [("prepared ballots and hidden weak writes", later_write_model.is_correct)]
     schedules += [("the clock in a recovery", recovery_clock_model.is_correct)]
+    schedules += [("policy leases", policy_lease_model.is_correct)]
     schedules += [("forgotten locks and tokens", lambda seed: ForgettingModel(seed).is_correct())]
     schedules += [("a lost page", lambda seed: LostPageModel(seed).is_correct())]
     for name, is_correct in schedules:

@@ -1,4 +1,4 @@
-"""Changes a policy while writes are in flight.
+"""Changes a policy while writes are in flight, or while a member is cut off.
 
 A write that overlaps the change may follow the old or the new policy, so the model cannot predict its result. The rule
 checks what must hold in both cases instead, on keys outside the model.
@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 import kvstore
 from tests.specification.comparison import require
 from tests.specification.rules.applications import ApplicationRules, application_step
+from tests.specification.rules.outages import DETECTION_S
 
 WRITERS = 3
 OVERLAPPING_WRITES = 3
@@ -90,11 +91,31 @@ class PolicyChangeRules(ApplicationRules):
             self.compare("the usage of a new quota", [{"keys_used": len(stored)}], self.call(self.client.policies))
         self.environment.run(self._set(prefix, NO_POLICY))
 
-    async def _set(self, prefix: str, policy: Policy) -> None:
+    @application_step(when=lambda self: self.store.can_cut_off)
+    def change_policy_without_a_member(self) -> None:
+        """The change binds the strong writes of the majority at once, and those of the member when it returns."""
+        prefix, old = f"away-{next(self.environment.numbers)}/", self.dice.choice(POLICIES)
+        new = self.dice.choice([policy for policy in POLICIES if policy != old])
+        self.environment.run(self._set(prefix, old))
+        self.store.cut_off_site()
+        self.environment.sleep(DETECTION_S)
+        self.compare("a change without a member", None, self.call(self._set, prefix, new, self._writers[0]))
+        writes = [Write(self.dice.one_of("put", "append", "txn"), name, [new]) for name in ("majority", "returned")]
+        self.environment.run(writes[0].run(self._writers[1], prefix))
+        self.store.reconnect_site()
+        self.environment.run(writes[1].run(self._writers[-1], prefix))
+        self.compare("the writes after a change without a member", [new.error] * 2, [each.error for each in writes])
+        if new == HISTORY:
+            self._check_recorded(prefix, writes)
+        self.store.wait_for_deliveries()
+        self.environment.run(self._set(prefix, NO_POLICY))
+
+    async def _set(self, prefix: str, policy: Policy, client: Any = None) -> None:
+        client = client or self.client
         if policy.settings:
-            await self.client.set_policy(prefix, **policy.settings)
+            await client.set_policy(prefix, **policy.settings)
         else:
-            await self.client.remove_policy(prefix)
+            await client.remove_policy(prefix)
 
     async def _write_during_change(self, prefix: str, old: Policy, new: Policy) -> list[Write]:
         writes, in_force = [], [old]

@@ -15,7 +15,7 @@ from kvstore.api.paths import value_fields
 from kvstore.api.rules import validation
 from kvstore.api.rules.policy_warnings import loss_warning, policy_warnings
 from kvstore.api.rules.validation import invalid_parameter
-from kvstore.cluster.history.policies import LossNotAccepted, NeedsAllMembers, TooManyPolicies
+from kvstore.cluster.history.policies import LossNotAccepted, NeedsMoreMembers, NotInForce, TooManyPolicies
 from kvstore.cluster.history.service import HistoryService
 from kvstore.cluster.model.gaps import Gap
 from kvstore.cluster.model.history import Entry
@@ -110,28 +110,24 @@ def _given_settings(body: Struct) -> dict[PolicySetting, int | None]:
 
 async def _store_policy(context: RequestContext, change: Policy | PolicyUpdate) -> Response:
     prefix = context.params.prefix.encode()
-    before, after, missing = await _change_policy(context, change)
+    before, after, unconfirmed = await _change_policy(context, change)
     (described,) = await _describe_with_usage(context, {prefix: after.by_prefix.get(prefix, NO_POLICY)})
     warnings = policy_warnings(before, after, prefix, change)
-    return json_response(described | _warnings_field(missing, *warnings))
+    return json_response(described | _warnings_field([*warnings, *unconfirmed]))
 
 
-def _warnings_field(missing: tuple[str, ...], *warnings: str) -> dict[str, Any]:
-    if missing:
-        warnings += (f"The earlier quota may apply on {', '.join(missing)} until a majority is reachable from there.",)
+def _warnings_field(warnings: list[str]) -> dict[str, Any]:
     return {"warnings": warnings} if warnings else {}
 
 
 async def remove_policy(context: RequestContext) -> Response:
     await context.read_body(0)
-    before, _, missing = await _change_policy(context, None)
-    return json_response({"removed": context.params.prefix.encode() in before.by_prefix} | _warnings_field(missing))
+    before, _, warnings = await _change_policy(context, None)
+    return json_response({"removed": context.params.prefix.encode() in before.by_prefix} | _warnings_field(warnings))
 
 
-async def _change_policy(
-    context: RequestContext, change: PolicyChange
-) -> tuple[PolicyTable, PolicyTable, tuple[str, ...]]:
-    """Change the policy of the request's prefix. Return the tables before and after, and the members that missed it."""
+async def _change_policy(context: RequestContext, change: PolicyChange) -> tuple[PolicyTable, PolicyTable, list[str]]:
+    """Change the policy of the request's prefix. Return the tables before and after, and any warning about members."""
     prefix = context.params.prefix.encode()
     cluster = context.service.cluster
     timeout_s = context.params.timeout_s
@@ -148,31 +144,36 @@ async def _change_policy(
         if older:
             detail = f"an older release is running on {', '.join(older)}. Nothing was changed. Upgrade all nodes first."
             raise Problem("not-yet-supported", f"Not supported yet: {detail}")
+        need = policies.why_needed(down)
         try:
             before, after = await policies.change(
-                prefix, change, timeout_s / 2, is_member_down=bool(down), accept_loss=context.params.accept_loss
+                prefix, change, timeout_s / 2, may_only_relax_quota=bool(need), accept_loss=context.params.accept_loss
             )
         except LossNotAccepted as error:
             detail = "Confirmation required: the change discards history or turns it off. Nothing was changed."
             advice = f"To go ahead, repeat the request with accept_loss={error.loss.id}."
             raise Problem("history-loss", f"{detail} {advice}", **_describe_loss(error.loss)) from None
-        except NeedsAllMembers:
+        except NeedsMoreMembers:
             detail = (
-                f"every member must confirm a policy, but {', '.join(down)} cannot be reached. Nothing was changed. "
+                f"{need}, but {', '.join(down)} cannot be reached. Nothing was changed. "
                 "Until then, you can only raise or remove a quota."
             )
             raise Problem("quorum-unavailable", f"Member unavailable: {detail}") from None
         except TooManyPolicies:
             raise invalid_parameter("prefix", f"the cluster already has {POLICIES_MAX} policies; remove one") from None
-    announce_s = max(deadline_s - now_s(), timeout_s / 2)
-    if before.only_relaxes_quota(prefix, change, context.service.wall_ms()):
-        return before, after, await policies.announce_to_reachable(announce_s)
-    if missing := await policies.announce(announce_s):
-        detail = f"Outcome unknown: the change is stored, but may not be in force yet on {', '.join(missing)}. {REPEAT}"
-        raise Problem("outcome-unknown", detail, outcome="unknown")
-    if after.by_prefix.get(prefix, NO_POLICY).keep_versions:
+    only_relaxes_quota = before.only_relaxes_quota(prefix, change, context.service.wall_ms())
+    try:
+        missing = await policies.announce(max(deadline_s - now_s(), timeout_s / 2))
+    except NotInForce as error:
+        missing = error.missing
+        if not only_relaxes_quota:
+            detail = f"the change is stored, but may not be in force yet on {', '.join(missing)}. {REPEAT}"
+            raise Problem("outcome-unknown", f"Outcome unknown: {detail}", outcome="unknown") from None
+    if not only_relaxes_quota and after.by_prefix.get(prefix, NO_POLICY).keep_versions:
         await cluster.history.cleaner.resume(prefix, timeout_s / 4)
-    return before, after, ()
+    earlier = "The earlier quota may apply" if only_relaxes_quota else "Weak writes may follow the earlier policy"
+    warning = f"{earlier} on {', '.join(missing)} until a majority is reachable from there."
+    return before, after, [warning] if missing else []
 
 
 async def list_entries(context: RequestContext) -> Response:

@@ -224,31 +224,19 @@ def test_page_works_without_tokens_beside_members_of_release_0_4(browser: Browse
 
 
 @pytest.mark.extended
-def test_only_a_quota_can_be_relaxed_with_a_member_down(page: Page, cluster: ClusterHarness, admin_token: str) -> None:
+def test_policies_can_be_changed_with_a_member_down(page: Page, cluster: ClusterHarness, admin_token: str) -> None:
     change(cluster, "team/history/", keep_versions=5)
     change(cluster, "team/quota/", keys_max=1)
     until_ok(lambda: call_as_root(cluster, "PUT", kv_path("team/quota/key"), b"1"))
-    before = stored(cluster)
     cluster.kill("n3")
     open_policies(page, admin_token)
     expect(card(page, "n3 cannot be reached")).to_be_visible()
     expect(page.get_by_text("1 of 1 keys full")).to_be_visible()
 
-    refusal = "n3 cannot be reached. Nothing was changed."
-    for opener, texts in (
-        (page.get_by_role("button", name="New policy"), {"Prefix": "team/new/", "keys_max": "5"}),
-        (action(page, "team/history/", "Edit"), {"keep_versions": "6"}),
-        (action(page, "team/quota/", "Edit"), {"keys_max": "4", "value_bytes_max": "9"}),
-    ):
-        opener.press("Enter")
-        save(page, **texts)
-        expect(card(page, "The policy was not saved")).to_contain_text(refusal)
-        click(page, "Cancel")
-        expect(page.locator("dialog")).to_have_count(0)
-    action(page, "team/history/", "Remove").press("Enter")
-    click(page, "Remove the policy")
-    expect(card(page, "The policy was not removed")).to_contain_text(refusal)
-    assert stored(cluster) == before
+    action(page, "team/history/", "Edit").press("Enter")
+    save(page, keep_versions="6")
+    expect_success(page, "Weak writes may follow the earlier policy on n3")
+    assert stored(cluster)["team/history/"] == {"keep_versions": 6}
 
     action(page, "team/quota/", "Edit").press("Enter")
     save(page, keys_max="4")
@@ -262,21 +250,22 @@ def test_only_a_quota_can_be_relaxed_with_a_member_down(page: Page, cluster: Clu
 
 @pytest.mark.extended
 @pytest.mark.alone
-def test_change_that_a_member_misses_is_reported_as_stored(page: Page, cluster: ClusterHarness) -> None:
-    def pause_n3_first(route) -> None:
-        cluster.pause("n3")
-        route.continue_()
+def test_change_that_is_not_in_force_yet_is_reported_as_stored(page: Page, cluster: ClusterHarness) -> None:
+    def shorten_timeout(route) -> None:
+        """The lease of n3 outlasts the request."""
+        route.continue_(url=re.sub(r"timeout=[^&]*", "timeout=1s", route.request.url))
 
-    open_policies(page)
-    click(page, "New policy")
-    page.route(re.compile("accept_loss"), pause_n3_first, times=1)
-    save(page, Prefix="missed/", keep_versions="5")
-    expect(card(page, "Outcome unknown")).to_contain_text("is stored, but may not be in force yet on n3")
     cluster.kill("n3")
     wait_until(lambda: not is_n3_up(cluster), "n3 to be down")
+    open_policies(page)
+    click(page, "New policy")
+    page.route(re.compile("accept_loss"), shorten_timeout, times=1)
+    save(page, Prefix="missed/", keep_versions="5")
+    expect(card(page, "Outcome unknown")).to_contain_text("is stored, but may not be in force yet on n3")
+    assert stored(cluster) == {"missed/": {"keep_versions": 5}}
+    cluster.kill("n2")
     save(page)
     expect(card(page, "Outcome unknown")).to_contain_text(re.compile(r"is stored.*A later attempt failed"))
-    assert stored(cluster) == {"missed/": {"keep_versions": 5}}
 
 
 @pytest.mark.extended

@@ -145,7 +145,7 @@ async def missed_change(monkeypatch: pytest.MonkeyPatch) -> tuple[Cluster, Node]
     cluster = await with_policy(Policy(keep_versions=1))
     directory = await cluster.kill(2)
     await cluster.nodes[0].policies.change(b"config/", Policy(keep_versions=10), 5.0)
-    assert await cluster.nodes[0].policies.announce(1.0) == ("n2",)
+    assert await cluster.nodes[0].policies.announce(5.0) == ("n2",)
     for letter in (b"a", b"b", b"c"):
         await write(cluster, letter)
     monkeypatch.setattr(Policies, "run", lambda _: asyncio.Event().wait())  # The background read comes too late.

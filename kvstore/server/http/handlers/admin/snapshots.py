@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import Annotated
 
 from msgspec import Meta, MsgspecError, Struct, msgpack
@@ -12,6 +12,7 @@ from msgspec import Meta, MsgspecError, Struct, msgpack
 from kvstore.api.bodies.snapshot_pages import PACKED_SNAPSHOT_TYPE, SnapshotPage
 from kvstore.api.limits import BATCH_BYTES_MAX
 from kvstore.api.rules import validation
+from kvstore.cluster.history.policies import NotInForce
 from kvstore.cluster.model.history import POLICY_AND_HISTORY_KEYS
 from kvstore.cluster.model.intents import TXN_RECORD_PREFIX, txn_record_of
 from kvstore.cluster.model.keys import AFTER_INTERNAL_KEYS, KEY_BYTES_MAX, REGISTER_PREFIX, TOKENS_KEY
@@ -134,7 +135,8 @@ async def restore(context: RequestContext) -> Response:
         if rows:
             await tokens.add_missing(cluster.register(TOKENS_KEY), rows, STEP_TIMEOUT_S)
         if any(entry.key == POLICIES_KEY for entry in part.entries):
-            await cluster.policies.announce(STEP_TIMEOUT_S / 2)  # A member that is down reads them when it returns.
+            with suppress(NotInForce):  # A member that is down reads the policies when it returns.
+                await cluster.policies.announce(STEP_TIMEOUT_S / 2)
     except (TooFewReplicas, RegisterError) as error:
         reason = error if isinstance(error, TooFewReplicas) else "too few members replied"
         if part.entries or part.is_last:

@@ -62,7 +62,7 @@ export function policiesPage({ prefix = "" }, caller) {
 
 function missingMembers(members) {
   const names = members.filter((member) => !isReachable(member)).map(({ name }) => name);
-  const effect = p("You can raise or remove a quota. Any other change is refused until all members are up.");
+  const effect = p("A majority can change a policy. A member that is cut off applies the earlier one to weak writes.");
   return names.length > 0 && card("warn", `${names.join(", ")} cannot be reached`, effect);
 }
 

@@ -1,0 +1,71 @@
+"""Tests policy changes on real nodes, of which one is paused, down or of an older release."""
+
+from __future__ import annotations
+
+from contextlib import closing
+from http.client import HTTPConnection
+from pathlib import Path
+
+import pytest
+
+from tests.e2e.cluster.mixed_cluster import MixedCluster, unpack_release
+from tests.support.cli_runner import Cli
+from tests.support.cluster_harness import ClusterHarness, wait_until
+from tests.support.http_client import Client, until_ok, wait_all_alive
+
+
+def wait_until_down(cluster: ClusterHarness, name: str) -> None:
+    def is_down(observer: str) -> bool:
+        with closing(Client(cluster.http_address(observer))) as client:
+            members = client.call("GET", "/v1/cluster").json()["members"]
+        return any(member["name"] == name and member["state"] in ("down", "suspect") for member in members)
+
+    wait_until(lambda: all(map(is_down, cluster.others(name))), f"{name} to be down")
+
+
+@pytest.mark.parametrize("nodes", [3, pytest.param(5, marks=pytest.mark.extended)])
+def test_write_that_waits_at_a_paused_member_follows_the_change_that_it_missed(tmp_path: Path, nodes: int) -> None:
+    with ClusterHarness(tmp_path, nodes) as cluster, closing(Client(cluster.http_address("n3"))) as client:
+        until_ok(lambda: client.put("pages/home", b"large"))
+        cluster.pause("n3")
+        wait_until_down(cluster, "n3")
+        changed = Cli([cluster.url("n1")])("policy", "set", "pages/", "--value-bytes-max=1")
+        assert (changed.code, "Weak writes may follow the earlier policy on n3" in changed.err) == (0, True)
+        host, port = cluster.http_address("n3").rsplit(":", 1)
+        with closing(HTTPConnection(host, int(port), timeout=30)) as connection:
+            connection.request("PUT", "/v1/kv/pages/home", b"larger")
+            cluster.resume("n3")
+            assert connection.getresponse().status in (413, 503)
+        wait_until(lambda: client.put("pages/home", b"larger").status == 413, "n3 to refuse the value")
+        assert until_ok(lambda: client.get("pages/home")).body == b"large"
+
+
+@pytest.mark.extended
+def test_member_of_an_older_release_is_needed_until_it_has_been_upgraded(tmp_path: Path) -> None:
+    def lose_n3_and_restart_the_others() -> None:
+        cluster.kill("n3")
+        for name in ("n1", "n2"):
+            assert cluster.terminate(name) == 0
+        cluster.spawn("n1")
+        cluster.spawn("n2")
+        cluster.wait_ready("n1", "n2")
+
+    with MixedCluster(tmp_path, unpack_release("ac93259", tmp_path), "kvstore") as cluster:
+        cli = Cli([cluster.url("n1")])
+        assert cli("policy", "set", "b/", "--keys-max=2").code == 0
+        cluster.switch_release("n1")
+        cluster.switch_release("n2")
+        assert cli("policy", "set", "a/", "--keep-versions=2").code == 0
+        lose_n3_and_restart_the_others()
+        refused = cli("policy", "remove", "a/")
+        assert (refused.code, "an older release may run on n3" in refused.err) == (5, True)
+        assert cli("policy", "update", "b/", "--keys-max=3").code == 0
+
+        cluster.old.clear()
+        cluster.restart("n3")
+        for name in cluster.names:
+            with closing(Client(cluster.http_address(name))) as client:
+                wait_all_alive({name: client})
+        lose_n3_and_restart_the_others()
+        removed = cli("policy", "remove", "a/")
+        assert (removed.code, "earlier policy on n3" in removed.err) == (0, True)
