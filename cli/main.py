@@ -40,7 +40,8 @@ COMMANDS = (
     *("put", "get", "delete", "list", "exists", "count", "usage", *ATOMIC_COMMANDS, "txn"),
     *("history", "rollback", "policy", "watch", "lock", "vote", "elect", "consul"),
     *("import", "export", "backup", "restore", "copy", "promote", "demote"),
-    *("status", "top", "cluster", "token", "certs", "health", "replicas", "trace", "repair", "check", "verify"),
+    *("status", "top", "cluster", "token", "certs", "health", "replicas", "trace", "repair"),
+    *("check", "put-back", "verify"),
 )
 """The names of all commands, in the order in which `--help` lists them."""
 COMMANDS_WITH_FILE_SUPPORT = (
@@ -48,7 +49,7 @@ COMMANDS_WITH_FILE_SUPPORT = (
     *("lock", "vote", "elect", "consul", "import", "export", "health", "history", "rollback", "policy"),
 )
 """The commands that can work on an embedded store, and therefore accept `kvstore --file PATH`."""
-POSIX_ONLY = ("serve", "dev", "demo", "check")
+POSIX_ONLY = ("serve", "dev", "demo", "check", "put-back")
 """Commands that run a node or open its data directory. Their modules cannot be imported on Windows."""
 GC_THRESHOLD = 50_000
 """The number of allocations between garbage collections. With Python's default, importing a command causes dozens of
@@ -99,6 +100,7 @@ class LazyGroup(click.Group):
 
 def _import_command(name: str) -> click.Command:
     """Import `<name>_command` from `commands/<name>.py`, or from `commands/<name>/command.py` for a package."""
+    name = name.replace("-", "_")
     module_name = f"kvstore.cli.commands.{name}_" if keyword.iskeyword(name) else f"kvstore.cli.commands.{name}"
     module = importlib.import_module(module_name)
     if hasattr(module, "__path__"):

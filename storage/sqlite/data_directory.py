@@ -150,17 +150,21 @@ class DataDirectory:
         """
         self.acquire()
         try:
-            # Without the marker, a crash between the renames could leave files that look like a valid database.
-            if self.corruption_reason is None:
-                with contextlib.suppress(OSError):  # The disk may be full.
-                    self.mark_corrupt("an attempt to rename and replace the database was interrupted")
-            number = self._next_set_aside_number()
-            for name in STATE_FILE_NAMES:
-                if (self.path / name).exists():
-                    (self.path / name).rename(self.path / f"{name}.damaged-{number}")
-            sync_directory(self.path)
+            return self.rename_state_files()
         finally:
             self.release()
+
+    def rename_state_files(self) -> Path:
+        """Do the work of `set_aside` for a caller that holds the lock."""
+        # Without the marker, a crash between the renames could leave files that look like a valid database.
+        if self.corruption_reason is None:
+            with contextlib.suppress(OSError):  # The disk may be full.
+                self.mark_corrupt("an attempt to rename and replace the database was interrupted")
+        number = self._next_set_aside_number()
+        for name in STATE_FILE_NAMES:
+            if (self.path / name).exists():
+                (self.path / name).rename(self.path / f"{name}.damaged-{number}")
+        sync_directory(self.path)
         return self.path / f"{DATABASE_NAME}.damaged-{number}"
 
     def set_log_copy_aside(self) -> Path:

@@ -97,7 +97,7 @@ def test_only_existing_settings_are_listed() -> None:
 
 
 def test_every_command_is_listed() -> None:
-    listed = set(re.findall(r"^\| \[?`kvstore (\w+)`", read_page("reference/cli.md"), re.MULTILINE))
+    listed = set(re.findall(r"^\| \[?`kvstore ([\w-]+)`", read_page("reference/cli.md"), re.MULTILINE))
 
     assert listed == set(COMMANDS)
 

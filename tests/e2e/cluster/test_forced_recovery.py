@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-import os
 import re
-import subprocess
-import sys
 from contextlib import closing
 from pathlib import Path
 
@@ -15,7 +12,7 @@ import kvstore
 from kvstore.storage.sqlite.data_directory import LOG_TRUNCATED_MARKER, DataDirectory
 from tests.e2e.cluster.node_status import is_up
 from tests.support.cli_runner import Cli, run_cluster_commands
-from tests.support.cluster_harness import ClusterHarness, clean_environment, wait_until
+from tests.support.cluster_harness import ClusterHarness, wait_until
 from tests.support.http_client import Client
 from tests.support.tiers import extended
 
@@ -82,8 +79,6 @@ def test_every_member_accepts_writes_after_a_forced_recovery(tmp_path, nodes, co
 
 @pytest.mark.extended
 def test_databases_that_are_put_back_lose_no_write_that_the_intact_member_has_missed(tmp_path: Path) -> None:
-    guide = (Path(__file__).parents[3] / "docs/guides/troubleshooting.md").read_text()
-    commands = guide.split("### Put a database back")[1].split("```")[1].removeprefix("sh")
     newer = {f"key/{number}": "newer" for number in range(100, 300)}
     with ClusterHarness(tmp_path, 3) as cluster, kvstore.connect(cluster.endpoints, timeout=30) as db:
         db.put_many(KEYS)
@@ -92,8 +87,7 @@ def test_databases_that_are_put_back_lose_no_write_that_the_intact_member_has_mi
         cluster.kill("n2", "n3")
         for name in ("n2", "n3"):
             DataDirectory(cluster.data(name)).set_aside()
-            environment = clean_environment() | {"PATH": f"{Path(sys.executable).parent}:{os.defpath}"}
-            subprocess.run(["sh", "-c", commands], cwd=cluster.data(name), env=environment, check=True)
+            assert Cli(cluster.endpoints)("put-back", str(cluster.data(name))).code == 0
             (cluster.data(name) / LOG_TRUNCATED_MARKER).write_text("the node had begun a recovery")
         for name in cluster.names:
             cluster.spawn(name)
