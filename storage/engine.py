@@ -299,9 +299,10 @@ class StorageEngine(Protocol):
     def take_outbox_metadata(self) -> dict[str, bytes]:
         """Return the outbox's metadata entries as open() found them. Call this method only once."""
 
-    async def open(self) -> None:
+    async def open(self, check: DatabaseCheck | None = None) -> None:
         """Lock and check the data directory, and load its incarnation, its commit count and the node's metadata.
 
+        `check` sees an existing database before anything is written, and refuses it by raising an error.
         Raises DataDirectoryLocked, DataDirectoryUnusable or DataDirectoryCorrupt. The last is also raised for a
         directory on which `mark_corrupt` was called.
         """

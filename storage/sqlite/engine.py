@@ -155,10 +155,7 @@ class SqliteEngine:
         return {name: self.metadata.pop(name) for name in list(self.metadata) if name.startswith(OUTBOX_METADATA)}
 
     async def open(self, check: DatabaseCheck | None = None) -> None:
-        """Start the writer thread, open the database, replay the state journal and open the read connections.
-
-        `check` sees an existing database before anything is written, and refuses it by raising an error.
-        """
+        """Start the writer thread, open the database, replay the state journal and open the read connections."""
         assert self._thread is None, "open() must be called only once"
         self._loop = asyncio.get_running_loop()
         self._thread = WorkerThread("kvstore-writer")

@@ -22,6 +22,8 @@ from kvstore.storage.engine import (
     CommitFailed,
     CorruptRow,
     CorruptState,
+    DatabaseCheck,
+    DatabasePreview,
     DataDirectoryCorrupt,
     DataDirectoryLocked,
     DeadRow,
@@ -165,13 +167,16 @@ class MemoryEngine:
     def take_outbox_metadata(self) -> dict[str, bytes]:
         return {name: value for name, value in self.metadata.items() if name.startswith(OUTBOX_METADATA)}
 
-    async def open(self) -> None:
+    async def open(self, check: DatabaseCheck | None = None) -> None:
         if self.directory.in_use:
             raise DataDirectoryLocked("Data directory locked by another engine. Nothing was changed.")
         if self.directory.corruption_reason is not None:
             raise DataDirectoryCorrupt(
                 f"Corrupt data directory, as detected when it was last used: {self.directory.corruption_reason}"
             )
+        if check is not None and self.commit_sequence:
+            is_empty = not (self.directory.hints or any(self.directory.leaves.values()))
+            await check(DatabasePreview(self.incarnation, self.metadata, is_empty))
         self.directory.in_use = True
         self._unusable = None
         if not self.directory.leaves_are_corrupt:
