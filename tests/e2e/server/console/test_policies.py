@@ -1,4 +1,4 @@
-"""Tests of the console's Policies page. Most changes need all members, so each test starts with n3 up."""
+"""Tests of the console's Policies page. A change waits for an absent member, so each test starts with n3 up."""
 
 from __future__ import annotations
 
@@ -266,6 +266,7 @@ def test_change_that_is_not_in_force_yet_is_reported_as_stored(page: Page, clust
     cluster.kill("n2")
     save(page)
     expect(card(page, "Outcome unknown")).to_contain_text(re.compile(r"is stored.*A later attempt failed"))
+    cluster.restart("n2")
 
 
 @pytest.mark.extended
