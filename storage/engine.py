@@ -527,9 +527,10 @@ class StorageEngine(Protocol):
     async def reclaim(self, bytes_max: int, spare_share: float = 0.0) -> int:
         """Return up to about `bytes_max` bytes of unused database space to the file system, and report the amount.
 
-        Unused space stays as long as it is no more than `spare_share` of the database. A large write-ahead log is
-        emptied as well. The call must not overlap a write. Moving pages needs some temporary disk space, so it can
-        raise RetryableWriteError, in which case nothing was changed. It can also raise CommitFailed.
+        Unused space stays as long as it is no more than `spare_share` of the database. The write-ahead log is
+        emptied as well, if it is large or the disk is nearly full. The call must not overlap a write. Moving pages
+        needs some temporary disk space, so it can raise RetryableWriteError, in which case nothing was changed. It can
+        also raise CommitFailed.
         """
 
     def free_bytes(self) -> tuple[int, int]:

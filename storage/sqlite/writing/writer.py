@@ -127,15 +127,18 @@ class SqliteWriter:
             lost_commits = LostCommitCheck(self._directory, is_only_copy=self._is_only_copy)
             self._directory.ensure_database_file()
             connection = self._guard.connection = connect(self._directory.database)
-            prepare_database(connection, self._directory.database, self._cache_bytes)
+            version = prepare_database(connection, self._directory.database, self._cache_bytes)
             self._directory.watch_files()
             self._directory.reserve_log_index(schema.LOG_INDEX_BYTES)
-            if (journal := self._journal) is None:  # The tables have just been created or upgraded.
-                self._load_metadata(connection)
-                journal = self._load_journal(connection)
-            count = lost_commits.compare_count(CommitCount(self.incarnation, self.commit_sequence), self.metadata)
-            if lost_commits.reason is not None:
-                verify_after_log_truncation(connection, lost_commits.reason)
+            with commit_unless_refused(connection):
+                if version < schema.SCHEMA_VERSION:
+                    upgrade_schema(connection, self._directory.database, version)
+                if (journal := self._journal) is None:  # The tables have just been created or upgraded.
+                    self._load_metadata(connection)
+                    journal = self._load_journal(connection)
+                count = lost_commits.compare_count(CommitCount(self.incarnation, self.commit_sequence), self.metadata)
+                if lost_commits.reason is not None:
+                    verify_after_log_truncation(connection, lost_commits.reason)
             self._is_accepted = True
             if not self._checkpointer.checkpoint(connection):
                 self._checkpointer.trim_log_file(connection)

@@ -198,6 +198,17 @@ async def journal_on_small_disk(directory: Path) -> None:
     await engine.close()
 
 
+async def reclaim_on_nearly_full_disk(directory: Path) -> None:
+    """Leave a short log on a disk that another program almost fills, and report the log's size after a reclaim."""
+    engine = SqliteEngine(directory / "data")
+    await engine.open()
+    await engine.write(StorageBatch({b"large": ReplicaState(5, Record(5, 5, False, bytes(2 << 20)))}))
+    (directory / "ballast").write_bytes(bytes(engine.free_bytes()[0] - (4 << 20)))
+    await engine.reclaim(1 << 20)
+    report(f"log {engine.log_bytes()}")
+    await engine.close()
+
+
 def has_value(state: ReplicaState) -> bool:
     return state.record is not None and state.record.value is not None
 
@@ -311,6 +322,7 @@ if __name__ == "__main__":
         "verify_after_full_disk": verify_after_full_disk,
         "delete_on_full_disk": delete_on_full_disk,
         "journal_on_small_disk": journal_on_small_disk,
+        "reclaim_on_nearly_full_disk": reclaim_on_nearly_full_disk,
         "promise_on_nearly_full_disk": promise_on_nearly_full_disk,
     }
     counted_tasks = {"write": write, "write_and_hold": write_and_hold}

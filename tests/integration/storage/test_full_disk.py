@@ -69,6 +69,10 @@ def test_journal_on_a_small_disk_leaves_space_for_its_flush(tmp_path: Path) -> N
     assert run_on_small_disk(f'{CHILD} journal_on_small_disk "$2"', "16m", tmp_path) == ["flushed"]
 
 
+def test_space_of_the_log_is_reclaimed_on_a_nearly_full_disk(tmp_path: Path) -> None:
+    assert run_on_small_disk(f'{CHILD} reclaim_on_nearly_full_disk "$2"', "16m", tmp_path) == ["log 0"]
+
+
 async def test_disk_space_for_the_log_index_is_allocated_at_startup(tmp_path: Path) -> None:
     engine = SqliteEngine(tmp_path)
     await engine.open()
