@@ -8,7 +8,5 @@ from kvstore.storage.sqlite.data_directory import LOCK_NAME
 
 
 def read_data_files(directory: Path) -> dict[str, bytes]:
-    """Return the content of each file that is not empty, except the lock file, which holds a process id."""
-    return {
-        path.name: content for path in directory.iterdir() if path.name != LOCK_NAME and (content := path.read_bytes())
-    }
+    """Return the content of each file except the lock file, which holds a process id."""
+    return {path.name: path.read_bytes() for path in directory.iterdir() if path.name != LOCK_NAME}

@@ -31,12 +31,17 @@ def has_log(directory: DataDirectory) -> bool:
 def read_only_connection(directory: DataDirectory, *, with_log: bool) -> Iterator[sqlite3.Connection]:
     """Open the database in one read transaction, with or without its log. Raises sqlite3.Error or OSError."""
     index = directory.path / LOG_INDEX_NAME
-    if with_log and not index.exists():
+    needs_index = with_log and not index.exists()
+    if needs_index:
         index.touch(0o600)  # SQLite builds the index in memory, but only if the file exists.
-    with closing(_connect(directory, "readonly_shm=1" if with_log else "immutable=1")) as connection:
-        connection.execute("BEGIN")
-        apply_settings(connection, schema.SHARED_SETTINGS)
-        yield connection
+    try:
+        with closing(_connect(directory, "readonly_shm=1" if with_log else "immutable=1")) as connection:
+            connection.execute("BEGIN")
+            apply_settings(connection, schema.SHARED_SETTINGS)
+            yield connection
+    finally:
+        if needs_index and not index.stat().st_size:  # Otherwise another program has begun to use it.
+            index.unlink()
 
 
 def close_without_checkpoint(connection: sqlite3.Connection, directory: DataDirectory) -> None:

@@ -6,7 +6,7 @@ pages over the new ones.
 
 This module reads the database with and without the log. After a crash or a power cut, the log leads to a sound database
 with at least as many commits, because a checkpoint copies only synced pages. A stale log does not, unless it holds only
-a compaction and happens to fit. Its rows then fail the check of the hash tree leaves, like those of a lost page.
+a compaction. A compaction changes no record, so such a log is stale if the records differ with and without it.
 """
 
 from __future__ import annotations
@@ -78,7 +78,18 @@ def _is_log_stale(directory: DataDirectory) -> bool:
     if combined.commits > alone.commits_in_row or _page_of_count(directory) in pages:
         return False
     # The newest commit is not in the log. The database's own log then holds only uncounted work, such as a compaction.
-    return combined != alone or not _is_sound(directory, with_log=True)
+    return combined != alone or not _is_sound(directory, with_log=True) or _changes_records(directory)
+
+
+def _changes_records(directory: DataDirectory) -> bool:
+    """Return True if the database is sound without the log, and the log replaces some of its records."""
+
+    def sum_checksums(*, with_log: bool) -> int | None:
+        with read_only_connection(directory, with_log=with_log) as connection:
+            total: int | None = connection.execute("SELECT sum(checksum & 0xFFFFFFFF) FROM records").fetchone()[0]
+        return total
+
+    return _is_sound(directory, with_log=False) and sum_checksums(with_log=False) != sum_checksums(with_log=True)
 
 
 def _read_position(directory: DataDirectory, *, with_log: bool) -> _Position | None:

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import secrets
 import sqlite3
-from contextlib import closing
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
 from functools import cache
 from pathlib import Path
 
@@ -30,11 +31,8 @@ def check_schema(connection: sqlite3.Connection, database: Path) -> int:
     return version
 
 
-def prepare_database(connection: sqlite3.Connection, database: Path, cache_bytes: int) -> None:
-    """Check the database's schema, apply the writer's settings, and create or upgrade the tables if necessary.
-
-    Raises ChecksumMismatch if the state journal of an older schema version is corrupt.
-    """
+def prepare_database(connection: sqlite3.Connection, database: Path, cache_bytes: int) -> int:
+    """Check the schema, apply the writer's settings, create the tables if there are none, and return their version."""
     version = check_schema(connection, database)
     is_new = version == 0
     if is_new:
@@ -43,8 +41,17 @@ def prepare_database(connection: sqlite3.Connection, database: Path, cache_bytes
     read_pragma(connection, "user_version")  # A copy that was not in WAL mode gets its log files at the next read.
     if is_new:
         _create_tables(connection)
-    elif version < schema.SCHEMA_VERSION:
-        _upgrade_schema(connection, database, version)
+    return version or schema.SCHEMA_VERSION
+
+
+@contextmanager
+def commit_unless_refused(connection: sqlite3.Connection) -> Iterator[None]:
+    """Run upgrades, repairs and checks in one transaction, of which nothing reaches the log if one of them raises."""
+    connection.execute("PRAGMA cache_spill = OFF")
+    connection.execute("BEGIN")
+    with connection:
+        yield
+    connection.execute("PRAGMA cache_spill = ON")
 
 
 def _verify_columns(connection: sqlite3.Connection, database: Path) -> None:
@@ -75,12 +82,8 @@ def verify_after_log_truncation(connection: sqlite3.Connection, truncation_reaso
     """
     try:
         if (result := _check_integrity(connection)) != "ok":
-            connection.execute("PRAGMA cache_spill = OFF")  # A repair that fails must not reach the log.
-            connection.execute("BEGIN IMMEDIATE")
             connection.execute("REINDEX")
             result = _check_integrity(connection)
-            connection.execute("COMMIT" if result == "ok" else "ROLLBACK")
-            connection.execute("PRAGMA cache_spill = ON")
         if result == "ok":
             return
     except sqlite3.DatabaseError as error:
@@ -140,9 +143,11 @@ def _create_tables(connection: sqlite3.Connection) -> None:
     connection.execute("COMMIT")
 
 
-def _upgrade_schema(connection: sqlite3.Connection, database: Path, version: int) -> None:
-    """Upgrade a database of schema version 2 or 3 to the current format of the write journal, in one transaction."""
-    connection.execute("BEGIN IMMEDIATE")
+def upgrade_schema(connection: sqlite3.Connection, database: Path, version: int) -> None:
+    """Upgrade a database of schema version 2 or 3 to the current format of the write journal.
+
+    The caller provides the transaction. Raises ChecksumMismatch if the old journal is corrupt.
+    """
     entries: list[tuple[int, bytes, int]] = []
     if version > schema.OLDEST_VERSION:
         entries = connection.execute(schema.SELECT_VERSION_3_JOURNAL).fetchall()
@@ -152,4 +157,3 @@ def _upgrade_schema(connection: sqlite3.Connection, database: Path, version: int
         connection.execute(schema.WRITE_JOURNAL_ENTRY, (row, pack_entry(number, content)))
     _verify_columns(connection, database)
     connection.execute(f"PRAGMA user_version = {schema.SCHEMA_VERSION}")
-    connection.execute("COMMIT")

@@ -51,10 +51,15 @@ from kvstore.storage.sqlite.writing.startup import (
     CORRUPTION_ADVICE,
     check_schema,
     checksum_error,
+    commit_unless_refused,
     prepare_database,
+    upgrade_schema,
     verify_after_log_truncation,
 )
 from kvstore.storage.sqlite.writing.statements import batch_statements, metadata_statement
+
+LOG_SHARE_OF_FREE_SPACE = 0.1
+"""`reclaim` empties a log that is larger than this. A node with a full disk makes no commits that would empty it."""
 
 
 class SqliteWriter:
@@ -256,7 +261,9 @@ class SqliteWriter:
             pages_before = read_pragma(connection, "page_count")
             excess_pages = max(read_pragma(connection, "freelist_count") - int(spare_share * pages_before), 0)
             pages_max = min(excess_pages, -(-bytes_max // page_bytes))
-            is_log_long = os.stat(self._directory.log).st_size > schema.WAL_CHECKPOINT_PAGES * page_bytes
+            free, _ = self._directory.free_bytes()
+            log_bytes_max = min(schema.WAL_CHECKPOINT_PAGES * page_bytes, LOG_SHARE_OF_FREE_SPACE * free)
+            is_log_long = os.stat(self._directory.log).st_size > log_bytes_max
             try:
                 if pages_max:  # SQLite would take 0 to mean all pages.
                     # The PRAGMA moves one page per step. execute() would stop after the first step, but

@@ -10,6 +10,7 @@ from random import Random
 import pytest
 
 from kvstore.storage.engine import DataDirectoryUnusable, StaleLog, StorageBatch
+from kvstore.storage.record import ReplicaState
 from kvstore.storage.sqlite.data_directory import COMMIT_COUNT_NAME, DATABASE_NAME, LOG_INDEX_NAME, LOG_NAME
 from kvstore.storage.sqlite.engine import SqliteEngine
 from kvstore.storage.sqlite.journals.state_journal import ROWS_MIN
@@ -81,11 +82,22 @@ async def test_log_of_the_first_pass_is_refused_until_it_is_removed(
         (copy / LOG_INDEX_NAME).unlink()
     await assert_refused_unchanged(copy, StaleLog, f"Move {LOG_NAME} and {LOG_INDEX_NAME} out of")
     (copy / LOG_NAME).unlink()
-    (copy / LOG_INDEX_NAME).unlink()
+    (copy / LOG_INDEX_NAME).unlink(missing_ok=True)
     engine = await open_engine(copy)
     assert await engine.load(list(final)) == final
     assert engine.log_truncation_reason is None
     await engine.close()
+
+
+async def test_log_of_a_compaction_is_refused_although_its_pages_fit_the_database(tmp_path: Path) -> None:
+    """Rows that are overwritten at the same size stay in their pages, so SQLite's integrity check passes."""
+    source, copy = tmp_path / "source", tmp_path / "copy"
+    engine = await copy_while_running(source, copy, compact)
+    promised = {key: ReplicaState(state.promised + 1, state.record) for key, state in STATES.items()}
+    await engine.write(StorageBatch(states=promised))
+    await engine.close()
+    shutil.copytree(source, copy, dirs_exist_ok=True)
+    await assert_refused_unchanged(copy, StaleLog, "older than the database")
 
 
 async def test_log_of_the_first_pass_is_refused_if_only_a_compaction_has_followed(tmp_path: Path) -> None:
@@ -152,9 +164,20 @@ async def test_refused_database_and_its_log_stay_unchanged(tmp_path: Path, state
     await assert_refused_unchanged(tmp_path / "copy", DataDirectoryUnusable, message)
 
 
-async def test_failed_repair_after_lost_commits_changes_neither_database_nor_log(tmp_path: Path) -> None:
+@pytest.mark.parametrize("version", [2, 3, 4])
+async def test_failed_repair_after_lost_commits_changes_neither_database_nor_log(tmp_path: Path, version: int) -> None:
+    async def work(engine: SqliteEngine) -> None:
+        statements = [f"PRAGMA user_version = {version}"]
+        if version < 4:
+            statements.append("DROP TABLE state_journal")
+        if version == 3:
+            statements.append("CREATE TABLE state_journal (number INTEGER PRIMARY KEY, content BLOB, checksum INTEGER)")
+        await engine.write(StorageBatch(metadata={"name": b"value"}))
+        for statement in (*statements, "CREATE TABLE lost (value)"):
+            run_sql(tmp_path / "source" / DATABASE_NAME, statement)
+
     copy = tmp_path / "copy"
-    await (await copy_while_running(tmp_path / "source", copy, write_to_journal)).close()
+    await (await copy_while_running(tmp_path / "source", copy, work)).close()
     log = (copy / LOG_NAME).read_bytes()
     (copy / LOG_NAME).write_bytes(log[:-PAGE_BYTES])
     overwrite_page(copy / DATABASE_NAME, b"the value of number 0200", TABLE_LEAF)
