@@ -142,6 +142,7 @@ class Heartbeats:
         """Record a peer's heartbeat, and reply at once with this node's own status."""
         state_loss = self.state_loss
         self._peer_health.last_heartbeat_s[heartbeat.node_id] = self._clock.monotonic_s()
+        was_unverified = self._reported_flags.get(heartbeat.node_id, 0) & int(HealthFlag.UNVERIFIED)
         self._reported_flags[heartbeat.node_id] = heartbeat.health_flags
         self._peer_health.note_delays(heartbeat.node_id, heartbeat.delays)
         self._update_peer(heartbeat.node_id, heartbeat.protocol)
@@ -171,6 +172,8 @@ class Heartbeats:
         if reply.health_flags and reply.health_flags & STARTING_FLAGS:
             self.unaware_peers_s[heartbeat.node_id] = self._clock.monotonic_s()
         respond(token, reply)
+        if was_unverified and not heartbeat.health_flags:
+            self.send_to_all()  # If the peer knows that this node has lost state, its report counts from now on.
 
     def _on_reply(self, sent_s: float, heartbeat: Heartbeat, node_id: int, reply: PeerResult) -> None:
         if isinstance(reply, HeartbeatReply):

@@ -20,6 +20,7 @@ from kvstore.cluster.coordination.reading.range_comparison import slices_of_dige
 from kvstore.cluster.coordination.weak_writing.outages import POLL_S
 from kvstore.cluster.dispatch import Handler, RequestDispatcher
 from kvstore.cluster.link.transport import TIMED_OUT, ask_live_nodes
+from kvstore.cluster.membership.health import HealthFlag
 from kvstore.cluster.membership.links import BrokenLink
 from kvstore.cluster.membership.sickness import SICKNESS_DESCRIPTIONS, Sickness
 from kvstore.cluster.membership.topology import Topology
@@ -154,6 +155,8 @@ class ClusterNode(NodeComponents):
             state_loss.report_loss(NEW_DIRECTORY_REASON)
         elif self.topology_register.has_lost_votes and any(self.node_id not in old for old in changed):
             state_loss.report_loss("the node's last recovery left out partitions that it may have held before")
+        elif topology.is_merging and self.health.flags & HealthFlag.UNVERIFIED:
+            state_loss.report_loss("a forced recovery began before the other members had verified its data")
         state_loss.on_new_topology(replica_sets_changed=bool(changed))
         if topology.owners != before.owners:
             self.fast_path.discard_prepared()

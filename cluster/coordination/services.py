@@ -66,6 +66,11 @@ class NodeServices:
     def down_members(self, topology: Topology) -> list[int]:
         return [node_id for node_id in topology.by_node_id if not self.context.transport.is_alive(node_id)]
 
+    def members_with_flags(self, wanted: HealthFlag) -> list[int]:
+        """Return the members, including this node, that last reported one of these health flags."""
+        flags = self.context.peer_health.flags | {self.node_id: self.health.flags}
+        return [node_id for node_id in self.topology().by_node_id if flags.get(node_id, 0) & wanted]
+
     def absent_members_advice(self) -> str:
         """Return a sentence to append to a message about a full disk if members are down, or else ""."""
         topology = self.topology()

@@ -153,7 +153,7 @@ def force_change(
     Args:
         topology: The current topology.
         survivors: The ids of the members that remain in the cluster.
-        intact: The ids of the survivors that have not lost their state. The others merge what they have left.
+        intact: The ids of the survivors that are known to have lost no state. The others merge what they have left.
         voters: The ids of the members that vote on the following epochs.
         by_node_id: The id of the node that forces the change.
     """

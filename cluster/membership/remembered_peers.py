@@ -109,6 +109,10 @@ class RememberedPeers:
         runs = ((node_id, record.last) for node_id, record in self._records.items())
         return {node_id: run.incarnation for node_id, run in runs if run.incarnation and not run.is_recovering}
 
+    def commit_sequences(self) -> dict[int, int]:
+        """Return the count of disk commits of each peer that was a full member when it was last heard from."""
+        return {node_id: each.last.commit_sequence for node_id, each in self._records.items() if each.last.is_full}
+
     def state_before(self, node_id: int, boot: int) -> RememberedState | None:
         """Return what this node knew about a peer before its process with the boot id `boot` started, or None."""
         record = self._records.get(node_id)

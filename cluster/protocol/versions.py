@@ -62,4 +62,6 @@ OVERLAP_PROTOCOL = 21
 """The protocol version from which replicas show their deferred and displaced writes to reads that ask for them."""
 POLICY_LEASE_PROTOCOL = 21
 """The protocol version from which a node begins a strong write only if it knows that its policies are current."""
+UNVERIFIED_MERGING_PROTOCOL = 21
+"""The protocol version from which an unverified member merges its data in a forced recovery. It adds no message."""
 LATEST_PROTOCOL = OVERLAP_PROTOCOL

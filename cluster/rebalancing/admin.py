@@ -18,7 +18,7 @@ from kvstore.cluster.membership.steps import Balance, Join, MembershipStep, Repl
 from kvstore.cluster.membership.topology import ChangePhase, Member, Topology
 from kvstore.cluster.model.consistency import majority
 from kvstore.cluster.protocol.messages.rebalancing import MeasurePartition, MeasurePartitionReply
-from kvstore.cluster.protocol.versions import MERGING_PROTOCOL
+from kvstore.cluster.protocol.versions import MERGING_PROTOCOL, UNVERIFIED_MERGING_PROTOCOL
 from kvstore.cluster.rebalancing import readiness
 from kvstore.cluster.rebalancing.outcomes import (
     ChangePlan,
@@ -298,7 +298,7 @@ class MembershipAdmin:
             accept: True to run the recovery and accept the data loss. False only reports what would be lost.
             loss_id: The id from an earlier preview. If given, the recovery runs only if the same data would be lost.
         """
-        await poll_until(lambda: not self._services.down_members(self._services.topology()), DOWN_GRACE_S)
+        await poll_until(self._have_all_started, DOWN_GRACE_S)
         topology = await self._changeable_topology()
         own = self._services.node_id
         try:
@@ -310,8 +310,12 @@ class MembershipAdmin:
             raise ChangeUnavailable(
                 f"Timeout: these members are up but did not reply in time: {names}. Nothing was changed. Try again"
             )
-        intact = [node_id for node_id, report in reports.items() if not report.health_flags & HealthFlag.RECOVERING]
-        voting = [node_id for node_id in intact if reports[node_id].is_voting]
+        supports = self._services.context.peer_health.supports_protocol
+        recovering = {node_id for node_id, report in reports.items() if report.health_flags & HealthFlag.RECOVERING}
+        unverified = {node_id for node_id, report in reports.items() if report.health_flags & HealthFlag.UNVERIFIED}
+        merging = {node_id for node_id in unverified if supports(node_id, UNVERIFIED_MERGING_PROTOCOL)}
+        intact = [node_id for node_id in reports if node_id not in recovering | merging]
+        voting = [node_id for node_id in intact if reports[node_id].is_voting and node_id not in unverified]
         can_decide = len(set(voting).intersection(topology.voters)) >= majority(len(topology.voters))
         change = topology.change
         is_stuck = change is not None and change.is_forced and not reports.keys() >= set(change.member_ids)
@@ -321,14 +325,13 @@ class MembershipAdmin:
                 "To remove a dead member, use `kvstore cluster replace` or `kvstore cluster leave`. "
                 "To cancel a stuck membership change, use `kvstore cluster abort`"
             )
-        supports = self._services.context.peer_health.supports_protocol
-        if older := [node_id for node_id in reports.keys() - set(intact) if not supports(node_id, MERGING_PROTOCOL)]:
+        if older := [node_id for node_id in recovering if not supports(node_id, MERGING_PROTOCOL)]:
             raise ChangeRefused(
                 f"Upgrade needed: these recovering members run a release that would discard the data that they still "
                 f"have: {', '.join(topology.names(older))}. Nothing was changed. Upgrade them, and try again"
             )
         forced = epochs.force_change(topology, reports, intact, voting or intact[:1] or [own], own)
-        loss = assess_data_loss(topology, forced, intact)
+        loss = assess_data_loss(topology, forced, intact, merging)
         if not accept:
             return loss
         if loss_id not in (None, loss.id):
@@ -339,3 +342,7 @@ class MembershipAdmin:
         self._register.adopt_topology(forced)
         await self._services.commits.wait(self._services.commits.ticket)
         return replace(loss, is_done=True)
+
+    def _have_all_started(self) -> bool:
+        """Return True if every member is up and has finished its startup check."""
+        return self._services.are_all_members_up() and not self._services.members_with_flags(HealthFlag.UNVERIFIED)

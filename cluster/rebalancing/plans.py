@@ -157,15 +157,19 @@ def _replication_warnings(before: Topology, change: MembershipChange) -> Iterato
             yield "Too few zones: the failure of a single zone can leave some partitions without a majority"
 
 
-def assess_data_loss(before: Topology, forced: Topology, intact: Collection[int]) -> DataLoss:
+def assess_data_loss(
+    before: Topology, forced: Topology, intact: Collection[int], unverified: Collection[int] = ()
+) -> DataLoss:
     """Return the members and data that are lost when the topology `forced` replaces `before` in a forced recovery.
 
-    `intact` holds the ids of the members that are reachable and have not lost state.
+    `intact` holds the ids of the members that are reachable and have not lost state, and `unverified` those of the
+    members that do not know whether they have.
     """
     change = forced.change
     survivors = surviving_replicas(before, intact)
     assert change is not None
-    lost = tuple(partition for partition in survivors if set(survivors[partition]).isdisjoint(before.owners[partition]))
+    with_data = {partition: {*left, *unverified} for partition, left in survivors.items()}
+    lost = tuple(partition for partition in survivors if with_data[partition].isdisjoint(before.owners[partition]))
     behind = tuple(partition for partition in survivors if partition not in lost)
     forgotten = before.names(change.given_up)
     warnings = []
@@ -173,8 +177,9 @@ def assess_data_loss(before: Topology, forced: Topology, intact: Collection[int]
     merged = {partition for partition in survivors if not recovering.isdisjoint(before.owners[partition])}
     if merged:
         warnings.append(
-            f"{len(merged)} of {before.partitions} partitions have replicas that are recovering. Their keys keep the "
-            "newest value that any surviving replica still has. All other writes, locks and votes are lost"
+            f"{len(merged)} of {before.partitions} partitions have replicas that are recovering or unverified. Their "
+            "keys keep the newest value that any surviving replica still has. All other writes, locks and votes are "
+            "lost"
         )
     if emptied := set(lost) - merged:
         warnings.append(

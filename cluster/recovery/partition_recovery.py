@@ -13,7 +13,8 @@ This replica serves no requests for a partition until that partition is recovere
 all are. A restart begins an unfinished recovery from the start, but most records are then already present.
 
 If too many replicas have lost state, an operator must force the recovery. No consensus round is possible then, so each
-replica takes the newest record of each key that any of the others still has.
+replica takes the newest record of each key that any of the others still has. A member that has not passed its startup
+check takes part as if it had lost state, because the members that could have verified it are being given up.
 """
 
 from __future__ import annotations

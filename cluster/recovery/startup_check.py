@@ -15,7 +15,7 @@ determined.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping
 from enum import Enum, IntEnum
 from itertools import chain
 
@@ -88,6 +88,7 @@ class StartupCheck:
         initial_sequence: int,
         is_copied: bool,
         log_doubt: str = "",
+        peer_sequences: Mapping[int, int] | None = None,
     ) -> None:
         """Start the check for lost state. The node counts as unverified until enough peers have replied.
 
@@ -99,6 +100,7 @@ class StartupCheck:
             is_copied: True if the data directory was copied or moved since the last run. A lost write may be known only
                 to the other nodes of one majority, so a node from every such majority must then reply.
             log_doubt: The reason why the write-ahead log may have lost commits, if any. The same nodes must then reply.
+            peer_sequences: The number of disk commits that the data directory remembers of each peer.
         """
         self._own_id = own_id
         self._topology = topology
@@ -106,8 +108,11 @@ class StartupCheck:
         self._initial_sequence = initial_sequence
         self.is_copied = is_copied
         self.log_doubt = log_doubt
+        self._peer_sequences = peer_sequences or {}
+        self._reverted: set[int] = set()
+        """The peers that have reported fewer commits than the data directory remembers of them."""
         self._sources: set[int] = set()
-        """The peers that have replied, and that are neither recovering nor in doubt about their own state."""
+        """The peers that have replied, and that are neither recovering nor possibly out of date."""
         self._recovering: set[int] = set()
         self._replied: set[int] = set()
         self._count_qualities: dict[int, int] = {}
@@ -132,6 +137,9 @@ class StartupCheck:
 
         A peer that has not stored its record of this node could forget this run, and report nothing to the next data
         directory too. Its reply does not count towards the majority, but a loss that it reports still counts.
+
+        This node starts no precautionary recovery from a peer that has fewer commits than it remembers. It may be the
+        only one that knows of that peer's loss, and has the lost writes. A recovery would discard both.
         """
         (self._new_peers.add if is_from_new_directory(reply) else self._new_peers.discard)(node_id)
         if reply.health_flags & HealthFlag.RECOVERING:
@@ -141,6 +149,8 @@ class StartupCheck:
                 self._replied.add(node_id)
             return self.evaluate()
         self._recovering.discard(node_id)
+        if 0 < reply.commit_sequence < self._peer_sequences.get(node_id, 0):
+            self._reverted.add(node_id)
         reason = self._loss_reason(node_id, reply.remembered)
         if reason is not None and reply.health_flags & HealthFlag.UNVERIFIED:
             return self.evaluate()
@@ -149,6 +159,7 @@ class StartupCheck:
         if reply.is_remembered_on_disk:
             self._replied.add(node_id)
             self.has_verified_peer |= not reply.health_flags & HealthFlag.UNVERIFIED
+        if reply.is_remembered_on_disk and node_id not in self._reverted:
             self._count_qualities[node_id] = reply.count_quality
             if reply.count_quality != CountQuality.UNRELIABLE or not reply.health_flags & HealthFlag.UNVERIFIED:
                 self._sources.add(node_id)

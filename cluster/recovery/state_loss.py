@@ -119,6 +119,7 @@ class StateLossDetector:
             initial_sequence=initial_sequence,
             is_copied=self._is_copied(),
             log_doubt=engine.metadata.get(LOG_IN_DOUBT_METADATA, b"").decode(),
+            peer_sequences=self.peers.commit_sequences(),
         )
         if unfinished := engine.metadata.get(RECOVERY):
             self.startup_check.mark_lost(unfinished.decode())

@@ -6,8 +6,11 @@ from collections.abc import Iterator
 
 from msgspec import to_builtins
 
+from kvstore.cluster.heartbeats import STARTING_FLAGS
+from kvstore.cluster.membership.epochs import surviving_replicas
 from kvstore.cluster.membership.health import HealthFlag
 from kvstore.cluster.model.problems import MemberReport, StoreProblem
+from kvstore.cluster.node import ClusterNode
 from kvstore.server.config.settings import NodeConfig
 from kvstore.server.http.handlers.admin.status import describe_cluster
 from kvstore.server.http.pipeline.service import HttpService
@@ -59,26 +62,32 @@ def _readiness_problems(node: NodeParts) -> Iterator[StoreProblem]:
     kinds = {health.reason_for(flag): kind for flag, kind in _KINDS_BY_FLAG.items()}
     if node.cluster.state_loss.startup_check.log_doubt:
         kinds[health.reason_for(HealthFlag.UNVERIFIED)] = Kind.LOG_IN_DOUBT
-    kinds[node.view.no_majority_reason()] = Kind.NO_QUORUM
+    no_majority = node.view.no_majority_reason()
+    kinds[no_majority] = Kind.NO_QUORUM
+    # One reason carries the way out: the one that keeps this node from voting, or else the missing quorum.
+    stuck = health.reason_for(HealthFlag.RECOVERING) or health.reason_for(HealthFlag.UNVERIFIED) or no_majority
     for reason in node.view.not_ready_reasons():
-        kind = kinds.get(reason, Kind.MEMBER_NOT_READY)
-        yield not_ready(node.view.node_name, reason, kind, _recovery_advice(node) if kind is Kind.DATA_LOST else "")
+        action = _way_out(node.cluster) if reason == stuck else ""
+        yield not_ready(node.view.node_name, reason, kinds.get(reason, Kind.MEMBER_NOT_READY), action)
 
 
-def _recovery_advice(node: NodeParts) -> str:
-    """Return the next step for a recovery that cannot finish by itself, and otherwise an empty string."""
-    cluster = node.cluster
+def _way_out(cluster: ClusterNode) -> str:
+    """Return the next step if this node or the cluster may not return to service by itself, and otherwise ""."""
     if cluster.state_loss.recovery.needs_restart:
         return "Test its disk, and restart it as described while all other members run."
-    topology, flags = cluster.topology(), cluster.peer_health.flags
-    intact = [peer for peer in topology.peers_of(cluster.node_id) if not flags.get(peer, 0) & HealthFlag.RECOVERING]
-    quorum_checks = map(cluster.state_loss.rounds.quorum_check, cluster.health.recovering)
-    if not topology.is_merging and not all(is_enough(intact) for is_enough in quorum_checks):
-        return (
-            "Too many replicas have lost their data to recover by themselves. Start one of them on its original data "
-            "directory, or run `kvstore cluster recover` to continue with the data that is left."
-        )
-    return ""
+    topology = cluster.topology()
+    down = cluster.services.down_members(topology)
+    voting = topology.by_node_id.keys() - down - set(cluster.services.members_with_flags(STARTING_FLAGS))
+    if (topology.is_merging and not down) or not surviving_replicas(topology, voting):
+        return ""
+    recover = "run `kvstore cluster recover` to continue with the data that is left."
+    if down:
+        names, pronoun = ", ".join(topology.names(down)), "it is" if len(down) == 1 else "they are"
+        return f"Start {names}, or repair the network. Only if {pronoun} gone for good, {recover}"
+    return (
+        "If this lasts, the members are waiting for each other, because too many have lost data or cannot be verified. "
+        f"Start one of them on its original data directory, or {recover}"
+    )
 
 
 def _disk_problems(node: NodeParts) -> Iterator[StoreProblem]:

@@ -124,6 +124,20 @@ async def test_truncated_log_triggers_recovery_even_if_no_peer_notices_a_loss() 
     assert directory.log_truncation_reason is None
 
 
+async def test_node_in_doubt_does_not_recover_from_peers_that_it_knows_to_be_reverted() -> None:
+    cluster = await form_cluster()
+    snapshots = [copy_directory(node) for node in cluster.nodes[:2]]
+    for number in range(100):
+        await cluster.put(2, b"key", b"%d" % number, needed=3)
+    await asyncio.sleep(WAIT_S)
+    directories = [await cluster.kill(node_id) for node_id in range(3)]
+    directories[2].metadata[LOG_IN_DOUBT_METADATA] = b"its last transaction is torn"
+    nodes = [await cluster.start_node(*each) for each in enumerate([*snapshots, directories[2]])]
+    await asyncio.sleep(WAIT_S)
+    assert [node.health.flags for node in nodes] == [HealthFlag.RECOVERING, HealthFlag.RECOVERING, 0]
+    assert cluster.values_on_disk(b"key") == [None, None, b"99"]
+
+
 @pytest.mark.parametrize("in_doubt", quick_first(1, [1, 2, 3]))
 async def test_nodes_in_doubt_about_their_logs_wait_for_all_members_and_need_no_operator(in_doubt: int) -> None:
     cluster = await filled_cluster()
