@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator, Mapping
+from collections.abc import Container, Iterator, Mapping
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
@@ -39,8 +39,9 @@ _CLUSTER_FIELDS = ("cluster_name", "cluster_id", "epoch", "n", "partitions", "mo
 def status_command(options: CliOptions) -> None:
     """Show the members of the cluster and their state.
 
-    Each member is queried directly. Problems, such as a member that is down, a failing disk or a full quota, go to
-    stderr with their cause and the next step. They do not change the exit code.
+    Each member is queried directly. A member that this client cannot reach is shown as its peers see it. Problems, such
+    as a member that is down, a failing disk or a full quota, go to stderr with their cause and the next step. They do
+    not change the exit code.
 
     A file or etcd has no members. There, the command prints only the problems of quotas and a promotion, and exits
     with code 2.
@@ -54,7 +55,8 @@ def status_command(options: CliOptions) -> None:
     newest = max(statuses, key=_recency).overview
     members = {status.overview.node: status for status in statuses if status.overview.is_member_according_to(newest)}
     candidates = {node["name"]: node for status in members.values() for node in status.overview.candidates}
-    for warning in _endpoint_warnings(discovered, newest, candidates):
+    seen_by_peers = _seen_only_by_peers(members, newest)
+    for warning in _endpoint_warnings(discovered, newest, candidates, seen_by_peers):
         note(warning)
     print_problems(found.problems)
     # A node knows only the links of the members that it reaches, so the longest list is the most complete one.
@@ -62,7 +64,11 @@ def status_command(options: CliOptions) -> None:
     links = max([[], *reports], key=len)
     if change is not None:
         note(describe_change(change))
-    rows = [_row(member, members.get(member["name"])) for member in newest.raw["members"] if newest.epoch]
+    rows = [
+        _row(member, members.get(member["name"]), seen_by_peers.get(member["name"]))
+        for member in newest.raw["members"]
+        if newest.epoch
+    ]
     rare_columns = [name for name, usual in _RARE_COLUMNS.items() if any(row.get(name, usual) != usual for row in rows)]
     show_rows(
         "members",
@@ -121,24 +127,43 @@ def _recency(status: NodeStatus) -> tuple[int, bool, bool]:
     return overview.epoch, overview.is_member, overview.supports_membership_changes
 
 
+def _seen_only_by_peers(responding: Mapping[str, NodeStatus], newest: ClusterOverview) -> dict[str, Row]:
+    """Return a peer's report on each member that did not respond to this client, but whose heartbeats arrive."""
+    silent = {(member.name, member.node_id) for member in newest.members if member.name not in responding}
+    return {
+        member["name"]: member
+        for status in responding.values()
+        for member in status.overview.raw["members"]
+        if member["state"] == "alive" and (member["name"], member["slot"]) in silent
+    }
+
+
 def _endpoint_warnings(
-    discovered: DiscoveredNodes, newest: ClusterOverview, candidates: Mapping[str, Row]
+    discovered: DiscoveredNodes, newest: ClusterOverview, candidates: Mapping[str, Row], seen_by_peers: Container[str]
 ) -> Iterator[str]:
     """Yield what only this client can know about its endpoints. `candidates` has the nodes that wait to join."""
     for failure in discovered.failures:
-        problem = "denied access" if failure.is_permission_denied else "is unreachable"
-        yield f"{failure.address} {problem}: {failure.reason}"
+        if failure.is_permission_denied:
+            yield f"{failure.address} denied access: {failure.reason}"
+        elif failure.member in seen_by_peers:
+            yield (
+                f"{failure.member} is alive according to its peers. "
+                f"This client cannot query it at {failure.address}: {failure.reason}"
+            )
+        else:
+            yield f"{failure.address} is unreachable: {failure.reason}"
     for status in discovered.statuses:
         if status.overview.node not in candidates and not status.overview.is_member_according_to(newest):
             yield f"{status.overview.node} ({status.address}) is not a member; ready: {status.readiness}"
 
 
-def _row(member: Mapping[str, Any], status: NodeStatus | None) -> dict[str, Any]:
+def _row(member: Mapping[str, Any], status: NodeStatus | None, peer_report: Row | None) -> dict[str, Any]:
     """Return the output row for one member.
 
     Args:
         member: The member's JSON object from the newest cluster overview. All its fields are kept.
         status: The member's own response, which takes precedence, or None if the member did not respond.
+        peer_report: The member's JSON object from a peer that sees it alive, if the member did not respond.
     """
     row = {**member, "epoch": None, "ready": "no answer", "convergence": None}
     if status is not None:
@@ -146,6 +171,9 @@ def _row(member: Mapping[str, Any], status: NodeStatus | None) -> dict[str, Any]
         row |= {"state": "alive", "epoch": status.overview.epoch, "ready": status.readiness}
         row["http"] = member.get("http") or status.address.partition("://")[2]
         row["authentication"] = status.overview.authentication
+    elif peer_report is not None:
+        reasons = "; ".join(peer_report.get("unfit", ()))
+        row |= {**peer_report, "ready": f"no: {reasons}" if reasons else "healthy according to peers"}
     return row
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 import msgspec
@@ -46,6 +46,8 @@ class NodeFailure:
 
     address: str
     error: KvstoreError
+    member: str | None = None
+    """The member that advertises the address, or None if the address is a configured endpoint."""
 
     @property
     def is_permission_denied(self) -> bool:
@@ -81,13 +83,14 @@ class AdminClient:
         first = await self.query_all(self._nodes.endpoints)
         responded = {status.overview.node for status in first.statuses}
         advertised = {
-            endpoint
+            endpoint: name
             for status in first.statuses
             for name, endpoint in self.member_endpoints(status.overview).items()
             if name not in responded
         }
-        second = await self.query_all(sorted(advertised - set(self._nodes.endpoints)))
-        return DiscoveredNodes(first.statuses + second.statuses, first.failures + second.failures)
+        second = await self.query_all(sorted(advertised.keys() - set(self._nodes.endpoints)))
+        failures = [replace(failure, member=advertised[failure.address]) for failure in second.failures]
+        return DiscoveredNodes(first.statuses + second.statuses, first.failures + failures)
 
     async def query_all(self, addresses: Iterable[str]) -> DiscoveredNodes:
         """Ask the nodes at all the given addresses, concurrently, for their view of the cluster and their readiness."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import socket
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
@@ -48,6 +49,34 @@ def test_status_and_replicas_show_which_nodes_are_up_and_down(cluster: ClusterHa
     assert result.json()["unanswered"] == [cluster.url("n3")]
     versions = {replica["name"]: replica["version"] for replica in cli("replicas", "where").json()["replicas"]}
     assert versions == {"n1": version, "n2": version, "n3": "unreachable"}
+
+
+def test_status_shows_members_that_only_their_peers_reach_as_alive(tmp_path: Path) -> None:
+    """As through a port-forward, the client reaches one node, and none of the addresses that the members advertise."""
+    cluster = ClusterHarness(tmp_path)
+    with socket.socket() as refusing:
+        refusing.bind(("127.0.0.1", 0))
+        port = refusing.getsockname()[1]
+        for name, host in (("n2", "127.0.0.1"), ("n3", "localhost")):
+            cluster.node_flags[name] = ["--http-advertise", f"{host}:{port}"]
+        with cluster:
+            cli = Cli([cluster.url("n1")])
+
+            def states() -> list[tuple[str, str]]:
+                return [(member["state"], member["ready"]) for member in cli("status").json()["members"]]
+
+            healthy = ("alive", "healthy according to peers")
+            wait_until(lambda: states() == [("alive", "yes"), healthy, healthy], "n1 to report its peers as healthy")
+            status = cli("status")
+            assert status.code == 0
+            assert "is unreachable" not in status.err
+            assert f"n2 is alive according to its peers. This client cannot query it at http://127.0.0.1:{port}" in (
+                status.err
+            )
+
+            cluster.kill("n3")
+            wait_until(lambda: states()[1:] == [healthy, ("down", "no answer")], "n3 to be shown as down")
+            assert f"http://localhost:{port} is unreachable" in cli("status").err
 
 
 class TwoMachines(ClusterHarness):
