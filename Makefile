@@ -8,7 +8,8 @@ VENV ?= .venv
 BIN := $(VENV)/bin
 PIP := $(BIN)/python -m pip --disable-pip-version-check
 
-.PHONY: run test test-all lint docker-test production-test django-test description reference http-reference python-reference \
+.PHONY: run test test-all lint docker-test production-test kubernetes-test django-test description reference \
+  http-reference python-reference \
   bench bench-calls bench-cpu bench-cli bench-embedded bench-levels bench-cases bench-locks bench-bulk bench-scale \
   bench-queue bench-interference bench-dead bench-consul bench-vault bench-sites bench-limits bench-optimisations \
   bench-contention bench-throughput bench-sick bench-floods bench-mirrors overload loadtest convergence soak campaign \
@@ -45,6 +46,13 @@ docker-test: $(VENV)/.develops
 # ssh, and with Compose.
 production-test: $(VENV)/.develops
 	@$(BIN)/python -m pytest -rs tests/e2e/docker/production.py
+
+# Follows docs/guides/kubernetes.md under load on a real cluster, and drains its machines. CONTEXT must name the current
+# kubectl context, and IMAGE a kvstore image that the cluster can pull.
+kubernetes-test: export KUBERNETES_TEST_CONTEXT = $(CONTEXT)
+kubernetes-test: export KUBERNETES_TEST_IMAGE = $(IMAGE)
+kubernetes-test: $(VENV)/.develops
+	@$(BIN)/python -u -m pytest -s --tb=short tests/e2e/deploy/kubernetes/follow_guide.py
 
 # Downloads the source archive of the installed Django, and runs its common cache backend tests on a file and a cluster.
 django-test: $(VENV)/.develops

@@ -126,7 +126,7 @@ spec:
             - {name: KVSTORE_ROOT_TOKEN_FILE, value: /etc/kvstore/root-token/token}
             # The probes send no token.
             - {name: KVSTORE_HEALTH_ACCESS, value: open}
-            # The last three variables are for commands such as `kubectl exec kvstore-0 -- kvstore status`.
+            # The last three variables are for commands such as `kubectl exec statefulset/kvstore -- kvstore status`.
             - name: KVSTORE_ENDPOINTS
               value: https://kvstore-0.$(DOMAIN):7001,https://kvstore-1.$(DOMAIN):7001,https://kvstore-2.$(DOMAIN):7001
             - {name: KVSTORE_CA, value: /etc/kvstore/tls/ca.crt}

@@ -1,4 +1,4 @@
-"""Checks the Kubernetes manifest against the schemas, and checks the rules that local processes cannot show."""
+"""Checks the Kubernetes manifest against the schemas, and checks its rules for placement, probes and updates."""
 
 from __future__ import annotations
 
@@ -90,7 +90,6 @@ def test_node_runs_as_the_user_of_the_image_and_reads_secrets_through_its_group(
 
 
 def test_manifest_overrides_every_setting_of_the_image() -> None:
-    """The local processes run without the image, so the manifest must not rely on the image's settings."""
     from_image = {name for name in stage_environment("runtime") if name.startswith("KVSTORE_")}
 
     assert from_image <= {variable["name"] for variable in CONTAINER["env"]}
