@@ -5,6 +5,8 @@
 #     --profile loadtest         adds a Locust master on http://127.0.0.1:8089, and two workers
 #     --profile observability    adds Prometheus on http://127.0.0.1:9090 and Grafana on http://127.0.0.1:3000
 #
+# `docker compose --profile '*' down` removes the containers of all profiles.
+#
 # This file must work with both `docker compose` and docker-compose 1.29, so it has no `version`, no `name`, and no
 # other key that only one of them supports.
 

@@ -7,6 +7,8 @@ tests run with `docker compose` and with docker-compose 1.29, whichever are inst
 from __future__ import annotations
 
 import json
+import re
+import shlex
 import signal
 import urllib.parse
 import urllib.request
@@ -21,6 +23,7 @@ from tests.support.cli_runner import Cli
 from tests.support.cluster_harness import wait_until
 from tests.support.deployment_files import Query, dashboard_queries
 from tests.support.http_client import Client
+from tests.support.repository import ROOT
 from tests.support.requirements import cannot_run
 from tests.support.write_stream import WriteStream, check_strong
 
@@ -142,10 +145,15 @@ def fetch_json(url: str, form: Mapping[str, str] | None = None) -> Any:
         return None
 
 
+def wait_for_workers(compose: Compose) -> None:
+    url = f"{compose.url('LOCUST_PORT')}/stats/requests"
+    wait_until(lambda: len((fetch_json(url) or {}).get("workers", [])) == 2, "two workers")
+
+
 def test_load_test_runs_on_two_workers_without_failures(compose: Compose) -> None:
     compose("up", "-d", "locust-master", "locust-worker")
     page = compose.url("LOCUST_PORT")
-    wait_until(lambda: len((fetch_json(f"{page}/stats/requests") or {}).get("workers", [])) == 2, "two workers")
+    wait_for_workers(compose)
     assert fetch_json(f"{page}/swarm", {"user_count": "8", "spawn_rate": "8"})["success"]
 
     def total() -> int:
@@ -160,6 +168,23 @@ def test_load_test_runs_on_two_workers_without_failures(compose: Compose) -> Non
     assert end["errors"] == []
     checks = {row["name"] for row in end["stats"] if row["method"] == "CHECK"}
     assert checks, "the load test ran no correctness check"
+    compose("stop", "locust-worker", "locust-master")
+
+
+def test_down_of_the_guide_removes_all_profiles_so_that_the_load_test_starts_again(compose: Compose) -> None:
+    """A container that is left behind refers to the deleted network, and cannot start."""
+    guide = (ROOT / "docs/guides/containers.md").read_text("utf-8")
+    (down,) = re.findall(r"^\$ docker compose (.*\bdown\b.*)", guide, re.MULTILINE)
+    compose("up", "-d", profiles=["loadtest"])
+    compose("stop", "locust-worker", "locust-master")  # A finished load test leaves stopped containers.
+
+    # With only a project name, Compose v2 would ignore the file and its profiles, which it does not do in the guide.
+    compose("-f", "docker-compose.yml", *shlex.split(down, comments=True), profiles=())
+    left_behind = compose.containers()
+    compose("up", "-d", profiles=["loadtest"])
+
+    assert left_behind == []
+    wait_for_workers(compose)
     compose("stop", "locust-worker", "locust-master")
 
 
