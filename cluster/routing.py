@@ -62,9 +62,8 @@ class RequestRouter:
         self._quotas = guard.ledger
         self._now_s = services.context.clock.monotonic_s
         self.enforcer = PolicyEnforcer(services, policies, coordinator, transact=self._execute)
-        self.outbox = Outbox(
-            services, coordinator, policies, self.enforcer, self._quotas, self._deliver_changes, outbox_bytes_max
-        )
+        deliver = partial(self.transact, is_admitted=True)
+        self.outbox = Outbox(services, coordinator, policies, self.enforcer, self._quotas, deliver, outbox_bytes_max)
         self._outbox_keys = self.outbox.store.by_key
 
     # Callers first test whether there are any prefixes, which saves these calls in a cluster without policies.
@@ -228,27 +227,20 @@ class RequestRouter:
         """Start a weak increment or append, which waits in this node's outbox."""
         self.outbox.begin_change(request, on_outcome)
 
-    async def transact(self, request: TransactionRequest, author: Author | None = None) -> TransactionOutcome:
-        """Run a transaction or an atomic operation under the policies of its keys."""
-        if self._has_lease():
-            return await self._transact_confirmed(request, author)
-        return await self._confirm_and_transact(request, partial(self._transact_confirmed, author=author))
-
-    async def _deliver_changes(self, request: TransactionRequest) -> TransactionOutcome:
-        """Run a transaction of the outbox, whose changes have passed their quotas already."""
-        if self._has_lease():
-            return await self._transact_admitted(request)
-        return await self._confirm_and_transact(request, self._transact_admitted)
-
-    async def _confirm_and_transact(
-        self, request: TransactionRequest, transact: Callable[[TransactionRequest], Awaitable[TransactionOutcome]]
+    async def transact(
+        self, request: TransactionRequest, author: Author | None = None, *, is_admitted: bool = False
     ) -> TransactionOutcome:
-        left_s = await self._confirm_policies(request.operations[0][0], request.needed, request.timeout_s)
-        return await transact(replace(request, timeout_s=left_s)) if isinstance(left_s, float) else left_s
+        """Run a transaction or an atomic operation under the policies of its keys.
 
-    async def _transact_confirmed(self, request: TransactionRequest, author: Author | None) -> TransactionOutcome:
+        `is_admitted` is for the changes in the outbox, which have passed their quotas already.
+        """
+        if not self._has_lease():
+            left_s = await self._confirm_policies(request.operations[0][0], request.needed, request.timeout_s)
+            if not isinstance(left_s, float):
+                return left_s
+            request = replace(request, timeout_s=left_s)
         has_quota = self._quotas.prefixes and any(self._has_quota(key) for key, _ in request.operations)
-        if not has_quota or request.rejection:
+        if is_admitted or not has_quota or request.rejection:
             return await self._transact_admitted(request, author)
         deadline_s = self._now_s() + request.timeout_s
         charge = self._guard.try_admit(request.operations, author) or await self._guard.admit(
