@@ -30,6 +30,7 @@ from kvstore.cluster.protocol.messages.replication import PeerRequest, Respond, 
 from kvstore.cluster.runtime.clock import Clock, SystemClock
 from kvstore.cluster.runtime.skewed_clock import TEST_CLOCK, SkewedClock
 from kvstore.cluster.runtime.tasks import Tasks, poll_until
+from kvstore.server.auth.audit import AuditLog
 from kvstore.server.config.node_config import NodeConfig
 from kvstore.server.http.connections.listening_sockets import reserved_port
 from kvstore.server.http.server import HttpServer
@@ -96,6 +97,7 @@ class Node:
         self._commit_timer = CommitTimer(self._clock.monotonic_s, self._metrics, self._recorder)
         self.database = NodeDatabase(config, self._recorder, self._commit_timer)
         self._tls: Mapping[str, PortTls] = {}
+        self._audit: AuditLog | None = None
         self._is_draining = False
 
     async def start(self) -> None:
@@ -140,6 +142,7 @@ class Node:
             self._clock.wall_ms,
             tracer=RequestTracer(config, self._cluster.tracer),
         )
+        self._audit = self._http.service.audit
         self._start_monitoring(tls)
         cache = self._cluster.replica.states.cache
         self._tasks.spawn(trim_when_cache_shrinks(lambda: cache.size_bytes), "return free memory")
@@ -171,8 +174,8 @@ class Node:
         log.info("received SIGHUP; reloading the certificates and reopening the audit log, if there are any")
         for tls in self._tls.values():
             tls.request_reload()
-        if hasattr(self, "_http") and (audit := self._http.service.audit) is not None:
-            audit.reopen()
+        if self._audit is not None:
+            self._audit.reopen()
 
     @property
     def admission(self) -> asyncio.Future[Topology]:
