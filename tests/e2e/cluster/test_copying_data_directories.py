@@ -50,6 +50,7 @@ def test_nodes_move_to_other_disks(tmp_path: Path, nodes: int, program: str) -> 
     with ClusterHarness(tmp_path, nodes) as cluster:
         for name in cluster.names:
             old, new = cluster.data(name), tmp_path / f"new-{name}"
+            (new / "lost+found").mkdir(parents=True)  # This is the root of a new file system.
             put_all(cluster, name, b"first")
             if program == "rsync":
                 run_guide(program, old, new)
