@@ -156,7 +156,7 @@ async def _change_policy(context: RequestContext, change: PolicyChange) -> tuple
         except NeedsMoreMembers:
             detail = (
                 f"{need}, but {', '.join(down)} cannot be reached. Nothing was changed. "
-                "Until then, you can only raise or remove a quota."
+                "Until enough members are back, you can only raise or remove a quota."
             )
             raise Problem("quorum-unavailable", f"Member unavailable: {detail}") from None
         except TooManyPolicies:

@@ -62,7 +62,10 @@ export function policiesPage({ prefix = "" }, caller) {
 
 function missingMembers(members) {
   const names = members.filter((member) => !isReachable(member)).map(({ name }) => name);
-  const effect = p("A majority can change a policy. A member that is cut off applies the earlier one to weak writes.");
+  const effect = p(
+    "A change needs a majority of every partition's replicas. " +
+      "A member that is cut off applies the earlier policy to weak writes.",
+  );
   return names.length > 0 && card("warn", `${names.join(", ")} cannot be reached`, effect);
 }
 
