@@ -117,6 +117,9 @@ class BackupRestorer:
         plain = [entry for entry in part.entries if entry.key[0] or entry.key.startswith(POLICY_AND_HISTORY_KEYS)]
         await self._write_entries(plain, ballots, marker.fence)
         if part.is_last:
+            # The restored values are dated by their versions, which must not lie in the future once clients see them.
+            if 0 <= (lead_ms := marker.fence + 1 - clock.now_ms()) <= LEAD_MS_MAX + 1:
+                await asyncio.sleep((lead_ms + 1) / 1000)
             await self._swap_marker(marker, replace(marker, is_done=True))
         if not part.entries:
             await self._announce()
