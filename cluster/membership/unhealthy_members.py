@@ -13,7 +13,7 @@ _CAUSES = {
     HealthFlag.READ_ONLY: "full disk",
     HealthFlag.RECOVERING: "recovering lost data",
     HealthFlag.BAD_CLOCK: "wrong clock",
-    HealthFlag.UNVERIFIED: "just started",
+    HealthFlag.UNVERIFIED: "startup check not passed",
     HealthFlag.STUCK: "locked database",
     HealthFlag.LEAVING: "stopping",
 }

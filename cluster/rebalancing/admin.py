@@ -316,7 +316,8 @@ class MembershipAdmin:
         merging = {node_id for node_id in unverified if supports(node_id, UNVERIFIED_MERGING_PROTOCOL)}
         intact = [node_id for node_id in reports if node_id not in recovering | merging]
         voting = [node_id for node_id in intact if reports[node_id].is_voting and node_id not in unverified]
-        can_decide = len(set(voting).intersection(topology.voters)) >= majority(len(topology.voters))
+        needed = majority(len(topology.voters))
+        can_decide = len(set(voting).intersection(topology.voters)) >= needed
         change = topology.change
         is_stuck = change is not None and change.is_forced and not reports.keys() >= set(change.member_ids)
         if can_decide and not is_stuck and not epochs.surviving_replicas(topology, intact):
@@ -329,6 +330,13 @@ class MembershipAdmin:
             raise ChangeRefused(
                 f"Upgrade needed: these recovering members run a release that would discard the data that they still "
                 f"have: {', '.join(topology.names(older))}. Nothing was changed. Upgrade them, and try again"
+            )
+        # A member of an older release that a majority has not verified would go on waiting for the removed members.
+        if (waiting := unverified - merging) and len(set(intact).intersection(topology.voters)) >= needed:
+            raise ChangeRefused(
+                "Upgrade needed: these members have not passed their startup check, and run a release that would keep "
+                f"waiting for it after a recovery: {', '.join(topology.names(waiting))}. Nothing was changed. "
+                "Upgrade them, and try again"
             )
         forced = epochs.force_change(topology, reports, intact, voting or intact[:1] or [own], own)
         loss = assess_data_loss(topology, forced, intact, merging)

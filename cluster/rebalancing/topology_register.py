@@ -153,7 +153,7 @@ class TopologyRegister:
         """
         if (reason := self._services.health.write_rejection(needs_space=False)) is not None:
             raise ChangeUnavailable(
-                f"Node unhealthy: {reason}. Nothing was changed. Send the command to another member"
+                f"Node unhealthy: {reason}. Nothing was changed. Send the command to another member."
             )
 
         def applied(value: bytes | None, _: int) -> bytes | None:
@@ -178,10 +178,10 @@ class TopologyRegister:
                 "Check with `kvstore cluster plan`"
             )
         is_reachable = sum(map(self._services.context.transport.is_alive, node_ids)) >= majority(len(node_ids))
-        if is_reachable and (causes := self._services.describe_unhealthy(node_ids)):
+        if is_reachable and self._services.describe_unhealthy(node_ids):  # The HTTP layer appends the causes.
             raise ChangeUnavailable(
-                f"Quorum unavailable: a majority of the members is reachable, but too few are healthy ({causes}). "
-                "Nothing was changed. See `kvstore status`"
+                "Quorum unavailable: a majority of the members is reachable, but too few are healthy. "
+                "Nothing was changed."
             )
         raise ChangeUnavailable(
             f"Quorum unavailable: {problem}. Nothing was changed. Restart the members that are down. If they or their "

@@ -105,6 +105,13 @@ class ClusterActions:
         If the user has accepted that loss, start the recovery and wait for it to end.
         """
         loss = await self._client.post(RECOVER, DataLoss)
+        if running := ", ".join(sorted(self._client.responding_members().intersection(loss.forgotten))):
+            raise CommandFailed(
+                f"Members are cut off, not gone: this command can reach {running}, but the other members cannot. "
+                "Nothing was changed, because a forced recovery would split the cluster. Repair the network between "
+                f"the peer ports, which loses no data. To continue without {running}, stop each of them first.",
+                ExitCode.CONDITION_FAILED,
+            )
         if not accept_data_loss:
             show_loss(loss, self._output)
             alternative = f"restart {', '.join(loss.forgotten)}" if loss.forgotten else "restore the data directories"

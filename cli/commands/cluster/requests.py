@@ -73,6 +73,10 @@ class MembershipClient:
         await self._refresh()
         return all(overview.epoch >= epoch for overview in self._overviews.values() if overview.is_member)
 
+    def responding_members(self) -> set[str]:
+        """Return the names of the members that responded to this client before its last request."""
+        return {overview.node for overview in self._overviews.values() if overview.is_member}
+
     async def _send(self, method: str, path: str, body: bytes, response_type: type[T], timeout_s: float) -> T:
         errors: list[KvstoreError] = []
         headers = {"Content-Type": "application/json"} if body else {}
@@ -169,9 +173,12 @@ class MembershipClient:
         return self._newest is None or not self._newest.epoch or overview.cluster_id == self._newest.cluster_id
 
 
-def _recency(overview: ClusterOverview) -> tuple[int, bool, int]:
+def _recency(overview: ClusterOverview) -> tuple[int, bool, int, int]:
     """Return a sort key that ranks nodes by how up to date their view of the cluster is.
 
-    The newest membership version ranks highest. Ties go to members, and then to the node that reaches the most peers.
+    The newest membership version ranks highest. Ties go to members, then to the node that reaches the most peers, and
+    then to the newest release, which can recover from more failures.
     """
-    return overview.epoch, overview.is_member, sum(member.state == "alive" for member in overview.members)
+    alive = sum(member.state == "alive" for member in overview.members)
+    protocol = next((member.protocol or 0 for member in overview.members if member.state == "self"), 0)
+    return overview.epoch, overview.is_member, alive, protocol

@@ -78,11 +78,14 @@ def _way_out(cluster: ClusterNode) -> str:
     topology = cluster.topology()
     down = cluster.services.down_members(topology)
     voting = topology.by_node_id.keys() - down - set(cluster.services.members_with_flags(STARTING_FLAGS))
-    if (topology.is_merging and not down) or not surviving_replicas(topology, voting):
+    without_majority = surviving_replicas(topology, voting)
+    # The members that a forced recovery has given up stay in the topology until it ends, but nothing waits for them.
+    awaited = {node_id for partition in without_majority for node_id in topology.owners[partition] if node_id in down}
+    if not without_majority or (topology.is_merging and not awaited):
         return ""
     recover = "run `kvstore cluster recover` to continue with the data that is left."
-    if down:
-        names, pronoun = ", ".join(topology.names(down)), "it is" if len(down) == 1 else "they are"
+    if awaited:
+        names, pronoun = ", ".join(topology.names(awaited)), "it is" if len(awaited) == 1 else "they are"
         return f"Start {names}, or repair the network. Only if {pronoun} gone for good, {recover}"
     return (
         "If this lasts, the members are waiting for each other, because too many have lost data or cannot be verified. "

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import shutil
 from contextlib import closing
 from pathlib import Path
 
@@ -10,10 +11,12 @@ import pytest
 
 import kvstore
 from kvstore.storage.sqlite.data_directory import LOG_TRUNCATED_MARKER, DataDirectory
+from tests.e2e.cluster.mixed_cluster import MixedCluster, unpack_release
 from tests.e2e.cluster.node_status import is_up
 from tests.support.cli_runner import Cli, run_cluster_commands
 from tests.support.cluster_harness import ClusterHarness, wait_until
-from tests.support.http_client import Client
+from tests.support.faulty_links import ProxiedCluster
+from tests.support.http_client import JSON, Client
 from tests.support.tiers import extended
 
 TOKEN = "made-up-root-token-for-tests-only"
@@ -110,3 +113,63 @@ def test_forced_recovery_fails_if_a_member_dies_and_can_be_run_again(tmp_path: P
         assert run_cluster_commands(cli, RECOVER)["forgotten"] == ["n3"]
         assert cli("put", "key", "value").code == 0
         assert int(cli("count", "key/").out) == len(KEYS)
+
+
+def move_directory_beside_dead_member(cluster: ClusterHarness) -> Cli:
+    """Write KEYS while n1 is down. Then kill n3, and start n1 and n2, the latter on a moved data directory."""
+    cluster.kill("n1")
+    with kvstore.connect(cluster.url("n2"), timeout=30) as db:
+        db.put_many(KEYS)
+    cluster.kill("n2", "n3")
+    shutil.copytree(cluster.data("n2").rename(cluster.directory / "old"), cluster.data("n2"))
+    for name in ("n1", "n2"):
+        cluster.spawn(name)
+    wait_until(lambda: is_listening(cluster, "n1") and is_listening(cluster, "n2"), "the nodes to respond")
+    cli = Cli(cluster.endpoints)
+    wait_until(lambda: "Waiting for: n3" in str(cluster.unready_reason("n2")), "n1 to reply to n2")
+    return cli
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("older", ["n1", "n2"])
+def test_moved_directory_has_a_way_out_during_an_upgrade(tmp_path: Path, older: str) -> None:
+    cluster = MixedCluster(tmp_path, unpack_release("ac93259", tmp_path), "kvstore")
+    cluster.old = {older}
+    with cluster:
+        cli = move_directory_beside_dead_member(cluster)
+        if older == "n2":
+            refusal = cli("cluster", *RECOVER.split())
+            assert refusal.code == 4
+            assert re.search("Upgrade needed: .*: n2. Nothing was changed", refusal.err)
+            cluster.kill("n2")
+            cluster.old.clear()
+            cluster.spawn("n2")
+            wait_until(lambda: "Waiting for: n3" in str(cluster.unready_reason("n2")), "n1 to reply to n2")
+        assert run_cluster_commands(cli, RECOVER)["forgotten"] == ["n3"]
+        assert int(cli("count", "key/").out) == len(KEYS)
+
+
+@pytest.mark.extended
+def test_status_does_not_ask_for_a_member_that_the_running_recovery_has_given_up(tmp_path: Path) -> None:
+    with ClusterHarness(tmp_path, 3) as cluster:
+        cli = move_directory_beside_dead_member(cluster)
+        with closing(Client(cluster.http_address("n1"))) as client:
+            assert client.call("POST", "/v1/cluster/recover", b'{"accept_data_loss": true}', JSON).status < 300
+
+        def has_recovered() -> bool:
+            advice = cli("status").err
+            assert not re.search("a forced recovery began.*(Start n3|cluster recover)", advice)
+            return cluster.unready_reason("n2") is None
+
+        wait_until(has_recovered, "n2 to recover")
+
+
+@pytest.mark.extended
+def test_forced_recovery_does_not_give_up_members_that_respond_to_the_command(tmp_path: Path) -> None:
+    with ProxiedCluster(tmp_path, 5) as cluster:
+        cli = Cli(cluster.endpoints)
+        cluster.cut(["n1", "n2", "n3"], ["n4", "n5"])
+        wait_until(lambda: "this command can reach n4, n5" in cli("cluster", "recover").err, "the partition to show")
+        assert cli("cluster", *RECOVER.split()).code == 4
+        cluster.kill("n4", "n5")
+        assert run_cluster_commands(cli, RECOVER)["forgotten"] == ["n4", "n5"]
