@@ -84,6 +84,8 @@ def _way_out(cluster: ClusterNode) -> str:
     if not without_majority or (topology.is_merging and not awaited):
         return ""
     recover = "run `kvstore cluster recover` to continue with the data that is left."
+    if cluster.disk_monitor.usage.set_aside:
+        recover += " If `kvstore put-back` finds its earlier database sound, less is lost."
     if awaited:
         names, pronoun = ", ".join(topology.names(awaited)), "it is" if len(awaited) == 1 else "they are"
         return f"Start {names}, or repair the network. Only if {pronoun} gone for good, {recover}"

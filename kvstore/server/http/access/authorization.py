@@ -337,7 +337,7 @@ class AccessControl:
         return Problem(
             "quorum-unavailable",
             f"Quorum unavailable: {TOKENS_UNCONFIRMED}. Nothing was done. "
-            f"Try another node, or wait until this one is ready. {advice}",
+            f"Try another node, or wait until this one is ready. The root token still works. {advice}",
         )
 
     def _invalid_token(self, context: AuthContext, metric_reason: str, explanation: str) -> InvalidToken:
