@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 from functools import cache
+from types import SimpleNamespace
 
 from kvstore.cluster.coordination.forwarding import primary_handoff
 from kvstore.cluster.monitors import sickness
@@ -19,6 +20,8 @@ from tests.specification.stores.virtual import _references_to_monotonic
 
 class _NoHttpServer:
     """The sweep passes its requests directly to a node's router."""
+
+    service = SimpleNamespace(audit=None)
 
     def __init__(self, *_: object, **__: object) -> None:
         pass

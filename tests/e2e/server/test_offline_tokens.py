@@ -83,6 +83,12 @@ def full_session() -> str:
     return str(session)
 
 
+def test_operator_is_told_that_the_root_token_still_works(node: IsolatedNode) -> None:
+    response = node.call("POST", "/v1/cluster/recover", b"{}", JSON)
+    assert response.status == 503
+    assert b"use the root token" in response.body
+
+
 def test_no_weak_read_fails_while_the_token_table_expires(node: IsolatedNode) -> None:
     assert node.statuses_since_cut == {404}
 

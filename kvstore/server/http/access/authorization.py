@@ -19,7 +19,7 @@ from aiohttp import hdrs
 from kvstore.api.failures.error_mapping import rfc3339
 from kvstore.api.idempotency import request_ids
 from kvstore.api.operations import OperationSpec
-from kvstore.api.paths import CONSOLE, LIVE
+from kvstore.api.paths import CLUSTER, CONSOLE, LIVE
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.requests import FencingToken
 from kvstore.server.auth.keyring import ROOT, Caller, Keyring
@@ -334,10 +334,12 @@ class AccessControl:
             timeout_s = inf if self.keyring.is_fresh(self._wall_ms()) else timeout_in_query(context.query)
             return TokenRefreshNeeded(self.keyring.request_refresh(timeout_s))
         self.failures["unconfirmed"] += 1
+        if context.request.raw_path.startswith(CLUSTER):  # Applications must not be steered to the root token.
+            advice = f"To inspect or recover the cluster, use the root token. {advice}"
         return Problem(
             "quorum-unavailable",
             f"Quorum unavailable: {TOKENS_UNCONFIRMED}. Nothing was done. "
-            f"Try another node, or wait until this one is ready. The root token still works. {advice}",
+            f"Try another node, or wait until this one is ready. {advice}",
         )
 
     def _invalid_token(self, context: AuthContext, metric_reason: str, explanation: str) -> InvalidToken:
