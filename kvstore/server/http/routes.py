@@ -209,7 +209,7 @@ def _add_lock_routes(routes: _Routes, metrics: Metrics) -> None:
         method: str, path: str, operation: str, serve: Handler, requires: Requirement, parser: str, kind: str = "lock"
     ) -> None:
         serve = locks.with_metrics(metrics, operation, idempotent(serve, VOTE_BODY_BYTES_MAX))
-        check = _json_body if method in ("POST", "PUT") else _no_body
+        check = _json_body if method == "POST" else _no_body  # parse_token() checks the headers of an optional body
         replay = replaying(partial(look_up_recorded, VOTE_BODY_BYTES_MAX))
         routes.add(method, path, serve, requires, kind, parser, check, replay=replay)
 

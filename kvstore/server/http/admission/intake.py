@@ -53,12 +53,12 @@ That client is probably about to give up and connect again, so starting the olde
 BURST_S = 2.0
 """Up to BURST waiting requests count as a burst, which drains by itself, until requests have waited for this long."""
 
-_LEASE_MARKS = (b"kv-renewal", b"kv-registration", b"kv-lock-token", b'["put","/v1/locks/')
-"""The headers of renewals and releases, and the renewal of a lock within POST /v1/calls."""
+_LEASE_MARKS = (b"kv-renewal", b"kv-registration", b"kv-lock-token", b'["put","/v1/locks/', b'["delete","/v1/locks/')
+"""The headers of renewals and releases, and the renewal or release of a lock within POST /v1/calls."""
 _KINDS = re.compile(
     rb"(?P<health>(?:GET|HEAD) /(?:livez|readyz|metrics))|(?P<read>(?:GET|HEAD) /v1/kv/)"
     rb"|(?P<write>(?:PUT|DELETE) /v1/kv/)|(?P<page>GET /v1/(?:kv|count))|(?P<progress>POST /v1/watch/progress)"
-    rb"|(?P<lease>PUT /v1/(?:locks|elections)/)|(?P<lock>[A-Z]+ /v1/(?:locks|elections))"
+    rb"|(?P<lease>(?:PUT|DELETE) /v1/(?:locks|elections)/)|(?P<lock>[A-Z]+ /v1/(?:locks|elections))"
 )
 
 

@@ -10,15 +10,17 @@ import secrets
 from functools import lru_cache
 from typing import Annotated, Any
 
-from msgspec import UNSET, Meta, Raw, Struct, field
+from msgspec import UNSET, Meta, Raw, Struct, UnsetType, field
 from multidict import istr
 
 from kvstore.api.rules import validation
 from kvstore.cluster.model.locks.state import PERMITS_MAX
 from kvstore.cluster.model.locks.vote import VALUE_BYTES_MAX, Proposal
 from kvstore.server.http.parsing.json_bodies import decode_json, decode_strictly, documented
+from kvstore.server.http.parsing.media_types import reject_content_encoding, require_json
 from kvstore.server.http.parsing.parameters import duration_ms
 from kvstore.server.http.request_types import Headers
+from kvstore.server.http.responses.problems import Problem
 
 LOCK_BODY_BYTES_MAX = 4_096
 """The size limit of a lock request's body: about twice the longest owner name with every byte escaped."""
@@ -34,6 +36,7 @@ KV_WAITED = istr("KV-Waited")
 TOKEN_BYTES = 24
 """The random bytes in a lock token that the node generates. 192 bits cannot be guessed."""
 _NEW_TOKEN = re.compile("[0-9a-f]{32,256}")
+_SEND_TOKEN = "send the lease's token in the KV-Lock-Token header, or in the field `token` of a JSON body"
 
 
 class LeaseRequest(Struct, frozen=True, gc=False):
@@ -74,10 +77,12 @@ class CampaignBody(Struct, forbid_unknown_fields=True):
     wait: Annotated[Any, documented(use="wait")] = "0"
 
 
-class RenewBody(Struct, forbid_unknown_fields=True):
-    """The body of a PUT that renews the lease of a lock or an election."""
+class TokenBody(Struct, forbid_unknown_fields=True):
+    """The body of a request that renews or releases the lease of a lock or an election."""
 
-    token: Annotated[str, documented(use="token")]
+    token: Annotated[
+        str | UnsetType, documented("The lock token, as an alternative to the `KV-Lock-Token` header.", use="token")
+    ] = UNSET
 
 
 class BreakBody(Struct, forbid_unknown_fields=True):
@@ -121,9 +126,28 @@ def parse_campaign(body: bytes) -> LeaseRequest:
     return _lease_request(validation.owner("candidate", fields.candidate), fields.ttl, fields.wait, 1)
 
 
-def parse_token(body: bytes) -> str:
-    """Return the lock token from the body of a request to renew a lease: `{"token"}`. Raises BadRequest."""
-    return validation.token(decode_strictly(body, RenewBody).token)
+def parse_token(headers: Headers, body: bytes) -> str:
+    """Return the lock token of a renewal or a release, from the KV-Lock-Token header or the body `{"token"}`.
+
+    A request may have the same token in both. Raises BadRequest or Problem.
+    """
+    tokens = [validation.token(token, KV_LOCK_TOKEN) for token in headers.getall(KV_LOCK_TOKEN, ())]
+    if len(tokens) > 1:
+        raise validation.invalid_parameter(KV_LOCK_TOKEN, "the header occurs more than once")
+    if body:
+        require_json(headers)
+        reject_content_encoding(headers)
+        if (token := decode_strictly(body, TokenBody).token) is not UNSET:
+            tokens.append(validation.token(token))
+        elif not tokens:
+            raise Problem("bad-json", f"Invalid request body: the field `token` is missing; {_SEND_TOKEN}.")
+    if not tokens:
+        raise validation.invalid_parameter(KV_LOCK_TOKEN, f"the header is missing; {_SEND_TOKEN}")
+    if tokens[0] != tokens[-1]:
+        raise validation.invalid_parameter(
+            KV_LOCK_TOKEN, "the header and the body's field `token` have different lock tokens; send only one of them"
+        )
+    return tokens[0]
 
 
 def parse_break(body: bytes) -> list[int]:
@@ -140,15 +164,6 @@ def parse_proposal(body: bytes) -> tuple[Proposal, int]:
     decode_json(fields.value, object)  # msgspec only skips over a Raw field. An undecodable value must not win a vote.
     ttl_ms = 0 if fields.ttl is UNSET else validation.ttl_ms(duration_ms("ttl", fields.ttl))
     return validation.proposal(validation.owner("candidate", fields.candidate), bytes(fields.value)), ttl_ms
-
-
-def token_from_header(headers: Headers) -> str:
-    """Return the lock token in the KV-Lock-Token header of a request to release a lock. Raises BadRequest."""
-    tokens = headers.getall(KV_LOCK_TOKEN, [])
-    if len(tokens) != 1:
-        missing = "the header is missing; send the token that you received with the lease"
-        raise validation.invalid_parameter(KV_LOCK_TOKEN, "the header occurs more than once" if tokens else missing)
-    return validation.token(tokens[0], KV_LOCK_TOKEN)
 
 
 def new_token(headers: Headers) -> str:

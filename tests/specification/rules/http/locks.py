@@ -55,10 +55,12 @@ class LockRequestRules(HttpClient, LeaseRules):
         route = self._route(lease.name)
         (owner_field, fence_field), path = FIELD_NAMES[route], f"/v1/{route}/{lease.name}"
         expected = {"name": lease.name, fence_field: lease.fence, "token": None}
-        if releases:
-            request = Request("DELETE", path, headers={"KV-Lock-Token": lease.token})
+        method = "DELETE" if releases else "PUT"
+        if self.dice.chance(0.5):
+            request = Request(method, path, headers={"KV-Lock-Token": lease.token})
         else:
-            request = json_request("PUT", path, {"token": lease.token})
+            request = json_request(method, path, {"token": lease.token})
+        if not releases:
             expected |= {owner_field: lease.holder.owner, "ttl": f"{lease.holder.ttl:g}s"}
         self.check_write(self.predict(lambda: self.use_lease(lease, releases=releases)) or expected, request)
 

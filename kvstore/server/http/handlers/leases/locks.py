@@ -120,8 +120,8 @@ class LeaseHandlers:
         return json_response(self._grant_fields(context.name, outcome, token=token), 201)
 
     async def renew(self, context: RequestContext) -> Response:
-        """Handle PUT: renew the lease that belongs to the token in the request body."""
-        token = await context.read_json(lock_bodies.LOCK_BODY_BYTES_MAX, lock_bodies.parse_token)
+        """Handle PUT: renew the lease that belongs to the request's lock token."""
+        token = await _read_token(context)
         outcome = await context.service.locks.renew(context.name, token_digest(token), context.params.timeout_s)
         if isinstance(outcome, outcomes.LockNotHeld):
             raise LockLost(self.messages.lost)
@@ -130,9 +130,8 @@ class LeaseHandlers:
         return json_response(self._grant_fields(context.name, outcome))
 
     async def release(self, context: RequestContext) -> Response:
-        """Handle DELETE: release the lease that belongs to the token in the KV-Lock-Token header."""
-        token = lock_bodies.token_from_header(context.request.headers)
-        await context.read_body(0)
+        """Handle DELETE: release the lease that belongs to the request's lock token."""
+        token = await _read_token(context)
         outcome = await context.service.locks.release(context.name, token_digest(token), context.params.timeout_s)
         if isinstance(outcome, outcomes.LockNotHeld):
             raise LockLost(self.messages.lost)
@@ -185,6 +184,11 @@ class LeaseHandlers:
                 return await acquire(client, waited_s)
             finally:
                 context.service.metrics.lock_waits.observe(now_s() - started_s)
+
+
+async def _read_token(context: RequestContext) -> str:
+    parse = partial(lock_bodies.parse_token, context.request.headers)
+    return await context.read_json(lock_bodies.LOCK_BODY_BYTES_MAX, parse)
 
 
 def _lease_fields(holder: outcomes.HolderStatus) -> JsonObject:

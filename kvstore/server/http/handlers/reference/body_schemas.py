@@ -25,7 +25,7 @@ from kvstore.server.http.handlers.copies import MarkBody, SourceRecordBody
 from kvstore.server.http.handlers.history import PolicyBody, PolicyUpdateBody
 from kvstore.server.http.handlers.multi_key.batch_parsing import RawBatchBody
 from kvstore.server.http.handlers.streams.watch_progress import ProgressBody
-from kvstore.server.http.parsing.lock_bodies import AcquireBody, BreakBody, CampaignBody, ProposalBody, RenewBody
+from kvstore.server.http.parsing.lock_bodies import AcquireBody, BreakBody, CampaignBody, ProposalBody, TokenBody
 
 BODY_TYPES: dict[str, Any] = {
     "Batch": RawBatchBody,
@@ -39,7 +39,7 @@ BODY_TYPES: dict[str, Any] = {
     "WatchProgress": ProgressBody,
     "Acquire": AcquireBody,
     "Campaign": CampaignBody,
-    "Token": RenewBody,
+    "Token": TokenBody,
     "Break": BreakBody,
     "Proposal": ProposalBody,
     "Join": membership.JoinBody,

@@ -300,9 +300,33 @@ async def test_renewal_with_an_invalid_body_is_rejected(node: HttpNode, body: An
     assert (response.status, response.json["code"]) == (400, "bad-json")
 
 
-async def test_release_with_a_body_is_rejected(node: HttpNode) -> None:
-    response = await node.request("DELETE", "/v1/locks/l", headers={"KV-Lock-Token": "t"}, data=b"x")
-    assert response.status == 413
+@pytest.mark.parametrize(("path", "holder"), [("/v1/locks/l", "owner"), ("/v1/elections/e", "candidate")])
+async def test_token_is_accepted_in_the_header_the_body_or_both(node: HttpNode, path: str, holder: str) -> None:
+    for _ in range(2):  # The node has cached the headers of the first round, but the tokens are new.
+        for form in range(5):
+            token = (await node.request("POST", path, json={holder: "w1"})).json["token"]
+            header, body = {"KV-Lock-Token": token}, {"token": token}
+            options = [
+                {"headers": header},
+                {"headers": header | JSON},
+                {"headers": header, "json": {}},
+                {"headers": header, "json": body},
+                {"json": body},
+            ][form]
+            statuses = [(await node.request(method, path, **options)).status for method in ("PUT", "DELETE", "PUT")]
+            assert statuses == [200, 200, 410], options
+
+
+@pytest.mark.parametrize("method", ["PUT", "DELETE"])
+async def test_missing_or_conflicting_tokens_are_rejected(node: HttpNode, method: str) -> None:
+    header = {"KV-Lock-Token": "secret-1"}
+    different = await node.request(method, "/v1/locks/l", headers=header, json={"token": "secret-2"})
+    for response, reason in ((different, "different lock"), (await node.request(method, "/v1/locks/l"), "missing")):
+        assert (response.status, response.json["code"]) == (400, "bad-parameter")
+        assert reason in response.json["detail"]
+        assert "secret" not in response.json["detail"]
+    assert (await node.request(method, "/v1/locks/l", headers=header, data=b"x")).status == 415
+    assert node.locks.calls == []
 
 
 @pytest.mark.parametrize(("method", "path"), [("POST", "/v1/locks/l"), ("PUT", "/v1/locks/l"), ("POST", "/v1/votes/v"),
