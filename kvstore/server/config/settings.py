@@ -33,6 +33,7 @@ from kvstore.api.settings.addresses import (
 from kvstore.api.settings.text_files import read_token
 from kvstore.api.settings.text_values import one_of, split_list, strip_quotes
 from kvstore.cluster.model.consistency import Level
+from kvstore.server.config.origins import parse_origins
 
 REPLICAS_MAX = 9
 """The highest replication factor. With more replicas, every quorum would wait for the slowest of more than five nodes,
@@ -279,6 +280,11 @@ class NodeConfig:
     )
     allowed_hosts: tuple[str, ...] = _setting(
         _Value("HOST,...", "", _parse_hosts), "Additional host names to accept in the Host header of a request."
+    )
+    cors_origins: tuple[str, ...] = _setting(
+        _Value("ORIGIN,...", "", parse_origins),
+        "The origins, such as https://app.example.org, whose web pages may use the whole API. The value * allows all "
+        "origins, and requires --root-token-file.",
     )
     consistency: Level = _setting(
         _Value("LEVEL", "strong", lambda text: Level(one_of(*Level)(text))),

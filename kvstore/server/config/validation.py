@@ -12,6 +12,7 @@ from typing import Any
 
 from kvstore.api.settings.addresses import MemberAddress
 from kvstore.cluster.repair.tombstone_gc.safe_watermark import shortest_purge_after_s
+from kvstore.server.config.origins import ANY_ORIGIN
 from kvstore.server.config.settings import SETTINGS_BY_NAME
 from kvstore.server.tls.files import PORT_LABELS, NotYetValid, files_by_port
 from kvstore.storage.sqlite.data_directory import DATABASE_NAME
@@ -36,10 +37,20 @@ def check_combinations(values: dict[str, Any]) -> list[str]:
     return [
         *(_check_join(values) if values.get("join") else _check_members(values)),
         *_check_exposure(values),
+        *_check_cors(values),
         *_check_certificates(values),
         *_check_port_conflict(values),
         *_check_purge_delay(values),
     ]
+
+
+def _check_cors(values: Mapping[str, Any]) -> list[str]:
+    if ANY_ORIGIN in values.get("cors_origins", ()) and "root_token_file" in values and not values["root_token_file"]:
+        return [
+            "Unsafe --cors-origins: without access tokens, * would let every web page read and change all keys. "
+            "List the origins, or set --root-token-file"
+        ]
+    return []
 
 
 def _check_members(values: dict[str, Any]) -> list[str]:

@@ -17,6 +17,7 @@ from kvstore.server.auth.keyring import Keyring
 from kvstore.server.config.node_config import HostPort, NodeConfig
 from kvstore.server.http import server_metrics
 from kvstore.server.http.access.authorization import AccessControl
+from kvstore.server.http.access.cors import CorsPolicy
 from kvstore.server.http.access.guard import RequestGuard
 from kvstore.server.http.admission.loop_lag import LoopLagMonitor
 from kvstore.server.http.admission.overload import OverloadController
@@ -130,8 +131,9 @@ class HttpServer:
             problems=ProblemCollector(cluster, keyring, tasks, wall_ms),
         )
         own_hosts = [config.http.host, *(member.host for member in config.members)]
+        cors = CorsPolicy(config.cors_origins) if config.cors_origins else None
         guard = RequestGuard(
-            own_hosts, config.allowed_hosts, member_hosts=self._member_hosts, scheme=self.service.scheme
+            own_hosts, config.allowed_hosts, member_hosts=self._member_hosts, scheme=self.service.scheme, cors=cors
         )
         self._streams = EventStreams(int(WATCHERS_SHARE * sockets_max()))
         overload.parked.watches = self._streams.open

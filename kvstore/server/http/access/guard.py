@@ -4,7 +4,8 @@ A web page in a user's browser can reach a node on that user's machine or networ
 
 - The Host header must name this cluster. This defeats DNS rebinding, because a page that points its own DNS name at
   the node's address still sends its own name.
-- If the request has an Origin header, which browsers add, the origin must be this node or an allowed host.
+- If the request has an Origin header, which browsers add, the origin must be this node, an allowed host, or one
+  of the CORS origins (cors.py).
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ from aiohttp.web import BaseRequest
 from yarl import URL
 
 from kvstore.api.settings.addresses import host_name, is_ip_address
+from kvstore.server.http.access.cors import CorsPolicy
 from kvstore.server.http.request_types import AnyRequest
 from kvstore.server.http.responses.problems import Problem
 
@@ -34,6 +36,7 @@ class RequestGuard:
         *,
         member_hosts: Callable[[], Iterable[str]],
         scheme: str,
+        cors: CorsPolicy | None = None,
     ) -> None:
         """Create the guard of a node.
 
@@ -42,7 +45,9 @@ class RequestGuard:
             allowed_hosts: The hosts in `--allowed-hosts`. Web pages from these hosts may also use the node.
             member_hosts: Returns the names and host names of the current cluster members.
             scheme: "http" or "https", whichever this node serves.
+            cors: The policy for `--cors-origins`, or None if that setting is empty.
         """
+        self.cors = cors
         self._allowed_hosts = frozenset(host.lower() for host in allowed_hosts)
         self._own_hosts = self._allowed_hosts | {host.lower() for host in own_hosts}
         self._member_hosts = member_hosts
@@ -65,7 +70,8 @@ class RequestGuard:
         if host not in self._valid_hosts and (host or request.version == HttpVersion11):  # HTTP/1.0 may omit Host.
             self._check_host(host)
         if hdrs.ORIGIN in headers:
-            self._check_origin(headers.getall(hdrs.ORIGIN), host)
+            for origin in headers.getall(hdrs.ORIGIN):
+                self._check_origin(origin, host, headers.get(hdrs.AUTHORIZATION, ""))
 
     def _check_host(self, host: str) -> None:
         name = host_name(host)
@@ -87,22 +93,24 @@ class RequestGuard:
         wildcard = f"*.{name.partition('.')[2]}"  # The node's TLS certificate may list a wildcard name.
         return is_ip_address(name) or not {name, wildcard}.isdisjoint(self._member_hosts())
 
-    def _check_origin(self, origins: list[str], host: str) -> None:
-        for origin in origins:
-            scheme, _, authority = origin.lower().partition("://")
-            is_same_origin = scheme == self._scheme and authority == host.lower()
-            if not is_same_origin and not (scheme in ("http", "https") and host_name(authority) in self._allowed_hosts):
-                raise Problem(
-                    "forbidden",
-                    f"Origin not allowed: web pages from {origin!a:.80} may not use this node. To allow them, add "
-                    "their host to the node's --allowed-hosts.",
-                )
-
-
-def cors_headers(request: AnyRequest) -> str:
-    """Return the CORS header lines that let a web page read the response. The Origin must already have been checked."""
-    origin = request.headers.get(hdrs.ORIGIN, "")
-    return f"Access-Control-Allow-Origin: {origin}\r\nVary: Origin\r\n" if origin and origin.isascii() else ""
+    def _check_origin(self, origin: str, host: str, authorization: str) -> None:
+        scheme, _, authority = origin.lower().partition("://")
+        is_same_origin = scheme == self._scheme and authority == host.lower()
+        if is_same_origin or (scheme in ("http", "https") and host_name(authority) in self._allowed_hosts):
+            return
+        if self.cors is None or not self.cors.allows(origin):
+            raise Problem(
+                "forbidden",
+                f"Origin not allowed: web pages from {origin!a:.80} may not use this node. To allow them, add their "
+                "origin to the node's --cors-origins. Add the host of a proxy to --allowed-hosts instead.",
+            )
+        # A browser adds a stored password even to requests that need no preflight, such as the POST of a form.
+        if authorization.lower().startswith("basic"):
+            raise Problem(
+                "forbidden",
+                "Stored credentials not allowed: a web page from another origin may not use Basic authentication. "
+                "Nothing was done. Send `Authorization: Bearer TOKEN`.",
+            )
 
 
 def to_origin_form(request: BaseRequest, own_scheme: str) -> BaseRequest:

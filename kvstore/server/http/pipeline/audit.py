@@ -24,14 +24,15 @@ def audit_lines(context: RequestContext, routes: RouteTable, response: Response 
     """Return the audit log lines of a request: one for each operation in its body, or else one for the request.
 
     Requests for health checks, metrics, static files and the progress of watches get no line, unless they had an access
-    token and were rejected. `response` is None if the client has disconnected.
+    token and were rejected. Nor do CORS preflights. `response` is None if the client has disconnected.
     """
     path = context.request.raw_path.partition("?")[0]
     by_method, name = routes.find(path)
     route = by_method.get(context.request.method)
     is_rejected_with_token = context.route is None and hdrs.AUTHORIZATION in context.request.headers
     is_routine = route is not None and (route.requires.scope in _UNAUDITED_SCOPES or path == WATCH_PROGRESS)
-    if is_routine and not is_rejected_with_token:
+    is_preflight = context.request.method == hdrs.METH_OPTIONS and response is not None and response.status == 204
+    if is_preflight or (is_routine and not is_rejected_with_token):
         return []
     line: dict[str, object] = {
         "time": rfc3339(context.service.wall_ms()),

@@ -27,6 +27,7 @@ from kvstore.cluster.runtime.tasks import call_safely
 from kvstore.cluster.snapshots.restore_status import UNFINISHED
 from kvstore.server.auth.keyring import AUTH_DISABLED, UNAUTHENTICATED
 from kvstore.server.http.access.authorization import TokenRefreshNeeded
+from kvstore.server.http.access.cors import CorsPolicy
 from kvstore.server.http.access.guard import RequestGuard, to_origin_form
 from kvstore.server.http.admission.overload import NODE, VITAL, renews_key
 from kvstore.server.http.admission.rate_limits import RateLimiter
@@ -117,6 +118,8 @@ class Dispatcher:
             self.finish_hooks.append(lambda context, response: audit.write(audit_lines(context, routes, response)))
         if log_requests:
             self.finish_hooks.append(_log_request)
+        if guard.cors is not None:
+            self.finish_hooks.append(partial(_add_cors_headers, guard.cors))
 
     def admit(self, context: RequestContext, request: AnyRequest) -> Route[RequestContext]:
         """Run the checks that every request must pass, and return the request's route. The checks are, in order:
@@ -235,6 +238,9 @@ class Dispatcher:
 
     async def _admit_and_handle(self, context: RequestContext) -> Response | None:
         request = context.request = to_origin_form(context.aiohttp_request, self.service.scheme)
+        if (cors := self._guard.cors) is not None and (preflight := cors.preflight_response(request)) is not None:
+            self._guard.check(request)
+            return preflight
         route = self.admit(context, request)
         if request.content.is_eof():
             context.mark_received()
@@ -305,7 +311,7 @@ class Dispatcher:
         """Make every further response announce the shutdown and close its connection."""
         if not self.draining:
             self.draining = True
-            self.finish_hooks.append(self._finish_while_draining)
+            self.finish_hooks.insert(0, self._finish_while_draining)  # The CORS hook lists the header that it adds.
 
     def _finish_while_draining(self, context: RequestContext, response: Response | None) -> None:
         if not self.in_flight:
@@ -333,6 +339,11 @@ def _limit_rate(rates: RateLimiter, context: RequestContext, route: Route[Reques
     else:
         rates.admit(context.caller, context.started_s)
     return route
+
+
+def _add_cors_headers(cors: CorsPolicy, context: RequestContext, response: Response | None) -> None:
+    if response is not None and not context.is_call:
+        cors.add_headers(context.request, response)
 
 
 def _log_request(context: RequestContext, response: Response | None) -> None:

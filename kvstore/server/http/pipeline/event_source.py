@@ -9,7 +9,7 @@ from __future__ import annotations
 from aiohttp.web import BaseRequest
 
 from kvstore.api.paths import EVENT_STREAM, OBSERVE, WATCH
-from kvstore.server.http.access.guard import cors_headers
+from kvstore.server.http.access.cors import cors_headers, has_cors_headers
 from kvstore.server.http.responses.response import NOSNIFF, Response
 
 STREAM_HEADERS = (
@@ -37,7 +37,8 @@ def retry_later(request: BaseRequest, rejection: Response) -> Response:
     """
     has_id = request.headers.get("Last-Event-ID") or request.query.get("after")
     body = b": unavailable: %b\nretry: %d\n%b\n" % (rejection.body, RETRY_MS, b"" if has_id else b"id: 0\n")
-    response = Response(200, STREAM_HEADERS + cors_headers(request), body)
+    cors = "" if has_cors_headers(rejection.common_headers) else cors_headers(request)
+    response = Response(200, STREAM_HEADERS + cors, body)
     response.common_headers = rejection.common_headers
     response.keep_alive = False
     return response

@@ -23,7 +23,7 @@ from aiohttp.web import BaseRequest
 from kvstore.server.http.request_types import AnyRequest
 
 _STATUS_LINES = {status.value: f"HTTP/1.1 {status.value} {status.phrase}\r\n" for status in HTTPStatus}
-_NOT_MODIFIED = HTTPStatus.NOT_MODIFIED.value
+_WITHOUT_LENGTH = (HTTPStatus.NOT_MODIFIED.value, HTTPStatus.NO_CONTENT.value)
 NOSNIFF = "X-Content-Type-Options: nosniff\r\n"
 """Stops a browser from guessing the content type, because responses contain keys that untrusted users may choose."""
 JSON_HEADERS = f"Content-Type: application/json\r\n{NOSNIFF}"
@@ -87,7 +87,7 @@ class Response:
         return header_block if request.method == "HEAD" else header_block + self.body
 
     def _header_block(self, request: AnyRequest) -> bytes:
-        length = "" if self.status == _NOT_MODIFIED else f"Content-Length: {len(self.body)}\r\n"
+        length = "" if self.status in _WITHOUT_LENGTH else f"Content-Length: {len(self.body)}\r\n"
         connection = ""
         if not (self.keep_alive and request.keep_alive):
             self.keep_alive = False

@@ -50,6 +50,8 @@ def test_file_alone_is_a_complete_configuration(tmp_path: Path) -> None:
         ("allow_insecure", "TRUE", True),
         ("allow_insecure", "off", False),
         ("allowed_hosts", '"a.example", "b.example",', ("a.example", "b.example")),
+        ("cors_origins", "HTTPS://A.example:443/, http://[::1]:81", ("https://a.example", "http://[::1]:81")),
+        ("cors_origins", "https://bücher.example", ("https://xn--bcher-kva.example",)),
         ("cache_bytes_max", "64 MiB", 64 << 20),
         ("cache_bytes_max", "64MB", 64_000_000),
         ("cache_bytes_max", "1.5gib", 3 << 29),
@@ -202,6 +204,11 @@ def test_variables_of_other_commands_do_not_prevent_a_start() -> None:
         ({"audit_log": "./data  # on the big disk"}, "a path without '#'"),
         ({"audit_log": "~nobody-of-that-name/kv"}, "a path without '~'"),
         ({"allowed_hosts": "a,,b"}, "host name"),
+        ({"cors_origins": "https://a.example,*"}, "without access tokens"),
+        *(
+            ({"cors_origins": text}, "origins such as")
+            for text in ("a.example", "null", "https://*.example", "https://a.example/app", "https://me@a.example")
+        ),
     ],
 )
 def test_invalid_setting_is_rejected_with_a_reason(flags: dict[str, str | None], words: str) -> None:

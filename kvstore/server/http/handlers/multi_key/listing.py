@@ -24,7 +24,7 @@ from kvstore.cluster.protocol.limits import SCAN_VALUE_BYTES_MAX
 from kvstore.cluster.snapshots.errors import ListingTooLarge, OlderMembers, SnapshotGone, TooFewReplicas
 from kvstore.cluster.snapshots.marks import SAVED_BYTES_MAX
 from kvstore.server.auth.permissions import Permission
-from kvstore.server.http.access.guard import cors_headers
+from kvstore.server.http.access.cors import cors_headers
 from kvstore.server.http.admission.bulk_pacing import BUSY_PAGE_KEYS
 from kvstore.server.http.parsing.media_types import asks_for, has_accept_parameter
 from kvstore.server.http.parsing.parameters import LIST_LIMIT

@@ -17,7 +17,7 @@ import msgspec
 from aiohttp import HttpVersion11, hdrs
 
 from kvstore.cluster.watching.events import WatchUnavailable
-from kvstore.server.http.access.guard import cors_headers
+from kvstore.server.http.access.cors import cors_headers
 from kvstore.server.http.connections.connection import ClientTracker, ServerConnection
 from kvstore.server.http.pipeline.context import RequestContext
 from kvstore.server.http.pipeline.event_source import STREAM_HEADERS
