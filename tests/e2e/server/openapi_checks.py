@@ -70,6 +70,10 @@ def filter_failure(context: Any, failure: Any, case: Any, response: Any) -> bool
         # The schema of a replica count leaves out 1, which only the weaker consistency levels accept.
         is_weak = query.get("consistency") in ("weak", "eventual")
         asks_one_replica = any(str(query.get(name)) in ("1", "one") for name in ("r", "w"))
+        # A batch reports an invalid operation in that operation's result.
+        results = response.json()["results"] if case.path == "/v1/batch" and response.status_code == 200 else []
+        if any(result["status"] in (400, 413) for result in results):
+            return False
         return not (response.status_code == 413 or is_retry or (is_weak and asks_one_replica))
     return True
 

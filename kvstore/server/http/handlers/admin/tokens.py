@@ -121,7 +121,7 @@ class RotateTokenBody(Struct, forbid_unknown_fields=True):
         str,
         documented(
             "For how long the replaced secret keeps working. Earlier secrets keep their own grace periods, "
-            "but `0s` ends them all.",
+            "but `0s` ends them all. The default is `1d`.",
             override={"anyOf": _GRACE_SCHEMAS},
         ),
     ] = "1d"

@@ -30,15 +30,8 @@ from kvstore.server.http.responses.problems import Problem
 FAST_PARSE_BYTES_MAX = 1 << 20
 """The largest batch body that is decoded in a single step. That way of decoding holds the body in memory three times.
 """
-_OPERATION_SCHEMA = {
-    "anyOf": [
-        {"$ref": "#/components/schemas/Operation"},
-        {"description": "An invalid operation gets an error as its result, and does not affect the others."},
-    ]
-}
-"""The OpenAPI schema of one operation in a batch. It allows any JSON, because an invalid operation does not fail the
-whole batch.
-"""
+_OPERATION_SCHEMA = {"$ref": "#/components/schemas/Operation"}
+"""The OpenAPI schema of one operation. The struct accepts any JSON, so that an invalid operation fails alone."""
 
 
 class RawBatchBody(Struct, forbid_unknown_fields=True):

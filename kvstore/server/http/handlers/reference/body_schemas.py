@@ -78,6 +78,8 @@ def request_body_schemas() -> dict[str, Any]:
     for schema in by_class.values():  # class names and docstrings are not meant for users of the API
         schema.pop("title")
         schema.pop("description", None)
+        for field in schema.get("properties", {}).values():
+            field.pop("default", None)  # Some generators make a field that has a default required.
     return {
         name: _to_openapi(by_class[schema["$ref"]] if "$ref" in schema else schema, refs)
         for name, schema in by_name.items()

@@ -42,33 +42,46 @@ Block = str | Heading | Table | Example
 
 
 def reference_blocks(document: JsonObject) -> Iterator[Block]:
-    """Yield the blocks of the reference page: the routes by topic, the common parameters, and the error codes."""
+    """Yield the blocks of the reference page: the general rules, and then the routes in the order of their tags."""
     yield (
-        "Any node can serve a request for any key. You can run the examples in this order against a new cluster "
-        "started with `kvstore dev`. Each example shows the status and the body of its response. `$TOKEN` stands for "
-        'the `token` field of the most recent response that had one. The section "All requests" explains the '
-        "parameters that a route only names."
+        "Any node can serve a request for any key. The general rules come first, then the routes for applications, "
+        "and last the routes for kvstore's own tools. To generate a client, use the OpenAPI document at "
+        "`/openapi.json`, whose `operationId` values stay the same across releases."
     )
+    yield (
+        "You can run the examples in this order against a new cluster started with `kvstore dev`. Behind a proxy, use "
+        "the proxy's address and path instead. Each example shows the status and the body of its response. `$TOKEN` "
+        "stands for the `token` field of the most recent response that had one."
+    )
+    yield from _general_rules(document)
     first_routes: dict[Row, str] = {}
     for tag in document["tags"]:
         yield Heading(2, tag["name"])
-        if "description" in tag:
-            yield tag["description"]
+        yield from tag["description"].split("\n\n")
         for path, method, operation in _operations(document):
             if tag["name"] in operation["tags"]:
                 yield from _route_blocks(document, f"{method} {path}", operation, first_routes)
+
+
+def _general_rules(document: JsonObject) -> Iterator[Block]:
     yield Heading(2, "All requests")
+    yield Table(("Topic", "Description"), [(rule["name"], rule["description"]) for rule in document["x-conventions"]])
+    yield "Many routes accept the following parameters, and list only their names."
     descriptions = {
         parameter["name"]: parameter["description"]
         for _, _, operation in _operations(document)
         for parameter in operation.get("parameters", ())
     }
     yield Table(("Parameter", "Description"), [(f"`{name}`", descriptions[name]) for name in COMMON_PARAMETERS])
-    yield Table(("Topic", "Description"), [(rule["name"], rule["description"]) for rule in document["x-conventions"]])
+    yield Heading(2, "Safe retries")
+    yield from document["x-retries"]
     yield Heading(2, "Errors")
     problems = document["x-problems"]
-    unknown = " or ".join(f"`{code}`" for code, error in problems.items() if error["outcome"] == "unknown")
-    yield f"A write that gets an error was not applied, unless the `code` is {unknown}. The status is the usual one."
+    unknown = " and ".join(f"`{code}`" for code, error in problems.items() if error["outcome"] == "unknown")
+    yield (
+        f"A write that gets an error was not applied, unless its `outcome` is `unknown`. That is the case for {unknown}"
+        ", and can be for any error of a retry. The table shows the usual status of each code."
+    )
     errors = [(f"`{code}`", str(error["status"]), error["title"], error["advice"]) for code, error in problems.items()]
     yield Table(("Code", "Status", "Meaning", "What to do"), errors)
 

@@ -32,6 +32,7 @@ def build_document(value_bytes_max: int, n: int, partitions: int) -> JsonObject:
     parts = template.pop("parts") | _computed_parts(value_bytes_max, n, partitions)
     template["info"]["version"] = VERSION
     template["components"]["schemas"] |= request_body_schemas()
+    template["components"]["responses"] = {"Problem": {"use": "problem"}}
     for spec in ATOMIC:
         path = spec.path + "{key}"
         template["paths"][path] = _atomic_path_item(spec, template["paths"][path]["post"])
@@ -54,26 +55,28 @@ def _atomic_path_item(spec: OperationSpec[Any], texts: JsonObject) -> JsonObject
         return {"name": name, "in": "query", "required": is_required, "schema": schema, "description": description}
 
     levels = ("change level", "change id", "retry after", "retry at") if spec in CHANGES else ("strong",)
-    common = ({"use": name} for name in (*levels, "w", "timeout", "idempotency key", "idempotency"))
-    post = {"tags": ["Atomic operations and transactions"], "summary": texts["summary"]}
+    conditions = ("write if match", "write if none match", "write fence")
+    common = ({"use": name} for name in (*conditions, *levels, "w", "timeout", "idempotency key", "idempotency"))
+    post = {"operationId": spec.name, "tags": ["Atomic operations and transactions"], "summary": texts["summary"]}
     post["description"] = texts["description"]
     post["parameters"] = [*map(parameter, (*spec.integers, *spec.options)), *common]
     if spec.has_value:
-        post["requestBody"] = {"content": {"*/*": {"schema": {"use": "value"}}}}
-    post |= {"responses": {"200": {"use": "edited"}}, "x-example": texts["x-example"]}
+        post["requestBody"] = {"content": {"use": "any media type"}}
+    response = "incremented" if spec.result == "number" else "edited"
+    post |= {"responses": {"200": {"use": response}}, "x-example": texts["x-example"]}
     return {"parameters": [{"use": "rest of path", "name": "key"}], "post": post}
 
 
 def _path_item(template: JsonObject) -> JsonObject:
     """Return the OpenAPI entry for one path.
 
-    HEAD is a copy of GET, and every method gets the default error response.
+    HEAD is a copy of GET whose id ends in `Head`, and every method gets the error responses.
     """
     operations = {name: operation for name, operation in template.items() if name != "parameters"}
     for operation in operations.values():
-        operation["responses"]["default"] = {"use": "problem"}
+        operation["responses"] |= {key: {"$ref": "#/components/responses/Problem"} for key in ("4XX", "default")}
     if "get" in operations:
-        operations["head"] = operations["get"]
+        operations["head"] = operations["get"] | {"operationId": operations["get"]["operationId"] + "Head"}
     return {"parameters": template.get("parameters", [])} | operations
 
 
@@ -89,7 +92,7 @@ def _computed_parts(value_bytes_max: int, n: int, partitions: int) -> JsonObject
         "value": {"type": "string", "format": "binary", "maxLength": value_bytes_max},
         "value size": {"maximum": value_bytes_max},
         "partition": {"type": "integer", "minimum": 0, "maximum": partitions - 1},
-        "problem codes": {"enum": list(CODES)},
+        "problem codes": {"type": "string", "enum": list(CODES)},
         "problem": {
             "description": f"An error, as a problem document (RFC 9457). Its `code` is one of: {', '.join(CODES)}.",
             "content": {"application/problem+json": {"schema": {"$ref": "#/components/schemas/Problem"}}},

@@ -16,7 +16,7 @@ from kvstore.server.metrics import VERSION
 _CONSOLE_FILES = resources.files("kvstore.server.http.handlers").joinpath("ui")
 _STYLE = _CONSOLE_FILES.joinpath("style.css").read_text("utf-8")
 _TABS = "".join(
-    f'<a href="/ui#{page}">{title}</a>'
+    f'<a href="ui#{page}">{title}</a>'
     for page, title in re.findall(
         r'<a href="#(\w+)">(.*?)</a>', _CONSOLE_FILES.joinpath("index.html").read_text("utf-8")
     )

@@ -8,6 +8,7 @@ import shutil
 import subprocess
 from pathlib import Path
 from typing import Any
+from urllib.parse import urljoin
 
 import pytest
 
@@ -50,6 +51,17 @@ async def test_browser_gets_an_html_page_with_the_node_status_and_the_reference(
     assert f"curl -X PUT http://127.0.0.1:{node.port}/v1/kv/greeting" in page
     assert all(f'id="{anchor}"' in page for anchor in re.findall(r'href="#([^"]+)"', page))
     assert re.findall(r"<(?:script|img|link)|\b(?:src|on\w+)=|url\(", page) == []
+
+
+async def test_links_and_the_server_url_stay_below_the_path_of_a_proxy(node: HttpNode) -> None:
+    base = "https://proxy.test/kvstore/"
+    page = (await node.request("GET", "/", headers=BROWSER)).body.decode()
+    links = [link for link in re.findall(r'href="?([^">]+)', page) if not link.startswith("//")]
+    (server,) = (await node.request("GET", "/openapi.json")).json["servers"]
+
+    assert "openapi.json" in links
+    assert [link for link in links if not urljoin(base, link).startswith(base)] == []
+    assert urljoin(f"{base}openapi.json", server["url"]) == base
 
 
 async def test_other_clients_get_a_short_json_summary(node: HttpNode) -> None:
