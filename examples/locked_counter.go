@@ -1,0 +1,260 @@
+// Increments a counter under a lock, and prints each value that it writes. Run several copies at the same time:
+//
+//	go run examples/locked_counter.go [INCREMENTS [LEASE_SECONDS]]
+//
+// KVSTORE_ENDPOINTS lists the nodes' URLs, separated by commas, and KVSTORE_TOKEN is the access token, if any.
+// Copy Client into your program. docs/guides/http.md explains its rules.
+package main
+
+import (
+	"bytes"
+	"context"
+	"crypto/rand"
+	"encoding/hex"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"log"
+	"net/http"
+	"net/url"
+	"os"
+	"strconv"
+	"strings"
+	"sync/atomic"
+	"time"
+)
+
+const (
+	timeout  = 2 * time.Second  // Short, so that a renewal can try another node before the lease ends.
+	retryFor = 2 * time.Minute  // Well within the ten minutes for which the cluster remembers an idempotency key.
+	lockWait = 10 * time.Second // A longer wait takes several requests, so that a hung node is noticed.
+)
+
+// Client is safe for concurrent use.
+type Client struct {
+	Nodes   []string
+	Token   string
+	current atomic.Int32
+}
+
+// Request describes one call. Wait is the time for which the node may queue it for a lock.
+type Request struct {
+	Method, Path string
+	Headers      map[string]string
+	Body         []byte
+	Wait         time.Duration
+}
+
+// Problem is an error response. Its Code is "outcome-unknown" if a write may have been applied.
+type Problem struct {
+	Code, Detail, Outcome string
+	status                int
+	retryAfter            time.Duration
+}
+
+func (p *Problem) Error() string { return p.Detail }
+
+func hasCode(err error, code string) bool {
+	var problem *Problem
+	return errors.As(err, &problem) && problem.Code == code
+}
+
+// Do sends a request to one node after another until one gives a final response, and returns the body.
+// A write to keys is applied at most once.
+func (c *Client) Do(ctx context.Context, r Request) ([]byte, error) {
+	header := http.Header{}
+	for name, value := range r.Headers {
+		header.Set(name, value)
+	}
+	if c.Token != "" {
+		header.Set("Authorization", "Bearer "+c.Token)
+	}
+	if r.Method != "GET" && !strings.HasPrefix(r.Path, "/v1/locks/") {
+		key := make([]byte, 16)
+		if _, err := rand.Read(key); err != nil {
+			return nil, err
+		}
+		header.Set("Idempotency-Key", hex.EncodeToString(key))
+	}
+	deadline := time.Now().Add(retryFor).Round(0) // Round selects the wall clock, which also runs during a suspend.
+	for isRetry := false; ; isRetry = true {
+		node := c.current.Load()
+		body, err := attempt(ctx, c.Nodes[node], r, header)
+		if err == nil {
+			return body, nil
+		}
+		pause := 100 * time.Millisecond
+		if p, ok := err.(*Problem); ok {
+			if p.status < 500 && p.status != 408 && p.status != 429 && p.Outcome != "unknown" {
+				// Only these statuses come from the data. The others say nothing about an earlier attempt.
+				if !isRetry || p.Code != "" && (p.status == 404 || p.status == 409 || p.status == 410 || p.status == 412) {
+					return nil, p
+				}
+				return nil, &Problem{Code: "outcome-unknown", Detail: "Outcome unknown: a retry was rejected. " + p.Detail}
+			}
+			pause += p.retryAfter
+		}
+		if ctx.Err() == nil {
+			c.current.Store((node + 1) % int32(len(c.Nodes)))
+		}
+		if !sleep(ctx, pause) || time.Now().After(deadline) {
+			return nil, &Problem{Code: "outcome-unknown", Detail: "Outcome unknown: no final response. " + err.Error()}
+		}
+	}
+}
+
+func attempt(ctx context.Context, node string, r Request, header http.Header) ([]byte, error) {
+	ctx, cancel := context.WithTimeout(ctx, r.Wait+timeout+time.Second)
+	defer cancel()
+	request, err := http.NewRequestWithContext(ctx, r.Method, node+r.Path, bytes.NewReader(r.Body))
+	if err != nil {
+		return nil, &Problem{Detail: err.Error()}
+	}
+	request.Header = header
+	request.URL.RawQuery = strings.TrimPrefix(request.URL.RawQuery+"&timeout="+duration(timeout), "&")
+	response, err := http.DefaultClient.Do(request)
+	if err != nil {
+		return nil, err
+	}
+	defer response.Body.Close()
+	body, err := io.ReadAll(response.Body)
+	if err != nil || response.StatusCode < 300 {
+		return body, err
+	}
+	problem := &Problem{Detail: response.Status, status: response.StatusCode}
+	problem.retryAfter, _ = time.ParseDuration(response.Header.Get("Retry-After") + "s")
+	_ = json.Unmarshal(body, problem) // The error of a proxy may not be JSON.
+	return nil, problem
+}
+
+// WithLock waits for a lock, and runs work. The work must send the headers in fence with every read and write, and
+// should stop when held is done, because the lease may then have expired.
+func (c *Client) WithLock(
+	ctx context.Context, name string, lease time.Duration, work func(held context.Context, fence map[string]string) error,
+) error {
+	path := "/v1/locks/" + escape(name)
+	token, fence, err := c.acquire(ctx, path, lease)
+	if err != nil {
+		return err
+	}
+	headers := map[string]string{"KV-Lock-Token": token}
+	held, lose := context.WithCancel(ctx)
+	defer func() {
+		lose()
+		releasing, cancel := context.WithTimeout(context.Background(), lease)
+		defer cancel()
+		// A failed release does not undo the work, and the lease expires by itself.
+		_, _ = c.Do(releasing, Request{Method: "DELETE", Path: path, Headers: headers})
+	}()
+	renew := func() (left time.Duration, err error) {
+		sentAt := time.Now()
+		_, err = c.Do(held, Request{Method: "PUT", Path: path, Headers: headers})
+		return lease - time.Since(sentAt), err
+	}
+	left, err := renew() // The lease began at an unknown moment of the wait.
+	if err != nil {
+		return err
+	}
+	expiry := time.AfterFunc(left, lose)
+	go func() {
+		defer expiry.Stop()
+		defer lose()
+		for sleep(held, lease/3) {
+			left, err := renew()
+			if err != nil {
+				return
+			}
+			expiry.Reset(left)
+		}
+	}()
+	return work(held, map[string]string{"KV-Fence": fmt.Sprintf("%s=%d", escape(name), fence)})
+}
+
+func (c *Client) acquire(ctx context.Context, path string, lease time.Duration) (token string, fence int64, err error) {
+	host, _ := os.Hostname()
+	owner := fmt.Sprintf("%s:%d", host, os.Getpid())
+	body, _ := json.Marshal(map[string]string{"owner": owner, "ttl": duration(lease), "wait": duration(lockWait)})
+	for startedAt := time.Now(); ; {
+		waited := fmt.Sprintf("%ds", time.Since(startedAt)/time.Second)
+		headers := map[string]string{"Content-Type": "application/json", "KV-Waited": waited}
+		response, err := c.Do(ctx, Request{Method: "POST", Path: path, Headers: headers, Body: body, Wait: lockWait})
+		if hasCode(err, "lock-held") {
+			continue
+		}
+		var grant struct {
+			Token string
+			Fence int64
+		}
+		if err == nil {
+			err = json.Unmarshal(response, &grant)
+		}
+		return grant.Token, grant.Fence, err
+	}
+}
+
+// escape percent-encodes a key or a lock name. url.PathEscape would leave "=", which KV-Fence does not accept.
+func escape(name string) string { return strings.ReplaceAll(url.QueryEscape(name), "+", "%20") }
+
+func duration(d time.Duration) string { return fmt.Sprintf("%dms", d.Milliseconds()) }
+
+// sleep returns false if ctx ends first.
+func sleep(ctx context.Context, d time.Duration) bool {
+	select {
+	case <-ctx.Done():
+	case <-time.After(d):
+	}
+	return ctx.Err() == nil
+}
+
+func (c *Client) increment(held context.Context, fence map[string]string) error {
+	path := "/v1/kv/" + escape("app/counter") + "?consistency=strong"
+	value := 0
+	body, err := c.Do(held, Request{Method: "GET", Path: path, Headers: fence})
+	if held.Err() != nil {
+		return &Problem{Code: "lock-lost", Detail: "Lock lost: the lease was not renewed."}
+	}
+	if err == nil {
+		value, err = strconv.Atoi(string(body))
+	}
+	if err != nil && !hasCode(err, "not-found") {
+		return err
+	}
+	// The write does not use held. Even after the lock is lost, only its retries can tell whether it was applied.
+	next := strconv.Itoa(value + 1)
+	_, err = c.Do(context.Background(), Request{Method: "PUT", Path: path, Headers: fence, Body: []byte(next)})
+	if err == nil {
+		fmt.Println(next)
+	}
+	return err
+}
+
+func argument(index, fallback int) int {
+	if index >= len(os.Args) {
+		return fallback
+	}
+	number, err := strconv.Atoi(os.Args[index])
+	if err != nil {
+		log.Fatal(err)
+	}
+	return number
+}
+
+func main() {
+	endpoints := os.Getenv("KVSTORE_ENDPOINTS")
+	if endpoints == "" {
+		endpoints = "http://127.0.0.1:7001,http://127.0.0.1:7002,http://127.0.0.1:7003"
+	}
+	client := &Client{Nodes: strings.Split(endpoints, ","), Token: os.Getenv("KVSTORE_TOKEN")}
+	increments, lease := argument(1, 10), time.Duration(argument(2, 10))*time.Second
+	for done := 0; done < increments; {
+		switch err := client.WithLock(context.Background(), "app/counter-lock", lease, client.increment); {
+		case err == nil:
+			done++
+		case hasCode(err, "lock-lost") || hasCode(err, "fenced"):
+			log.Print(err) // Nothing was written, so start again with a new grant.
+		default:
+			log.Fatal(err)
+		}
+	}
+}
