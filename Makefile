@@ -8,8 +8,8 @@ VENV ?= .venv
 BIN := $(VENV)/bin
 PIP := $(BIN)/python -m pip --disable-pip-version-check
 
-.PHONY: run test test-all lint docker-test production-test kubernetes-test django-test description reference \
-  http-reference python-reference \
+.PHONY: run test test-all lint lint-python lint-javascript lint-go docker-test production-test kubernetes-test \
+  django-test description reference http-reference python-reference \
   bench bench-calls bench-cpu bench-cli bench-embedded bench-levels bench-cases bench-locks bench-bulk bench-scale \
   bench-queue bench-interference bench-dead bench-consul bench-vault bench-sites bench-limits bench-optimisations \
   bench-contention bench-throughput bench-sick bench-floods bench-mirrors overload loadtest convergence soak campaign \
@@ -27,7 +27,9 @@ test test-all: $(VENV)/.develops
 	@$(BIN)/python -m pytest -n 4 --dist worksteal -m "not alone $(SELECTED)"
 	@$(BIN)/python -m pytest -m "alone $(SELECTED)" $$(grep -rlF --include='test_*.py' mark.alone tests)
 
-lint: $(VENV)/.develops
+lint: lint-python lint-javascript lint-go
+
+lint-python: $(VENV)/.develops
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
 	$(BIN)/mypy
@@ -36,6 +38,9 @@ lint: $(VENV)/.develops
 	$(BIN)/python -m tests.contracts.operation_table
 	$(BIN)/python -m tests.specification.coverage
 	$(BIN)/python -m tests.refusals.coverage
+
+lint-javascript lint-go: $(VENV)/.made
+	.ci/lint $(@:lint-%=%) $(VENV)
 
 # Builds the images and runs the containers with each installed version of Compose. The tests are skipped if no
 # container engine is running.
