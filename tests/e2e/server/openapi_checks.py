@@ -22,13 +22,18 @@ ALLOWED_CODES = {"needs-strong", "bad-fence", "idempotency-key-reused"}
 """The error codes for a condition at a weak consistency level, a fencing token that was never granted, and an
 idempotency key that an earlier generated request used.
 """
+RETRY_PARAMETERS = {"change_id", "retry_after_ms", "retry_at"}
 LOOSELY_DESCRIBED_FIELDS = {
     ("/v1/cluster/address", "address"),  # The pattern checks neither the port range nor IPv6 syntax.
+    ("/v1/count", "snapshot"),  # Only a node can make a valid id, and it needs the strong level.
+    ("/v1/kv", "snapshot"),
     ("/v1/restore", "key"),  # A schema cannot say that base64 must decode to UTF-8.
     ("/v1/restore", "entries"),  # The last part must have no entries.
     ("/v1/tokens", "allow"),  # A portable pattern cannot list the printable characters of Unicode.
+    ("/v1/tokens/{name}", "expires"),  # The field is required if the stored token has expired.
+    ("/v1/watch/compare", None),  # A schema cannot describe the packed digests, or require ascending ranges.
 }
-"""The route and the name of each body field whose schema allows more than the node does."""
+"""The route and the name of each parameter or body field whose schema allows more than the node does."""
 
 
 @schemathesis.hook
@@ -63,6 +68,8 @@ def filter_failure(context: Any, failure: Any, case: Any, response: Any) -> bool
     """Return False for a documented response that one of schemathesis's own checks counts as a failure."""
     query = case.query or {}
     if isinstance(failure, ServerError):
+        if response.status_code == 504 and query.keys() >= RETRY_PARAMETERS:
+            return False  # The node cannot know the outcome of a first attempt that was never sent to it.
         return not (response.status_code == 503 and _waits_for_version(case))
     if isinstance(failure, AcceptedNegativeData):
         # A retry gets the stored response even if its `r` or `w` is too small or too large.
@@ -91,6 +98,9 @@ def valid_request_is_accepted(context: Any, response: Any, case: Any) -> None:
         return
     problem = {"code": "needs-strong"} if response.request.method == "HEAD" else response.json()
     code, parameter = problem.get("code"), problem.get("parameter")
+    is_weak_write = case.method not in ("GET", "HEAD") and (case.query or {}).get("consistency") in ("weak", "eventual")
+    if parameter == "consistency" and is_weak_write:  # An earlier generated request has turned on history for the key.
+        return
     if code in ALLOWED_CODES or (case.path, parameter) in LOOSELY_DESCRIBED_FIELDS:
         return
     assert _has_conflicting_parameters(case, parameter), (
@@ -112,6 +122,19 @@ def _has_conflicting_parameters(case: Any, rejected: str | None) -> bool:
             return case.method == "DELETE" and not query.get("prefix") and str(query.get("all")).lower() != "true"
         case "/v1/incr/{key}", "min":
             return "max" in query and int(query["min"]) > int(query["max"])
+        case "/v1/incr/{key}" | "/v1/append/{key}", "change_id":
+            given = query.keys() & RETRY_PARAMETERS
+            is_strong = query.get("consistency", "strong") == "strong" or "Idempotency-Key" in headers
+            return bool(given) and (is_strong or given not in ({"change_id"}, RETRY_PARAMETERS))
+        case "/v1/count", "release":
+            return query.get("snapshot", "false") in ("true", "false")
+        case "/v1/locks/{name}" | "/v1/elections/{name}", "KV-Lock-Token" | None if case.method in ("PUT", "DELETE"):
+            in_body = case.body.get("token") if isinstance(case.body, dict) else None
+            return len({headers.get("KV-Lock-Token"), in_body} - {None}) != 1
+        case "/v1/policies", "body":
+            return all(value is None for value in case.body.values())
+        case "/v1/watch/progress", "watches":
+            return len({watch.partition("-")[0] for watch in case.body["watches"]}) > 1
         case "/v1/calls", None:
             return not all(may_share(method, target) for method, target, *_ in case.body)
     return False

@@ -22,7 +22,7 @@ from kvstore.server.auth import renewal, tokens
 from kvstore.server.auth.expiry import needs_renewal
 from kvstore.server.auth.keyring import Caller
 from kvstore.server.auth.permissions import Permission, PermissionGrant
-from kvstore.server.auth.rates import RATE_PATTERN, parse_rate, rate_text
+from kvstore.server.auth.rates import parse_rate, rate_text
 from kvstore.server.auth.tokens import Token, TokenRecord
 from kvstore.server.http.handlers.copies import touch_token_marks
 from kvstore.server.http.parsing.json_bodies import decode_strictly, documented
@@ -86,7 +86,7 @@ class NewTokenBody(Struct, forbid_unknown_fields=True):
             "The most requests per second that each node serves for the token, from `1/s` to `1000000/s`. "
             "By default there is no limit. Without `admin` for all keys, a caller that has a rate limit must set one, "
             "and can grant at most its own.",
-            pattern=f"^{RATE_PATTERN}$",
+            pattern="^([1-9][0-9]{0,5}|1000000)/s$",
         ),
     ] = None
 

@@ -25,6 +25,11 @@ _TABS = "".join(
 """The links to the console's pages. The home page takes the place of the console's own API page."""
 _PAGE = resources.files(__package__).joinpath("page.html").read_text("utf-8")
 """The HTML template. Node and cluster names contain only a-z, 0-9, '.' and '-', so it inserts them unescaped."""
+_GUIDE_LINK = (
+    "If you are new to this API, start with [the HTTP guide](../guides/http.md), which shows how to "
+    "[retry a request](../guides/http.md#retry-a-request) and [hold a lock](../guides/http.md#hold-a-lock)."
+)
+"""Only the Markdown page links to the guide, because nodes do not serve the manual."""
 CONTENT_SECURITY_POLICY = (
     f"default-src 'none'; style-src 'sha256-{b64encode(sha256(_STYLE.encode()).digest()).decode()}'; "
     "base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
@@ -33,7 +38,7 @@ CONTENT_SECURITY_POLICY = (
 
 
 def markdown_page(document: JsonObject) -> str:
-    blocks = [Heading(1, "HTTP reference"), *reference_blocks(document)]
+    blocks = [Heading(1, "HTTP reference"), _GUIDE_LINK, *reference_blocks(document)]
     return "\n\n".join(map(_markdown, blocks)) + "\n"
 
 
