@@ -86,10 +86,11 @@ def _fetch_readiness(endpoint: str, options: CliOptions) -> tuple[int, bytes]:
     address = HostPort(url.hostname or "", url.port or DEFAULT_PORTS[url.scheme])
     tls = credentials.context() if url.scheme == "https" else None
     headers = credentials.headers()
-    if address.is_loopback and local_node.setting("http").rpartition(":")[2] in {"", str(address.port)}:
+    may_be_local_node = address.is_loopback and not url.path
+    if may_be_local_node and local_node.setting("http").rpartition(":")[2] in {"", str(address.port)}:
         if not (tls and credentials.ca):
             tls = local_node.tls() or tls
         if not headers and local_node.setting("health_access").lower() == "closed":
             headers = local_node.headers()
     timeout_s = PROBE_TIMEOUT_S + (AUTH_DELAY_S if headers else 0)
-    return http_get(address.host, address.port, "/readyz", timeout_s, tls, headers)
+    return http_get(address.host, address.port, f"{url.path}/readyz", timeout_s, tls, headers)

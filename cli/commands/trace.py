@@ -75,7 +75,7 @@ def trace_command(options: CliOptions, /, *, key: str, write: str | None) -> Non
         _show_trace(key, with_nodes(options, send_traced), options.output)
     except KvstoreError as error:
         if "trace" not in error.fields:
-            if error.status == 404:
+            if error.status == 404 and "base_path" not in error.fields:
                 raise CommandFailed("The node does not support tracing; upgrade it or use another node") from None
             raise
         _show_trace(key, error.fields["trace"], options.output)

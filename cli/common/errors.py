@@ -83,7 +83,7 @@ def advice_for(error: errors.KvstoreError) -> str:
     """Return what a command-line user can do about an error, or "" if the error's own message is enough."""
     if is_token_rejected(error):
         return TOKEN_ADVICE
-    if "is_unknown_path" in error.fields:
+    if "is_unknown_path" in error.fields and "base_path" not in error.fields:
         return "nothing was changed, because the node runs an older version than this command; upgrade all nodes"
     if exit_code_of(error) is ExitCode.UNREACHABLE and connection_problem(error) is None:
         return "pass other nodes to --endpoints, or start a local cluster with: kvstore dev"

@@ -13,7 +13,14 @@ from typing import Literal
 import click
 from click.core import ParameterSource
 
-from kvstore.api.settings.addresses import as_address_list, backend_kind, parse_endpoints, parse_file_address
+from kvstore.api.settings.addresses import (
+    as_address_list,
+    backend_kind,
+    is_behind_proxy,
+    parse_endpoints,
+    parse_file_address,
+    without_user,
+)
 from kvstore.backends.cluster.bulk_nodes import BulkNodes
 from kvstore.backends.credentials import NO_CREDENTIALS, VARIABLES, Credentials
 from kvstore.backends.file.read_only import ReadOnlyFileStore
@@ -57,10 +64,12 @@ class CopyLocation:
     def identifiers(self) -> list[str]:
         """Return the strings that identify a copy's source or target.
 
-        These are its path, or its sorted hosts without passwords.
+        These are its path, or its sorted hosts without passwords. A proxy's host is followed by its path.
         """
         if self.is_local:
             return [self.address]
+        if self.kind == "cluster" and is_behind_proxy(endpoints := parse_endpoints(self.address)):
+            return sorted(without_user(endpoint).partition("://")[2] for endpoint in endpoints)
         return sorted(re.findall(r"[^,\s\"'/]+", re.sub(r"[^,\s]*(@|://)", "", self.address.lower())))
 
     def overlaps(self, other: CopyLocation) -> bool:
@@ -101,13 +110,22 @@ def parse_location(role: str, text: str, credential_files: Mapping[str, str], *,
             return _local_location(role, parse_file_address(text), "file", must_exist)
         if re.match(r"backup:(?!\d+(,|$))", text):  # `backup:7001` is a host and a port.
             return _local_location(role, parse_file_address(text.replace("backup", "file", 1)), "backup", must_exist)
-        if not _SERVER_ADDRESS.match(as_address_list(text)[0]) or os.path.isfile(text):
+        if not _is_server_address(text):
             return _local_location(role, os.path.expanduser(text), None, must_exist)
         location = CopyLocation(role, backend_kind(text), text, _credentials_for(role, credential_files))
         location.create_store()  # This validates the address.
     except ValueError as error:
         raise click.UsageError(f"Invalid {role}: {error}") from None
     return location
+
+
+def _is_server_address(text: str) -> bool:
+    """Return whether text names a server. HOST:PORT/PATH names a file only if a directory HOST:PORT exists."""
+    address = as_address_list(text)[0]
+    if _SERVER_ADDRESS.match(address):
+        return not os.path.isfile(text)
+    first = address.partition("/")[0]
+    return _SERVER_ADDRESS.match(first) is not None and not os.path.isdir(first)
 
 
 async def addresses_where(

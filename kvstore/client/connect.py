@@ -48,7 +48,7 @@ def connect(
             it. Otherwise a lost response raises `OutcomeUnknown`.
         follow_members: If True, the client also uses the addresses that the cluster's members advertise, and follows
             the members as nodes are added, replaced and removed. The default is `KVSTORE_FOLLOW_MEMBERS`, or else
-            False. It has no effect on a local file or on etcd.
+            False. It has no effect on a local file, on etcd, or on a proxy's address with a path.
         token: The access token, for nodes that require authentication. The default is `KVSTORE_TOKEN`.
         token_file: The path of a file that contains the access token. The default is `KVSTORE_TOKEN_FILE`. The client
             reloads the token file and the TLS files when they change.
@@ -103,7 +103,7 @@ def connect_async(
             it. Otherwise a lost response raises `OutcomeUnknown`.
         follow_members: If True, the client also uses the addresses that the cluster's members advertise, and follows
             the members as nodes are added, replaced and removed. The default is `KVSTORE_FOLLOW_MEMBERS`, or else
-            False. It has no effect on a local file or on etcd.
+            False. It has no effect on a local file, on etcd, or on a proxy's address with a path.
         token: The access token, for nodes that require authentication. The default is `KVSTORE_TOKEN`.
         token_file: The path of a file that contains the access token. The default is `KVSTORE_TOKEN_FILE`. The client
             reloads the token file and the TLS files when they change.

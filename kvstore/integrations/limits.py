@@ -359,6 +359,9 @@ def _endpoints(uri: str) -> str | None:
     if scheme == "kvstore" and rest.startswith("/") and not rest.startswith("//"):
         return f"file:{rest}"
     hosts = rest.removeprefix("//")
-    if is_bare_path(hosts) and not hosts.startswith("/"):
-        raise ValueError(f"the URI of a local file starts with kvstore+file:, such as kvstore+file:{hosts}.")
+    if scheme == "kvstore" and is_bare_path(hosts) and not hosts.startswith("/"):
+        raise ValueError(
+            f"the URI of a local file starts with kvstore+file:, such as kvstore+file:{hosts}. "
+            "That of a proxy with a path starts with kvstore+https:// or kvstore+http://."
+        )
     return f"{scheme}://{hosts}"

@@ -39,9 +39,9 @@ _CLUSTER_FIELDS = ("cluster_name", "cluster_id", "epoch", "n", "partitions", "mo
 def status_command(options: CliOptions) -> None:
     """Show the members of the cluster and their state.
 
-    Each member is queried directly. A member that this client cannot reach is shown as its peers see it. Problems, such
-    as a member that is down, a failing disk or a full quota, go to stderr with their cause and the next step. They do
-    not change the exit code.
+    Each member is queried directly, unless an endpoint is a proxy's address with a path. A member that this client does
+    not reach is shown as its peers see it. Problems, such as a member that is down, a failing disk or a full quota, go
+    to stderr with their cause and the next step. They do not change the exit code.
 
     A file or etcd has no members. There, the command prints only the problems of quotas and a promotion, and exits
     with code 2.

@@ -12,6 +12,7 @@ import msgspec
 from kvstore.api.failures.connection_problems import combined_problem_fields
 from kvstore.api.headers.rate_limits import is_rate_limited
 from kvstore.api.paths import CLUSTER
+from kvstore.api.settings.addresses import is_behind_proxy
 from kvstore.cli.common.admin.overview import ClusterOverview
 from kvstore.errors import KvstoreError, NoNodeReachable, NotAllowed
 
@@ -108,7 +109,12 @@ class AdminClient:
             raise NoNodeReachable(f"the server at this address is not a kvstore node ({error})") from error
 
     def member_endpoints(self, overview: ClusterOverview) -> dict[str, str]:
-        """Return the advertised HTTP endpoint of each member that has one, by node name."""
+        """Return the advertised HTTP endpoint of each member that has one, by node name.
+
+        The result is empty if a configured endpoint has a path, because requests must then stay behind the proxy.
+        """
+        if is_behind_proxy(self._nodes.endpoints):
+            return {}
         return {member.name: self._nodes.endpoint_at(member.http) for member in overview.members if member.http}
 
     async def _query(self, address: str) -> NodeStatus | NodeFailure:

@@ -14,7 +14,7 @@ from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Literal
-from urllib.parse import unquote
+from urllib.parse import unquote, urlsplit
 
 NAME_CHARACTERS_MAX = 63
 """The maximum length of a node, cluster or zone name.
@@ -39,6 +39,11 @@ _QUOTES_AND_BOM = "\"'\ufeff"
 _PADDING = " \t\r\n\"'\ufeff"
 _FILE = re.compile(r"file:(?!\d+(,|;|$))", re.IGNORECASE)  # "file:7001" is a host named file, with a port.
 _PORT_SUFFIX = re.compile(r":[0-9]{0,5}\Z")
+_BASE_PATH = re.compile(r"(/(?!\.\.?(/|$))[\w.~:+=-]+)*", re.ASCII)
+_NODE_ROUTE = re.compile(
+    r"/(v1(/(kv|locks|watch|txn|cluster)(/.*)?)?|ui(/index\.html)?|livez|readyz(/weak)?|metrics|openapi\.json)$"
+)
+"""Matches the end of a URL that was copied from a request to a node or from its console."""
 _ENGINE = re.compile(r"(?!https?:)[a-z][a-z0-9+.-]*://", re.IGNORECASE)
 
 
@@ -200,19 +205,19 @@ def is_bare_path(text: str) -> bool:
 
 
 def parse_endpoints(addresses: str | Iterable[str], scheme: str = "http") -> tuple[str, ...]:
-    """Parse the addresses of a cluster's nodes, and return them as `SCHEME://HOST:PORT` without duplicates.
+    """Parse the addresses of a cluster's nodes, and return them as `SCHEME://HOST:PORT[/PATH]` without duplicates.
 
     `addresses` is one string or several, and each string may list several addresses. `scheme` is the default for an
-    address without one. Raise InvalidEndpoint if an address is invalid or none is given, and TypeError if an address
-    is not a string.
+    address without one. PATH is the prefix that a reverse proxy strips, and is returned without a final slash. Raise
+    InvalidEndpoint if an address is invalid or none is given, and TypeError if an address is not a string.
     """
     found: dict[str, None] = {}
     for text in as_address_list(addresses):
         if not isinstance(text, str):
             raise TypeError(f"An address must be a str, such as 'http://127.0.0.1:7001', not {type(text).__name__}.")
         if is_bare_path(path := text.strip(_PADDING)):
-            problem = f"Invalid address {path!r}: a node is HOST:PORT without a path, and a local file is file:PATH"
-            raise InvalidEndpoint(problem, f"file:{path}")
+            problem = f"Invalid address {path!r}: a node is HOST:PORT, a proxy with a path is https://HOST/PATH"
+            raise InvalidEndpoint(f"{problem}, and a local file is file:PATH", f"file:{path}")
         found |= dict.fromkeys(_parse_endpoint(part, scheme) for part in split_addresses(text))
     if not found:
         raise InvalidEndpoint("No address was given. Specify at least one HOST:PORT", "http://127.0.0.1:7001")
@@ -222,18 +227,39 @@ def parse_endpoints(addresses: str | Iterable[str], scheme: str = "http") -> tup
 def _parse_endpoint(text: str, scheme: str) -> str:
     scheme, rest = text.split("://", 1) if "://" in text else (scheme, text)
     user, at, address = rest.rpartition("@")  # USER:PASSWORD for a proxy. Error messages must not show it.
-    authority, _, path = address.partition("/")
+    authority, slash, path = address.partition("/")
     try:
         if scheme.lower() not in {"http", "https"}:
             raise InvalidSyntax(f"the address must be a URL that starts with https:// or http://, not {scheme}://")
         if any(sign in user for sign in "/?#"):
             raise InvalidSyntax("the characters / ? # in the password of a URL must be written as %2F %3F %23")
-        if path.strip("/") or any(sign in address for sign in "?#%"):
-            raise InvalidSyntax("the address must be HOST:PORT without a path, query, fragment or percent sign")
-        return f"{scheme.lower()}://{user}{at}{_parse_authority(authority)}"
+        if any(sign in address for sign in "?#%"):
+            raise InvalidSyntax("the address must not have a query, a fragment or a percent sign")
+        return f"{scheme.lower()}://{user}{at}{_parse_authority(authority)}{_parse_base_path(slash + path)}"
     except InvalidSyntax as error:
         redacted = re.sub(r"(?<=[?#]).+", "...", text.replace(f"{user}{at}", "", 1))  # A query may contain a token.
         raise InvalidEndpoint(f"Invalid address {redacted!r}: {error.problem}", error.example) from None
+
+
+def _parse_base_path(text: str) -> str:
+    path = text.rstrip("/")
+    if route := _NODE_ROUTE.search(path):
+        raise InvalidSyntax(f"remove {route[0]} from the address, because the client adds the node's own paths")
+    if not _BASE_PATH.fullmatch(path):
+        raise InvalidSyntax(
+            "each segment of the path must consist of letters, digits and - _ . ~ : + =, and must not be empty, . or .."
+        )
+    return path
+
+
+def base_path(endpoint: str) -> str:
+    """Return the path of a parsed endpoint, such as `/kvstore`, or an empty string if it has none."""
+    return urlsplit(endpoint).path
+
+
+def is_behind_proxy(endpoints: Iterable[str]) -> bool:
+    """Return whether a parsed endpoint has a path, in which case a client must not use the members' own addresses."""
+    return any(map(base_path, endpoints))
 
 
 def without_user(endpoint: str) -> str:

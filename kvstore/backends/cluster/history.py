@@ -94,7 +94,7 @@ class HttpHistory:
         try:
             response = await send_skipping_older_nodes(self._nodes, request, self._timeout_s, _is_unknown_route)
         except NotApplied as error:
-            if _is_unknown_route(error) or error.code == OLDER_MEMBER:
+            if (_is_unknown_route(error) and "base_path" not in error.fields) or error.code == OLDER_MEMBER:
                 detail = (
                     "Unsupported feature: a node runs an older release that lacks this part of history or policies. "
                     "Nothing was done. Upgrade all nodes."

@@ -21,7 +21,7 @@ from kvstore.api.headers.rate_limits import is_rate_limited
 from kvstore.api.limits import LIST_LIMIT_MAX
 from kvstore.api.paths import BATCH, EXEMPT_POLICIES, HELD_LOCKS, LISTING, is_generated_key
 from kvstore.api.rules import validation
-from kvstore.api.settings.addresses import parse_endpoints
+from kvstore.api.settings.addresses import is_behind_proxy, parse_endpoints
 from kvstore.api.settings.durations import duration_text
 from kvstore.backends.cluster.bulk_nodes import BulkNodes
 from kvstore.backends.cluster.encoding import responses, sessions
@@ -90,6 +90,7 @@ class HttpStore:
                 retried without an idempotency key.
             retry: Whether to try a failed node again until the deadline, instead of trying each node once.
             follow_members: Whether to use the addresses that the members advertise, and follow membership changes.
+                It has no effect if an endpoint has a path.
             known_members: What a pickled store had learned about the members.
             is_bulk: Whether the calls make up one transfer, which waits for a rate limit while it makes progress.
 
@@ -100,6 +101,7 @@ class HttpStore:
         self._credentials = credentials
         nodes_class = BulkNodes if is_bulk else Nodes
         self._nodes = nodes_class(self._endpoints, credentials, routing=routing, retry=retry)
+        follow_members = follow_members and not is_behind_proxy(self._endpoints)
         if follow_members:  # The background task must end if the application drops the client without closing it.
             finalize(self, self._nodes.follow_members(known_members).stop)
         self.works_between_calls = follow_members

@@ -65,6 +65,8 @@ def resolve_engine(texts: Sequence[str], credentials: Credentials) -> tuple[Call
     transport = transport or credentials.scheme
     try:
         urls = [*map(urlsplit, parse_endpoints(_SCHEME.sub(",", text)))]
+        if path := next((url.path for url in urls if url.path), None):
+            raise ValueError(f"the address of an engine must not have a path, but it has {path}")
     except ValueError as error:
         raise ValueError(_invalid_address_message(scheme, text, error)) from None
     if transport == "https":

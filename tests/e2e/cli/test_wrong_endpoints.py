@@ -47,7 +47,7 @@ def website() -> Iterator[str]:
         extended(["get", "none"], ExitCode.UNREACHABLE, "not a kvstore node"),
         extended(["put", "k", "v"], ExitCode.UNKNOWN, "not a kvstore node"),
         extended(["--endpoints=https://{}", "status"], ExitCode.UNREACHABLE, "use http://"),
-        extended(["--endpoints={}/v1/kv", "status"], ExitCode.USAGE, "without a path"),
+        extended(["--endpoints={}/v1/kv", "status"], ExitCode.USAGE, "remove /v1/kv from the address"),
     ],
     ids=str,
 )

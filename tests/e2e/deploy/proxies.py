@@ -27,6 +27,8 @@ http {
 }
 """
 UNPRIVILEGED_HAPROXY = {"user haproxy": "nbthread 1", "group haproxy": "", "maxconn 4096": "maxconn 100"}
+BELOW_A_PATH = {"#path ": "", "location / {  # root only": "", "proxy_pass https://kvstore;  # root only": ""}
+"""The changes with which a sample serves the nodes below /kvstore/."""
 
 
 def single_node(node: str) -> dict[str, str]:

@@ -29,4 +29,11 @@ def unsupported_error(error: KvstoreError) -> Unsupported | None:
     detail = (
         f"Unsupported {feature}: the node seems to run an older release. Upgrade the nodes. It said: {error.detail}"
     )
-    return Unsupported(detail, code=error.code, status=error.status, **{**error.fields, "feature": feature})
+    code = error.code
+    if path := error.fields.get("base_path"):
+        code = Unsupported.code  # With the code `not-found`, a wrong path would look like a missing key.
+        detail = (
+            f"Unknown route: check the path {path} in the address, which a proxy must strip. A node's own address has "
+            "no path. If the path is right, the node runs an older release, so upgrade the nodes."
+        )
+    return Unsupported(detail, code=code, status=error.status, **{**error.fields, "feature": feature})

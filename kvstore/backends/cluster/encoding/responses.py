@@ -17,6 +17,7 @@ from kvstore import errors
 from kvstore.api.failures.error_origin import REJECTED_BEFORE_FORWARDING, is_node_error
 from kvstore.api.operations import spec_of
 from kvstore.api.paths import UNKNOWN_PATH_DETAIL
+from kvstore.api.settings.addresses import base_path
 from kvstore.api.settings.durations import parse_duration
 from kvstore.backends.cluster.encoding.legacy_errors import unsupported_error
 from kvstore.backends.cluster.transport.connection_errors import port_hint
@@ -275,6 +276,11 @@ def problem_fields_of(response: NodeResponse) -> Mapping[str, Any]:
             fields = document
         elif isinstance(document, dict) and "reasons" in document:  # /readyz has `reasons`.
             fields = {"reasons": document["reasons"]}
+    if response.status == NOT_FOUND and (path := base_path(response.endpoint)):
+        if "code" not in fields and "detail" in fields:
+            fields["detail"] += f" Also check the path {path} in the address."
+        elif fields.get("detail") == UNKNOWN_PATH_DETAIL:
+            fields["base_path"] = path
     return fields
 
 

@@ -94,7 +94,7 @@ class AiohttpSession:
         server_hostname = None
         if address := address_of(endpoint):
             url = urlsplit(base)
-            base = f"{url.scheme}://{address}"
+            base = f"{url.scheme}://{address}{url.path}"
             headers = {"Host": url.netloc, **headers}
             server_hostname = url.hostname if uses_tls else None
         return self._session.request(

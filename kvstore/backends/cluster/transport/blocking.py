@@ -103,7 +103,7 @@ class BlockingExchange:
         self.is_written = connection is not None
         if connection is not None:
             self._outcome = Pending.SLOW
-            connection.queue(encode_request(call, connection.host, credentials))
+            connection.queue(encode_request(call, connection.base_path, connection.fixed_headers, credentials))
             connection.last_used_s = monotonic()
 
     @property

@@ -14,7 +14,9 @@ from contextlib import suppress
 from typing import Any
 from urllib.parse import urlsplit
 
+from kvstore.api.settings.addresses import base_path
 from kvstore.backends.cluster.transport.connection_errors import connect_error, early_close_error
+from kvstore.backends.cluster.transport.messages import fixed_headers_for
 from kvstore.backends.cluster.transport.sockets import IDLE_TIMEOUT_S, input_waiter, is_unusable, prepare_socket
 from kvstore.backends.scheduling.blocking_call import READABLE, WRITABLE, suspend
 from kvstore.errors import NoNodeReachable
@@ -30,7 +32,8 @@ class BlockingConnection:
 
     def __init__(self, endpoint: str, sock: NativeSocket) -> None:
         self.endpoint = endpoint
-        self.host = urlsplit(endpoint).netloc
+        self.base_path = base_path(endpoint)
+        self.fixed_headers = fixed_headers_for(endpoint)
         self.fd = sock.fileno()
         self.is_accepted = False
         self.may_be_cut_off = False

@@ -76,7 +76,7 @@ def port_hint(endpoint: str) -> str:
     url = urlsplit(endpoint)
     if url.port is None and url.netloc.endswith((".db", ".sqlite", ".sqlite3")):
         return f"; for a local file, use file:{url.netloc}"
-    if url.port is None:
+    if url.port is None and not url.path:
         port = port_of(endpoint)
         return f"; the endpoint has no port, so port {port} was used, but a node's default port is {DEFAULT_NODE_PORT}"
     return ""

@@ -6,6 +6,7 @@ import sys
 from collections.abc import Mapping
 from enum import Enum
 from typing import Any
+from urllib.parse import urlsplit
 
 import msgspec
 
@@ -46,9 +47,14 @@ ExchangeResult = NodeResponse | KvstoreError | Pending
 """The result of sending one request: a response, an error, or the reason why there is neither yet."""
 
 
-def encode_request(call: Call, host: str, credentials: Mapping[str, str]) -> bytes:
+def fixed_headers_for(endpoint: str) -> str:
+    """Return the header lines that are the same in all requests to an endpoint."""
+    return f"Host: {urlsplit(endpoint).netloc}\r\nUser-Agent: {USER_AGENT}\r\n"
+
+
+def encode_request(call: Call, base_path: str, fixed_headers: str, credentials: Mapping[str, str]) -> bytes:
     """Encode an HTTP/1.1 request. The caller has checked that its target and headers need no escaping."""
-    header_section = f"{call.method} {call.target} HTTP/1.1\r\nHost: {host}\r\nUser-Agent: {USER_AGENT}\r\n"
+    header_section = f"{call.method} {base_path}{call.target} HTTP/1.1\r\n{fixed_headers}"
     for name, value in ({**credentials, **call.headers} if credentials else call.headers).items():
         header_section += f"{name}: {value}\r\n"
     header_section += "\r\n" if call.method == "GET" else f"Content-Length: {len(call.body)}\r\n\r\n"

@@ -12,7 +12,6 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from operator import attrgetter
 from typing import Protocol, cast
-from urllib.parse import urlsplit
 
 import msgspec
 
@@ -20,6 +19,7 @@ from kvstore.api.bodies import shared_calls
 from kvstore.api.bodies.shared_calls import Call, CallResponse
 from kvstore.api.failures.error_origin import REJECTED_BEFORE_FORWARDING, is_node_error
 from kvstore.api.paths import CALLS
+from kvstore.api.settings.addresses import base_path
 from kvstore.backends.cluster.transport.connection_errors import NOT_HTTP, early_close_error, lost_response_error
 from kvstore.backends.cluster.transport.messages import (
     READ_METHODS,
@@ -27,6 +27,7 @@ from kvstore.backends.cluster.transport.messages import (
     NodeResponse,
     Pending,
     encode_request,
+    fixed_headers_for,
 )
 from kvstore.backends.cluster.transport.open_ports import OpenPorts
 from kvstore.backends.cluster.transport.response_parser import ResponseParser, parse_headers, response_of
@@ -126,7 +127,8 @@ class PipelineConnection(asyncio.BufferedProtocol):
         self.endpoint = endpoint
         self._fd = sock.fileno()
         self._wait_for_input = input_waiter(self._fd)
-        self._host = urlsplit(endpoint).netloc
+        self._base_path = base_path(endpoint)
+        self._fixed_headers = fixed_headers_for(endpoint)
         self._exchanges: list[PipelineExchange] = []
         self._parser = ResponseParser()
         self._partial_line = b""
@@ -177,7 +179,7 @@ class PipelineConnection(asyncio.BufferedProtocol):
         self._sent_s = monotonic()
         for exchange in exchanges:
             exchange.connection = self
-        self._transport.write(encode_request(call, self._host, credentials))
+        self._transport.write(encode_request(call, self._base_path, self._fixed_headers, credentials))
 
     def report_if_slow(self, now_s: float) -> None:
         """Wake all waiting callers if the response is too slow for any call of the request."""

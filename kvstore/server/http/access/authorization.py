@@ -360,7 +360,7 @@ def _challenge(context: AuthContext) -> str:
     if "X-Requested-With" in headers:
         return bearer
     is_home_page = context.request.raw_path == "/" and "text/html" in headers.get(hdrs.ACCEPT, "")
-    return bearer + (f"Refresh: 0; url={CONSOLE}\r\n" if is_home_page else BASIC)
+    return bearer + (f"Refresh: 0; url=.{CONSOLE}\r\n" if is_home_page else BASIC)
 
 
 def secret_from_authorization(header: str) -> str:

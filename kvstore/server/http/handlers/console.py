@@ -25,13 +25,15 @@ def pages() -> dict[str, Handler]:
 
     All files are read at start-up, so that upgrading the package on disk cannot mix the files of two releases.
     """
+    directory = resources.files(__package__).joinpath("ui")
     files = {
         f"{CONSOLE}/{file.name}": partial(_serve, media_type, file.read_bytes())
-        for file in resources.files(__package__).joinpath("ui").iterdir()
+        for file in directory.iterdir()
         if (media_type := MEDIA_TYPES.get(PurePath(file.name).suffix))
     }
-    index = files[f"{CONSOLE}/index.html"]
-    return {CONSOLE: index, f"{CONSOLE}/": index, **files}
+    # Links are relative, so that the console works below a proxy's path. /ui is one level above /ui/.
+    index_above = directory.joinpath("index.html").read_bytes().replace(b'="../', b'="')
+    return {CONSOLE: partial(_serve, "text/html", index_above), f"{CONSOLE}/": files[f"{CONSOLE}/index.html"], **files}
 
 
 async def _serve(media_type: str, content: bytes, context: RequestContext) -> Response:

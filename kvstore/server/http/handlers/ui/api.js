@@ -1,6 +1,13 @@
 // Sends HTTP requests to the node that served the page. The access token is stored for this browser tab only.
 
-const TOKEN_STORAGE_KEY = "kvstore-token";
+/** The path below which a proxy serves the node, such as `/kvstore`, or an empty string. */
+const basePath = new URL("..", import.meta.url).pathname.slice(0, -1);
+
+/** The URL to which the paths of the API are appended. */
+export const baseUrl = location.origin + basePath;
+
+// One origin can serve several clusters, and none of them should be sent the token of another.
+const TOKEN_STORAGE_KEY = `kvstore-token${basePath}`;
 const FETCH_TIMEOUT_MS = 10_000;
 
 /** The `timeout` parameter of the console's requests: how long the node waits for other nodes. */
@@ -55,7 +62,7 @@ export function requestHeaders() {
 export async function send(method, path, query = {}, body = undefined, cancel = undefined) {
   const secret = token.get();
   const headers = requestHeaders();
-  const url = `${location.origin}${path}?${new URLSearchParams(query)}`;
+  const url = `${baseUrl}${path}?${new URLSearchParams(query)}`;
   const signals = [AbortSignal.timeout(FETCH_TIMEOUT_MS), cancel, (cancel || method === "GET") && pageReads.signal];
   const options = { method, headers, body, cache: "no-store", signal: AbortSignal.any(signals.filter(Boolean)) };
   const response = await fetchWithinRate(url, options).catch(() => {

@@ -1,6 +1,6 @@
 // The API reference page. It fetches the reference from the node's home page with the user's token.
 
-import { requestHeaders } from "./api.js";
+import { baseUrl, requestHeaders } from "./api.js";
 import { card, h, note, p } from "./dom.js";
 
 export function referencePage() {
@@ -9,11 +9,22 @@ export function referencePage() {
   const request = Object.assign(new XMLHttpRequest(), { responseType: "document" });
   request.onloadend = () => {
     const failure = card("bad", "Cannot load the reference", p(`HTTP status ${request.status}. Reload the page.`));
-    content.replaceChildren(request.response?.querySelector(".reference") ?? failure);
+    const reference = request.response?.querySelector(".reference");
+    content.replaceChildren(reference ? withBaseUrl(reference) : failure);
   };
-  request.open("GET", "/");
+  request.open("GET", `${baseUrl}/`);
   request.setRequestHeader("Accept", "text/html");
   for (const header of Object.entries(requestHeaders())) request.setRequestHeader(...header);
   request.send();
   return content;
+}
+
+/** Resolve the links against the home page, and add the proxy's path, which the node cannot know, to the examples. */
+function withBaseUrl(reference) {
+  for (const link of reference.querySelectorAll("a[href]:not([href^='#'])")) link.setAttribute("href", link.href);
+  const texts = document.createTreeWalker(reference, NodeFilter.SHOW_TEXT);
+  for (let text; (text = texts.nextNode()); ) {
+    text.data = text.data.replace(/https?:\/\/([^/\s'"]+)/g, (url, host) => (host === location.host ? baseUrl : url));
+  }
+  return reference;
 }

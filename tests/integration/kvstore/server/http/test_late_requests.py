@@ -21,6 +21,7 @@ from kvstore.api.paths import CALLS, LIVE
 from kvstore.backends.cluster.pool import liveness_probe
 from kvstore.backends.cluster.pool.node_pool import NodePool
 from kvstore.backends.cluster.transport import blocking, open_ports, pipeline_connection
+from kvstore.backends.cluster.transport.messages import fixed_headers_for
 from kvstore.server.http import server
 from tests.integration.kvstore.server.http.in_process_node import WRITTEN_MS, HttpNode
 from tests.integration.kvstore.server.http.probes import connections, wait_until
@@ -28,6 +29,7 @@ from tests.support import scripted_node
 from tests.support.http_client import JSON
 
 BOTH_LOOPS = True
+CLIENT_HEADERS = fixed_headers_for("http://localhost")
 PUT = b"PUT /v1/kv/late HTTP/1.1\r\nHost: localhost\r\nContent-Length: 1\r\n\r\nv"
 TIMEOUT_S = 30
 
@@ -169,7 +171,7 @@ async def test_streamed_response_that_ends_during_shutdown_is_followed_by_503(no
     body = msgspec.json.encode([Call("GET", "/v1/kv/a?consistency=weak", {}, b""), Call("PUT", "/v1/kv/b", {}, b"v")])
     node.pause_commits()
     reader, writer = await asyncio.open_connection("127.0.0.1", node.port)
-    writer.write(blocking.encode_request(Call("POST", CALLS, JSON, body), "localhost", {}))
+    writer.write(blocking.encode_request(Call("POST", CALLS, JSON, body), "", CLIENT_HEADERS, {}))
     assert b"chunked" in await reader.readuntil(b"\r\n\r\n")
     await node.operations.wait_for_calls(2)
     await stop_and_resume_while_draining(node)
@@ -282,7 +284,7 @@ async def test_no_503_follows_a_response_that_closes_the_connection(node: HttpNo
     """aiohttp's client rejects a response with "Connection: close" if more bytes arrive together with it."""
     node.pause_commits()
     reader, writer = await asyncio.open_connection("127.0.0.1", node.port)
-    writer.write(blocking.encode_request(Call("PUT", "/v1/kv/k", {}, b"v"), "localhost", {}))
+    writer.write(blocking.encode_request(Call("PUT", "/v1/kv/k", {}, b"v"), "", CLIENT_HEADERS, {}))
     await node.operations.wait_for_calls(1)
     await stop_and_resume_while_draining(node)
     assert re.findall(rb"HTTP/1.1 \d+", await reader.read()) == [b"HTTP/1.1 200"]
