@@ -16,7 +16,7 @@ from kvstore.server.http.responses.response import Response
 
 PREFLIGHT_MAX_AGE_S = 7_200
 """Chromium's limit. A long time is safe, because the node also checks the origin of each request."""
-_METHODS = "GET, HEAD, PUT, POST, DELETE"
+_METHODS = "GET, HEAD, PUT, POST, PATCH, DELETE"
 _HEADER_LIST = re.compile(r"[-\w, ]{1,4096}", re.ASCII)
 _HEADER_NAME = re.compile(r"^([\w-]+):", re.MULTILINE)
 

@@ -7,6 +7,7 @@ import json
 import threading
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
+from http import HTTPMethod
 
 import pytest
 
@@ -90,6 +91,14 @@ def test_listed_origin_uses_the_whole_api_and_reads_headers_and_errors(browser, 
         assert call("/v1/kv/app/n", headers=token, credentials="include") == BLOCKED
     wait_until(lambda: '"DELETE"' in (node.directory / "audit").read_text(), "the audit log")
     assert "OPTIONS" not in (node.directory / "audit").read_text()
+
+
+def test_listed_origin_may_use_every_method_of_the_api(browser, site_port, node) -> None:
+    paths = call_as_root(node, "GET", "/openapi.json").json()["paths"]
+    methods = {name.upper() for path in paths.values() for name in path} & set(HTTPMethod)
+    assert "PATCH" in methods
+    with page_at(browser, f"http://app.test:{site_port}", node) as (_, call):
+        assert [method for method in methods if call("/v1/tokens/nobody", method=method) == BLOCKED] == []
 
 
 @pytest.mark.parametrize("host", ["elsewhere.test", "other.test"])
