@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import re
 
+from yarl import URL
+
 from kvstore.api.settings.text_values import split_list
 
 ANY_ORIGIN = "*"
@@ -23,4 +25,7 @@ def _parse_origin(text: str) -> str:
             "without paths and wildcards"
         )
     scheme, host, port = match.groups()
-    return f"{scheme}://{host.encode('idna').decode()}" + ("" if port in (None, _DEFAULT_PORTS[scheme]) else f":{port}")
+    if not host.isascii():
+        # Python's own codec implements IDNA 2003, which maps some names to other domains than browsers do.
+        host = URL.build(host=host).raw_host
+    return f"{scheme}://{host}" + ("" if port in (None, _DEFAULT_PORTS[scheme]) else f":{port}")

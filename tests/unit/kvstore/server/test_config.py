@@ -52,6 +52,7 @@ def test_file_alone_is_a_complete_configuration(tmp_path: Path) -> None:
         ("allowed_hosts", '"a.example", "b.example",', ("a.example", "b.example")),
         ("cors_origins", "HTTPS://A.example:443/, http://[::1]:81", ("https://a.example", "http://[::1]:81")),
         ("cors_origins", "https://bücher.example", ("https://xn--bcher-kva.example",)),
+        ("cors_origins", "https://straße.example", ("https://xn--strae-oqa.example",)),
         ("cache_bytes_max", "64 MiB", 64 << 20),
         ("cache_bytes_max", "64MB", 64_000_000),
         ("cache_bytes_max", "1.5gib", 3 << 29),
