@@ -13,6 +13,7 @@ from schemathesis.core.failures import AcceptedNegativeData, ServerError
 
 from kvstore.api.bodies.operation_json import TxnComparison, TxnOperation
 from kvstore.api.bodies.shared_calls import may_share
+from kvstore.api.limits import VALUE_BYTES_MAX
 
 ALWAYS_ALLOWED_STATUSES = {401, 403, 404, 409, 429}
 """The client errors that schemathesis itself allows for a valid request."""
@@ -101,6 +102,9 @@ def valid_request_is_accepted(context: Any, response: Any, case: Any) -> None:
     is_weak_write = case.method not in ("GET", "HEAD") and (case.query or {}).get("consistency") in ("weak", "eventual")
     if parameter == "consistency" and is_weak_write:  # An earlier generated request has turned on history for the key.
         return
+    writes_values = case.path.endswith("{key}") or case.path == "/v1/txn"
+    if code == "too-large" and writes_values and problem.get("limit", VALUE_BYTES_MAX) < VALUE_BYTES_MAX:
+        return  # An earlier generated request has set a policy with a lower limit.
     if code in ALLOWED_CODES or (case.path, parameter) in LOOSELY_DESCRIBED_FIELDS:
         return
     assert _has_conflicting_parameters(case, parameter), (
