@@ -28,6 +28,7 @@ COPY storage storage
 COPY cluster cluster
 COPY kvstore kvstore
 COPY cli cli
+COPY loadtests/loadtest loadtests/loadtest
 RUN pip install --no-deps . && pip check
 
 # -- runtime: the node
@@ -52,11 +53,11 @@ CMD ["serve"]
 
 # -- loadtest: the runtime image plus Locust and the load test
 FROM builder AS loadtest-builder
-RUN pip install -c constraints.txt locust && pip check
+RUN pip install -c constraints.txt locust pygal && pip check
 
 FROM runtime AS loadtest
 COPY --from=loadtest-builder /opt/kvstore /opt/kvstore
-COPY loadtests /opt/loadtest/loadtests
+COPY loadtests/locustfile.py /opt/loadtest/loadtests/
 WORKDIR /opt/loadtest
 HEALTHCHECK NONE
 ENTRYPOINT ["locust", "-f", "loadtests/locustfile.py"]

@@ -41,7 +41,7 @@ COMMANDS = (
     *("history", "rollback", "policy", "watch", "lock", "vote", "elect", "consul"),
     *("import", "export", "backup", "restore", "copy", "promote", "demote"),
     *("status", "top", "cluster", "token", "certs", "health", "replicas", "trace", "repair"),
-    *("check", "put-back", "verify"),
+    *("check", "put-back", "verify", "loadtest"),
 )
 """The names of all commands, in the order in which `--help` lists them."""
 COMMANDS_WITH_FILE_SUPPORT = (
@@ -49,8 +49,8 @@ COMMANDS_WITH_FILE_SUPPORT = (
     *("lock", "vote", "elect", "consul", "import", "export", "health", "history", "rollback", "policy"),
 )
 """The commands that can work on an embedded store, and therefore accept `kvstore --file PATH`."""
-POSIX_ONLY = ("serve", "dev", "demo", "check", "put-back")
-"""Commands that run a node or open its data directory. Their modules cannot be imported on Windows."""
+POSIX_ONLY = ("serve", "dev", "demo", "check", "put-back", "loadtest")
+"""Commands that can run a node or open its data directory. Their modules cannot be imported on Windows."""
 GC_THRESHOLD = 50_000
 """The number of allocations between garbage collections. With Python's default, importing a command causes dozens of
 collections.
@@ -163,7 +163,8 @@ def kvstore(context: click.Context, endpoints: str, output: str | None) -> None:
       cluster recover --accept-data-loss
 
     The variables of the options that only `consul` has start with KVSTORE_CONSUL_, such as KVSTORE_CONSUL_LISTEN.
-    The variable of `vote --ttl` is KVSTORE_VOTE_TTL.
+    Those of `loadtest` start with KVSTORE_LOADTEST_. The variable of `vote --ttl` is KVSTORE_VOTE_TTL, and that of
+    `verify --prefix` is KVSTORE_VERIFY_PREFIX.
 
     KVSTORE_FILE selects an embedded store, but `put`, `get`, `list`, `delete KEY`, `import`, `export` and `health`
     ignore it and use the endpoints. To use an embedded store with all data commands, set KVSTORE_ENDPOINTS=file:PATH

@@ -19,7 +19,7 @@ from setuptools import build_meta
 
 BACKEND = "deploy/build_backend.py"
 FILES = ("pyproject.toml", "README.md", "LICENSE", BACKEND)
-PACKAGES = ("kvstore", "cli", "cluster", "storage")
+PACKAGES = ("kvstore", "cli", "cluster", "storage", "loadtests/loadtest")
 LEFTOVERS = ("build/lib", "kvstore.egg-info")
 """What releases before 0.3.0 left in a checkout. The first spoils a rollback, and the second reports their version."""
 

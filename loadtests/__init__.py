@@ -1,8 +1,7 @@
-"""Load tests and benchmarks for kvstore. Nothing in this package is installed with the product.
+"""Load tests and benchmarks for kvstore. Only the directory loadtest/ is installed, as `kvstore.loadtest`.
 
-`python -m loadtests --help` lists the commands, and __main__.py names the module of each. The Locust load test starts
-in locust_run.py. Its simulated users are in users.py, its Locust hooks in load_test.py, and its limits in
-thresholds.toml. The bench package has the throughput benchmarks, and the scale package has the costs of large clusters.
+`python -m loadtests --help` lists the commands, and __main__.py names the module of each. The bench package has the
+throughput benchmarks, and the scale package has the costs of large clusters.
 backups.py, copies.py, edits.py, jobs.py, moves.py and watches.py each measure one feature on a fresh cluster.
 
 Earlier releases ran each module by itself, as in `python -m loadtests.watches`, and those forms must keep working.

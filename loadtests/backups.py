@@ -18,7 +18,7 @@ import aiohttp
 import click
 
 from kvstore import Put, connect
-from loadtests.fresh_cluster import fresh_cluster
+from kvstore.loadtest.fresh_cluster import fresh_cluster
 from loadtests.moves import BATCH, FixedRateLoad, run_kvstore
 
 

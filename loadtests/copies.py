@@ -22,9 +22,9 @@ from subprocess import PIPE
 import click
 
 from kvstore import AsyncClient, KvstoreError, connect
+from kvstore.loadtest.fresh_cluster import fresh_cluster
 from kvstore.tools.local.node_process import die_with_parent_hook
 from loadtests.backups import fill
-from loadtests.fresh_cluster import fresh_cluster
 from tests.support.etcd import EtcdCluster
 
 WRITERS = 8

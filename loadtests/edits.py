@@ -13,7 +13,7 @@ from collections.abc import Awaitable, Callable
 import click
 
 import kvstore
-from loadtests.fresh_cluster import fresh_cluster
+from kvstore.loadtest.fresh_cluster import fresh_cluster
 
 Call = Callable[[kvstore.AsyncClient], Awaitable[object]]
 CALLERS = (1, 64)

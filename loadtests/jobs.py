@@ -14,8 +14,8 @@ import click
 
 import kvstore
 from examples import job_queue
+from kvstore.loadtest.fresh_cluster import RESTART_AFTER_S, LoadCluster, fresh_cluster
 from kvstore.tools.local.cluster import ClusterFailed
-from loadtests.fresh_cluster import RESTART_AFTER_S, LoadCluster, fresh_cluster
 
 TIMEOUT_S = 30.0
 STALLED_S = 120.0

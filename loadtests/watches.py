@@ -17,9 +17,9 @@ import psutil
 
 import kvstore
 from kvstore.cluster.runtime.tasks import poll_until
+from kvstore.loadtest.fresh_cluster import LoadCluster, fresh_cluster
 from kvstore.server.http.file_limits import raise_open_file_limit
 from kvstore.tools.local.cluster import HOST
-from loadtests.fresh_cluster import LoadCluster, fresh_cluster
 
 CONNECT_BATCH = 500
 TIMEOUT_S = 30.0

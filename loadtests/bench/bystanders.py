@@ -18,7 +18,7 @@ from urllib.request import Request, urlopen
 
 import kvstore
 from kvstore.backends.credentials import Credentials
-from loadtests.fresh_cluster import start_process
+from kvstore.loadtest.fresh_cluster import start_process
 
 TTL_S = 5
 SESSION_TTL = "10s"

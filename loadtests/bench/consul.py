@@ -12,11 +12,11 @@ from collections.abc import Sequence
 import aiohttp
 import click
 
+from kvstore.loadtest.fresh_cluster import fresh_cluster, start_process
 from kvstore.server.http.file_limits import raise_open_file_limit
 from kvstore.tools.local.cluster import HOST, plain_environment
 from loadtests.bench.systems import cpu_s, rss_mib
 from loadtests.bench.tables import print_markdown
-from loadtests.fresh_cluster import fresh_cluster, start_process
 
 GATEWAY_OFFSET = 71
 """The port of the gateway, relative to the cluster's base port."""

@@ -7,10 +7,10 @@ from collections.abc import Sequence
 import click
 
 import kvstore
+from kvstore.loadtest.fresh_cluster import fresh_cluster
 from loadtests.bench.client import VALUE, call_rate
 from loadtests.bench.tables import start_markdown
 from loadtests.edits import Call, transfer
-from loadtests.fresh_cluster import fresh_cluster
 
 CALLERS = (1, 16, 64)
 HISTORY_PREFIX = "history/"

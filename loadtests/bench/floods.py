@@ -26,6 +26,7 @@ import uvloop
 
 import kvstore
 from kvstore.backends.credentials import Credentials
+from kvstore.loadtest.fresh_cluster import fresh_cluster
 from kvstore.tls.authority import Authority
 from kvstore.tools.local.cluster import HOST
 from loadtests.bench import scripts
@@ -35,7 +36,6 @@ from loadtests.bench.scripts import BenchWorkload
 from loadtests.bench.security import tls_settings
 from loadtests.bench.systems import server_cpu_affinity
 from loadtests.bench.tables import start_markdown
-from loadtests.fresh_cluster import fresh_cluster
 
 CALLERS = 96
 """The capacity is the rate of this many callers that each wait for their response."""

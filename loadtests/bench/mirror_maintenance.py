@@ -14,11 +14,11 @@ from multiprocessing.connection import Connection
 from pathlib import Path
 
 import kvstore
+from kvstore.loadtest.fresh_cluster import LoadCluster
 from loadtests.bench.client import VALUE
 from loadtests.bench.many_keys.jobs import run_kvstore
 from loadtests.bench.many_keys.scale import join_node
 from loadtests.bench.tables import start_markdown
-from loadtests.fresh_cluster import LoadCluster
 
 PREFIX = "tenants/"
 SAMPLE_S = 0.05

@@ -21,11 +21,11 @@ import click
 import uvloop
 
 import kvstore
+from kvstore.loadtest.fresh_cluster import fresh_cluster
 from loadtests.bench.client import VALUE, Call, call_rate, etcd_unavailable_reason, urls_of
 from loadtests.bench.mirror_maintenance import measure_maintenance
 from loadtests.bench.systems import MeasuredSystem, cpu_s, etcd, kvstore_system
 from loadtests.bench.tables import print_markdown, start_markdown
-from loadtests.fresh_cluster import fresh_cluster
 
 PARTS = ("reads", "idle", "age", "maintenance")
 BOUND_S = 1.0

@@ -22,11 +22,11 @@ import click
 import uvloop
 
 from kvstore.api.paths import TOKENS
+from kvstore.loadtest.fresh_cluster import fresh_cluster
 from kvstore.tools.local.cluster import HOST
 from loadtests.bench import scripts
 from loadtests.bench.load_generator import Addresses, Latencies, LoadStats, OpenLoopLoad, run_closed_loop
 from loadtests.bench.scripts import BenchWorkload
-from loadtests.fresh_cluster import fresh_cluster
 
 ROUNDS = 4
 """The p99 is taken over all rounds of a case. In one round, it only shows whether the disk happened to stall."""

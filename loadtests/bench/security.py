@@ -27,13 +27,13 @@ from rich.table import Table
 
 from kvstore.api.paths import TOKENS
 from kvstore.backends.credentials import Credentials
+from kvstore.loadtest.fresh_cluster import LoadCluster, fresh_cluster
 from kvstore.tls.authority import Authority
 from kvstore.tools.local.cluster import HOST
 from loadtests.bench import scripts
 from loadtests.bench.load_generator import LoadStats, Script, run_closed_loop
 from loadtests.bench.scripts import BenchWorkload
 from loadtests.bench.systems import server_cpu_affinity
-from loadtests.fresh_cluster import LoadCluster, fresh_cluster
 
 GROUP = "security"
 OPEN = "open"

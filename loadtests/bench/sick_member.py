@@ -17,13 +17,13 @@ from tempfile import TemporaryDirectory
 
 import click
 
+from kvstore.loadtest.fresh_cluster import fresh_cluster
 from kvstore.storage.disk_faults import DiskControl
 from kvstore.tools.local.cluster import HOST
 from loadtests.bench import scripts
 from loadtests.bench.load_generator import Addresses, LoadStats, OpenLoopLoad
 from loadtests.bench.scripts import BenchWorkload
 from loadtests.bench.tables import start_markdown
-from loadtests.fresh_cluster import fresh_cluster
 
 SHAPES = ("healthy", "slow-disk", "hung-disk", "starved")
 RATE_PER_S = 40

@@ -13,9 +13,9 @@ from pathlib import Path
 
 import click
 
+from kvstore.loadtest.fresh_cluster import fresh_cluster
 from kvstore.tools.local.cluster import plain_environment
 from loadtests.bench.tables import print_markdown
-from loadtests.fresh_cluster import fresh_cluster
 
 BASELINE = "python -c 'import click'"
 COMMANDS = ("put greeting hello", "get greeting", "incr visits", "delete unused")

@@ -23,9 +23,9 @@ import psutil
 import uvloop
 from aiohttp import web
 
+from kvstore.loadtest.fresh_cluster import fresh_cluster, start_process
 from kvstore.tools.local.cluster import HOST, ClusterFailed, LocalCluster
 from loadtests.bench.load_generator import Addresses
-from loadtests.fresh_cluster import fresh_cluster, start_process
 
 BARE = "bare route"
 READY_S_MAX = 30.0

@@ -17,9 +17,9 @@ from tempfile import TemporaryDirectory
 import click
 
 import kvstore
+from kvstore.loadtest.fresh_cluster import LoadCluster
 from kvstore.tools.local.cluster import Layout, plain_environment
 from loadtests.bench.systems import cpu_s, rss_mib
-from loadtests.fresh_cluster import LoadCluster
 
 ZONES = ("a", "b", "c")
 IDLE_S = 5.0

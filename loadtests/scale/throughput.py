@@ -16,10 +16,10 @@ from time import perf_counter
 import click
 
 import kvstore
+from kvstore.loadtest.fresh_cluster import fresh_cluster
 from loadtests.bench.client import VALUE, Call, KvstoreCalls, call_rate, urls_of
 from loadtests.bench.systems import MeasuredSystem, cpu_s, kvstore_system
 from loadtests.bench.tables import print_markdown
-from loadtests.fresh_cluster import fresh_cluster
 
 ZONES = ("a", "b", "c")
 CALLERS_PER_NODE = 21

@@ -105,6 +105,13 @@ def _parse_workloads(text: str) -> tuple[str, ...]:
     type=click.IntRange(0, SEED_MAX),
     help="Seed for the random choice of operations and faults. [default: random]",
 )
+@option(
+    "--prefix",
+    "base_prefix",
+    variable_prefix="KVSTORE_VERIFY_",
+    default="verify/",
+    help="Each run uses a new folder in this prefix for its keys, locks and votes.",
+)
 @option("--keep", is_flag=True, help="Do not delete the run's keys or, with --local, the nodes' data directories.")
 @option(
     "--data",
@@ -138,7 +145,7 @@ def verify_command(
 
     With --history, check an existing history file. With --endpoints, run test workloads against running nodes, an
     engine (etcd://...) or a file (file:PATH), and check the recorded history. The workloads use only their own keys,
-    locks and votes, under verify/. With --local, start a temporary cluster, run the workloads while injecting faults
+    locks and votes, under --prefix. With --local, start a temporary cluster, run the workloads while injecting faults
     such as crashes, pauses, network partitions and membership changes, and also check that the cluster recovers.
 
     The first line on stdout is the verdict: valid, violated or undecided. A violation is shown as a small set of

@@ -189,7 +189,8 @@ def _require_permissions(plan: RunPlan, allowed: Iterable[str]) -> None:
     """
     rights = PermissionSet(map(PermissionGrant.parse, allowed))
     needed = [Permission.READ, Permission.WRITE, *([Permission.LOCK] if {"lock", "vote"} & set(plan.workloads) else [])]
-    if missing := [f"{right}:verify/" for right in needed if not rights.allows(right, plan.prefix.encode())]:
+    prefix = plan.prefix.encode()
+    if missing := [f"{right}:{plan.base_prefix}" for right in needed if not rights.allows(right, prefix)]:
         message = (
             f"Permission denied: the token lacks {', '.join(missing)}. Nothing was run. "
             "Create a token with these permissions with `kvstore token create`."

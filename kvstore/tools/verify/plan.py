@@ -78,6 +78,7 @@ class RunPlan:
     """The credentials for an existing cluster or engine. A run on a local cluster creates its own."""
     tokens: bool = False
     """If True, the local cluster requires access tokens, and the workloads use a token with the `offline` option."""
+    base_prefix: str = "verify/"
 
     @property
     def history_path(self) -> Path:
@@ -87,7 +88,7 @@ class RunPlan:
     @property
     def prefix(self) -> str:
         """The prefix of every key, lock and vote name that the verification run uses."""
-        return f"verify/{self.run_id}/"
+        return f"{self.base_prefix}{self.run_id}/"
 
     def open_store(self, addresses: Sequence[str], timeout_s: float, *, idempotent: bool = False) -> Store:
         """Return a new connection with the run's credentials. With `idempotent`, strong writes get idempotency keys."""

@@ -12,10 +12,10 @@ from functools import partial
 import click
 
 import kvstore
+from kvstore.loadtest.fresh_cluster import LoadCluster, fresh_cluster
 from loadtests.bench.client import VALUE, require
 from loadtests.bench.many_keys.jobs import PREFIX, TIMEOUT_S, KvstoreJobs, keys_option, time_s
 from loadtests.bench.tables import start_markdown
-from loadtests.fresh_cluster import LoadCluster, fresh_cluster
 
 KINDS = ("deleted", "expired")
 MEMBERS = ("all-up", "one-killed")

@@ -10,12 +10,12 @@ import time
 import click
 
 import kvstore
+from kvstore.loadtest.fresh_cluster import LoadCluster, fresh_cluster
 from loadtests.bench.client import FILL_BATCH, VALUE
 from loadtests.bench.load_generator import Latencies
 from loadtests.bench.many_keys.jobs import TIMEOUT_S, write_batch
 from loadtests.bench.systems import MIB
 from loadtests.bench.tables import start_markdown
-from loadtests.fresh_cluster import LoadCluster, fresh_cluster
 
 BACKLOG_MAX = 2_000
 """A producer waits while its queue has this many keys, so that the amount of live data stays constant."""

@@ -16,12 +16,12 @@ import click
 import psutil
 
 import kvstore
+from kvstore.loadtest.fresh_cluster import LoadCluster, fresh_cluster
 from kvstore.tools.local.cluster import PEER_PORT_OFFSET, ClusterFailed
 from loadtests.bench.client import VALUE
 from loadtests.bench.many_keys.jobs import PREFIX, TIMEOUT_S, KvstoreJobs, keys_option, require_all, run_kvstore, time_s
 from loadtests.bench.systems import MIB
 from loadtests.bench.tables import PrintRow, start_markdown
-from loadtests.fresh_cluster import LoadCluster, fresh_cluster
 
 STEPS = ("load", "restart", "count", "join", "backup", "restore")
 """The steps in the order in which they run. Each is a method of Steps."""

@@ -14,13 +14,13 @@ from dataclasses import replace
 import click
 
 import kvstore
+from kvstore.loadtest.fresh_cluster import fresh_cluster
 from loadtests.bench.client import FILL_BATCH, urls_of
 from loadtests.bench.many_keys.jobs import TIMEOUT_S
 from loadtests.bench.optimisations import patches
 from loadtests.bench.optimisations.workloads import WORKLOADS, Runner, Workload
 from loadtests.bench.systems import MeasuredSystem, kvstore_system
 from loadtests.bench.tables import start_markdown
-from loadtests.fresh_cluster import fresh_cluster
 
 WARM_UP_ROUNDS = 8
 """These rounds are not counted. By default, they last until the nodes have flushed the keys of the set-up."""

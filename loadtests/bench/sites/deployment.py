@@ -14,13 +14,13 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 import kvstore
+from kvstore.loadtest.fresh_cluster import LoadCluster
 from kvstore.tools.local.cluster import HOST, PROXIED_PORT_OFFSET, free_layout
 from kvstore.tools.local.tokens import create_offline_token, write_root_token
 from loadtests.bench.client import ETCD_LEASE_S
 from loadtests.bench.sites.calls import Calls, etcd_calls, kvstore_calls
 from loadtests.bench.sites.network import delaying_proxies
 from loadtests.bench.systems import ETCD_PEER_OFFSET, MeasuredSystem, etcd, kvstore_system
-from loadtests.fresh_cluster import LoadCluster
 
 SITES = range(3)
 REMOTE_HTTP_OFFSET = 80

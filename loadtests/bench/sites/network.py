@@ -12,8 +12,8 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from functools import partial
 
+from kvstore.loadtest.fresh_cluster import start_process
 from kvstore.tools.local.cluster import HOST
-from loadtests.fresh_cluster import start_process
 
 CHUNK_BYTES = 1 << 16
 CLOSE_AFTER_S = 0.001

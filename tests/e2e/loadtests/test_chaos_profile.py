@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from loadtests.request_names import is_sent_by
-from loadtests.verdict import LoadTestExitCode
+from kvstore.loadtest.request_names import is_sent_by
+from kvstore.loadtest.verdict import LoadTestExitCode
 from tests.e2e.loadtests.locust_process import run_load_test
 from tests.support.ports import PortBlock
 

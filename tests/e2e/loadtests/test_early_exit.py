@@ -15,7 +15,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from loadtests.verdict import LoadTestExitCode, read_verdict
+from kvstore.loadtest.verdict import LoadTestExitCode, read_verdict
 from tests.e2e.loadtests.locust_process import ROOT, RUN_TIMEOUT_S, locust_command, run_locust
 from tests.support.cluster_harness import clean_environment, is_running, wait_until
 from tests.support.ports import PortBlock

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from loadtests.verdict import LoadTestExitCode
+from kvstore.loadtest.verdict import LoadTestExitCode
 from tests.e2e.loadtests.locust_process import run_locust
 from tests.e2e.verify.faulty_node import FaultyNode
 from tests.support.cluster_harness import ClusterHarness

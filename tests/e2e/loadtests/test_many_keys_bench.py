@@ -6,9 +6,9 @@ from contextlib import nullcontext
 
 import pytest
 
+from kvstore.loadtest.fresh_cluster import fresh_cluster
 from loadtests.bench import systems
 from loadtests.bench.many_keys import bulk, dead, interference, queue, scale
-from loadtests.fresh_cluster import fresh_cluster
 from tests.e2e.loadtests.tables import rows_of
 
 pytestmark = pytest.mark.cluster

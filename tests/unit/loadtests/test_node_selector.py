@@ -6,7 +6,7 @@ import json
 
 from kvstore.backends.cluster.routing.route import Destination
 from kvstore.backends.cluster.routing.table import RoutingTable, decode_overview
-from loadtests.node_selector import AVOID_S, NodeSelector
+from kvstore.loadtest.node_selector import AVOID_S, NodeSelector
 
 GET = ("GET", "/v1/kv/k", {})
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from loadtests.profiles import Profile, soak, spike, steps
+from kvstore.loadtest.profiles import Profile, soak, spike, steps
 
 PROGRESS_POINTS = [progress / 1000 for progress in range(1000)]
 

@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from loadtests.responses import LoadResponse, failure_name, receipt_level_error
+from kvstore.loadtest.responses import LoadResponse, failure_name, receipt_level_error
 
 
 def error_response(status: int, code: str, outcome: str, **headers: str) -> LoadResponse:

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from loadtests.thresholds import (
+from kvstore.loadtest.thresholds import (
     DEFAULT_FILE,
     RequestLimits,
     RequestStats,

@@ -6,13 +6,13 @@ from pathlib import Path
 
 import pytest
 
-from loadtests.thresholds import (
+from kvstore.loadtest.thresholds import (
     RequestLimits,
     RequestStats,
     ThresholdResult,
 )
-from loadtests.verdict import LoadTestExitCode, LoadTestVerdict, print_verdict, read_verdict
-from loadtests.verifier import VerifierResult
+from kvstore.loadtest.verdict import LoadTestExitCode, LoadTestVerdict, print_verdict, read_verdict
+from kvstore.loadtest.verifier import VerifierResult
 
 PASSED = ThresholdResult(RequestStats("r", 1, 0, 1, 1), RequestLimits(), [])
 FAILED = ThresholdResult(RequestStats("r", 1, 0, 9, 9), RequestLimits(5), ["p95_ms"])

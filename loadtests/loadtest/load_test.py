@@ -13,24 +13,25 @@ from typing import Any
 import gevent
 from locust import LoadTestShape, events
 from locust.env import Environment
-from locust.runners import WorkerRunner
+from locust.runners import MasterRunner, WorkerRunner
+from locust.stats import RequestStats as LocustStats
+from locust.stats import StatsError
 
 from kvstore.api.settings.addresses import backend_kind, without_user
 from kvstore.backends.credentials import VARIABLES, Credentials
 from kvstore.client.stores import member_addresses
+from kvstore.loadtest.generator_lag import LagMeter, bottleneck_warning
+from kvstore.loadtest.node_selector import NodeSelector
+from kvstore.loadtest.profiles import DEFAULT_USERS, PROFILES
+from kvstore.loadtest.thresholds import DEFAULT_FILE, RequestStats, Thresholds, check_thresholds, load_thresholds
+from kvstore.loadtest.verdict import LoadTestVerdict, VerifierResult, print_verdict
+from kvstore.loadtest.verifier import BackgroundVerifier
 from kvstore.tools.local.node_process import die_with_parent_hook
-from loadtests.node_selector import NodeSelector
-from loadtests.profiles import PROFILES
-from loadtests.thresholds import DEFAULT_FILE, RequestStats, Thresholds, check_thresholds, load_thresholds
-from loadtests.verdict import LoadTestVerdict, print_verdict
-from loadtests.verifier import BackgroundVerifier, VerifierResult
 
 DEFAULT_NODES = "http://127.0.0.1:7001,http://127.0.0.1:7002,http://127.0.0.1:7003"
 """The addresses of the nodes that `make run` starts."""
 DEFAULT_PROFILE_S = 120.0
 """The duration of a profile if Locust's --run-time is not given."""
-DEFAULT_USERS = 60
-"""The peak number of users if Locust's --users is not given."""
 CSV_FLUSH_WAIT_S = 1.5
 """How long to wait for the consistency check's row to reach the CSV files, which Locust writes once a second."""
 CHECK = "CHECK"
@@ -41,6 +42,7 @@ OPTIONS: dict[str, tuple[Any, str]] = {
     "no-routing": (False, "Send each user's requests to one fixed node, which forwards them as needed."),
     "client-share": (0.5, "The fraction of users, 0 to 1, that use the Python client. The others send plain HTTP."),
     "no-judge": (False, "Only measure. Do not check consistency with `kvstore verify` during the load."),
+    "check-everything": (False, "Also check votes and histories, which leaves votes behind and changes policies."),
     "keys": (1000, "The number of keys that each kind of user reads and writes."),
     "counters": (4, "The number of hot keys that users increment."),
     "locks": (4, "The number of locks that users compete for."),
@@ -51,6 +53,11 @@ OPTIONS: dict[str, tuple[Any, str]] = {
     "verdict": ("", "A file to write the verdict to, as JSON."),
 }
 """The default and help text of each option. Each has an environment variable too, such as LOADTEST_VALUE_BYTES."""
+IS_TARGET_FIXED = "LOADTEST_FIXED_TARGET" in os.environ
+"""True under `kvstore loadtest`, which must know where the keys are in order to remove them."""
+FIXED_OPTIONS = ("nodes", "key_prefix", "check_everything", "thresholds", "verdict")
+"""The options that Locust's web page then cannot change."""
+LAG_FIELD = "kvstore_lag"
 CREDENTIAL_OPTIONS = ("token_file", "ca", "cert", "key")
 """The options that name credential files. They mean the same as in the `kvstore` command."""
 
@@ -76,13 +83,18 @@ class LoadTest:
         """The prefix of all keys and locks of this run. Every run gets a different prefix."""
         self.stop_requested = False
         """Whether SIGTERM has asked the test to stop before its scheduled end."""
+        self.lags: dict[str, tuple[float, float]] = {}
+        """The seconds of load and the slow seconds among them, for each process that generates load."""
+        self.lag = LagMeter()
+        self._measuring_lag: gevent.Greenlet | None = None
+        self._fixed = {name: getattr(self.options, name) for name in (*FIXED_OPTIONS, *CREDENTIAL_OPTIONS)}
 
     @staticmethod
     def for_environment(environment: Environment) -> LoadTest:
         """Return the load test of a Locust environment, and create it on first use."""
-        found = getattr(environment, "kvstore_load_test", None)
+        found: LoadTest | None = getattr(environment, "kvstore_load_test", None)
         if found is None:
-            found = environment.kvstore_load_test = LoadTest(environment)
+            found = vars(environment)["kvstore_load_test"] = LoadTest(environment)
         return found
 
     @property
@@ -119,7 +131,7 @@ class LoadTest:
     @property
     def value(self) -> bytes:
         """The value that the users write."""
-        return b"x" * self.options.value_bytes
+        return b"x" * int(self.options.value_bytes)
 
     @property
     def is_worker(self) -> bool:
@@ -129,25 +141,39 @@ class LoadTest:
     def begin(self) -> None:
         """Start a test with a new key prefix and a new verifier. Locust's web interface can start several tests."""
         self.__dict__.pop("nodes", None)  # The previous test may have used other nodes.
+        self.lag, self.lags = LagMeter(), {}
+        if not isinstance(self.environment.runner, MasterRunner):
+            self._measuring_lag = gevent.spawn(self.lag.run)
         if not self.is_worker:
-            setattr(self.options, RUN_PREFIX_OPTION, f"{self.options.key_prefix}{secrets.token_hex(4)}/")
+            if IS_TARGET_FIXED:
+                vars(self.options).update(self._fixed)
+            setattr(self.options, RUN_PREFIX_OPTION, prefix := f"{self.options.key_prefix}{secrets.token_hex(4)}/")
             self.findings = []
             self.verdict = None
             if not self.options.no_judge:
-                self.verifier = BackgroundVerifier(self.addresses, self.options.run_time, self.credentials)
+                self.verifier = BackgroundVerifier(
+                    self.addresses,
+                    self.options.run_time,
+                    self.credentials,
+                    f"{prefix}verify/",
+                    runs_all=self.options.check_everything,
+                )
         self.prefix = getattr(self.options, RUN_PREFIX_OPTION)
 
     def end(self) -> None:
-        """Wait for the result of the consistency check, and add it as a row to Locust's report."""
-        if self.verifier is None:
+        """Complete the statistics: a worker sends its last ones, and the master waits for the consistency check."""
+        if self._measuring_lag is not None:
+            self._measuring_lag.kill()
+        if isinstance(runner := self.environment.runner, WorkerRunner):
+            # Locust sends the last seconds of a worker's statistics only after the CSV files were written.
+            data: dict[str, Any] = {}
+            self.environment.events.report_to_master.fire(client_id=runner.client_id, data=data)
+            runner.send_message("stats", data)
             return
-        finding = self.verifier.finish()
-        self.verifier = None
-        self.findings = [finding]
-        error = None if finding.verdict == "held" else RuntimeError(f"{finding.verdict}: {finding.detail}")
-        self.environment.events.request.fire(
-            request_type=CHECK, name=finding.check, response_time=0, response_length=0, exception=error, context={}
-        )
+        if (verifier := self.verifier) is not None:
+            self.verifier = None
+            self.findings = [verifier.finish()]
+            _add_check_row(self.environment.stats, self.findings[0])
         if self.options.csv_prefix:
             gevent.sleep(CSV_FLUSH_WAIT_S)
 
@@ -161,11 +187,15 @@ class LoadTest:
         elif all(stats.failures == stats.requests for stats in measured):
             shown = ", ".join(map(without_user, self.addresses))
             problems.append(f"Every request failed. Check that a cluster is running at {shown}.")
-        if self.environment.runner.exceptions:
+        if self.environment.runner is not None and self.environment.runner.exceptions:
             problems.append("Simulated users raised exceptions. See Locust's log or its exceptions CSV file.")
         users = [user.__name__ for user in self.environment.user_classes]
         rows = check_thresholds(self.thresholds, profile, measured, users)
-        self.verdict = LoadTestVerdict(profile, rows, self.findings, problems)
+        lags = self.lags.values() or [(self.lag.seconds, self.lag.slow_seconds)]
+        warning = bottleneck_warning(*max(lags, key=lambda lag: lag[1]))
+        total = self.environment.stats.total
+        seconds = round((total.last_request_timestamp or total.start_time) - total.start_time, 3)
+        self.verdict = LoadTestVerdict(profile, rows, self.findings, problems, [warning] if warning else [], seconds)
         self.environment.process_exit_code = int(self.verdict.exit_code)
         if self.options.verdict:
             self.verdict.write(Path(self.options.verdict))
@@ -184,6 +214,19 @@ class LoadTest:
         ]
 
 
+def _add_check_row(stats: LocustStats, finding: VerifierResult) -> None:
+    """Show the check in Locust's report without counting it as a request.
+
+    Locust divides by the time until the last request, and the check ends long after the load.
+    """
+    row = stats.get(finding.check, CHECK)
+    row.log(0, 0)
+    if finding.verdict != "held":
+        error = StatsError(CHECK, finding.check, f"{finding.verdict}: {finding.detail}", occurrences=1)
+        row.log_error(error.error)
+        stats.errors[CHECK] = error
+
+
 class ProfileShape(LoadTestShape):
     """Sets the number of users over time according to the profile. Without a profile, the number is constant."""
 
@@ -191,6 +234,7 @@ class ProfileShape(LoadTestShape):
 
     def tick(self) -> tuple[int, float] | None:
         """Return the target number of users and the spawn rate per second, or None to end the test."""
+        assert self.runner is not None
         test = LoadTest.for_environment(self.runner.environment)
         users, rate, run_time_s = (getattr(test.options, name) for name in ("num_users", "spawn_rate", "run_time"))
         profile = PROFILES.get(test.options.threshold_profile)
@@ -205,10 +249,12 @@ class ProfileShape(LoadTestShape):
 @events.init_command_line_parser.add_listener
 def add_options(parser: Any) -> None:
     """Add the load test's options to Locust's command line."""
-    group = parser.add_argument_group("kvstore")
     for name, (default, text) in OPTIONS.items():
         settings = {"action": "store_true"} if default is False else {"type": type(default), "default": default}
-        group.add_argument(f"--{name}", env_var=f"LOADTEST_{name.replace('-', '_').upper()}", help=text, **settings)
+        field = name.replace("-", "_")
+        is_shown = not (IS_TARGET_FIXED and field in FIXED_OPTIONS)
+        variable = f"LOADTEST_{field.upper()}"
+        parser.add_argument(f"--{name}", env_var=variable, help=text, include_in_web_ui=is_shown, **settings)
     for name in CREDENTIAL_OPTIONS:
         text = f"Use this file instead of the one in {VARIABLES[name]}."
         parser.add_argument(f"--{name.replace('_', '-')}", metavar="FILE", help=text, include_in_web_ui=False)
@@ -245,10 +291,22 @@ def on_test_stop(environment: Environment, **_: Any) -> None:
     LoadTest.for_environment(environment).end()
 
 
+@events.report_to_master.add_listener
+def on_report_to_master(data: dict[str, Any], **_: Any) -> None:
+    if _current_test is not None:
+        data[LAG_FIELD] = _current_test.lag.seconds, _current_test.lag.slow_seconds
+
+
+@events.worker_report.add_listener
+def on_worker_report(client_id: str, data: dict[str, Any], **_: Any) -> None:
+    if _current_test is not None and LAG_FIELD in data:
+        _current_test.lags[client_id] = data[LAG_FIELD]
+
+
 @events.quitting.add_listener
 def on_quitting(environment: Environment, **_: Any) -> None:
     test = LoadTest.for_environment(environment)
-    if not test.is_worker:
+    if not test.is_worker and environment.runner is not None:
         environment.runner.stop()  # The runner is still running if the test was interrupted.
         test.evaluate()
 

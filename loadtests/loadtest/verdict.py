@@ -6,6 +6,7 @@ import sys
 from collections.abc import Iterator
 from enum import IntEnum
 from pathlib import Path
+from typing import Literal
 
 import msgspec
 from msgspec import Struct, field
@@ -13,13 +14,21 @@ from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
-from loadtests.thresholds import ThresholdResult
-from loadtests.verifier import VerifierResult
+from kvstore.loadtest.thresholds import ThresholdResult
 
 GOOD = "green"
 BAD = "bold red"
 WIDTH = 120
 """The width of the table when the output is not a terminal."""
+CheckVerdict = Literal["held", "violated", "undecided"]
+
+
+class VerifierResult(Struct, frozen=True):
+    """The result of the consistency check that ran during a load test."""
+
+    check: str
+    verdict: CheckVerdict
+    detail: str = field(name="words")
 
 
 class LoadTestExitCode(IntEnum):
@@ -39,6 +48,10 @@ class LoadTestVerdict(Struct, frozen=True):
     findings: list[VerifierResult]
     problems: list[str] = field(default_factory=list, name="troubles")
     """Problems with the test run itself. Any problem makes the test inconclusive."""
+    warnings: list[str] = field(default_factory=list)
+    """Reasons to doubt the figures. They do not change the exit code."""
+    seconds: float = 0.0
+    """The time from the start of the load to its last response."""
 
     @property
     def exit_code(self) -> LoadTestExitCode:
@@ -62,7 +75,7 @@ def read_verdict(path: Path) -> LoadTestVerdict:
 
 
 def print_verdict(verdict: LoadTestVerdict) -> None:
-    """Print a table of the measurements and their limits, followed by the consistency check and any problems."""
+    """Print a table of the measurements and their limits, then the consistency check, any problems and a summary."""
     table = Table(title=f"thresholds, profile {verdict.profile or 'none'}: measured / limit", title_justify="left")
     table.add_column("request", overflow="fold")
     for column in ("requests", "failed %", "p95 ms", "p99 ms"):
@@ -78,6 +91,16 @@ def print_verdict(verdict: LoadTestVerdict) -> None:
         console.print(f"{finding.check}:", status, Text(finding.detail))
     for problem in verdict.problems:
         console.print(Text(problem, BAD))
+    for warning in verdict.warnings:
+        console.print(Text(f"Warning: {warning}", "yellow"))
+    console.print(Text(_summary(verdict), BAD if verdict.exit_code else GOOD))
+
+
+def _summary(verdict: LoadTestVerdict) -> str:
+    requests = sum(row.measured.requests for row in verdict.rows)
+    failures = sum(row.measured.failures for row in verdict.rows)
+    rate = f" in {verdict.seconds:.0f} s, {requests / verdict.seconds:,.0f} a second" if verdict.seconds else ""
+    return f"{verdict.exit_code.name.capitalize()}: {requests:,} requests{rate}, {failures:,} failed"
 
 
 def _cells(row: ThresholdResult) -> Iterator[Text]:

@@ -10,14 +10,15 @@ import shutil
 import sys
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any, Literal
+from typing import Any
 
 import gevent
 from gevent import subprocess
-from msgspec import Struct, field
 
-from kvstore.backends.credentials import NO_CREDENTIALS, Credentials
+from kvstore.backends.credentials import Credentials
+from kvstore.loadtest.verdict import CheckVerdict, VerifierResult
 from kvstore.tools.local.cluster import plain_environment
+from kvstore.tools.verify.plan import WORKLOADS
 
 ROUND_S = 10
 """How long one round of `kvstore verify` sends requests. Its final reads, clean-up and analysis take extra time."""
@@ -25,30 +26,27 @@ RATE = 60
 """The maximum operations per second of `kvstore verify`. The rate is low because Locust generates the load."""
 LAST_ROUND_TIMEOUT_S = 170.0
 """How long to wait for the running round of `kvstore verify` after the load has ended."""
+INTRUSIVE_WORKLOADS = ("vote", "history")
+"""A decided vote cannot be deleted, and a history needs a change of the policies, so these run only on request."""
 CHECK_NAME = "promises"
 """The name of the consistency check in Locust's report and in verdict.json."""
 OUTCOMES = ("ok", "conflict", "fail", "unknown")
-CheckVerdict = Literal["held", "violated", "undecided"]
 _VERDICTS: dict[int, CheckVerdict] = {0: "held", 9: "violated"}
 """The verdict for each exit code of `kvstore verify`. Any other exit code means "undecided"."""
-
-
-class VerifierResult(Struct, frozen=True):
-    """The result of the consistency check that ran during a load test."""
-
-    check: str
-    verdict: CheckVerdict
-    detail: str = field(name="words")
 
 
 class BackgroundVerifier:
     """Runs rounds of `kvstore verify` in a greenlet for the duration of one load test."""
 
-    def __init__(self, nodes: Sequence[str], seconds: float | None, credentials: Credentials = NO_CREDENTIALS) -> None:
+    def __init__(
+        self, nodes: Sequence[str], seconds: float | None, credentials: Credentials, prefix: str, *, runs_all: bool
+    ) -> None:
         """Start the first round. `seconds` is the duration of the load test, or None if the duration is unknown."""
+        workloads = [name for name in WORKLOADS if runs_all or name not in INTRUSIVE_WORKLOADS]
         round_s = max(1, round(min(seconds or ROUND_S, ROUND_S)))
         self._command = [sys.executable, "-P", "-m", "kvstore", "verify", "-o", "json"]
         self._command += ["--rate", str(RATE), "--time", f"{round_s}s"]
+        self._command += [f"--prefix={prefix}", "--workload", ",".join(workloads)]
         self._environment = {
             **plain_environment(),
             **credentials.as_environment(),
@@ -56,7 +54,6 @@ class BackgroundVerifier:
         }
         self._is_stopping = False
         self._operations = 0
-        self._rounds = 0
         self._failed_rounds: list[VerifierResult] = []
         """The results of the rounds that found a violation or were undecided."""
         self._running = gevent.spawn(self._run)
@@ -75,9 +72,7 @@ class BackgroundVerifier:
         worst = sorted(self._failed_rounds, key=lambda result: result.verdict != "violated")
         if worst:
             return worst[0]
-        return VerifierResult(
-            CHECK_NAME, "held", f"{self._operations:,} operations in {self._rounds} rounds of kvstore verify"
-        )
+        return VerifierResult(CHECK_NAME, "held", f"in {self._operations:,} operations of kvstore verify")
 
     def _run(self) -> None:
         while not self._is_stopping:
@@ -89,9 +84,10 @@ class BackgroundVerifier:
                 finally:
                     process.kill()
             self._record_round(process.returncode, out.decode(errors="replace"), err.decode(errors="replace"))
+            if process.returncode not in _VERDICTS:
+                gevent.sleep(1)  # A round that cannot start would otherwise be repeated without a pause.
 
     def _record_round(self, code: int, out: str, err: str) -> None:
-        self._rounds += 1
         try:
             output: dict[str, Any] = json.loads(out)
         except ValueError:

@@ -10,6 +10,10 @@ from collections.abc import Callable, Mapping
 
 Profile = Callable[[float, int], int]
 
+DEFAULT_USERS = 60
+"""The peak number of users if none is given."""
+LEVELS = "levels"
+"""The name of the profile that compares the consistency levels. It does not use Locust."""
 STEPS = 5
 SPIKE_FROM = 0.4
 SPIKE_TO = 0.6

@@ -27,8 +27,6 @@ from kvstore.tools.local.cluster import (
 )
 from kvstore.tools.local.node_process import NodePlan, NodeProcess, die_with_parent_hook
 
-LOCUST_OFFSET = 70
-"""The port of the Locust master, relative to the base port. It lies between the nodes' HTTP and peer ports."""
 RESTART_AFTER_S = 2.0
 """How long a killed node stays down before it is restarted."""
 RESTART_TIMEOUT_S = 60.0

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 
-from loadtests.responses import CONFLICTS
+from kvstore.loadtest.responses import CONFLICTS
 
 MIXES: Mapping[str, Mapping[str, int]] = {
     "ReadMostlyUser": {

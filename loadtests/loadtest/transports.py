@@ -13,7 +13,8 @@ import json
 import time
 from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
-from typing import Any, Protocol
+from typing import Any, Protocol, cast
+from urllib.parse import quote
 
 import gevent
 from locust.contrib.fasthttp import FastHttpSession
@@ -25,9 +26,8 @@ from kvstore.backends.store import CallOptions
 from kvstore.client.stores import store_for_address
 from kvstore.client.sync.background_loop import BackgroundLoop
 from kvstore.errors import ConditionFailed, KvstoreError, LockHeld, LockLost
-from kvstore.values import Delete, Get, LockLease, Put, Value
-from loadtests.load_test import LoadTest
-from loadtests.responses import (
+from kvstore.loadtest.load_test import LoadTest
+from kvstore.loadtest.responses import (
     CONFLICTS,
     OUTCOME_TEXTS,
     RETRY_LATER,
@@ -37,6 +37,7 @@ from loadtests.responses import (
     receipt_level_error,
     requested_level,
 )
+from kvstore.values import Consistency, Delete, Get, LockLease, Put, Value
 
 BACK_OFF_S_MAX = 5.0
 VersionedValue = tuple[bytes, str | None]
@@ -82,11 +83,11 @@ class HttpTransport:
         self._send_for_key(name, key)
 
     def list(self, name: str, prefix: str, limit: int) -> None:
-        self._send(name, f"/v1/kv?prefix={prefix}&limit={limit}&consistency={requested_level(name)}")
+        self._send(name, f"/v1/kv?prefix={_escaped(prefix)}&limit={limit}&consistency={requested_level(name)}")
 
     def acquire(self, name: str, lock: str, owner: str, ttl_s: float, wait_s: float) -> LockLease | None:
         body = json.dumps({"owner": owner, "ttl": f"{ttl_s}s", "wait": f"{wait_s}s"}).encode()
-        response = self._send(name, f"/v1/locks/{lock}", data=body, headers=JSON, expected=(201,), waits=True)
+        response = self._send(name, f"/v1/locks/{_escaped(lock)}", data=body, headers=JSON, expected=(201,), waits=True)
         if response.status != 201:
             return None
         grant = json.loads(response.body)
@@ -94,23 +95,24 @@ class HttpTransport:
 
     def renew(self, name: str, lease: LockLease) -> None:
         body = json.dumps({"token": lease.token}).encode()
-        self._send(name, f"/v1/locks/{lease.name}", data=body, headers=JSON, expected=(200, 410))
+        self._send(name, f"/v1/locks/{_escaped(lease.name)}", data=body, headers=JSON, expected=(200, 410))
 
     def release(self, name: str, lease: LockLease) -> None:
-        self._send(name, f"/v1/locks/{lease.name}", headers={"KV-Lock-Token": lease.token}, expected=(200, 410))
+        headers = {"KV-Lock-Token": lease.token}
+        self._send(name, f"/v1/locks/{_escaped(lease.name)}", headers=headers, expected=(200, 410))
 
     def close(self) -> None:
         """Do nothing, because Locust owns the HTTP session."""
 
     def _send_for_key(self, name: str, key: str, **options: Any) -> LoadResponse:
-        return self._send(name, f"/v1/kv/{key}?consistency={requested_level(name)}", **options)
+        return self._send(name, f"/v1/kv/{_escaped(key)}?consistency={requested_level(name)}", **options)
 
     def _send(
         self,
         name: str,
         target: str,
         *,
-        data: bytes | None = None,
+        data: Any = None,
         headers: Mapping[str, str] | None = None,
         expected: tuple[int, ...] = (200,),
         waits: bool = False,
@@ -173,8 +175,9 @@ class ClientTransport:
         self._call(name, partial(self._store.page, prefix, None, limit, _call_options(name)))
 
     def acquire(self, name: str, lock: str, owner: str, ttl_s: float, wait_s: float) -> LockLease | None:
-        arguments = {"owner": owner, "ttl_s": ttl_s, "wait_s": wait_s, "permits": 1, "timeout_s": None}
-        return self._call(name, partial(self._store.acquire, lock, **arguments))
+        acquire = partial(self._store.acquire, lock, owner=owner, ttl_s=ttl_s, wait_s=wait_s, permits=1, timeout_s=None)
+        lease: LockLease | None = self._call(name, acquire)
+        return lease
 
     def renew(self, name: str, lease: LockLease) -> None:
         self._call(name, partial(self._store.renew, lease.name, lease.token, timeout_s=None))
@@ -219,5 +222,9 @@ class ClientTransport:
         return await call()
 
 
+def _escaped(name: str) -> str:
+    return quote(name, safe="")
+
+
 def _call_options(name: str) -> CallOptions:
-    return CallOptions(requested_level(name))
+    return CallOptions(cast(Consistency, requested_level(name)))

@@ -6,14 +6,14 @@ import difflib
 import itertools
 from collections.abc import Iterable, Mapping
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Any
 
 import msgspec
 from msgspec import Meta, Struct, field
 
 from kvstore.api.settings.text_files import read_toml
-from loadtests.profiles import PROFILES
-from loadtests.request_names import REQUESTS_BY_USER, is_sent_by
+from kvstore.loadtest.profiles import PROFILES
+from kvstore.loadtest.request_names import REQUESTS_BY_USER, is_sent_by
 
 DEFAULT_FILE = Path(__file__).with_name("thresholds.toml")
 
@@ -45,7 +45,7 @@ class Thresholds(ThresholdSection, forbid_unknown_fields=True):
         The profile's limits override the common ones. Within each, a request's own limits override those of `any`.
         """
         section = self.profiles.get(profile, ThresholdSection())
-        merged = {}
+        merged: dict[str, Any] = {}
         for limits in filter(None, (self.any, self.requests.get(name), section.any, section.requests.get(name))):
             merged |= msgspec.to_builtins(limits)
         return RequestLimits(**merged)

@@ -7,11 +7,12 @@ import random
 
 import gevent
 from locust import FastHttpUser, between, task
+from locust.env import Environment
 
+from kvstore.loadtest.load_test import LoadTest
+from kvstore.loadtest.request_names import MIXES
+from kvstore.loadtest.transports import ClientTransport, HttpTransport, UserTransport
 from kvstore.values import Fence, Put
-from loadtests.load_test import LoadTest
-from loadtests.request_names import MIXES
-from loadtests.transports import ClientTransport, HttpTransport, UserTransport
 
 CONNECT_TIMEOUT_S = 2.0
 RESPONSE_TIMEOUT_S = 15.0
@@ -37,7 +38,7 @@ class KvUser(FastHttpUser):
     network_timeout = RESPONSE_TIMEOUT_S
     wait_time = between(0.02, 0.2)
 
-    def __init__(self, environment) -> None:
+    def __init__(self, environment: Environment) -> None:
         self.load_test = LoadTest.for_environment(environment)
         self.number = next(_numbers)
         self.host = self.load_test.nodes.default_node(self.number)
