@@ -29,7 +29,9 @@ option = partial(common.option, variable_prefix="KVSTORE_LOADTEST_")
     help="The shape of the load, or `levels` to compare the consistency levels. [default: steps, constant with --web]",
 )
 @option("--time", "seconds", type=DURATION, default="2m", help="The duration of the load.")
-@option("--users", type=click.IntRange(1), help="The number of simulated users at the peak. [default: 60]")
+@option(
+    "--users", type=click.IntRange(1), help="The number of simulated users at the peak. [default: 60, 10 for levels]"
+)
 @option("--local", is_flag=True, help="Test a temporary cluster of three nodes on this machine.")
 @option("--prefix", default="load/", help="Each run writes only under a new folder in this prefix.")
 @option("--processes", type=click.IntRange(1), default=1, help="The number of processes that generate the load.")

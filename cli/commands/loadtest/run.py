@@ -13,8 +13,9 @@ from pathlib import Path
 
 import click
 
-from kvstore.api.settings.addresses import HostPort
+from kvstore.api.settings.addresses import HostPort, backend_kind
 from kvstore.backends.credentials import NO_CREDENTIALS
+from kvstore.cli.commands.loadtest.levels import run_levels
 from kvstore.cli.common.errors import CommandFailed, advice_for
 from kvstore.cli.common.global_options import CliOptions
 from kvstore.cli.common.terminal.output import note
@@ -23,7 +24,7 @@ from kvstore.errors import KvstoreError
 from kvstore.loadtest.fresh_cluster import LoadCluster, fresh_cluster
 from kvstore.loadtest.locust_run import LocustFailed, LocustPlan, run_locust, run_worker
 from kvstore.loadtest.own_keys import Target, check_access, remove_keys
-from kvstore.loadtest.profiles import DEFAULT_USERS
+from kvstore.loadtest.profiles import DEFAULT_USERS, LEVELS
 from kvstore.loadtest.thresholds import DEFAULT_FILE, load_thresholds
 from kvstore.loadtest.verdict import print_verdict
 from kvstore.tools.errors import describe_error
@@ -54,12 +55,21 @@ def run_load_test(
         return run_worker(join, processes, options.credentials)
     profile = profile or ("" if web else "steps")
     try:
-        load_thresholds(thresholds := thresholds or DEFAULT_FILE, profile)
+        load_thresholds(thresholds := thresholds or DEFAULT_FILE, "" if profile == LEVELS else profile)
     except ValueError as error:
         raise click.BadParameter(str(error), param_hint="--thresholds") from error
+    if profile == LEVELS and not local and (options.chosen_file() or backend_kind(options.members) != "cluster"):
+        raise click.UsageError(
+            "Not supported: --profile levels needs a kvstore cluster, because a local file and etcd have no R and W "
+            "to choose. Give the addresses of nodes, or use --local."
+        )
     prefix += f"{secrets.token_hex(4)}/"
-    with _local_target(prefix, base_port) if local else _own_target(options, prefix) as (target, cluster):
+    with _local_target(prefix, base_port) if local else _own_target(options, prefix, profile) as (target, cluster):
         report_dir = _create_report_directory(report, profile or "web")
+        if profile == LEVELS:
+            return asyncio.run(
+                run_levels(target, seconds=seconds, users=users, report_dir=report_dir, output=options.output)
+            )
         plan = LocustPlan(
             target, profile, seconds, users or DEFAULT_USERS, report_dir, thresholds.absolute(),
             processes, web_port if web else None, listen, workers, locust,
@@ -95,12 +105,12 @@ def _local_target(prefix: str, base_port: int | None) -> Iterator[tuple[Target, 
 
 
 @contextmanager
-def _own_target(options: CliOptions, prefix: str) -> Iterator[tuple[Target, LoadCluster | None]]:
+def _own_target(options: CliOptions, prefix: str, profile: str) -> Iterator[tuple[Target, LoadCluster | None]]:
     """Check that the user's store can be tested, and remove the test's keys afterwards."""
     file = options.chosen_file()
     target = Target((f"file:{Path(file).absolute()}",) if file else options.members, options.credentials, prefix)
     try:
-        asyncio.run(check_access(target))
+        asyncio.run(check_access(target, needs_locks=profile != LEVELS))
     except KvstoreError as error:
         reason = "; ".join(filter(None, (describe_error(error).rstrip("."), advice_for(error))))
         raise CommandFailed(f"Cannot run the load test under {prefix!r}. {reason}") from None

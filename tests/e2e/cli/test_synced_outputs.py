@@ -117,6 +117,7 @@ def unsynced(work: Path) -> set[Path]:
         extended("copy $KVSTORE_ENDPOINTS copy.db --prefix few/"),
         extended("copy $KVSTORE_ENDPOINTS copy.kvbackup"),
         extended("--file new.db put a 1"),
+        extended("loadtest --profile levels --time 1s --report new/levels"),
         extended("verify --time 1s --workload register --data new/runs > report"),
     ],
 )

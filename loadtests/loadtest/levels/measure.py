@@ -1,0 +1,213 @@
+"""Sends the writes and the reads of a run."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AsyncExitStack, suppress
+from dataclasses import dataclass
+from itertools import count, permutations, product, starmap
+
+from kvstore.backends.credentials import Credentials
+from kvstore.client.async_client import AsyncClient
+from kvstore.client.stores import store_for_address
+from kvstore.errors import KvstoreError
+from kvstore.loadtest.levels.choices import Choice, choices_for
+from kvstore.loadtest.levels.members import Members
+from kvstore.loadtest.levels.samples import Samples, is_violation, percentile
+from kvstore.values import Value, Written
+
+USERS = 10
+PROBE_INTERVAL_S = 0.1
+"""The shortest mean time between a user's writes. Ten users send at most about 100 writes and 100 reads a second."""
+TIMEOUT_S = 5.0
+WRITES_PER_KEY = 10
+"""Most writes replace a value, as in an application, and the keys still spread over all partitions."""
+DELAY_FACTORS = (0, 0.5, 1, 3)
+"""The delays as multiples of the replication time."""
+REPLICATION_MS_MIN = 2.0
+"""Timers have a resolution of one millisecond, so shorter replication times would give equal delays."""
+REPLICATION_MS_MAX = 2000.0
+"""The calibration stops waiting for a write after this time, because the nodes may be partitioned."""
+CALIBRATION_WRITES = 6
+"""The writes at each node. They must include a deferred write, which takes several round trips to spread."""
+POLL_INTERVAL_S = 0.001
+
+
+@dataclass(frozen=True)
+class _Probe:
+    """One write, and the only read that checks it. A second read could find a replica that the first had repaired."""
+
+    choice: Choice
+    delay_ms: int
+    writer: str
+    reader: str
+
+
+@dataclass
+class _Key:
+    name: str
+    writes: int = 0
+
+
+class _User:
+    """A sequence of requests with its own connections, and its own keys for each choice and writing node."""
+
+    def __init__(self, clients: dict[str, AsyncClient], prefix: str) -> None:
+        self.clients = clients
+        self._names = (f"{prefix}{number}" for number in count())
+        self._keys: dict[tuple[Choice, str], _Key] = {}
+
+    def take_key(self, probe: _Probe) -> _Key:
+        """Return a key for the probe. It is used again only after keep_key()."""
+        return self._keys.pop((probe.choice, probe.writer), None) or _Key(next(self._names))
+
+    def keep_key(self, probe: _Probe, key: _Key) -> None:
+        if key.writes < WRITES_PER_KEY:
+            self._keys[probe.choice, probe.writer] = key
+
+
+class Measurement:
+    """One run. `samples` has what was measured so far, also after run() has been cancelled."""
+
+    def __init__(self, members: Members, credentials: Credentials, prefix: str) -> None:
+        self.samples = Samples()
+        self._members = members
+        self._credentials = credentials
+        self._prefix = f"{prefix}levels/"
+        self._pairs = list(permutations(members.addresses, 2)) or list(_ring(list(members.addresses)))
+        self._is_stopping = False
+
+    async def run(self, seconds: float, users: int, show_progress: Callable[[float], None]) -> None:
+        """Measure for `seconds`, but at least until each choice has been tried at each delay.
+
+        `show_progress` is called with the elapsed seconds.
+        """
+        task = asyncio.create_task(self._run(seconds, users, show_progress))
+        try:
+            await asyncio.shield(task)
+        except asyncio.CancelledError:
+            # An abandoned write could arrive after the caller has removed the keys, so the requests may finish.
+            self._is_stopping = True
+            await task
+            raise
+        self.samples.is_complete = True
+
+    async def _run(self, seconds: float, user_count: int, show_progress: Callable[[float], None]) -> None:
+        samples = self.samples
+        async with AsyncExitStack() as stack:
+            users = [_User(await self._connect(stack), f"{self._prefix}{number}/") for number in range(user_count)]
+            await asyncio.gather(*(self._warm_up(client) for user in users for client in user.clients.values()))
+            samples.replication_ms = await self._replication_ms(users[0])
+            unit_ms = max(samples.replication_ms or 0, REPLICATION_MS_MIN)
+            samples.delays_ms = tuple(round(float(f"{factor * unit_ms:.2g}")) for factor in DELAY_FACTORS)
+            began_s, began_cpu_s = time.perf_counter(), time.process_time()
+            probes = self._schedule(began_s + seconds)
+
+            async def work(user: _User) -> None:
+                await asyncio.sleep(random.uniform(0, PROBE_INTERVAL_S))
+                for probe in probes:
+                    next_s = time.perf_counter() + PROBE_INTERVAL_S * random.uniform(0.5, 1.5)
+                    await self._send(user, probe)
+                    show_progress(time.perf_counter() - began_s)
+                    await asyncio.sleep(next_s - time.perf_counter())
+
+            await asyncio.gather(*map(work, users))
+            samples.seconds, samples.cpu_seconds = time.perf_counter() - began_s, time.process_time() - began_cpu_s
+            await asyncio.sleep(samples.delays_ms[-1] / 1000)  # The last writes must spread before they are removed.
+
+    async def _connect(self, stack: AsyncExitStack) -> dict[str, AsyncClient]:
+        """Return a client for each node. It uses no other node, and does not hide a failure behind retries."""
+        return {
+            name: await stack.enter_async_context(
+                AsyncClient(store_for_address(url, self._credentials, timeout_s=TIMEOUT_S, routing=False, retry=False))
+            )
+            for name, url in self._members.addresses.items()
+        }
+
+    async def _warm_up(self, client: AsyncClient) -> None:
+        """Open the connection, so that no measured request includes a handshake."""
+        with suppress(KvstoreError):
+            await client.get(f"{self._prefix}warm-up", consistency="weak")
+
+    async def _replication_ms(self, user: _User) -> float | None:
+        """Return the time after which 90% of writes with w=1 are visible at another node, or None if all fail."""
+        times_ms: list[float] = []
+
+        async def time_pair(writer: str, reader: str) -> None:
+            with suppress(KvstoreError):
+                for number in range(CALIBRATION_WRITES):
+                    if self._is_stopping:
+                        return
+                    key = f"{self._prefix}calibration/{writer}/{number}"
+                    times_ms.append(await _invisible_ms(user.clients[writer], user.clients[reader], key))
+
+        await asyncio.gather(*starmap(time_pair, _ring(list(user.clients))))
+        return percentile(times_ms, 90)
+
+    def _schedule(self, end_s: float) -> Iterator[_Probe]:
+        """Yield rounds of all choices and delays in random order, so that a drift in load affects all alike."""
+        cases = list(enumerate(product(choices_for(self._members.n), self.samples.delays_ms)))
+        for round_number in count():
+            random.shuffle(cases)
+            for offset, (choice, delay_ms) in cases:
+                if self._is_stopping or (round_number and time.perf_counter() >= end_s):
+                    return
+                yield _Probe(choice, delay_ms, *self._pairs[(round_number + offset) % len(self._pairs)])
+
+    async def _send(self, user: _User, probe: _Probe) -> None:
+        choice, key = probe.choice, user.take_key(probe)
+        samples = self.samples.choices[choice]
+        w, r = (choice.w, choice.r) if choice.level == "weak" else (None, None)
+        key.writes += 1
+        try:
+            began_s = time.perf_counter()
+            written = await user.clients[probe.writer].put(key.name, str(key.writes), consistency=choice.level, w=w)
+            acknowledged_s = time.perf_counter()
+            samples.write_ms.append(1000 * (acknowledged_s - began_s))
+            if probe.delay_ms:
+                await asyncio.sleep(probe.delay_ms / 1000)
+                self.samples.late_ms.append(1000 * (time.perf_counter() - acknowledged_s) - probe.delay_ms)
+            began_s = time.perf_counter()
+            value = await user.clients[probe.reader].get(key.name, consistency=choice.level, r=r)
+            samples.read_ms.append(1000 * (time.perf_counter() - began_s))
+        except KvstoreError as error:  # The key is not used again, because a failed write may still replace its value.
+            samples.errors[error.code] += 1
+            return
+        self._record(probe, key, written, value)
+        user.keep_key(probe, key)
+
+    def _record(self, probe: _Probe, key: _Key, written: Written, value: Value | None) -> None:
+        samples = self.samples.choices[probe.choice]
+        is_stale = value is None or value.value != str(key.writes).encode()
+        if is_stale and is_violation(probe.choice, written, value):
+            samples.violations += 1
+            found = f"version {value.version}" if value else "no value"
+            samples.first_violation = samples.first_violation or (
+                f"{probe.writer} acknowledged version {written.version} of {key.name}, and a read at {probe.reader} "
+                f"{probe.delay_ms} ms later returned {found}"
+            )
+        # An address can be that of a load balancer, so only the receipts say which nodes received the requests.
+        if value and value.receipt and written.receipt and value.receipt.coordinator == written.receipt.coordinator:
+            self.samples.same_node_reads += 1
+            if probe.writer != probe.reader and not is_stale:
+                return
+        samples.reads[probe.delay_ms] += 1
+        samples.stale[probe.delay_ms] += is_stale
+
+
+def _ring(names: Sequence[str]) -> Iterator[tuple[str, str]]:
+    return zip(names, [*names[1:], names[0]], strict=True)
+
+
+async def _invisible_ms(writer: AsyncClient, reader: AsyncClient, key: str) -> float:
+    """Write a new key, and return the time from the acknowledgement to the start of the first read that finds it."""
+    await writer.put(key, "", consistency="weak")
+    acknowledged_s = time.perf_counter()
+    while (waited_ms := 1000 * (time.perf_counter() - acknowledged_s)) < REPLICATION_MS_MAX:
+        if await reader.get(key, consistency="weak") is not None:
+            break
+        await asyncio.sleep(POLL_INTERVAL_S)
+    return waited_ms
