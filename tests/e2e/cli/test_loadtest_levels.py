@@ -79,11 +79,11 @@ def test_choices_differ_between_distant_nodes_found_from_one_endpoint(tmp_path):
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("bug", ["lost-write", "stale-read"])
-def test_broken_quorum_is_a_violation(tmp_path, bug):
+@pytest.mark.parametrize(("bug", "users"), [("lost-write", "40"), ("stale-read", "4")])
+def test_broken_quorum_is_a_violation(tmp_path, bug, users):
     with ClusterHarness(tmp_path) as cluster, ExitStack() as stack:
         nodes = [stack.enter_context(FaultyNode(url, bug)) for url in cluster.endpoints]
-        run = Cli([node.url for node in nodes])(*levels(tmp_path, "8"), "--users", "4")
+        run = Cli([node.url for node in nodes])(*levels(tmp_path, "8"), "--users", users)
     assert run.code == 9, (run.out, run.err)
     assert b"VIOLATED: Reads were stale although R + W > N" in run.out
     _, choices = saved(tmp_path)
