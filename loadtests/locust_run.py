@@ -15,7 +15,7 @@ from kvstore.cli.common.global_options import CliOptions
 @click.command(
     params=loadtest_command.params,
     help=loadtest_command.help,
-    context_settings={"default_map": {"local": True, "processes": 2}},
+    context_settings={"default_map": {"local": True, "profile": "steps", "processes": 2}},
 )
 @click.pass_context
 def main(context: click.Context, /, **given: Any) -> None:

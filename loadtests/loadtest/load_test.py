@@ -241,6 +241,8 @@ class ProfileShape(LoadTestShape):
         total_s = float(run_time_s or (DEFAULT_PROFILE_S if profile else "inf"))
         progress = self.get_run_time() / total_s
         if test.stop_requested or progress >= 1:
+            if isinstance(self.runner, MasterRunner):
+                self.runner.stop()  # Locust would stop the workers only after the check, and lose their last requests.
             return None
         users = int(users or DEFAULT_USERS)
         return (users, float(rate or users)) if profile is None else (profile(progress, users), float(users))

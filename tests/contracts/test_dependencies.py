@@ -15,9 +15,9 @@ IMPORT = re.compile(r"^ *(?:import ([\w.]+)(?: as \w+)?(?:  #.*)?$|from ([\w.]+)
 def third_party_imports(*, adapters):
     modules = {
         plain or from_module
-        for package in ("kvstore", "cli", "cluster", "storage")
+        for package in ("kvstore", "cli", "cluster", "storage", "loadtests/loadtest")
         for path in (ROOT / package).rglob("*.py")
-        if path.is_relative_to(ROOT / "kvstore/integrations") == adapters
+        if any(path.is_relative_to(ROOT / name) for name in ("kvstore/integrations", "loadtests")) == adapters
         for plain, from_module in IMPORT.findall(path.read_text(encoding="utf-8"))
     }
     built_in = {"", "kvstore", "typing_extensions", *sys.stdlib_module_names}  # Only type checkers import the third.

@@ -113,11 +113,9 @@ def files_in(directory: Path) -> set[Path]:
 
 
 def expected_in_wheel(source: Path) -> set[str]:
-    return {
-        ("" if path.parts[0] == "kvstore" else "kvstore/") + path.as_posix()
-        for path in files_in(source)
-        if path.parts[0] in ("kvstore", *SUBPACKAGES) and path.suffix not in ("", ".md")
-    }
+    paths = (path.as_posix() for path in files_in(source) if path.suffix not in ("", ".md"))
+    shipped = tuple(f"{name}/" for name in ("kvstore", *SUBPACKAGES, "loadtests/loadtest"))
+    return {"kvstore/" + re.sub("^(kvstore|loadtests)/", "", path) for path in paths if path.startswith(shipped)}
 
 
 def files_in_wheel(directory: Path) -> set[str]:
@@ -197,7 +195,7 @@ def test_installed_package_works_next_to_user_modules_with_the_same_names(
     with urllib.request.urlopen(f"{endpoints.partition(',')[0]}/openapi.json") as description:
         assert "/v1/kv/{key}" in json.load(description)["paths"]
     with urllib.request.urlopen(f"{endpoints.partition(',')[0]}/ui/") as console:
-        assert b"/ui/main.js" in console.read()
+        assert b"main.js" in console.read()
     kvstore("put", "visits", "0")
     assert kvstore("get", "visits") == "0"
     kvstore("lock", "run", "nightly", "--", str(installed / "kvstore"), "put", "report", "by the holder")

@@ -103,7 +103,7 @@ def test_signal_handling_module_imports_nothing_slow() -> None:
 
 @pytest.mark.parametrize(
     ("typed", "offered"),
-    [("kvstore lo", {"lock"}), ("kvstore lock re", {"release", "renew"}), ("kvstore get k --consistency w", {"weak"})],
+    [("kvstore loc", {"lock"}), ("kvstore lock re", {"release", "renew"}), ("kvstore get k --consistency w", {"weak"})],
 )
 def test_shell_completion_offers_commands_and_choices(typed: str, offered: set[str]) -> None:
     *words, prefix = typed.split()

@@ -1,0 +1,41 @@
+"""`kvstore loadtest` rejects wrong options before it starts anything. tests/e2e/loadtests has the runs."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+
+import pytest
+
+from tests.support.cli_runner import Cli
+from tests.support.cluster_harness import clean_environment
+
+
+@pytest.mark.parametrize(
+    ("arguments", "words"),
+    [
+        ("--profile chaos", "--profile chaos needs --local"),
+        ("--local --endpoints http://127.0.0.1:9", "--local cannot be combined with --endpoints"),
+        ("--profile levels --web", "--profile levels cannot be combined with --web"),
+        ("--join 127.0.0.1:9 --users 5", "--join cannot be combined with --users"),
+    ],
+)
+def test_wrong_combination_is_a_usage_error(tmp_path, arguments: str, words: str) -> None:
+    result = Cli([f"file:{tmp_path}/store.db"])("loadtest", *arguments.split())
+    assert (result.code, words in result.err) == (2, True), result.err
+    assert list(tmp_path.iterdir()) == []
+
+
+def test_missing_extra_is_named() -> None:
+    program = "import sys; sys.modules['locust'] = None; from kvstore.cli.main import main; sys.exit(main())"
+    command = [sys.executable, "-c", program, "loadtest", "--local"]
+    result = subprocess.run(command, env=clean_environment(), capture_output=True, text=True, check=False)
+    assert (result.returncode, "pip install '.[loadtest]'" in result.stderr) == (2, True), result.stderr
+
+
+def test_short_run_on_a_file_passes_and_removes_its_keys(tmp_path) -> None:
+    (tmp_path / "lenient.toml").write_text("[any]\nfailures_max = 0")
+    cli = Cli([f"file:{tmp_path}/store.db"], {"KVSTORE_LOADTEST_THRESHOLDS": str(tmp_path / "lenient.toml")})
+    result = cli("loadtest", "--profile=soak", "--time=1s", "--users=6", f"--report={tmp_path}", "--", "--no-judge")
+    assert result.code == 0, result.out.decode() + result.err
+    assert int(cli("count", "").out) == 0
