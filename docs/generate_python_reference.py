@@ -102,13 +102,26 @@ def render_page() -> str:
     if missing := set(kvstore.__all__) - listed:
         raise ValueError(f"Add these names to SECTIONS: {', '.join(sorted(missing))}")
     contents = (f"- **{heading}:** {', '.join(map(_link, names))}" for heading, names in SECTIONS.items())
-    blocks = [INTRODUCTION.strip(), "\n".join(contents), *_render_common_parts()]
+    load_tests = f"- **Load tests:** {_link('KvstoreUser')}"
+    blocks = [INTRODUCTION.strip(), "\n".join([*contents, load_tests]), *_render_common_parts()]
     described: dict[str, str] = {}
     for heading, names in SECTIONS.items():
         blocks.append(f"## {heading}")
         for name in names:
             blocks += _render_name(name, described)
-    return "\n\n".join(blocks) + "\n"
+    return "\n\n".join([*blocks, *_render_locust_user()]) + "\n"
+
+
+def _render_locust_user() -> Iterator[str]:
+    """Describe KvstoreUser without importing it, because Locust monkey-patches the process."""
+    path = Path(kvstore.__file__).parent / "integrations" / "locust.py"
+    source = griffe.visit("locust_adapter", path, path.read_text("utf-8"), docstring_parser="google")["KvstoreUser"]
+    yield "## Load tests"
+    yield "### KvstoreUser"
+    yield _code("from kvstore.integrations.locust import KvstoreUser")
+    yield from _render_docstring(source)
+    attributes = (source[name] for name in ("client", "connect_options"))
+    yield "\n".join(_render_item(item.name, item.annotation, _attribute_text(item)) for item in attributes)
 
 
 def _render_common_parts() -> Iterator[str]:

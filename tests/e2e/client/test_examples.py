@@ -55,7 +55,7 @@ def test_examples_finish_although_a_member_is_killed(store: KillableStore) -> No
     with ThreadPoolExecutor() as threads, ExitStack() as stack:
         environment = clean_environment(KVSTORE_ENDPOINTS=address)
         running = {}
-        for path in EXAMPLES.glob("*.py"):
+        for path in set(EXAMPLES.glob("*.py")) - {EXAMPLES / "locustfile.py"}:  # Only Locust can run that file.
             example = subprocess.Popen([sys.executable, "-u", path], bufsize=0, stdout=subprocess.PIPE, env=environment)
             running[path.stem] = stack.enter_context(example)
             stack.callback(example.kill)

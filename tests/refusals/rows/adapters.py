@@ -1,4 +1,4 @@
-"""The rows for Django, the `limits` library and the Consul gateway."""
+"""The rows for Django, the `limits` library, Locust and the Consul gateway."""
 
 from __future__ import annotations
 
@@ -12,9 +12,10 @@ from django.conf import settings
 from django.contrib.sessions.backends import cache as cache_sessions
 from limits import parse, strategies
 
-from kvstore import KvstoreError
+from kvstore import KvstoreError, connect
 from kvstore.integrations import django as adapter
 from kvstore.integrations.limits import KvstoreStorage
+from kvstore.integrations.measured_client import measured
 from tests.refusals.columns import REFUSAL_S
 from tests.specification.stores.gateways import Gateway
 
@@ -130,6 +131,29 @@ def test_limits_storage_admits_no_extra_hit(deployment, refusal):
         name: lambda user, kind=kind: kind(storage).hit(limit, user) for name, kind in strategies.STRATEGIES.items()
     }
     check_limits(deployment, refusal, hits)
+
+
+def test_locust_client_reports_each_refusal_once(deployment, refusal):
+    """Use the client of KvstoreUser without Locust, whose monkey-patching does not work in virtual time."""
+    calls, expected = [], []
+    client = measured(connect(deployment.store.address, token_file=deployment.token_file, timeout=2), calls.append)
+    deployment.environment.callback(client.close)
+
+    def error_codes(key):
+        for level in ("strong", "weak"):
+            for operation, arguments in (("get", [key]), ("put", [key, "value"])):
+                try:
+                    getattr(client, operation)(*arguments, consistency=level)
+                    expected.append((operation, level, None))
+                except KvstoreError as error:
+                    expected.append((operation, level, error.code))
+        return {code for _, _, code in expected[-4:] if code}
+
+    assert not error_codes("before")
+    with refusal.at(deployment):
+        assert error_codes("during") & set(refusal.codes)
+    deployment.wait_until(lambda: not error_codes("after"))
+    assert [(call.operation, call.level, call.failure and call.failure.code) for call in calls] == expected
 
 
 def test_gateway_keeps_locks_and_acknowledged_writes(deployment, refusal):

@@ -1,0 +1,17 @@
+"""A Locust scenario. Run it with `locust -f examples/locustfile.py --host http://127.0.0.1:7001`."""
+
+from random import randrange
+
+from locust import task
+
+from kvstore.integrations.locust import KvstoreUser
+
+
+class Shopper(KvstoreUser):
+    @task(3)
+    def view_cart(self) -> None:
+        self.client.get_json(f"loadtest/carts/{randrange(1000)}", consistency="weak")
+
+    @task
+    def save_cart(self) -> None:
+        self.client.put_json(f"loadtest/carts/{randrange(1000)}", {"tea": 2}, ttl=60)
