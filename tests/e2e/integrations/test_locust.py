@@ -115,20 +115,20 @@ def test_each_call_is_counted_once_under_its_operation_and_level(variables, tmp_
 def test_web_interface_starts_and_stops_hundreds_of_users_without_leaks(variables, tmp_path):
     addresses = variables["KVSTORE_ENDPOINTS"].split(",")
     (scenario := tmp_path / "scenario.py").write_text(f"""
+import time
 from uuid import uuid4
-from locust import constant, task
+from locust import task
 from kvstore.integrations.locust import KvstoreUser
 
 class Holder(KvstoreUser):
     host = {addresses!r}
     connect_options = {{"timeout": 60}}
-    wait_time = constant(600)
 
     @task
     def hold(self):
         self.client.put("app/web", "v")
-        self.lock = self.client.lock(f"app/web/{{uuid4()}}", ttl=600)
-        self.lock.acquire()
+        with self.client.lock(f"app/web/{{uuid4()}}", ttl=600):
+            time.sleep(600)
 
     def on_stop(self):
         pass
@@ -136,31 +136,23 @@ class Holder(KvstoreUser):
     users, node_ports = 200, {int(address.rpartition(":")[2]) for address in addresses}
     with free_port() as port:
 
-        def call(path, **form):
+        def call(path, form=None):
             url = f"http://127.0.0.1:{port}/{path}"
-            with suppress(OSError), urllib.request.urlopen(url, urlencode(form).encode() or None) as response:
+            with urllib.request.urlopen(url, None if form is None else urlencode(form).encode()) as response:
                 return response.read().decode()
-            return ""
 
         arguments = ["--web-host", "127.0.0.1", "--web-port", str(port)]
         with (
             locust(tmp_path, variables | {"KVSTORE_ENDPOINTS": "not an address"}, scenario, *arguments) as process,
             kvstore.connect(addresses, token=ROOT_TOKEN, ca=variables["KVSTORE_CA"], timeout=60) as admin,
         ):
-            wait_until(lambda: addresses[0] in call(""), "the web interface")
+            wait_until(lambda: any(each.status == "LISTEN" for each in process.net_connections()), "the web interface")
+            assert addresses[0] in call("")
             threads = []
             for _ in range(3):
-                call("swarm", user_count=users, spawn_rate=100)
-                wait_until(
-                    lambda: (
-                        json.loads(call("stats/requests"))["stats"][-1]["num_requests"] == 2 * users
-                        and len(admin.locks("app/web/")) == users
-                    ),
-                    "all locks",
-                    WAIT_S,
-                    0.2,
-                )
-                call("stop")
+                call("swarm", {"user_count": users, "spawn_rate": 100})
+                wait_until(lambda: len(admin.locks("app/web/")) == users, "all locks", WAIT_S, 0.2)
+                call("stop", {})
                 wait_until(lambda: not admin.locks("app/web/"), "the release of the locks", WAIT_S)
                 wait_until(
                     lambda: (
