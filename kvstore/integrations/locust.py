@@ -64,6 +64,8 @@ class KvstoreUser(User):
         try:
             client = kvstore.connect(environment.host or self.host or None, **self.connect_options)
         except (TypeError, ValueError) as error:
+            if environment.web_ui is None:  # Locust would exit with 0. In the web interface, the test can start again.
+                environment.process_exit_code = 2
             raise StopTest(f"Cannot create the kvstore client of {type(self).__name__}: {error}") from None
         self._own_client = client  # A scenario may replace `client` with a namespace.
         self.client = measured(client, self._report_call)

@@ -181,3 +181,12 @@ def test_import_without_locust_says_what_to_install():
     program = "import sys; sys.modules['locust'] = None; import kvstore.integrations.locust"
     result = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False)
     assert "pip install '.[loadtest]'" in result.stderr.splitlines()[-1]
+
+
+@pytest.mark.extended
+def test_invalid_host_stops_the_test_with_an_error():
+    command = [sys.executable, "-m", "locust", "-f", ROOT / "examples/locustfile.py", "--headless"]
+    command += ["--host", "127.0.0.1:99999"]
+    result = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False)
+    assert result.returncode == 2
+    assert "Invalid address '127.0.0.1:99999'" in result.stderr
