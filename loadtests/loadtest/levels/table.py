@@ -17,7 +17,8 @@ def headline(result: Result) -> str:
 def setup(result: Result) -> str:
     text = f"N = {result.n}. Users: {result.users}. Time: {result.seconds:.0f} s. Nodes: {', '.join(result.nodes)}."
     if result.replication_ms is not None and len(result.nodes) > 1:
-        text += f" Replication time: about {result.replication_ms:.0f} ms."
+        time = f"about {result.replication_ms:.0f} ms" if result.replication_ms >= 1 else "under 1 ms"
+        text += f" Replication time: {time}."
     return text
 
 
