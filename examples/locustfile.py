@@ -10,8 +10,8 @@ from kvstore.integrations.locust import KvstoreUser
 class Shopper(KvstoreUser):
     @task(3)
     def view_cart(self) -> None:
-        self.client.get_json(f"loadtest/carts/{randrange(1000)}", consistency="weak")
+        self.client.get_json(f"load/carts/{randrange(1000)}", consistency="weak")
 
     @task
     def save_cart(self) -> None:
-        self.client.put_json(f"loadtest/carts/{randrange(1000)}", {"tea": 2}, ttl=60)
+        self.client.put_json(f"load/carts/{randrange(1000)}", {"tea": 2}, ttl=60)

@@ -6,6 +6,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 
 from kvstore.backends.credentials import Credentials
+from kvstore.backends.store import TIMEOUT_S
 from kvstore.client.async_client import AsyncClient
 from kvstore.client.stores import store_for_address
 from kvstore.errors import KvstoreError
@@ -25,7 +26,7 @@ class Target:
     prefix: str
     """The prefix of all keys and locks of one run. It ends with a random folder, so it holds no other keys."""
 
-    def client(self, timeout_s: float = 5.0) -> AsyncClient:
+    def client(self, timeout_s: float = TIMEOUT_S) -> AsyncClient:
         store = store_for_address(self.addresses, self.credentials, timeout_s=timeout_s)
         return AsyncClient(store, consistency="strong")
 
@@ -47,7 +48,8 @@ async def remove_keys(target: Target) -> int:
         count = await client.delete_prefix(target.prefix)
         # Only a read of all replicas sees every weak write. While one is down, the writes that it alone has remain.
         with suppress(KvstoreError):
-            keys = [entry.key async for entry in client.list(target.prefix, consistency="weak", r="all")]
+            listing = client.list(target.prefix, consistency="weak", r="all", timeout=TIMEOUT_S)
+            keys = [entry.key async for entry in listing]
             for start in range(0, len(keys), REMOVAL_BATCH):
                 await client.batch([Delete(key) for key in keys[start : start + REMOVAL_BATCH]])
         return count + await client.delete_prefix(target.prefix)
