@@ -6,6 +6,7 @@ import os
 import secrets
 import signal
 import sys
+from collections import Counter
 from functools import cached_property
 from pathlib import Path
 from typing import Any
@@ -35,6 +36,7 @@ DEFAULT_PROFILE_S = 120.0
 CSV_FLUSH_WAIT_S = 1.5
 """How long to wait for the consistency check's row to reach the CSV files, which Locust writes once a second."""
 CHECK = "CHECK"
+ERRORS_SHOWN = 3
 RUN_PREFIX_OPTION = "kvstore_run"
 """The name of the option in which the Locust master passes the run's key prefix to the workers."""
 OPTIONS: dict[str, tuple[Any, str]] = {
@@ -195,7 +197,8 @@ class LoadTest:
         warning = bottleneck_warning(*max(lags, key=lambda lag: lag[1]))
         total = self.environment.stats.total
         seconds = round((total.last_request_timestamp or total.start_time) - total.start_time, 3)
-        self.verdict = LoadTestVerdict(profile, rows, self.findings, problems, [warning] if warning else [], seconds)
+        warnings = [*filter(None, [warning]), *_describe_failures(self.environment.stats)]
+        self.verdict = LoadTestVerdict(profile, rows, self.findings, problems, warnings, seconds)
         self.environment.process_exit_code = int(self.verdict.exit_code)
         if self.options.verdict:
             self.verdict.write(Path(self.options.verdict))
@@ -212,6 +215,16 @@ class LoadTest:
             for entry in self.environment.stats.entries.values()
             if entry.method != CHECK
         ]
+
+
+def _describe_failures(stats: LocustStats) -> list[str]:
+    """Return a sentence for each of the most frequent errors, so that the verdict shows why requests failed."""
+    counts: Counter[str] = Counter()
+    for error in stats.errors.values():
+        if error.method != CHECK:
+            text = StatsError.parse_error(error.error)  # A worker sends only this representation.
+            counts[text.removeprefix("CatchResponseError('").removesuffix("')")] += error.occurrences
+    return [f'{count:,} of the requests failed with "{text}".' for text, count in counts.most_common(ERRORS_SHOWN)]
 
 
 def _add_check_row(stats: LocustStats, finding: VerifierResult) -> None:
@@ -311,6 +324,10 @@ def on_quitting(environment: Environment, **_: Any) -> None:
     if not test.is_worker and environment.runner is not None:
         environment.runner.stop()  # The runner is still running if the test was interrupted.
         test.evaluate()
+    if isinstance(runner := environment.runner, MasterRunner):
+        # Locust forgets a stopped worker for --stop-timeout, and would leave it running until its heartbeat times out.
+        for worker in test.lags.keys() - set(runner.clients):
+            runner.send_message("quit", client_id=worker)
 
 
 @events.quit.add_listener

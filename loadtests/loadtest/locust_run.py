@@ -25,7 +25,8 @@ from kvstore.loadtest.verdict import LoadTestVerdict, read_verdict
 from kvstore.tools.local.cluster import HOST, ClusterFailed, is_free, plain_environment
 from kvstore.tools.progress import Progress
 
-LOCUST = (sys.executable, "-P", "-m", "locust", "-f", str(Path(__file__).with_name("locustfile.py")))
+_PACKAGE = Path(__file__).parent
+LOCUST = (sys.executable, "-P", str(_PACKAGE / "locust_main.py"), "-f", str(_PACKAGE / "locustfile.py"))
 STOP_TIMEOUT_S = 8
 """How long a stopping user may take to finish its request. This is longer than a node's default request timeout."""
 VERDICT_TIMEOUT_S = 180.0

@@ -37,6 +37,11 @@ class LoadResponse(Struct, frozen=True):
         return fields if isinstance(fields, dict) else {}
 
     @property
+    def is_conflict(self) -> bool:
+        """Whether a condition failed or a lock is held. An exceeded quota also has status 409, but is a failure."""
+        return self.status in CONFLICTS and self.problem.get("code") != "quota-exceeded"
+
+    @property
     def was_not_sent(self) -> bool:
         """Whether the connection was refused, in which case the request was certainly not applied."""
         return isinstance(self.error, ConnectionRefusedError)

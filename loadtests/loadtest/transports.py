@@ -28,7 +28,6 @@ from kvstore.client.sync.background_loop import BackgroundLoop
 from kvstore.errors import ConditionFailed, KvstoreError, LockHeld, LockLost
 from kvstore.loadtest.load_test import LoadTest
 from kvstore.loadtest.responses import (
-    CONFLICTS,
     OUTCOME_TEXTS,
     RETRY_LATER,
     LoadResponse,
@@ -130,7 +129,7 @@ class HttpTransport:
                 response.content or b"",
                 getattr(response, "error", None) or response.request_meta["exception"],
             )
-            if result.status in CONFLICTS:
+            if result.is_conflict:
                 response.request_meta["name"] = f"{report_name}: {result.status}"
                 response.success()
             elif result.status not in expected:

@@ -52,6 +52,7 @@ def run_load_test(
 ) -> int:
     _raise_interrupts()
     if join is not None:
+        note(f"joining the load test at {join}; waiting up to five minutes for it to listen")
         return run_worker(join, processes, options.credentials)
     profile = profile or ("" if web else "steps")
     try:

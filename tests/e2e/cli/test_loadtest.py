@@ -33,9 +33,12 @@ def test_missing_extra_is_named() -> None:
     assert (result.returncode, "pip install '.[loadtest]'" in result.stderr) == (2, True), result.stderr
 
 
-def test_short_run_on_a_file_passes_and_removes_its_keys(tmp_path) -> None:
+def test_short_run_on_a_file_ignores_locusts_configuration_and_removes_its_keys(tmp_path) -> None:
+    for name in ("locust.conf", ".locust.conf"):  # Locust looks in its working directory and in the home directory.
+        (tmp_path / name).write_text("tags = [checkout]")
     (tmp_path / "lenient.toml").write_text("[any]\nfailures_max = 0")
-    cli = Cli([f"file:{tmp_path}/store.db"], {"KVSTORE_LOADTEST_THRESHOLDS": str(tmp_path / "lenient.toml")})
+    settings = {"KVSTORE_LOADTEST_THRESHOLDS": str(tmp_path / "lenient.toml"), "HOME": str(tmp_path)}
+    cli = Cli([f"file:{tmp_path}/store.db"], settings)
     result = cli("loadtest", "--profile=soak", "--time=1s", "--users=6", f"--report={tmp_path}", "--", "--no-judge")
     assert result.code == 0, result.out.decode() + result.err
     assert int(cli("count", "").out) == 0

@@ -111,6 +111,18 @@ def test_workers_on_other_machines_use_their_own_token(store: Store, tmp_path) -
     assert store.contents() == OTHER_KEYS
 
 
+def test_worker_with_a_wrong_token_is_reported_and_ends_with_its_master(store: Store, tmp_path) -> None:
+    address = f"127.0.0.1:{(ports := PortBlock()).base}"
+    options = ("--time=3s", "--users=4", f"--listen={address}", f"--report={tmp_path}", "--", "--no-judge")
+    worker_cli = Cli((), {"KVSTORE_CA": store.cli.settings["KVSTORE_CA"], "KVSTORE_TOKEN": "wrong"})
+    with running(store.cli, *options) as master, running(worker_cli, f"--join={address}") as worker:
+        out, _ = master.communicate()
+        _, worker_log = worker.communicate()
+    ports.release()
+    assert (master.returncode, b'failed with "401 ' in out) == (1, True), out
+    assert b"Got quit message from master" in worker_log
+
+
 def test_web_page_starts_a_test_but_cannot_change_its_target(store: Store, tmp_path) -> None:
     url = f"http://127.0.0.1:{(ports := PortBlock()).base}"
     options = ("--web", f"--web-port={ports.base}", "--users=8", f"--report={tmp_path}")
@@ -132,6 +144,18 @@ def test_web_page_starts_a_test_but_cannot_change_its_target(store: Store, tmp_p
     assert process.returncode == 0, out + errors
     assert (tmp_path / "opened").read_text().strip() == url
     assert (tmp_path / "report.html").exists()
+    assert store.contents() == OTHER_KEYS
+
+
+def test_exceeded_quota_is_a_failure_that_the_verdict_names(store: Store, tmp_path) -> None:
+    root = Cli(store.cluster.endpoints, store.cli.settings | {"KVSTORE_TOKEN": ROOT_TOKEN})
+    assert root("policy", "set", f"{PREFIX}quota/", "--bytes-max=1KiB").code == 0
+    options = (f"--prefix={PREFIX}quota/", "--profile=soak", "--time=3s", "--users=4", f"--report={tmp_path}")
+    load = ("--no-judge", "--client-share=0", "--value-bytes=4096", "WriteHeavyUser")
+    result = store.cli("loadtest", *options, "--", *load)
+    assert root("policy", "remove", f"{PREFIX}quota/").code == 0
+    assert result.code == 1, result.out.decode() + result.err
+    assert 'failed with "409 quota-exceeded: not applied"' in result.out.decode()
     assert store.contents() == OTHER_KEYS
 
 

@@ -1,0 +1,22 @@
+"""Runs Locust without its default configuration files, such as ~/.locust.conf, which are for other scenarios.
+
+Locust has no option for this. Run this file by its path, because Locust must patch `ssl` before kvstore imports it.
+"""
+
+from __future__ import annotations
+
+import sys
+from typing import Any
+
+from locust import argument_parser
+from locust.main import main
+
+
+class _ParserWithoutDefaultFiles(argument_parser.LocustArgumentParser):
+    def __init__(self, **options: Any) -> None:
+        super().__init__(**options | {"default_config_files": ()})
+
+
+if __name__ == "__main__":
+    vars(argument_parser)["LocustArgumentParser"] = _ParserWithoutDefaultFiles
+    sys.exit(main())
