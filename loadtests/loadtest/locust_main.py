@@ -19,4 +19,4 @@ class _ParserWithoutDefaultFiles(argument_parser.LocustArgumentParser):
 
 if __name__ == "__main__":
     vars(argument_parser)["LocustArgumentParser"] = _ParserWithoutDefaultFiles
-    sys.exit(main())
+    sys.exit(main())  # type: ignore[no-untyped-call]
