@@ -44,7 +44,7 @@ OPTIONS: dict[str, tuple[Any, str]] = {
     "no-routing": (False, "Send each user's requests to one fixed node, which forwards them as needed."),
     "client-share": (0.5, "The fraction of users, 0 to 1, that use the Python client. The others send plain HTTP."),
     "no-judge": (False, "Only measure. Do not check consistency with `kvstore verify` during the load."),
-    "check-everything": (False, "Also check votes and histories, which leaves votes behind and changes policies."),
+    "check-everything": (False, "Also check votes, histories and convergence. This leaves votes and changes policies."),
     "keys": (1000, "The number of keys that each kind of user reads and writes."),
     "counters": (4, "The number of hot keys that users increment."),
     "locks": (4, "The number of locks that users compete for."),

@@ -50,7 +50,7 @@ class NodeSelector:
         self._addresses = addresses
         self._now_s = now_s
         self._rotation = rotation
-        self._fetch_overview = fetch_overview or partial(_fetch_overview, credentials)
+        self._fetch_overview = fetch_overview or partial(fetch_cluster_overview, credentials)
         self._avoid_until_s: dict[str, float] = defaultdict(float)
         self._table: RoutingTable | None = None
         self._next_refresh_s = 0.0 if is_routing and len(addresses) > 1 else float("inf")
@@ -102,7 +102,7 @@ class NodeSelector:
         self._table = RoutingTable.from_overviews(overviews, self._rotation)
 
 
-def _fetch_overview(credentials: Credentials, node: str) -> bytes | None:
+def fetch_cluster_overview(credentials: Credentials, node: str) -> bytes | None:
     tls = credentials.context() if node.startswith("https:") else None
     try:
         with urlopen(

@@ -15,7 +15,9 @@ from typing import Any
 import gevent
 from gevent import subprocess
 
+from kvstore.api.settings.addresses import backend_kind
 from kvstore.backends.credentials import Credentials
+from kvstore.loadtest.node_selector import fetch_cluster_overview
 from kvstore.loadtest.verdict import CheckVerdict, VerifierResult
 from kvstore.tools.local.cluster import plain_environment
 from kvstore.tools.verify.plan import WORKLOADS
@@ -26,8 +28,9 @@ RATE = 60
 """The maximum operations per second of `kvstore verify`. The rate is low because Locust generates the load."""
 LAST_ROUND_TIMEOUT_S = 170.0
 """How long to wait for the running round of `kvstore verify` after the load has ended."""
-INTRUSIVE_WORKLOADS = ("vote", "history")
-"""A decided vote cannot be deleted, and a history needs a change of the policies, so these run only on request."""
+OPTIONAL_WORKLOADS = ("vote", "history", "convergence")
+"""These run only on request. A vote cannot be deleted, a history changes the policies, and convergence cannot be
+checked while a member is down."""
 CHECK_NAME = "promises"
 """The name of the consistency check in Locust's report and in verdict.json."""
 OUTCOMES = ("ok", "conflict", "fail", "unknown")
@@ -42,16 +45,14 @@ class BackgroundVerifier:
         self, nodes: Sequence[str], seconds: float | None, credentials: Credentials, prefix: str, *, runs_all: bool
     ) -> None:
         """Start the first round. `seconds` is the duration of the load test, or None if the duration is unknown."""
-        workloads = [name for name in WORKLOADS if runs_all or name not in INTRUSIVE_WORKLOADS]
+        workloads = [name for name in WORKLOADS if runs_all or name not in OPTIONAL_WORKLOADS]
         round_s = max(1, round(min(seconds or ROUND_S, ROUND_S)))
         self._command = [sys.executable, "-P", "-m", "kvstore", "verify", "-o", "json"]
         self._command += ["--rate", str(RATE), "--time", f"{round_s}s"]
         self._command += [f"--prefix={prefix}", "--workload", ",".join(workloads)]
-        self._environment = {
-            **plain_environment(),
-            **credentials.as_environment(),
-            "KVSTORE_ENDPOINTS": ",".join(nodes),
-        }
+        self._nodes = nodes
+        self._credentials = credentials
+        self._needs_all_nodes = runs_all or backend_kind(nodes) != "cluster"
         self._is_stopping = False
         self._operations = 0
         self._failed_rounds: list[VerifierResult] = []
@@ -77,7 +78,7 @@ class BackgroundVerifier:
     def _run(self) -> None:
         while not self._is_stopping:
             with subprocess.Popen(
-                self._command, env=self._environment, stdout=subprocess.PIPE, stderr=subprocess.PIPE
+                self._command, env=self._environment(), stdout=subprocess.PIPE, stderr=subprocess.PIPE
             ) as process:
                 try:
                     out, err = process.communicate()
@@ -86,6 +87,12 @@ class BackgroundVerifier:
             self._record_round(process.returncode, out.decode(errors="replace"), err.decode(errors="replace"))
             if process.returncode not in _VERDICTS:
                 gevent.sleep(1)  # A round that cannot start would otherwise be repeated without a pause.
+
+    def _environment(self) -> dict[str, str]:
+        """Leave out the nodes that are down, because a round is undecided without a final read at each of its nodes."""
+        up = (node for node in self._nodes if self._needs_all_nodes or fetch_cluster_overview(self._credentials, node))
+        endpoints = ",".join(up) or ",".join(self._nodes)
+        return {**plain_environment(), **self._credentials.as_environment(), "KVSTORE_ENDPOINTS": endpoints}
 
     def _record_round(self, code: int, out: str, err: str) -> None:
         try:

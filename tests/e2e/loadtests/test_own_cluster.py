@@ -163,3 +163,13 @@ def test_missing_permission_is_named_before_any_load(store: Store, tmp_path) -> 
     result = store.cli("loadtest", "--prefix=app/", f"--report={tmp_path / 'report'}")
     assert (result.code, "Permission denied" in result.err) == (1, True), result.err
     assert not (tmp_path / "report").exists()
+
+
+def test_run_passes_with_a_member_down(tmp_path) -> None:
+    (tmp_path / "lenient.toml").write_text("[any]\nfailures_max = 0.5")
+    options = ("--time=2s", "--users=10", f"--report={tmp_path}", f"--thresholds={tmp_path / 'lenient.toml'}")
+    with ClusterHarness(tmp_path) as cluster:
+        cluster.kill("n3")
+        result = Cli(cluster.endpoints)("loadtest", *options)
+        assert result.code == 0, result.out.decode() + result.err
+        assert int(Cli(cluster.endpoints)("count", "").out) == 0
