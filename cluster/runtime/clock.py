@@ -6,7 +6,7 @@ import asyncio
 import time
 from typing import Protocol
 
-from kvstore.storage.unpatched import monotonic
+from kvstore.process.unpatched import monotonic
 
 
 class Clock(Protocol):

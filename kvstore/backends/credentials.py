@@ -17,7 +17,7 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any, Generic, TypeVar
 
-from kvstore.storage.interruptions import raise_if_interruption
+from kvstore.process.interruptions import raise_if_interruption
 
 File = str | os.PathLike[str]
 T = TypeVar("T")

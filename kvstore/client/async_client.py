@@ -51,7 +51,7 @@ from kvstore.client.watches.outage import Outage
 from kvstore.client.watches.watch import AsyncWatch
 from kvstore.client.watches.watched_keys import WatchedKeys
 from kvstore.errors import BadRequest, KvstoreError
-from kvstore.storage.unpatched import monotonic
+from kvstore.process.unpatched import monotonic
 from kvstore.values import Consistency, Data, Decision, Duration, LockInfo, LockInfos, Put
 
 T = TypeVar("T")

@@ -15,7 +15,7 @@ from kvstore.backends.scheduling import timers
 from kvstore.backends.scheduling.cleanups import IN_FLIGHT_S
 from kvstore.backends.store import CallOptions, Store
 from kvstore.errors import ConditionFailed, NotApplied
-from kvstore.storage.unpatched import monotonic
+from kvstore.process.unpatched import monotonic
 from kvstore.values import Delete, Get, Put
 
 DELETE_ATTEMPTS = 2

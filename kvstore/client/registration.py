@@ -25,7 +25,7 @@ from kvstore.client.client_loop import ClientLoop, RunOnLoop
 from kvstore.client.locks.lease_renewer import RENEW_AFTER, RETRY_AFTER
 from kvstore.client.registered_key import RegisteredKey
 from kvstore.errors import BadRequest, KvstoreError
-from kvstore.storage.unpatched import monotonic
+from kvstore.process.unpatched import monotonic
 from kvstore.values import Put
 
 TTL_S_MIN = 1.0

@@ -29,9 +29,10 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
+from kvstore.process.interruptions import raise_if_interruption
+from kvstore.process.unpatched import NativeRLock
 from kvstore.storage.engine import StorageError
 from kvstore.storage.filesystem_check import has_reliable_ctime
-from kvstore.storage.interruptions import raise_if_interruption
 from kvstore.storage.io_errors import log_failed_read
 from kvstore.storage.record import Record
 from kvstore.storage.shared_file import forks, schema
@@ -39,7 +40,6 @@ from kvstore.storage.shared_file.rows import decode_entry_row
 from kvstore.storage.sqlite.errors import is_corruption
 from kvstore.storage.sqlite.pragmas import connect
 from kvstore.storage.sqlite.rows import SqlRow
-from kvstore.storage.unpatched import NativeRLock
 
 READS_BEFORE_SNAPSHOT = 16
 """The reader starts to bypass SQLite's file locks only after this many reads have found the file unchanged.

@@ -18,10 +18,11 @@ from functools import partial
 from pathlib import Path
 from typing import TypeVar
 
+from kvstore.process.interruptions import raise_if_interruption
+from kvstore.process.unpatched import NativeRLock, monotonic, unpatched
 from kvstore.storage.engine import CommitFailed, DataDirectoryUnusable, OutOfDiskSpace, StorageError
 from kvstore.storage.filesystem_check import network_file_system_of
 from kvstore.storage.fsync import sync_parent_directories
-from kvstore.storage.interruptions import raise_if_interruption
 from kvstore.storage.io_errors import log_failed_read
 from kvstore.storage.record import Record
 from kvstore.storage.shared_file import errors, forks, schema
@@ -31,7 +32,6 @@ from kvstore.storage.shared_file.rows import file_checksum
 from kvstore.storage.shared_file.transaction import CommitState, ReadTransaction, WriteTransaction
 from kvstore.storage.sqlite.errors import is_malformed, primary_code
 from kvstore.storage.sqlite.pragmas import apply_settings, connect
-from kvstore.storage.unpatched import NativeRLock, monotonic, unpatched
 
 T = TypeVar("T")
 Transaction = TypeVar("Transaction", bound=ReadTransaction)

@@ -16,12 +16,12 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Generic, TypeVar, cast
 
+from kvstore.process.unpatched import NativeRLock, monotonic, native_lock
 from kvstore.storage.engine import CommitFailed, StorageError
 from kvstore.storage.io_errors import log
 from kvstore.storage.shared_file.errors import EntryCorrupt, FileBusy, FileFailed, busy_in_this_process
 from kvstore.storage.shared_file.file import SharedFile
 from kvstore.storage.shared_file.transaction import CommitState, WriteTransaction
-from kvstore.storage.unpatched import NativeRLock, monotonic, native_lock
 
 T = TypeVar("T")
 

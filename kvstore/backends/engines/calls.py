@@ -20,7 +20,7 @@ from kvstore.backends.scheduling import timers
 from kvstore.backends.scheduling.pauses import RunningClock
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.runtime.backoff import BackoffSchedule
-from kvstore.storage.unpatched import monotonic
+from kvstore.process.unpatched import monotonic
 from kvstore.values import Receipt
 
 T = TypeVar("T")

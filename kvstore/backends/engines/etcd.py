@@ -28,7 +28,7 @@ from kvstore.backends.engines.server_clock import corrected_offset_ms, wall_ms
 from kvstore.backends.scheduling import pauses, tasks, timers
 from kvstore.backends.scheduling.race import Race
 from kvstore.backends.tls_errors import NO_TLS
-from kvstore.storage.unpatched import monotonic
+from kvstore.process.unpatched import monotonic
 
 T = TypeVar("T")
 

@@ -22,8 +22,8 @@ from kvstore.backends.engines.engine import Cell, Change, Compacted, LeasedPut, 
 from kvstore.backends.engines.layout import DELETED, EXPIRED, METADATA, ValueMetadata
 from kvstore.backends.events import Event
 from kvstore.errors import DiskFull, NotAllowed, TooLarge
+from kvstore.process.unpatched import monotonic
 from kvstore.storage.ballot import version_text
-from kvstore.storage.unpatched import monotonic
 
 GRACE_MS = 1_500
 """A watch gives the engine this long to delete an expired key before it reports the expiry itself."""

@@ -13,7 +13,7 @@ from kvstore.backends.engines import layout
 from kvstore.backends.engines.engine import Engine, Write
 from kvstore.backends.scheduling import timers
 from kvstore.errors import KvstoreError, NotAllowed, Unsupported
-from kvstore.storage.unpatched import monotonic
+from kvstore.process.unpatched import monotonic
 
 VERSION = 1
 """The only layout version that this release reads and writes."""

@@ -13,7 +13,7 @@ from kvstore.backends.engines.calls import EngineCall, map_concurrently
 from kvstore.backends.engines.server_clock import wall_ms
 from kvstore.cluster.model.intents import OUTCOME_RETENTION_MS
 from kvstore.errors import Unsupported
-from kvstore.storage.unpatched import monotonic
+from kvstore.process.unpatched import monotonic
 
 RECORD_LEASE_REUSE_S = 10.0
 """The time for which new idempotency records are attached to the same lease.

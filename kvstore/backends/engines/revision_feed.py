@@ -18,7 +18,7 @@ from kvstore.backends.engines.engine import Change, Engine
 from kvstore.backends.scheduling import pauses
 from kvstore.backends.scheduling.tasks import cancel_from_anywhere, close_stream, ignore_error, start_background_task
 from kvstore.errors import NotAllowed
-from kvstore.storage.unpatched import monotonic
+from kvstore.process.unpatched import monotonic
 
 WINDOW_S = 5.0
 WINDOW_BYTES = 1 << 20

@@ -26,8 +26,8 @@ from kvstore.backends.events import Confirm, Freshness
 from kvstore.backends.scheduling import pauses, timers
 from kvstore.backends.scheduling.tasks import cancel_from_anywhere, ignore_error, start_background_task
 from kvstore.errors import ReadFailed
+from kvstore.process.unpatched import boot_time
 from kvstore.storage.ballot import version_text
-from kvstore.storage.unpatched import boot_time
 
 PENDING_CHECKS_MAX = 100
 """How many results a stream keeps while its changes lag. Dropping the newest only delays a confirmation."""

@@ -22,7 +22,7 @@ from kvstore.backends.events import Confirm, Freshness
 from kvstore.backends.scheduling import pauses
 from kvstore.backends.scheduling.tasks import cancel_from_anywhere, ignore_error, start_background_task
 from kvstore.errors import KvstoreError
-from kvstore.storage.unpatched import monotonic
+from kvstore.process.unpatched import monotonic
 
 SMALL_BYTES = 32 << 10
 """A mirror of up to this size is cheaper to list than to compare, so it gets no witness."""

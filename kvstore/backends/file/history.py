@@ -42,12 +42,12 @@ from kvstore.cluster.model.policies import (
 from kvstore.cluster.model.quotas import Usage
 from kvstore.cluster.model.timeline import Timeline, may_have_changed_unrecorded
 from kvstore.errors import KvstoreError, NotFound
+from kvstore.process.unpatched import monotonic
 from kvstore.storage.ballot import version_text
 from kvstore.storage.record import Record
 from kvstore.storage.shared_file.errors import EntryCorrupt
 from kvstore.storage.shared_file.rows import RegisterRow
 from kvstore.storage.shared_file.transaction import ReadTransaction, WriteTransaction
-from kvstore.storage.unpatched import monotonic
 
 HISTORIES_PER_WRITE = 64
 """How many histories one transaction erases or trims, and how many leftovers it deletes. Other writers wait for it."""

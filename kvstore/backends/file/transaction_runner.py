@@ -18,13 +18,13 @@ from typing import TypeVar
 from kvstore.backends.scheduling import timers, waits
 from kvstore.backends.scheduling.threads import WorkerThread
 from kvstore.errors import KvstoreError
+from kvstore.process.unpatched import is_patched, monotonic
 from kvstore.storage.engine import OutOfDiskSpace
 from kvstore.storage.io_errors import log_failed_read
 from kvstore.storage.shared_file.errors import EntryCorrupt, FileBusy, busy_in_this_process
 from kvstore.storage.shared_file.file import SharedFile
 from kvstore.storage.shared_file.group_commit import QueuedWrite, WriteQueue
 from kvstore.storage.shared_file.transaction import ReadTransaction, WriteTransaction
-from kvstore.storage.unpatched import is_patched, monotonic
 
 T = TypeVar("T")
 

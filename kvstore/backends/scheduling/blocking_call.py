@@ -21,7 +21,7 @@ from contextvars import ContextVar, copy_context
 from typing import Any, TypeVar
 
 from kvstore.errors import KvstoreError, OutcomeUnknown
-from kvstore.storage.unpatched import is_patched, monotonic
+from kvstore.process.unpatched import is_patched, monotonic
 
 T = TypeVar("T")
 

@@ -14,7 +14,7 @@ from typing import Any
 
 from kvstore.backends.scheduling.blocking_call import READABLE, WRITABLE
 from kvstore.backends.scheduling.threads import WorkerThread
-from kvstore.storage.unpatched import is_patched, monotonic, unpatched
+from kvstore.process.unpatched import is_patched, monotonic, unpatched
 
 
 class NativeEventLoop(asyncio.SelectorEventLoop):

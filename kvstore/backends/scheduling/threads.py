@@ -23,7 +23,7 @@ from pathlib import Path
 from typing import Any, TypeVar, cast
 
 from kvstore.backends.scheduling.blocking_call import WAIT_SLICE_S
-from kvstore.storage.unpatched import is_patched, is_patched_by_gevent, monotonic, native_lock, unpatched
+from kvstore.process.unpatched import is_patched, is_patched_by_gevent, monotonic, native_lock, unpatched
 
 T = TypeVar("T")
 

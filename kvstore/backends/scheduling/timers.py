@@ -19,7 +19,7 @@ from types import TracebackType
 from typing import Any, Protocol
 
 from kvstore.backends.scheduling.threads import start_thread
-from kvstore.storage.unpatched import monotonic
+from kvstore.process.unpatched import monotonic
 
 MOCKED_OFFSET_S = 60.0
 """A loop whose clock is this far from the real one counts as mocked. No thread pauses that long between two reads."""

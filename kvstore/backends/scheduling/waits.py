@@ -11,7 +11,7 @@ from typing import Any, Protocol, TypeVar, cast
 from kvstore.backends.scheduling import timers
 from kvstore.backends.scheduling.blocking_call import CURRENT_CALL, BlockingTask, suspend
 from kvstore.backends.scheduling.tasks import ignore_error
-from kvstore.storage.unpatched import monotonic
+from kvstore.process.unpatched import monotonic
 
 T = TypeVar("T")
 T_co = TypeVar("T_co", covariant=True)

@@ -29,7 +29,7 @@ from kvstore.backends.store import WAIT_S_MAX, Store, StoreOpener
 from kvstore.client.client_loop import ClientLoop, Work
 from kvstore.client.locks.lease_renewer import Clock, LeaseRenewer
 from kvstore.errors import KvstoreError, LockLost
-from kvstore.storage.unpatched import monotonic
+from kvstore.process.unpatched import monotonic
 from kvstore.values import Fence, LockLease
 from kvstore.values.fences import issued_fence
 

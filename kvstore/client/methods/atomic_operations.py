@@ -15,7 +15,7 @@ from kvstore.client.methods.base import ClientBase, exists_as_version_mismatch
 from kvstore.client.methods.overloads import TxnOptions
 from kvstore.client.methods.result_keys import with_namespace
 from kvstore.errors import Exists, NotFound
-from kvstore.storage.unpatched import monotonic
+from kvstore.process.unpatched import monotonic
 from kvstore.values import (
     Append,
     AtomicUpdate,

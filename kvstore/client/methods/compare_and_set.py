@@ -6,7 +6,7 @@ from msgspec.structs import replace
 
 from kvstore.backends.store import CallOptions, Store
 from kvstore.errors import ValueMismatch, VersionMismatch
-from kvstore.storage.unpatched import monotonic
+from kvstore.process.unpatched import monotonic
 from kvstore.values import Compare, Delete, Get, Put, Written
 
 MIN_TIMEOUT_S = 0.001

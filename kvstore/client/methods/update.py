@@ -7,7 +7,7 @@ from contextlib import contextmanager
 
 from kvstore.backends.arguments import JSON_CONTENT_TYPE, to_bytes, to_json_bytes, to_seconds
 from kvstore.errors import OutcomeUnknown, VersionMismatch
-from kvstore.storage.unpatched import monotonic
+from kvstore.process.unpatched import monotonic
 from kvstore.values import Data, Duration, Value
 from kvstore.values.pydantic_models import PydanticModel, is_model_class
 

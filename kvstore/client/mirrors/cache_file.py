@@ -22,8 +22,8 @@ from kvstore.client.mirrors.saved_state import Deletions, SavedState
 from kvstore.client.mirrors.state_log import DamagedLog, ForeignLog, Stamp, StateLog
 from kvstore.client.mirrors.subscription import MirrorSettings
 from kvstore.errors import BadRequest, Unsupported
+from kvstore.process.unpatched import monotonic, unpatched
 from kvstore.storage import output_files
-from kvstore.storage.unpatched import monotonic, unpatched
 
 if IS_POSIX:
     import fcntl

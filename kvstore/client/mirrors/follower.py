@@ -40,7 +40,7 @@ from kvstore.client.mirrors.subscription import MirrorSettings, Subscription
 from kvstore.client.watches.outage import Outage
 from kvstore.cluster.runtime.backoff import BackoffSchedule
 from kvstore.errors import KvstoreError, NotAllowed, ReadFailed, TooLarge, Unavailable
-from kvstore.storage.unpatched import boot_time
+from kvstore.process.unpatched import boot_time
 
 UNEXAMINED_S_MAX = 2.5
 """A read that finds a mirror older than this checks for a fork, because a program can fork without Python's hooks."""

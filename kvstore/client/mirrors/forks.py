@@ -13,7 +13,7 @@ from typing import Any, Protocol
 
 from kvstore.backends.scheduling.threads import is_uwsgi_master
 from kvstore.client.mirrors import callbacks
-from kvstore.storage.unpatched import NativeRLock, monotonic, unpatched
+from kvstore.process.unpatched import NativeRLock, monotonic, unpatched
 
 RESUME_AFTER_S = 1.0
 """A child that has neither called exec() nor exited after this time counts as a worker."""

@@ -27,7 +27,7 @@ from kvstore.backends.scheduling.threads import Event, may_wait_for_threads, sta
 from kvstore.backends.store import TIMEOUT_S
 from kvstore.client.client_loop import Result, Work
 from kvstore.errors import KvstoreError
-from kvstore.storage.unpatched import NativeRLock, is_patched, monotonic
+from kvstore.process.unpatched import NativeRLock, is_patched, monotonic
 
 EXIT_TIMEOUT_S = 1.0
 """How long a program that exits without close() waits for its connections to close cleanly."""

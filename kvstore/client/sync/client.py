@@ -38,7 +38,7 @@ from kvstore.client.session import AsyncSession
 from kvstore.client.sync.background_loop import BackgroundLoop
 from kvstore.client.watches.watch import Watch
 from kvstore.errors import KvstoreError
-from kvstore.storage.unpatched import is_patched
+from kvstore.process.unpatched import is_patched
 from kvstore.values import (
     Append,
     BatchStep,

@@ -9,7 +9,7 @@ from typing import TypeVar
 from kvstore.api.headers.rate_limits import RATE_LIMITED, is_rate_limited
 from kvstore.backends.scheduling import timers
 from kvstore.errors import KvstoreError, Overloaded, Unavailable
-from kvstore.storage.unpatched import monotonic
+from kvstore.process.unpatched import monotonic
 
 T = TypeVar("T")
 

@@ -55,7 +55,7 @@ from kvstore.integrations.django.session_entries import (
     read_session,
     session_prefixes,
 )
-from kvstore.storage.unpatched import monotonic
+from kvstore.process.unpatched import monotonic
 
 T = TypeVar("T")
 Fallback = TypeVar("Fallback")

@@ -19,7 +19,7 @@ from typing import BinaryIO, Literal, NamedTuple
 import msgspec
 
 import kvstore
-from kvstore.storage.unpatched import monotonic, unpatched
+from kvstore.process.unpatched import monotonic, unpatched
 
 if sys.platform == "win32":
     import msvcrt

@@ -23,7 +23,7 @@ from kvstore.backends.scheduling import timers
 from kvstore.backends.scheduling.threads import is_uwsgi_master
 from kvstore.integrations.connection import Connection
 from kvstore.integrations.django.entries import DIGEST_MARK
-from kvstore.storage.unpatched import monotonic
+from kvstore.process.unpatched import monotonic
 from kvstore.values import Consistency
 
 T = TypeVar("T")

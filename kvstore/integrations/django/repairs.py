@@ -29,7 +29,7 @@ from kvstore.integrations.django.outages import (
     REMINDER_S,
     is_outage,
 )
-from kvstore.storage.unpatched import monotonic
+from kvstore.process.unpatched import monotonic
 from kvstore.values import Consistency
 
 BATCH_RECORDS_MAX = 100

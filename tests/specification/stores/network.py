@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 from weakref import WeakKeyDictionary
 
-from kvstore.storage.unpatched import NativeSocket
+from kvstore.process.unpatched import NativeSocket
 from tests.support.virtual_time import VirtualTimeLoop
 
 HOST = "127.0.0.1"

@@ -16,7 +16,7 @@ from typing import Any
 import time_machine
 
 from kvstore.cluster.runtime.clock import SystemClock
-from kvstore.storage import unpatched
+from kvstore.process import unpatched
 from tests.specification.stores.environments import Environment, product_modules
 from tests.specification.stores.network import VirtualNetworkLoop, socket_replacements
 from tests.specification.stores.threads import thread_replacements

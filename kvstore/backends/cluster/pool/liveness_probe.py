@@ -17,7 +17,7 @@ from typing import Any, TypeVar
 
 from kvstore.backends.scheduling import timers, waits
 from kvstore.errors import KvstoreError, NoNodeReachable
-from kvstore.storage.unpatched import monotonic
+from kvstore.process.unpatched import monotonic
 
 T = TypeVar("T")
 

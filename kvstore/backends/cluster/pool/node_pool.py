@@ -31,7 +31,7 @@ from kvstore.backends.cluster.transport.pipeline import Pipeline
 from kvstore.backends.credentials import NO_CREDENTIALS, Credentials
 from kvstore.backends.scheduling import timers
 from kvstore.errors import KvstoreError, NoNodeReachable, ReadFailed, ReadTimedOut
-from kvstore.storage.unpatched import monotonic
+from kvstore.process.unpatched import monotonic
 
 if TYPE_CHECKING:  # Routing is slow to import, and a command that sends one request does not need it.
     from kvstore.backends.cluster.pool.known_members import KnownMembers

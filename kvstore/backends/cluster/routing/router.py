@@ -32,7 +32,7 @@ from kvstore.backends.cluster.routing.round_trips import RoundTrips
 from kvstore.backends.cluster.routing.route import Destination, route_of
 from kvstore.backends.cluster.routing.table import RoutingOverview, RoutingTable, decode_overview, member_overviews
 from kvstore.backends.scheduling import timers, waits
-from kvstore.storage.unpatched import monotonic
+from kvstore.process.unpatched import monotonic
 
 T = TypeVar("T")
 

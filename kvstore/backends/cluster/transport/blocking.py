@@ -20,8 +20,8 @@ from kvstore.backends.cluster.transport.small_client import SLOW_S, SmallClient
 from kvstore.backends.cluster.transport.sockets import IDLE_TIMEOUT_S
 from kvstore.backends.scheduling.blocking_call import CURRENT_CALL, READABLE, WRITABLE, suspend
 from kvstore.backends.tls_errors import certificate_error, certificate_failure
-from kvstore.storage.interruptions import raise_if_interruption
-from kvstore.storage.unpatched import monotonic
+from kvstore.process.interruptions import raise_if_interruption
+from kvstore.process.unpatched import monotonic
 
 IDLE_CONNECTIONS_MAX = 32
 """The most idle connections to all endpoints that a client keeps when it opens another connection.

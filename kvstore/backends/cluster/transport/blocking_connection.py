@@ -20,8 +20,8 @@ from kvstore.backends.cluster.transport.messages import fixed_headers_for
 from kvstore.backends.cluster.transport.sockets import IDLE_TIMEOUT_S, input_waiter, is_unusable, prepare_socket
 from kvstore.backends.scheduling.blocking_call import READABLE, WRITABLE, suspend
 from kvstore.errors import NoNodeReachable
-from kvstore.storage.interruptions import raise_if_interruption
-from kvstore.storage.unpatched import NativeSocket, monotonic
+from kvstore.process.interruptions import raise_if_interruption
+from kvstore.process.unpatched import NativeSocket, monotonic
 
 READ_BYTES = 64 << 10
 """The size of one read from a socket. The C library needs a system call to allocate a much larger buffer."""

@@ -17,7 +17,7 @@ from kvstore.backends.cluster.transport.name_lookup import NameLookup
 from kvstore.backends.cluster.transport.node_endpoints import address_of, at_address, url_of
 from kvstore.backends.cluster.transport.sockets import literal_address, port_of
 from kvstore.errors import NoNodeReachable
-from kvstore.storage.unpatched import monotonic
+from kvstore.process.unpatched import monotonic
 
 DNS_CACHE_S = 10.0
 """How long the addresses of a host name are used for new connections before the name is resolved again."""

@@ -15,7 +15,7 @@ from collections.abc import Callable, Mapping
 from kvstore.api.bodies.shared_calls import Call
 from kvstore.api.paths import LOCKS
 from kvstore.backends.cluster.transport.messages import READ_METHODS
-from kvstore.storage.unpatched import monotonic
+from kvstore.process.unpatched import monotonic
 
 OPEN_S = 0.25
 """How long after a request the client relies on the port being open. It is less than a node's notice period."""

@@ -36,7 +36,7 @@ from kvstore.backends.cluster.transport.sockets import IDLE_TIMEOUT_S, TLS_ALERT
 from kvstore.backends.scheduling import timers
 from kvstore.backends.tls_errors import certificate_error, certificate_failure
 from kvstore.errors import NoNodeReachable
-from kvstore.storage.unpatched import monotonic
+from kvstore.process.unpatched import monotonic
 
 _JSON = {"Content-Type": "application/json"}
 _encode = msgspec.json.Encoder().encode

@@ -12,7 +12,7 @@ from ipaddress import ip_address
 from typing import TYPE_CHECKING, Any, cast
 from urllib.parse import urlsplit
 
-from kvstore.storage.unpatched import unpatched
+from kvstore.process.unpatched import unpatched
 
 if TYPE_CHECKING:
     import aiohttp
