@@ -30,8 +30,8 @@ class KnownKeys(NamedTuple):
     values: Mapping[str, KnownValue]
     bytes_max: int
     """The reader rejects a state whose keys and values are larger, so a comparison may stop once it has that much."""
-    witness: object = None
-    """The `Freshness.witness` of the stream that the copy came from."""
+    history_proof: object = None
+    """The `Freshness.history_proof` of the stream that the copy came from."""
 
     def fingerprints(self) -> list[int]:
         """Return the fingerprints in the order of `values`."""

@@ -144,7 +144,7 @@ class Freshness(Protocol):
     """The highest version among the values that the reader's listing has brought."""
     check_now: Callable[[], None]
     """The reader calls this function to have a check sooner. The backend may replace it."""
-    witness: object
+    history_proof: object
     """Identifies the store's history. The backend may set it as it confirms a check, and gets it back in KnownKeys."""
     versions: Callable[[], dict[str, str]]
     """Returns the version of each key that the reader has received. The keys lack the prefix."""

@@ -34,9 +34,9 @@ from kvstore.backends.engines.engine import Engine
 from kvstore.backends.engines.idempotency import IdempotencyRecord
 from kvstore.backends.engines.layout_version import LayoutVersion
 from kvstore.backends.engines.leases import LeaseCache
+from kvstore.backends.engines.mirrors.revision_feed import RevisionFeed
 from kvstore.backends.engines.promotion import PromotionCondition
 from kvstore.backends.engines.reads import Moment, PageScanner
-from kvstore.backends.engines.revision_feed import RevisionFeed
 from kvstore.backends.engines.server_clock import wall_ms
 from kvstore.backends.engines.sweeper import EngineSweeper
 from kvstore.backends.engines.transactions import OptimisticTransaction, is_blind, replayed_results

@@ -17,14 +17,14 @@ from kvstore.api.failures.outages import OUTAGES
 from kvstore.backends.differences import Differences, KnownKeys
 from kvstore.backends.engines import layout
 from kvstore.backends.engines.calls import BACKOFF, EngineCall, map_concurrently
-from kvstore.backends.engines.comparison import Comparison
 from kvstore.backends.engines.engine import Change, Compacted
 from kvstore.backends.engines.expiry import ExpiryTracker
-from kvstore.backends.engines.key_ranges import ComparingEngine, PrefixAtRevision
+from kvstore.backends.engines.mirrors.comparison import Comparison
+from kvstore.backends.engines.mirrors.key_ranges import ComparingEngine, PrefixAtRevision
+from kvstore.backends.engines.mirrors.marker_lease import MarkerLease, MarkerLeaseKeeper
+from kvstore.backends.engines.mirrors.revision_feed import RevisionFeed
+from kvstore.backends.engines.mirrors.watch_progress import CheckedChanges
 from kvstore.backends.engines.restore_detection import PrefixFingerprint, read_fingerprint, with_previous_values
-from kvstore.backends.engines.revision_feed import RevisionFeed
-from kvstore.backends.engines.watch_progress import CheckedChanges
-from kvstore.backends.engines.witness import Witness, WitnessKeeper
 from kvstore.backends.events import Event, EventBatch, Freshness
 from kvstore.backends.scheduling import pauses, timers
 from kvstore.storage.ballot import version_text
@@ -186,7 +186,7 @@ class _MirrorCursor(_Cursor):
         super().__init__(call, prefix, with_values=True)
         self._freshness = freshness
         self._feed = feed
-        self._witnesses: WitnessKeeper | None = None
+        self._markers: MarkerLeaseKeeper | None = None
 
     async def start(self, after: str | None) -> bool:
         self.revision = await _current_revision(self._call)
@@ -194,25 +194,25 @@ class _MirrorCursor(_Cursor):
         self._fingerprint = PrefixFingerprint(self.revision)
         if isinstance(engine := self._call.engine, ComparingEngine):
             origin = PrefixAtRevision(self._call, engine, self._prefix, self.revision)
-            self._witnesses = WitnessKeeper(origin, self._freshness)
+            self._markers = MarkerLeaseKeeper(origin, self._freshness)
         return not after
 
     async def compare(self, known: KnownKeys) -> Differences | None:
-        if (witnesses := self._witnesses) is None or not isinstance(known.witness, Witness):
+        if (markers := self._markers) is None or not isinstance(known.history_proof, MarkerLease):
             return None
-        witnesses.current = known.witness
-        comparison = Comparison(witnesses.origin, known, known.witness)
+        markers.current = known.history_proof
+        comparison = Comparison(markers.origin, known, known.history_proof)
         if (differences := await comparison.run()) is not None:
             self._expiries.start_from(comparison.metadata.values())
-            witnesses.keys = comparison.keys
+            markers.keys = comparison.keys
         return differences
 
     def open_stream(self) -> AsyncGenerator[list[Change]]:
         checked = CheckedChanges(self._call, self._prefix, self.revision, self._freshness, self._feed)
-        if self._witnesses is None:
+        if self._markers is None:
             return checked.stream()
-        checked.begin_check = self._witnesses.begin_check
-        return self._witnesses.follow(checked.stream())
+        checked.begin_check = self._markers.begin_check
+        return self._markers.follow(checked.stream())
 
 
 async def _current_revision(call: EngineCall) -> int:

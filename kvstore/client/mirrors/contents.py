@@ -96,14 +96,14 @@ class Contents:
     def size_bytes(self) -> int:
         return self._bytes
 
-    def start_from(self, earlier: dict[str, MirroredValue], witness: object = None) -> KnownKeys | None:
+    def start_from(self, earlier: dict[str, MirroredValue], history_proof: object = None) -> KnownKeys | None:
         """Begin as a copy of an earlier state, and describe it for a watch. Stay empty if it exceeds the limit."""
         value_bytes = sum(map(len, map(attrgetter("value"), earlier.values())))
         size = BYTES_PER_KEY * len(earlier) + len("".join(earlier).encode()) + value_bytes
         if not 0 < size <= self._bytes_max:
             return None
         self._base, self.values, self._bytes = earlier, earlier.copy(), size
-        return KnownKeys(self._prefix, self.values, self._bytes_max, witness)
+        return KnownKeys(self._prefix, self.values, self._bytes_max, history_proof)
 
     def apply(self, event: Event, before_change: Callable[[list[Change]], None] | None = None) -> Change:
         """Raise TooLarge if the event would take the contents over their limit."""

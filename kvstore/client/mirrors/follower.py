@@ -74,7 +74,7 @@ class Follower:
         self._client_loop = client_loop
         self.now_s = now_s
         self.values: dict[str, MirroredValue] = {}
-        self.witness: object = None
+        self.history_proof: object = None
         self.fallbacks = Fallbacks(settings.bytes_max)
         self.revision: object | None = object()
         self.current_at_s = -inf
@@ -192,7 +192,7 @@ class Follower:
 
     def _replace_values(self, saved: dict[str, MirroredValue]) -> list[Change]:
         """Switch to a saved state while no watch is running. Unchanged values keep their decoded JSON."""
-        self.witness = None
+        self.history_proof = None
         values = self.values
         changes: list[Change] = [(key, old, None) for key, old in values.items() if key not in saved]
         changes += [(key, old, new) for key, new in saved.items() if (old := values.get(key)) is not new and old != new]

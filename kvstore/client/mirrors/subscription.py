@@ -42,7 +42,7 @@ class Subscriber(Protocol):
 
     settings: MirrorSettings
     values: dict[str, MirroredValue]
-    witness: object
+    history_proof: object
     """Comes from the watch that has published `values`. It is None for a saved or inherited state."""
     revision: object | None
     """Is None while `values` is changed in place, and a new object afterwards."""
@@ -72,7 +72,7 @@ class Subscription:
         self.interval_s = min(INTERVAL_SHARE * settings.bound_s, INTERVAL_S_MAX)
         self.check_now: Callable[[], None] = lambda: None
         self.listed_version = ""
-        self.witness: object = None
+        self.history_proof: object = None
         self.versions: Callable[[], dict[str, str]] = dict
         self.has_begun = False
         self.listed_s = inf
@@ -91,7 +91,7 @@ class Subscription:
         no_outage = Outage(prefix, limit_s=0)
         keys = WatchedKeys(self._open_store, prefix, no_outage, values=True, is_one_key=False, snapshot=False)
         self.versions = keys.versions_by_suffix
-        known = contents.start_from(subscriber.values, subscriber.witness)
+        known = contents.start_from(subscriber.values, subscriber.history_proof)
         batches = keys.batches(None, initial=True, freshness=self, known=known)
         try:
             async for batch in batches:
@@ -145,8 +145,8 @@ class Subscription:
         if contents.values is not subscriber.values:
             changes = contents.take_over_from(subscriber.values) if subscriber.has_loaded else []
             subscriber.fallbacks.record(changes)
-            subscriber.witness = None
+            subscriber.history_proof = None
             subscriber.values = contents.values
             self._has_published = True
             subscriber.report(changes)
-        subscriber.witness = self.witness
+        subscriber.history_proof = self.history_proof

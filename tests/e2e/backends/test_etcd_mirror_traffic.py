@@ -13,7 +13,7 @@ import pytest
 
 import kvstore
 from kvstore import Delete, Put
-from kvstore.backends.engines import revision_feed, witness
+from kvstore.backends.engines.mirrors import marker_lease, revision_feed
 from tests.support.cluster_harness import wait_until
 from tests.support.etcd import EtcdCluster, put_with_long_lease, to_base64
 from tests.support.mirrors import texts
@@ -71,9 +71,9 @@ def back_up(etcd: EtcdCluster, directory: Path) -> None:
 
 
 def leases(etcd: EtcdCluster) -> set[str]:
-    """Return the leases that have the TTL of a witness."""
+    """Return the marker leases, which are recognised by their TTL."""
     ids = [lease["ID"] for lease in etcd.call("lease/leases").get("leases", ())]
-    return {each for each in ids if etcd.call("lease/timetolive", ID=each).get("grantedTTL") == str(witness.TTL_S)}
+    return {each for each in ids if etcd.call("lease/timetolive", ID=each).get("grantedTTL") == str(marker_lease.TTL_S)}
 
 
 def test_write_does_not_make_etcd_read_the_prefix(etcd: EtcdCluster, db: kvstore.Client) -> None:

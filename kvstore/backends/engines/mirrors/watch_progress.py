@@ -20,8 +20,8 @@ from kvstore.api.limits import LIST_LIMIT_MAX
 from kvstore.backends.engines import layout
 from kvstore.backends.engines.calls import EngineCall
 from kvstore.backends.engines.engine import Change, Compacted, RangeSummary
+from kvstore.backends.engines.mirrors.revision_feed import RevisionFeed, TrackedPrefix
 from kvstore.backends.engines.restore_detection import with_previous_values
-from kvstore.backends.engines.revision_feed import RevisionFeed, TrackedPrefix
 from kvstore.backends.events import Confirm, Freshness
 from kvstore.backends.scheduling import pauses, timers
 from kvstore.backends.scheduling.tasks import cancel_from_anywhere, ignore_error, start_background_task

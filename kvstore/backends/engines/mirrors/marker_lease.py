@@ -1,8 +1,8 @@
 """Lets a mirror that reconnects prove that etcd still has the history from which its copy came.
 
-A restored etcd reuses revisions, so they prove nothing. A mirror therefore grants an empty lease with a random id once
-it has seen a revision. Leases and keys share one Raft log and one backup, so any etcd that has this lease has the same
-history up to that revision. Granting and revoking the lease create no revision.
+A restored etcd reuses revisions, so they prove nothing. A mirror that has seen a revision therefore grants a *marker
+lease*, which has a random id and no keys. Leases and keys share one Raft log and one backup, so any etcd that has this
+lease has the same history up to that revision. Granting and revoking the lease create no revision.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 
 from kvstore.backends.engines import layout
 from kvstore.backends.engines.engine import Change
-from kvstore.backends.engines.key_ranges import PrefixAtRevision
+from kvstore.backends.engines.mirrors.key_ranges import PrefixAtRevision
 from kvstore.backends.events import Confirm, Freshness
 from kvstore.backends.scheduling import pauses
 from kvstore.backends.scheduling.tasks import cancel_from_anywhere, ignore_error, start_background_task
@@ -25,26 +25,26 @@ from kvstore.errors import KvstoreError
 from kvstore.process.unpatched import monotonic
 
 SMALL_BYTES = 32 << 10
-"""A mirror of up to this size is cheaper to list than to compare, so it gets no witness."""
+"""A mirror of up to this size is cheaper to list than to compare, so it gets no marker lease."""
 TTL_S = 1_800
 REPLACE_S = 600.0
 CHANGED_SHARE = 0.01
-"""A comparison reads all keys that are newer than the witness, so it is replaced when this share has changed."""
+"""A comparison reads all keys that are newer than the marker lease, which is replaced when this share has changed."""
 WIRE_BYTES_PER_KEY = 200
 PAUSE_S = 2.0
 """The shortest time between two grants of a stream."""
 FAILED_PAUSE_S = 30.0
 
 
-class Witness(NamedTuple):
+class MarkerLease(NamedTuple):
     lease: int
     revision: int
     keys: tuple[bytes, ...]
     """The keys of the prefix at that revision, including the invalid and expired ones that a mirror hides."""
 
 
-class WitnessKeeper:
-    """Grants and replaces the witnesses of one stream. Without one, a mirror that reconnects lists its prefix."""
+class MarkerLeaseKeeper:
+    """Grants and replaces the marker leases of one stream. A mirror that reconnects without one lists its prefix."""
 
     def __init__(self, origin: PrefixAtRevision, freshness: Freshness) -> None:
         self.origin = origin
@@ -52,8 +52,8 @@ class WitnessKeeper:
         self._revision = origin.revision
         self.keys: set[bytes] | None = None
         """All stored keys at the stream's revision, if they are known."""
-        self.current: Witness | None = None
-        self._unconfirmed: Witness | None = None
+        self.current: MarkerLease | None = None
+        self._unconfirmed: MarkerLease | None = None
         self._changed_bytes = 0
         self._not_before_s = self._replace_at_s = -inf
         self._tasks: set[asyncio.Task[None]] = set()
@@ -109,16 +109,16 @@ class WitnessKeeper:
         revision, keys, changed_bytes = self._revision, tuple(self.keys), self._changed_bytes
         self._not_before_s = monotonic() + FAILED_PAUSE_S
         lease = await replace(self.origin.call).retry(self.origin.engine.random_lease, TTL_S)
-        self._unconfirmed = Witness(lease, revision, keys)
+        self._unconfirmed = MarkerLease(lease, revision, keys)
         self._changed_bytes -= changed_bytes
         self._not_before_s, self._replace_at_s = monotonic() + PAUSE_S, monotonic() + REPLACE_S
 
-    def _confirm(self, witness: Witness | None, confirm: Confirm) -> None:
-        if witness is not None and witness is self._unconfirmed:
+    def _confirm(self, marker: MarkerLease | None, confirm: Confirm) -> None:
+        if marker is not None and marker is self._unconfirmed:
             if self.current is not None:
                 call = replace(self.origin.call)
                 self._run_in_background(call.retry(call.engine.revoke, self.current.lease))
-            self._freshness.witness = self.current = witness
+            self._freshness.history_proof = self.current = marker
             self._unconfirmed = None
         confirm()
 

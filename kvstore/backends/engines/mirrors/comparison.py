@@ -1,8 +1,8 @@
 """Finds how a prefix differs from a mirror's earlier copy, without transferring the unchanged keys.
 
-The copy and etcd have the same history up to the revision of the copy's witness (witness.py). etcd selects the newer
-keys by their revision. Every other stored key is among those of the witness, so a range with the expected count has
-lost no key, and deletions are found by counting ever smaller ranges. No step reads history that may be compacted.
+The copy and etcd have the same history up to the revision of the copy's marker lease (marker_lease.py). etcd selects
+the newer keys by their revision. Every other stored key existed at that revision, so a range with the expected count
+has lost no key, and deletions are found by counting ever smaller ranges. No step reads history that may be compacted.
 """
 
 from __future__ import annotations
@@ -14,9 +14,9 @@ from kvstore.backends.differences import Differences, KnownKeys
 from kvstore.backends.engines import expiry, layout
 from kvstore.backends.engines.calls import map_concurrently
 from kvstore.backends.engines.engine import Cell, Compacted
-from kvstore.backends.engines.key_ranges import PrefixAtRevision, split, within
+from kvstore.backends.engines.mirrors.key_ranges import PrefixAtRevision, split, within
+from kvstore.backends.engines.mirrors.marker_lease import MarkerLease
 from kvstore.backends.engines.reads import FIRST_SCAN_KEYS, Span, read_metadata
-from kvstore.backends.engines.witness import Witness
 from kvstore.errors import DiskFull, NotAllowed, ReadTimedOut, TooLarge, Unsupported
 from kvstore.storage.ballot import version_text
 from kvstore.values import Entry
@@ -33,13 +33,13 @@ class _ListingNeeded(Exception):
 class Comparison:
     """Compares a copy with the prefix at the revision after which the mirror's new stream begins."""
 
-    def __init__(self, stored: PrefixAtRevision, known: KnownKeys, witness: Witness) -> None:
+    def __init__(self, stored: PrefixAtRevision, known: KnownKeys, marker: MarkerLease) -> None:
         self._stored = stored
         self._engine = stored.call.engine
-        self._witness = witness
+        self._marker = marker
         self._namespace = stored.prefix.removesuffix(known.prefix.encode())
         self._copy = {self._namespace + key.encode(): each for key, each in known.values.items()}
-        self._witnessed = sorted(witness.keys)
+        self._marked_keys = sorted(marker.keys)
         self._newer: set[bytes] = set()
         self._expired: set[bytes] = set()
         self._bytes_left = known.bytes_max
@@ -51,24 +51,24 @@ class Comparison:
     async def run(self) -> Differences | None:
         # A full etcd rejects even read-only transactions, and a listing also adapts to large values.
         with suppress(_ListingNeeded, Compacted, DiskFull, NotAllowed, ReadTimedOut, TooLarge, Unsupported):
-            await self._require_witness()
-            await map_concurrently(self._compare_range, self._stored.ranges(self._witnessed))
+            await self._require_marker()
+            await map_concurrently(self._compare_range, self._stored.ranges(self._marked_keys))
             differences = await self._differences()
-            await self._require_witness()
+            await self._require_marker()
             return None if self._stored.was_interrupted else differences
         return None
 
-    async def _require_witness(self) -> None:
-        lease, revision, _ = self._witness
+    async def _require_marker(self) -> None:
+        lease, revision, _ = self._marker
         if revision > self._stored.revision or not await self._stored.request(self._engine.left_s, lease):
             raise _ListingNeeded
 
     async def _compare_range(self, span: Span) -> None:
-        newer = await self._stored.scan(span, since=self._witness.revision + 1)
+        newer = await self._stored.scan(span, since=self._marker.revision + 1)
         self._newer.update(newer)
         if 2 * len(self._newer) > len(self._copy):
             raise _ListingNeeded
-        await self._narrow([span], sorted({*within(span, self._witnessed), *newer}), may_have_leases=True)
+        await self._narrow([span], sorted({*within(span, self._marked_keys), *newer}), may_have_leases=True)
 
     async def _narrow(self, spans: list[Span], superset: list[bytes], *, may_have_leases: bool) -> None:
         """List the parts of these ranges that lack a key of the superset, or have keys that can expire."""
@@ -96,8 +96,8 @@ class Comparison:
 
     async def _differences(self) -> Differences:
         live = self.keys - self._expired
-        witnessed_version = version_text(self._witness.revision)
-        unchanged = {key for key, each in self._copy.items() if each.version <= witnessed_version} - self._newer
+        marked_version = version_text(self._marker.revision)
+        unchanged = {key for key, each in self._copy.items() if each.version <= marked_version} - self._newer
         keys = sorted(filter(layout.is_visible, live - unchanged))
         changed = []
 
