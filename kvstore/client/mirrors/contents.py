@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from operator import attrgetter
 from typing import Any
 
@@ -19,19 +19,25 @@ BYTES_PER_KEY = 400
 """The memory that a key takes in a mirror and its watch, apart from its name and its value."""
 
 
-class _SettingState:
-    """What fallbacks.py attaches to a value. These are not fields, so that copies and pickles leave them out."""
+class _Attachments:
+    """What a mirror attaches to a value. These are not fields, so that copies and pickles leave them out."""
 
-    __slots__ = ("_history", "_settings")
+    __slots__ = ("_decoded", "_fingerprint", "_history", "_settings")
+    _decoded: dict[object, Any]
+    _fingerprint: int
     _settings: dict[object, Any]
 
     def __post_init__(self) -> None:
+        object.__setattr__(self, "_decoded", {})
+        object.__setattr__(self, "_fingerprint", 0)
         object.__setattr__(self, "_settings", {})
 
 
-@dataclass(frozen=True, slots=True)
-class MirroredValue(_SettingState):
+@dataclass(frozen=True)
+class MirroredValue(_Attachments):
     """The value of a key in a mirror. It never changes, because each write replaces it with another object."""
+
+    __slots__ = ("key", "value", "version")  # In early Python 3.11, `slots=True` would replace __setstate__().
 
     key: str
     """The key, including the mirror's prefix."""
@@ -39,8 +45,13 @@ class MirroredValue(_SettingState):
     """The stored bytes."""
     version: str
     """The version of the write that stored the value. Pass it as `if_match` to write only if the key is unchanged."""
-    _decoded: dict[object, Any] = field(default_factory=dict, init=False, repr=False, compare=False)
-    _fingerprint: int = field(default=0, init=False, repr=False, compare=False)
+
+    def __reduce__(self) -> tuple[type[MirroredValue], tuple[str, bytes, str]]:
+        return MirroredValue, (self.key, self.value, self.version)
+
+    def __setstate__(self, state: list[Any]) -> None:
+        """Load a pickle of release 0.4.0 or 0.5.0, in which cached results follow the three fields."""
+        MirroredValue.__init__(self, *state[:3])
 
     @property
     def text(self) -> str:

@@ -3,6 +3,8 @@
 Each sample is named after the commit that made it. It holds a list of the objects that these tests expect.
 """
 
+import base64
+import copy
 import pickle
 import pickletools
 from pathlib import Path
@@ -61,3 +63,35 @@ def test_fences_of_locks_keep_their_pickled_form() -> None:
     for sample in (absolute, namespaced):
         assert (fence := pickle.loads(sample)) == FENCE
         assert pickletools.optimize(pickle.dumps(fence, 0)) == sample
+
+
+MIRROR_COPIES = {
+    "0.4.0": "gASVbwAAAAAAAAB9lIwOZmxhZ3MvY2hlY2tvdXSUjB9rdnN0b3JlLmNsaWVudC5taXJyb3JzLmNvbnRlbnRzlIwNTWlycm9yZWRWYWx1"
+    "ZZSTlCmBlF2UKGgBQwR0cnVllIwQMDNiMDhkY2ZkNzgwMDAwMJR9lGVicy4=",
+    "0.5.0": "gASVhAAAAAAAAAB9lIwOZmxhZ3MvY2hlY2tvdXSUjB9rdnN0b3JlLmNsaWVudC5taXJyb3JzLmNvbnRlbnRzlIwNTWlycm9yZWRW"
+    "YWx1ZZSTlCmBlF2UKGgBQwR0cnVllIwQMDNiMDhkY2ZkNzgwMDAwMJR9lIwGdHlwaW5nlIwDQW55lJOUiHNLAGVicy4=",
+}
+
+
+@pytest.mark.parametrize("release", MIRROR_COPIES)
+def test_mirrored_value_of_a_release_works_like_a_new_one(release: str) -> None:
+    (loaded,) = pickle.loads(base64.b64decode(MIRROR_COPIES[release])).values()
+    for found in (loaded, copy.copy(loaded), copy.deepcopy(loaded), pickle.loads(pickle.dumps(loaded))):
+        assert found == kvstore.MirroredValue("flags/checkout", b"true", "03b08dcfd7800000")
+        assert found.json() is True
+        assert kvstore.MirrorSnapshot({found.key: found}).setting(found.key, default=False) is True
+
+
+def test_pickle_of_a_mirrored_value_has_only_its_fields() -> None:
+    """Every release can load this form, and a decoded object that cannot be pickled does not matter."""
+    found = kvstore.MirroredValue("k", b"1", "01")
+    assert found.json() == 1
+    sample = b"ckvstore.client.mirrors.contents\nMirroredValue\n(Vk\nC\x011V01\ntR."
+    assert pickle.loads(sample) == found
+    assert pickle.dumps(found) == pickle.dumps(pickle.loads(sample))
+
+
+@pytest.mark.parametrize("commit", ["4faefa2", "4ccdb3c"])
+def test_unpickled_values_can_be_copied_and_pickled_again(commit: str) -> None:
+    values = load(commit)[:11] + load(commit)[12:18]
+    assert copy.deepcopy(values) == pickle.loads(pickle.dumps(values)) == values
