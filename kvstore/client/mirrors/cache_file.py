@@ -32,6 +32,8 @@ MODE = 0o600
 LOCK_WAIT_S = 3.0
 """A process that holds the lock for longer is probably paused. The next save tries again."""
 LOCK_POLL_S = 0.005
+RECLAIM_INTERVAL_S = 10.0
+"""How often an idle mirror may take its file back from a mirror of another address or prefix, which does the same."""
 log = logging.getLogger("kvstore.client")
 
 
@@ -76,7 +78,8 @@ class CacheFile:
         self.saved = SavedState(StateLog(location.source, values.copy()), now_s)
         self._has_saved = False
         self.is_failing = False
-        self._has_found_conflict = False
+        self._now_s = now_s
+        self._reclaimed_at_s = -inf
 
     def load(self) -> dict[str, MirroredValue] | None:
         """Return the saved state, or None if there is none that this mirror may use."""
@@ -163,11 +166,11 @@ class CacheFile:
             saved.read(descriptor)
         except (DamagedLog, ForeignLog) as error:
             if isinstance(error, ForeignLog) and self._has_saved:
-                if not self._has_found_conflict:
+                if self._reclaimed_at_s == -inf:
                     log.warning("Conflicting cache file %s: %s. Give each mirror its own file.", self._path, error)
-                self._has_found_conflict = True
-                if not saved.changed_here:  # Two idle mirrors must not replace each other's file forever.
+                if not saved.changed_here and self._now_s() < self._reclaimed_at_s + RECLAIM_INTERVAL_S:
                     return
+                self._reclaimed_at_s = self._now_s()
             saved.reset(values, stamp)
             self._rewrite()
             return

@@ -14,7 +14,7 @@ import pytest
 
 import kvstore
 from kvstore import MirroredValue
-from kvstore.client.mirrors.cache_file import CacheFile, CacheLocation
+from kvstore.client.mirrors.cache_file import RECLAIM_INTERVAL_S, CacheFile, CacheLocation
 from kvstore.client.mirrors.state_log import APPENDED_BYTES_MIN, Stamp
 from kvstore.client.mirrors.subscription import MirrorSettings
 from kvstore.storage import output_files
@@ -172,6 +172,20 @@ def test_change_is_appended_and_an_idle_mirror_writes_nothing(path: Path) -> Non
     worker.save(**worker.state)
     assert path.stat().st_mtime_ns == second.st_mtime_ns
     assert Worker(path, bytes_max=1_000).state is None
+
+
+def test_idle_mirror_takes_its_file_back_at_a_limited_rate(path: Path, caplog) -> None:
+    def open_file(source: bytes) -> CacheFile:
+        return CacheFile(CacheLocation(path, source * 32), MirrorSettings("", inf, 9999, 5), {}, lambda: now_s)
+
+    now_s, values = 0.0, {"a": MirroredValue("a", b"v", "1")}
+    running = open_file(b"n")
+    running.save(values.copy(), values, Stamp())
+    for now_s, expected in ((1, values), (2, None), (1 + RECLAIM_INTERVAL_S, values)):
+        open_file(b"o").save({}, (), Stamp())
+        running.save(values.copy(), (), Stamp(current_at_s=now_s))
+        assert open_file(b"n").load() == expected
+    assert caplog.text.count("Conflicting cache file") == 1
 
 
 def test_any_damage_is_noticed_and_repaired(path: Path, caplog) -> None:
