@@ -40,6 +40,7 @@ from kvstore.client.methods.history import AsyncHistory
 from kvstore.client.methods.overloads import WatchOptions
 from kvstore.client.methods.prefixes import AsyncPrefixes
 from kvstore.client.methods.result_keys import namespace_of
+from kvstore.client.mirrors import forks as mirror_forks
 from kvstore.client.mirrors.cache_file import cache_location
 from kvstore.client.mirrors.callbacks import OnChange
 from kvstore.client.mirrors.contents import BYTES_MAX
@@ -504,6 +505,7 @@ class AsyncClient(AsyncHistory, AsyncBatches, AsyncPrefixes):
             self._loop.start_queued()
             for resume in list(self._loop.resume_functions):
                 resume()
+            mirror_forks.note_use()
         if not self._is_open:
             async with self._opening:
                 if not self._is_open:

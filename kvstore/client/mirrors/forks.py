@@ -1,4 +1,4 @@
-"""Resumes mirrors in forked workers, but not in a child that only starts another program."""
+"""Resumes mirrors in forked workers. kvstore/DESIGN.md explains which children count as workers."""
 
 from __future__ import annotations
 
@@ -20,6 +20,10 @@ RESUME_AFTER_S = 1.0
 GUARD = NativeRLock()
 """A fork waits for this lock, so that no child inherits a change that is only partly published."""
 _SPAWNING_MODULES = frozenset({"subprocess", "gevent.subprocess"})
+_MULTIPROCESSING_FORKERS = frozenset({"multiprocessing.popen_fork", "multiprocessing.forkserver"})
+
+resumes_at_first_use = False
+"""True in a child of `multiprocessing` that has not used kvstore yet. Callers of note_use() may check it first."""
 
 
 class Forkable(Protocol):
@@ -58,28 +62,44 @@ def _registered() -> list[Forkable]:
     return [mirror for reference in _mirrors.keyrefs() if (mirror := reference()) is not None]
 
 
-def _calling_modules() -> set[str]:
-    names = set()
+def note_use() -> None:
+    """Resume the calls of `on_change` in a child of `multiprocessing`, because it has used a client or a mirror."""
+    global resumes_at_first_use  # noqa: PLW0603 - a plain variable is the cheapest check for each call of a client
+    if resumes_at_first_use:
+        resumes_at_first_use = False
+        _resume()
+
+
+def _calling_modules() -> list[str]:
+    """Return the module of each frame on the stack, innermost first."""
+    names = []
     frame = inspect.currentframe()
     while frame is not None:
-        names.add(frame.f_globals.get("__name__", ""))
+        names.append(frame.f_globals.get("__name__", ""))
         frame = frame.f_back
     return names
 
 
 def _before_fork() -> None:
     GUARD.acquire()
-    if _mirrors and not (callers := _calling_modules()) & _SPAWNING_MODULES:
+    if _mirrors and _SPAWNING_MODULES.isdisjoint(callers := _calling_modules()):
         for mirror in _registered():
             mirror.prepare_for_fork(is_in_on_change=callbacks.__name__ in callers)
 
 
 def _after_fork_in_child() -> None:
+    global resumes_at_first_use  # noqa: PLW0603 - see note_use()
+    resumes_at_first_use = False
     with suppress(RuntimeError):  # uWSGI's py-call-osafterfork runs only this hook.
         GUARD.release()
     _check_at_next_read()
     # A child of an on_change function that got its own calls would fork again at each change.
-    if _resume_functions and not _calling_modules() & {*_SPAWNING_MODULES, callbacks.__name__}:
+    if not _resume_functions or {*_SPAWNING_MODULES, callbacks.__name__}.intersection(callers := _calling_modules()):
+        return
+    # Only the innermost frame counts, because a server that forks may itself run in a child of multiprocessing.
+    if next((name for name in callers if name.startswith("multiprocessing.")), None) in _MULTIPROCESSING_FORKERS:
+        resumes_at_first_use = True
+    else:
         unpatched("_thread", "start_new_thread")(_resume_later, (unpatched("time", "sleep"),))
 
 

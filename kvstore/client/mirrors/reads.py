@@ -8,6 +8,7 @@ from collections.abc import Callable, ItemsView, Iterator, Mapping, ValuesView
 from math import inf
 from typing import Any, Protocol, TypeVar, overload
 
+from kvstore.client.mirrors import forks
 from kvstore.client.mirrors.contents import MirroredValue
 from kvstore.client.mirrors.fallbacks import INVALID, decode_setting, earlier_values, restore_earlier_values
 from kvstore.client.mirrors.follower import Follower
@@ -239,6 +240,7 @@ class MirrorReads(_Lookups):
         if follower.now_s() > follower.readable_until_s and follower.is_ready and not follower.is_closed:
             self._resume()
             follower.prepare_for_read()
+            forks.note_use()
         current_at_s = follower.current_at_s
         return follower.now_s() - current_at_s
 

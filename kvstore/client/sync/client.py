@@ -30,6 +30,7 @@ from kvstore.client.methods.history_gaps import GapHandler, GapReporter
 from kvstore.client.methods.keys import AsyncKeys
 from kvstore.client.methods.overloads import BatchOptions, ListingOptions, TxnOptions, WatchOptions
 from kvstore.client.methods.update import UPDATE_TIMEOUT_S, UpdateAttempts, UpdateFunction, encode_update
+from kvstore.client.mirrors import forks as mirror_forks
 from kvstore.client.mirrors.callbacks import OnChange, OnOwnThread
 from kvstore.client.mirrors.contents import BYTES_MAX
 from kvstore.client.mirrors.mirror import Mirror
@@ -102,7 +103,8 @@ def _direct_first(
     def call(client: Client, /, *args: Params.args, **kwargs: Params.kwargs) -> Value | None:
         store = client._direct
         if store is not None and len(args) == 1 and type(key := args[0]) is str and not client._is_async:
-            if is_patched():  # A direct read never lets other greenlets run.
+            # A direct read neither lets other greenlets run nor resumes mirrors.
+            if is_patched() or mirror_forks.resumes_at_first_use:
                 return get(client, *args, **kwargs)
             given: dict[str, Any] = kwargs
             options = client._async._default_options
@@ -506,6 +508,8 @@ class Client(SyncKeys):
             raise RuntimeError("The client is closed.")
         if store is None or self._is_async:
             return cast(Result, self._run_in_background(work))
+        if mirror_forks.resumes_at_first_use:
+            mirror_forks.note_use()
         if store.works_between_calls and not self._async._is_open_on(self._background.loop):
             self._run_in_background(self._async._open_store)
         return self._runner.run(work())

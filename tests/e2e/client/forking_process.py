@@ -2,6 +2,7 @@
 
 import asyncio
 import gc
+import multiprocessing
 import os
 import queue
 import signal
@@ -52,6 +53,47 @@ def another_program():
     client.mirror(on_change=print)
     subprocess.run(["true"], preexec_fn=before_exec, check=True)
     in_child(run_true)
+
+
+def multiprocessing_children():
+    def wait_for_call():
+        with kvstore.open("app.db", timeout=60) as writer:
+            writer.put("key", str(os.getpid()))
+        expect_call(os.getpid())
+
+    def expect_call(pid):
+        while calls.get(timeout=60) != (os.getpid(), str(pid)):
+            pass
+
+    def stay_idle():
+        time.sleep(RESUME_AFTER_S * 1.2)
+        assert len(os.listdir("/proc/self/task")) == 1
+
+    def run(work, *, is_written_by_parent=True):
+        child = multiprocessing.get_context("fork").Process(target=work)
+        child.start()
+        if is_written_by_parent:
+            client.put("key", str(child.pid))
+        child.join()
+        assert child.exitcode == 0
+
+    def serve():
+        pid = os.getpid()
+        in_child(lambda: expect_call(pid))
+
+    calls = queue.SimpleQueue()
+    client.mirror(on_change=lambda key, old, new: calls.put((os.getpid(), new.text)))
+    other = client.mirror("other/")
+    run(stay_idle)
+    for use in (
+        lambda: client.get("key"),
+        lambda: client.exists("key"),
+        lambda: other.get("other/key"),
+        lambda: asyncio.run(async_client.get("key")),
+    ):
+        run(lambda use=use: (use(), expect_call(os.getpid())))
+    run(wait_for_call, is_written_by_parent=False)
+    run(serve)
 
 
 def unfinished_call():

@@ -37,6 +37,7 @@ SITUATIONS = [
     "killed_worker",
     "unfinished_call",
     "another_program",
+    "multiprocessing_children",
     "cache_file",
     "async_on_change",
     "killed_atomic_worker",

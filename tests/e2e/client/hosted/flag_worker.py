@@ -34,5 +34,5 @@ if __name__ == "__main__":
     import multiprocessing
     import signal
 
-    with multiprocessing.get_context("fork").Pool(2):
+    with multiprocessing.get_context("fork").Pool(2, initializer=client.exists, initargs=["app/flag"]):
         signal.pause()
