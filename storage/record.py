@@ -27,7 +27,7 @@ Clients cannot set this content type.
 """
 
 
-class Lineage(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, gc=False):
+class Ancestry(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, gc=False):
     """The versions of the earlier writes from which an atomic operation, such as an increment, computed a value.
 
     The result of an atomic operation can have a newer version than a weak write that the operation never saw. Comparing
@@ -65,7 +65,7 @@ class Record(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     The tokens belong to the key and not to one write: they only increase, and outlast a delete by a day or more.
     """
-    lineage: Lineage | None = None
+    ancestry: Ancestry | None = None
     """The versions of the writes from which an atomic operation computed this value, or None for a plain overwrite."""
     requests: RequestLog | None = None
     """The key's recent idempotent writes and their results, which let a retry be recognised."""
@@ -75,19 +75,19 @@ class Record(msgspec.Struct, frozen=True, array_like=True, gc=False):
         """The version of the write that set this value. Unlike `version`, it stays the same when only the TTL is
         changed.
         """
-        return self.version if self.lineage is None else self.lineage.value_version
+        return self.version if self.ancestry is None else self.ancestry.value_version
 
     @property
     def root_version(self) -> int:
         """The version of the latest write that replaced the value without reading it, such as a put but not an
         increment.
         """
-        return self.version if self.lineage is None else self.lineage.root_version
+        return self.version if self.ancestry is None else self.ancestry.root_version
 
     @property
     def created_ms(self) -> int:
         """The Unix time at which the value was created or last replaced. If that is unknown, the time is too early."""
-        return (self.lineage.created_ms if self.lineage else 0) or unix_ms_of(self.root_version)
+        return (self.ancestry.created_ms if self.ancestry else 0) or unix_ms_of(self.root_version)
 
     def derived_from(self, base: Record | None, now_ms: int, *, keeps_value: bool = False) -> Record:
         """Return a copy of this record that notes that an atomic operation computed it from the record `base`.
@@ -97,11 +97,11 @@ class Record(msgspec.Struct, frozen=True, array_like=True, gc=False):
         if base is None or base.value is None:
             created_ms = self.expires_at_ms and now_ms
         else:
-            created_ms = base.lineage.created_ms if base.lineage else 0
+            created_ms = base.ancestry.created_ms if base.ancestry else 0
         if base is None:
-            return replace(self, lineage=Lineage(self.version, NONE, created_ms))
+            return replace(self, ancestry=Ancestry(self.version, NONE, created_ms))
         value_version = base.value_version if keeps_value else self.version
-        return replace(self, lineage=Lineage(value_version, base.root_version, created_ms))
+        return replace(self, ancestry=Ancestry(value_version, base.root_version, created_ms))
 
     def with_ballot(self, ballot: int, weak: bool) -> Record:
         """Return a copy of the record for proposing under another ballot. The version and the value stay the same."""
@@ -110,12 +110,12 @@ class Record(msgspec.Struct, frozen=True, array_like=True, gc=False):
     def with_version(self, version: int) -> Record:
         """Return a copy of the record with an earlier version, for a retry that keeps the version of its first attempt.
 
-        The lineage must not be newer than that version, or the record would supersede newer weak writes.
+        The ancestry must not be newer than that version, or the record would supersede newer weak writes.
         """
-        lineage = self.lineage and replace(
-            self.lineage, value_version=min(self.value_version, version), root_version=min(self.root_version, version)
+        ancestry = self.ancestry and replace(
+            self.ancestry, value_version=min(self.value_version, version), root_version=min(self.root_version, version)
         )
-        return replace(self, version=version, lineage=lineage)
+        return replace(self, version=version, ancestry=ancestry)
 
     def without_value(self) -> Record:
         """Return a copy of the record without its value, for a reader that needs only the ballot and the version."""

@@ -90,15 +90,15 @@ async def fetch_claim(
 
 
 async def fetch_process_in_use(
-    host: str, port: int, witness: NodeIdentity, name: str, local: LocalNode
+    host: str, port: int, member: NodeIdentity, name: str, local: LocalNode
 ) -> NodeIdentity | None:
-    """Ask the process `witness` at this peer address which process it has a working connection to as the member `name`.
+    """Ask the process `member` at this peer address which process it has a working connection to as the member `name`.
 
     Return None if it has no such connection, does not answer, or runs an older release.
     """
-    connection = _WitnessConnection(local, name)
+    connection = _ProcessQueryConnection(local, name)
     await _discover(connection, host, port, local.tls)
-    return connection.reply.found if connection.reply and witness.is_same_process(connection.identity) else None
+    return connection.reply.found if connection.reply and member.is_same_process(connection.identity) else None
 
 
 async def _discover(
@@ -180,7 +180,7 @@ class _ClaimConnection(_DiscoveryConnection):
         self.send_proof(welcome, 0, None, self._local.claim(), self._asked)
 
 
-class _WitnessConnection(_DiscoveryConnection):
+class _ProcessQueryConnection(_DiscoveryConnection):
     """A connection to a member that runs the handshake only to ask about the process of another member."""
 
     def __init__(self, local: LocalNode, sought: str) -> None:

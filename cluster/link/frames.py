@@ -172,7 +172,7 @@ class PeerProtocolError(Exception):
     """The other end of a peer connection violated the protocol or failed the handshake."""
 
 
-class Outbox:
+class SendBuffer:
     """Collects the numbered messages of one event loop iteration, so that they can be sent as one frame."""
 
     def __init__(self, ticks: TickScheduler, send: Callable[[EncodedItems], None]) -> None:

@@ -18,9 +18,9 @@ from kvstore.cluster.link.frames import (
     FRAME_BYTES_MAX,
     EncodedItems,
     FramedConnection,
-    Outbox,
     PeerProtocolError,
     ReplyFrame,
+    SendBuffer,
     add_length_prefix,
     decode_requests,
     encode,
@@ -158,7 +158,7 @@ class _IncomingConnection(FramedConnection):
         self._heard_s = 0.0
         self._fastest_ms = inf
         """The smallest difference seen between a frame's arrival time and its send time."""
-        self._outbox = Outbox(self._local.ticks, self._send)
+        self._send_buffer = SendBuffer(self._local.ticks, self._send)
         self._deadline: asyncio.TimerHandle | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -187,7 +187,7 @@ class _IncomingConnection(FramedConnection):
         self._heard_s = self._local.clock.monotonic_s()
         if requests.items:
             self._local.recorder.frames.append((self._peer, requests.items[0][0], self._heard_s))
-        self._local.dispatch(requests, self._peer, self._age_ms(requests.sent_ms), self._outbox.put)
+        self._local.dispatch(requests, self._peer, self._age_ms(requests.sent_ms), self._send_buffer.put)
 
     def _age_ms(self, sent_ms: int) -> int:
         """Return how much longer this frame was in transit than the fastest frame on this connection.

@@ -16,10 +16,10 @@ import structlog
 from kvstore.cluster.link.dialler_handshake import DiallingConnection
 from kvstore.cluster.link.frames import (
     EncodedItems,
-    Outbox,
     PeerProtocolError,
     ReplyFrame,
     RequestFrame,
+    SendBuffer,
     decode_replies,
     encode,
 )
@@ -174,7 +174,7 @@ class PeerDialler:
     def flush(self) -> None:
         """Send the queued requests now, so that they carry the topology epoch under which they were queued."""
         if self._connection is not None:
-            self._connection.outbox.flush()
+            self._connection.send_buffer.flush()
 
     def dial_now(self) -> None:
         """Skip the rest of the delay before the next attempt to connect."""
@@ -329,7 +329,7 @@ class _OutgoingConnection(DiallingConnection):
         self._last_number = 0
         self._is_suspected = False
         self._in_flight: dict[int, tuple[OnReply, RecordedWait | None]] = {}
-        self.outbox = Outbox(self._local.ticks, self._send)
+        self.send_buffer = SendBuffer(self._local.ticks, self._send)
         self._sent_topology: Topology | None = None
         self.is_ready = False
         self._is_retired = False
@@ -409,7 +409,7 @@ class _OutgoingConnection(DiallingConnection):
     def retire(self) -> None:
         """Close this connection once all outstanding replies have arrived, or after SILENCE_S_MAX at the latest."""
         self._is_retired = True
-        self.outbox.flush()
+        self.send_buffer.flush()
         asyncio.get_running_loop().call_later(SILENCE_S_MAX if self._in_flight else 0, self.fail, _REPLACED)
 
     def enqueue(self, request: PeerRequest, on_reply: OnReply) -> bool:
@@ -420,7 +420,7 @@ class _OutgoingConnection(DiallingConnection):
         local = self._local
         wait = local.recorder.begin_request(request, self._node_id, number, local.clock.monotonic_s())
         self._in_flight[number] = on_reply, wait
-        self.outbox.put(number, request)
+        self.send_buffer.put(number, request)
         return True
 
     def _send(self, items: EncodedItems) -> None:

@@ -335,9 +335,9 @@ class PeerTransport:
     async def _is_at(self, source: str, dialler: PeerDialler, identity: NodeIdentity) -> bool:
         """Return True if the other members vouch for a caller, and it answers at the address that it connects from."""
         questions = [
-            fetch_process_in_use(witness.host, witness.peer.peer_port, process, identity.name, self.local)
-            for witness in self._diallers.values()
-            if witness is not dialler and (process := self._process_in_use(witness.peer.name))
+            fetch_process_in_use(other.host, other.peer.peer_port, process, identity.name, self.local)
+            for other in self._diallers.values()
+            if other is not dialler and (process := self._process_in_use(other.peer.name))
         ]
         in_use = await asyncio.gather(*questions)
         if not is_vouched_for(identity, in_use) or not identity.is_same_process(await dialler.identify_peer(source)):

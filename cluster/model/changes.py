@@ -15,7 +15,7 @@ import msgspec
 from kvstore.cluster.model.requests import ALWAYS, FENCES_MAX, Condition, Conflict, FencingToken
 from kvstore.storage.ballot import NONE, unix_ms_of
 from kvstore.storage.fences import merge_fences
-from kvstore.storage.record import Lineage, NonNegativeInt64, Record, is_intent
+from kvstore.storage.record import Ancestry, NonNegativeInt64, Record, is_intent
 from kvstore.storage.request_log import RequestId
 
 LOWEST_BALLOT = NONE + 1
@@ -82,7 +82,7 @@ class Merge(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=2):
     - The weak write's client is still waiting. The two are then concurrent, and the weak write is ordered last.
 
     Proposing the same weak write twice changes nothing, because every later record of the key shows that it derives
-    from that write or a newer one (see Lineage in storage/record.py).
+    from that write or a newer one (see Ancestry in storage/record.py).
     """
 
     record: Record
@@ -101,8 +101,8 @@ class Merge(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=2):
             return weak.with_ballot(ballot, weak=True).with_fences(base.fences)
         # Versions only grow, so the write needs a new one. The record is not marked as weak, because replicas would
         # then let it supersede every weak write below the new version.
-        lineage = Lineage(weak.version, weak.version)
-        return Record(ballot, ballot, False, weak.value, weak.content_type, weak.expires_at_ms, base.fences, lineage)
+        ancestry = Ancestry(weak.version, weak.version)
+        return Record(ballot, ballot, False, weak.value, weak.content_type, weak.expires_at_ms, base.fences, ancestry)
 
     def is_superseded_by(self, base: Record) -> bool:
         """Return True if the key's current record `base` already reflects this weak write or a newer write."""

@@ -22,7 +22,7 @@ from kvstore.cluster.model.operations import (
     OperationFailed,
     OperationResult,
     evaluate,
-    with_lineage,
+    with_ancestry,
 )
 from kvstore.cluster.model.requests import NodeOverloaded
 from kvstore.storage.ballot import NONE, unix_ms_of
@@ -179,7 +179,7 @@ class WriteIntent(Struct, frozen=True, array_like=True, tag=5):
         if is_intent(base) or not isinstance(evaluated := evaluate(self.operations, base, ballot), Evaluated):
             return None
         after = (
-            with_lineage(evaluated.record, base, self.operations)
+            with_ancestry(evaluated.record, base, self.operations)
             if any(operation.writes for operation in self.operations)
             else None
         )

@@ -137,7 +137,7 @@ class AtomicOperation(Struct, frozen=True, array_like=True, tag=4):
     def apply(self, base: Record | None, ballot: int) -> Record | None:
         """Return the record to propose for this operation alone, or None if it cannot be applied to `base`."""
         evaluated = None if is_intent(base) else evaluate([self], base, ballot)
-        return with_lineage(evaluated.record, base, [self]) if isinstance(evaluated, Evaluated) else None
+        return with_ancestry(evaluated.record, base, [self]) if isinstance(evaluated, Evaluated) else None
 
     def outcome(
         self, base: Record | None, version: int, replicas: tuple[str, ...]
@@ -188,7 +188,7 @@ def evaluate(operations: Iterable[AtomicOperation], base: Record | None, version
     return Evaluated(record, results)
 
 
-def with_lineage(record: Record, base: Record | None, operations: Sequence[AtomicOperation]) -> Record:
+def with_ancestry(record: Record, base: Record | None, operations: Sequence[AtomicOperation]) -> Record:
     """Return `record`, annotated with the versions of the earlier writes from which the operations computed it.
 
     `base` is the record that the operations were applied to.

@@ -29,7 +29,7 @@ from kvstore.cluster.model.operations import (
     SetAction,
     evaluate,
     is_touch_only,
-    with_lineage,
+    with_ancestry,
 )
 from kvstore.cluster.model.requests import Condition, ConditionKind, Conflict
 from kvstore.cluster.protocol.messages.replication import ReadBackResult
@@ -189,6 +189,6 @@ def _run_member(
         if operation.writes:
             written[key] = evaluated.record
     return TxnApplied(results), {
-        key: with_lineage(record, records[key], [operation for name, operation in operations if name == key])
+        key: with_ancestry(record, records[key], [operation for name, operation in operations if name == key])
         for key, record in written.items()
     }

@@ -16,7 +16,7 @@ from kvstore.storage.ballot import NONE
 from kvstore.storage.engine import CorruptState, RowSummary
 from kvstore.storage.fences import pack_fences, packed_fences_digest, unpack_fences
 from kvstore.storage.keyspace import hash_of
-from kvstore.storage.record import Hint, Lineage, Record, ReplicaState
+from kvstore.storage.record import Ancestry, Hint, Record, ReplicaState
 from kvstore.storage.request_log import RequestLog, request_log_digest
 from kvstore.storage.sqlite.integrity import (
     ABSENT,
@@ -63,7 +63,7 @@ class _ExtraFields(msgspec.Struct, array_like=True, gc=False):
     An older release replaces a record without updating that column. If the ballots differ, the column is therefore
     stale.
     """
-    lineage: Lineage | None = None
+    ancestry: Ancestry | None = None
     requests: RequestLog | None = None
 
 
@@ -125,7 +125,7 @@ def upsert_parameters(states: Iterable[tuple[bytes, ReplicaState]]) -> list[obje
         numbers = pack_header_numbers(
             promised, ballot, version, weak, expires_at_ms, len(key), len(encoded_type), ABSENT, size, checksum_of_value
         )
-        extra = 0 if record.lineage is None and record.requests is None else _extra_fields_column(key, record)
+        extra = 0 if record.ancestry is None and record.requests is None else _extra_fields_column(key, record)
         parameters += (
             bytearray(key), promised, ballot, version, weak, encoded_type, expires_at_ms, 0, checksum_of_value,
             crc32(numbers + key + encoded_type), value, extra, hash_of(key),
@@ -135,9 +135,9 @@ def upsert_parameters(states: Iterable[tuple[bytes, ReplicaState]]) -> list[obje
 
 def _extra_fields_column(key: bytes, record: Record | None) -> bytes | None:
     """Encode a record's extra fields with their own checksum. Return None if the record has none."""
-    if record is None or (record.lineage is None and record.requests is None):
+    if record is None or (record.ancestry is None and record.requests is None):
         return None
-    return append_checksum(key, _pack_extra_fields(_ExtraFields(record.ballot, record.lineage, record.requests)))
+    return append_checksum(key, _pack_extra_fields(_ExtraFields(record.ballot, record.ancestry, record.requests)))
 
 
 def displaced_row(key: bytes, record: Record) -> SqlRow:
@@ -190,7 +190,7 @@ def state_of(row: SqlRow) -> ReplicaState | CorruptState:
     if len(row) > _EXTRA_FIELDS and row[_EXTRA_FIELDS] is not None:
         extra = _unpack_extra_fields(strip_checksum(key, row[_EXTRA_FIELDS]) or b"")
         if extra.ballot == ballot:
-            record = msgspec.structs.replace(record, lineage=extra.lineage, requests=extra.requests)
+            record = msgspec.structs.replace(record, ancestry=extra.ancestry, requests=extra.requests)
     return ReplicaState(promised, record)
 
 

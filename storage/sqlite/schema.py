@@ -13,7 +13,7 @@ page. A search for a rowid does not find them. A query that reads consecutive ro
 the next row instead of searching.
 
 Some stored names differ from the terms in the code: `origin` is the version, `sole` marks an only-copy hint,
-`history` holds a record's lineage and request log, `kept_aside` holds displaced writes, `facts` holds node metadata,
+`history` holds a record's ancestry and request log, `kept_aside` holds displaced writes, `facts` holds node metadata,
 and `folder` describes the data directory.
 
 A node adds the column `history` without changing the schema version, so that it can still be downgraded. An older
@@ -155,7 +155,7 @@ TABLES = (
 )
 
 EXTRA_FIELDS = "history"
-"""The stored name of the column with a record's lineage and request log. It does not hold a key's old values."""
+"""The stored name of the column with a record's ancestry and request log. It does not hold a key's old values."""
 EXTRA_FIELDS_COLUMN = f"{EXTRA_FIELDS} BLOB"
 ADD_EXTRA_FIELDS_COLUMN = f"ALTER TABLE records ADD COLUMN {EXTRA_FIELDS_COLUMN}"
 """The statement that adds the column for the extra fields when a new or old database without it is opened.

@@ -14,7 +14,7 @@ from tests.disk_faults.disk import Call, Image
 from tests.disk_faults.faults import ERRORS, NO_FAULT, SWAPS, Fault, Injector
 from tests.disk_faults.model import KEYS
 from tests.disk_faults.node_workloads import all_but, recover, restart
-from tests.disk_faults.nodes import LAGGARD, VICTIM, WITNESS, Nodes
+from tests.disk_faults.nodes import LAGGARD, SURVIVOR, VICTIM, Nodes
 from tests.disk_faults.outcomes import Outcome
 from tests.disk_faults.world import Violation, World
 
@@ -53,7 +53,7 @@ async def run_with_fault(world: World, workload: Callable, lags: bool, fault: Fa
             raise Violation(f"Lost write: the node acknowledged a write after {fault.swapped_file} was {fault.kind}.")
         return Outcome.PASSED
     if lags:
-        await nodes.kill(WITNESS)
+        await nodes.kill(SURVIVOR)
         await nodes.start(VICTIM, LAGGARD)
         await nodes.read_all()
     await rules.replicas_become_right(nodes, may_restart=fault.kind in ERRORS + SWAPS)
@@ -69,7 +69,7 @@ async def start_cluster_with_damage(world: World, lags: bool, damage: Damage, sc
     nodes = Nodes(world)
     if not scrubs_first:
         nodes.may_scrub.clear()
-    await nodes.start(*all_but(nodes, WITNESS, lags))
+    await nodes.start(*all_but(nodes, SURVIVOR, lags))
     if not scrubs_first:
         await nodes.read_all()
         await nodes.create(KEYS[-2])

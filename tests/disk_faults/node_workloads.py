@@ -9,7 +9,7 @@ from tests.disk_faults import rules
 from tests.disk_faults.disk import Call
 from tests.disk_faults.faults import SWAPS, Injector
 from tests.disk_faults.model import KEYS
-from tests.disk_faults.nodes import LAGGARD, VICTIM, WITNESS, Nodes
+from tests.disk_faults.nodes import LAGGARD, SURVIVOR, VICTIM, Nodes
 from tests.disk_faults.world import Snapshot, World, until
 
 NOTICE_S = 3.0
@@ -60,7 +60,7 @@ async def restart(nodes: Nodes, injector: Injector, lags: bool) -> None:
     """Start after a crash, which replays and checkpoints the log, then vote in reads, and scrub."""
     nodes.may_scrub.clear()
     with injector:
-        await nodes.start(*all_but(nodes, WITNESS, lags))
+        await nodes.start(*all_but(nodes, SURVIVOR, lags))
         has_served = await nodes.read_all()
         await nodes.scrub()
     assert injector.has_struck or (has_served and nodes.victim.scrubs), "Two intact nodes must serve."

@@ -27,8 +27,8 @@ from tests.disk_faults.processes import Process
 from tests.disk_faults.world import Violation, World, until
 from tests.specification.stores.network import HOST
 
-VICTIM, WITNESS, LAGGARD = range(3)
-"""The victim has the faulty disk. The witness has every write, and the laggard may have missed the latest ones."""
+VICTIM, SURVIVOR, LAGGARD = range(3)
+"""The victim has the faulty disk. The survivor has every write, and the laggard may have missed the latest ones."""
 REQUEST_TIMEOUT_S = 1.0
 START_S = 1.5
 """A node that is not ready after this long is waiting for a peer or an operator."""

@@ -185,7 +185,7 @@ class FaultInjector:
         world = self._world
         if len(world.members) != 3 or not world.may_lose_state():
             return
-        victim, witness, absent = random.sample(world.members, 3)
+        victim, informed, absent = random.sample(world.members, 3)
         topology = world.topology
         copy = victim.copy_directory()
         began_s = self._loop.time()
@@ -193,13 +193,13 @@ class FaultInjector:
         absent.kill("kill -9")
         await self._sleep(random.expovariate(1 / options.down_s))
         known = commits_heard(
-            RememberedPeers(witness.directory.metadata.get(PEERS)), topology.by_name[victim.name].node_id
+            RememberedPeers(informed.directory.metadata.get(PEERS)), topology.by_name[victim.name].node_id
         )
         has_lost_state = any(when_s >= began_s for when_s, _, _ in world.state_losses)
         is_unchanged = not has_lost_state and world.topology is topology
-        if known > copy.commit_sequence and is_unchanged and victim.process and witness.process:
-            self._record(f"{victim.name} is rolled back while {witness.name} is down", "hidden rollback")
-            witness.kill("kill -9")
+        if known > copy.commit_sequence and is_unchanged and victim.process and informed.process:
+            self._record(f"{victim.name} is rolled back while {informed.name} is down", "hidden rollback")
+            informed.kill("kill -9")
             victim.kill("kill -9")
             generation = victim.directory_generation
             world.note_state_loss(victim, copy, is_rolled_back=True)
@@ -209,7 +209,7 @@ class FaultInjector:
             self._start(victim)
             self._start(absent)
             await self._sleep(random.expovariate(1 / options.down_s))
-            self._start(witness)
+            self._start(informed)
         self._start(absent)
 
     async def _run_clones(self, random: Random) -> None:

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from kvstore.api.bodies.copy_state import Mark
 from kvstore.errors import KvstoreError
 from kvstore.tools.copy.checkpoint import UnknownCheckpointVersion
-from kvstore.tools.copy.position import Position, Verdict, choose_witnesses, judge, position_of
+from kvstore.tools.copy.position import Position, Verdict, choose_samples, judge, position_of
 from kvstore.tools.copy.report import CopyReport
 from kvstore.tools.copy.source_records import VERSION, Refill, SourceRecord, SourceRecords
 
@@ -44,7 +44,7 @@ async def allow_reverse_copy(
             return
         mark = Mark(record.copy_id)
         lineage = await store.retry(partial(store.copy_state.lineage, mark))
-        position = await position_of(store, lineage, Position(mark), choose_witnesses({}, await store.sample_keys()))
+        position = await position_of(store, lineage, Position(mark), choose_samples({}, await store.sample_keys()))
         lacks_policies = report.policies is None and (had_lost_data or record.lacks_policies)
         refill = Refill(record.position_digest, position, lacks_policies)
         await target.save(SourceRecord(VERSION, [], Position(mark), "", refill=refill))

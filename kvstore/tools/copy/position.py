@@ -2,7 +2,7 @@
 
 A mark (kvstore/api/bodies/copy_state.py) decides this exactly. Some sources cannot store one: a cluster on an older
 release, a file that is copied once, and a file or an etcd that the copy may only read. For those, the check relies on
-the ids of the data directories, on the revision of the store, and on the *witnesses*, which are a few keys with the
+the ids of the data directories, on the revision of the store, and on the *sample keys*, which are a few keys with the
 versions that the copy has read.
 """
 
@@ -12,21 +12,21 @@ from collections.abc import Iterable, Mapping
 from enum import Enum, auto
 from operator import itemgetter
 
-from msgspec import Struct
+from msgspec import Struct, field
 from msgspec.structs import replace
 
 from kvstore.api.bodies.copy_state import Lineage, Mark, TokenMark
 from kvstore.backends.engines.copy_state import MARKS, EngineCopyState
 from kvstore.tools.copy.endpoint import StoreEndpoint
 
-NEWEST_WITNESSES = 10
-"""How many of the newest keys are witnesses. A few suffice, because a rollback undoes the newest writes first."""
-OLDEST_WITNESSES = 3
-"""How many of the oldest keys are witnesses. They identify the store after all the newest ones have been deleted."""
-DELETED_WITNESSES = 3
-"""How many deleted keys are witnesses. Only the history of etcd can confirm them."""
+NEWEST_SAMPLE_KEYS = 10
+"""How many of the newest keys are sampled. A few suffice, because a rollback undoes the newest writes first."""
+OLDEST_SAMPLE_KEYS = 3
+"""How many of the oldest keys are sampled. They identify the store after all the newest ones have been deleted."""
+DELETED_SAMPLE_KEYS = 3
+"""How many deleted keys are sampled. Only the history of etcd can confirm them."""
 DELETED = ""
-"""The version of a witness that does not exist."""
+"""The version of a sample key that does not exist."""
 
 
 class Position(Struct, frozen=True):
@@ -38,15 +38,15 @@ class Position(Struct, frozen=True):
     cluster_id: str = ""
     incarnations: tuple[str, ...] = ()
     revision: int = 0
-    witnesses: dict[str, str] = {}
-    """The version of each witness."""
+    samples: dict[str, str] = field(default={}, name="witnesses")
+    """The version of each sample key."""
     history_digest: str | None = None
     """For etcd, the hash of `history_keys` at the revision."""
     token_mark: TokenMark | None = None
 
     @property
     def history_keys(self) -> list[str]:
-        return [MARKS.decode()] if self.is_marked else [*self.witnesses]
+        return [MARKS.decode()] if self.is_marked else [*self.samples]
 
 
 class Verdict(Enum):
@@ -59,22 +59,20 @@ class Verdict(Enum):
     REWOUND = auto()
 
 
-def choose_witnesses(known: Mapping[str, str], versions: Iterable[tuple[str, str]]) -> dict[str, str]:
-    """Return the witnesses after the copy has read these keys with these versions."""
+def choose_samples(known: Mapping[str, str], versions: Iterable[tuple[str, str]]) -> dict[str, str]:
+    """Return the sample keys after the copy has read these keys with these versions."""
     merged = {**known, **dict(versions)}
     deleted = [item for item in merged.items() if item[1] == DELETED]
     written = sorted((item for item in merged.items() if item[1] != DELETED), key=itemgetter(1, 0))
-    return dict(deleted[-DELETED_WITNESSES:] + written[:OLDEST_WITNESSES] + written[-NEWEST_WITNESSES:])
+    return dict(deleted[-DELETED_SAMPLE_KEYS:] + written[:OLDEST_SAMPLE_KEYS] + written[-NEWEST_SAMPLE_KEYS:])
 
 
-async def position_of(
-    source: StoreEndpoint, lineage: Lineage, previous: Position, witnesses: dict[str, str]
-) -> Position:
+async def position_of(source: StoreEndpoint, lineage: Lineage, previous: Position, samples: dict[str, str]) -> Position:
     """Return the position that `lineage` describes. It was read after an attempt to mark the store again."""
     copy_id = previous.mark.copy_id
     mark = previous.mark if lineage.marks is None else lineage.marks.latest(copy_id)
     token_mark = lineage.latest_token_mark(copy_id) or previous.token_mark
-    position = Position(mark, mark.number > previous.mark.number, witnesses=witnesses, token_mark=token_mark)
+    position = Position(mark, mark.number > previous.mark.number, samples=samples, token_mark=token_mark)
     return await moved_to(source, lineage, position)
 
 
@@ -102,11 +100,11 @@ async def judge(source: StoreEndpoint, lineage: Lineage, position: Position) -> 
         return Verdict.CONTINUES
     if (is_same := await _has_same_history(source, position)) is not None:
         return Verdict.CONTINUES if is_same else Verdict.REWOUND
-    return await _judge_by_witnesses(source, lineage if marks is None else Lineage(), position)
+    return await _judge_by_samples(source, lineage if marks is None else Lineage(), position)
 
 
-async def _judge_by_witnesses(source: StoreEndpoint, lineage: Lineage, position: Position) -> Verdict:
-    seen = {key: version for key, version in position.witnesses.items() if version != DELETED}
+async def _judge_by_samples(source: StoreEndpoint, lineage: Lineage, position: Position) -> Verdict:
+    seen = {key: version for key, version in position.samples.items() if version != DELETED}
     current = await source.versions([*seen])
     before, now = set(position.incarnations), set(lineage.incarnations)
     # If every node was replaced in turn, the keys still have their versions, unlike after a restore.

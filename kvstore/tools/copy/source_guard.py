@@ -21,7 +21,7 @@ from kvstore.tools.copy.checkpoint import CopyCheckpoint
 from kvstore.tools.copy.copy_back import find_refill
 from kvstore.tools.copy.endpoint import StoreEndpoint
 from kvstore.tools.copy.policies import PolicyCopier
-from kvstore.tools.copy.position import Position, Verdict, choose_witnesses, judge, moved_to, position_of
+from kvstore.tools.copy.position import Position, Verdict, choose_samples, judge, moved_to, position_of
 from kvstore.tools.copy.report import CopyReport
 from kvstore.tools.copy.source_records import VERSION, SourceRecord, SourceRecords
 
@@ -74,7 +74,7 @@ class SourceGuard:
         self._record = SourceRecord(
             VERSION, addresses, Position(Mark(secrets.token_hex(8))), _new_accept_id(), is_filling=True
         )
-        self._witnesses: dict[str, str] = {}
+        self._samples: dict[str, str] = {}
         self._reads_with_news = 0
         """The number of reads that have shown new writes."""
         self._recorded_reads = 0
@@ -126,7 +126,7 @@ class SourceGuard:
             lacks_policies=False,
             had_bare_flag=accepted == ONCE,
         )
-        self._witnesses = self._record.position.witnesses
+        self._samples = self._record.position.samples
         self._record = replace(self._record, position=await self._source.retry(self._next_position))
 
     async def _recognise(self, lineage: Lineage, policies: PolicyCopier | None) -> None:
@@ -146,7 +146,7 @@ class SourceGuard:
     async def _has_no_keys_left(self) -> bool:
         """Return True if the source is empty, although an earlier run has marked it or has read keys from it."""
         position = self._record.position
-        return bool(position.mark.number or position.witnesses) and not await self._source.sample_keys()
+        return bool(position.mark.number or position.samples) and not await self._source.sample_keys()
 
     async def _is_only_source_empty(self) -> bool:
         """Look for the one sign of a new source that a copy by an older release, which has no record, can find."""
@@ -200,9 +200,9 @@ class SourceGuard:
             await self._records.remove(self._record)
 
     async def _after_read(self, versions: Iterable[tuple[str, str]], are_changes: bool) -> None:
-        witnesses = choose_witnesses(self._witnesses, versions)
-        self._reads_with_news += are_changes or witnesses != self._witnesses
-        self._witnesses = witnesses
+        samples = choose_samples(self._samples, versions)
+        self._reads_with_news += are_changes or samples != self._samples
+        self._samples = samples
         await self.check()
 
     async def _same_position(self) -> Position:
@@ -215,7 +215,7 @@ class SourceGuard:
 
     async def _next_position(self) -> Position:
         """Check the source, add a mark to it if possible, and return its current position."""
-        witnesses = self._witnesses
+        samples = self._samples
         previous = self._record.position
         lineage = await self._marked_lineage(None if self._reads_file_once else previous.mark, previous.token_mark)
         await self._verify(lineage)
@@ -225,7 +225,7 @@ class SourceGuard:
             await self._verify(replace(lineage, marks=None))
         if self._reads_file_once:  # The marks that the file has may be older than the record.
             lineage = replace(lineage, marks=None)
-        return await position_of(self._source, lineage, previous, witnesses)
+        return await position_of(self._source, lineage, previous, samples)
 
     async def _marked_lineage(self, mark_after: Mark | None, token_mark: TokenMark | None = None) -> Lineage:
         try:

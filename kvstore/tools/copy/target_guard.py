@@ -1,7 +1,7 @@
 """Stops a copy whose target is promoted, and starts it over if the target has lost what the copy wrote.
 
 The guard adds a mark to the target before each write, so a target that has gone back behind a write lacks a mark. A few
-witnesses cover what the marks cannot show: a target whose keys were all deleted, and one that cannot store marks.
+sample keys cover what the marks cannot show: a target whose keys were all deleted, and one that cannot store marks.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from kvstore.errors import BadRequest, NotAllowed, Unavailable
 from kvstore.tools.copy.endpoint import REJECTIONS, StoreEndpoint
 from kvstore.values import Delete, Put, Written
 
-WITNESSES = 8
+SAMPLE_KEYS = 8
 """How many keys must all be gone before the target counts as emptied. Someone may delete a single key on purpose."""
 RESPONSE_S = 2.0
 """A target that takes longer than this to respond to a check is in doubt, because it may be restarting without data."""
@@ -53,7 +53,7 @@ class TargetGuard:
         self._seen = Lineage()
         self._mark = Mark(self._copy_id)
         self._token_mark: TokenMark | None = None
-        self._witnesses: list[str] = []
+        self._samples: list[str] = []
         """Keys without a TTL that the target is known to have."""
         self._last_write: tuple[str, str] | None = None
         """The key and the version of the latest write, until a later mark is known to cover it."""
@@ -112,7 +112,7 @@ class TargetGuard:
         """Raise TargetChanged unless the target still has the copy's writes. No write may be in progress."""
         await self._check(adds_mark=self._has_written)
         with suppress(*REJECTIONS):  # The access token may be allowed to write a key, but not to read it.
-            if await self._has_lost_last_write() or await self._has_lost_witnesses():
+            if await self._has_lost_last_write() or await self._has_lost_samples():
                 self._has_changed = True
                 raise TargetChanged
         self._has_written = False
@@ -126,13 +126,13 @@ class TargetGuard:
             self._last_write = None
         return is_lost
 
-    async def _has_lost_witnesses(self) -> bool:
-        if not self._witnesses:
-            self._witnesses = await self._target.first_lasting_keys(WITNESSES)
+    async def _has_lost_samples(self) -> bool:
+        if not self._samples:
+            self._samples = await self._target.first_lasting_keys(SAMPLE_KEYS)
             return False
-        while self._witnesses and not await self._target.exists(self._witnesses[-1]):
-            self._witnesses.pop()
-        return not self._witnesses
+        while self._samples and not await self._target.exists(self._samples[-1]):
+            self._samples.pop()
+        return not self._samples
 
     async def check_promotion(self) -> None:
         """Check the target once while the copy runs. The copy's own next check reports any other change."""
@@ -144,11 +144,11 @@ class TargetGuard:
         for operation in operations:
             if self._last_write and self._last_write[0] == operation.key:
                 self._last_write = None
-            if operation.key in self._witnesses:
+            if operation.key in self._samples:
                 is_missing = operation.if_match is None
                 if is_missing or not _is_lasting_put(operation):
-                    self._witnesses.remove(operation.key)
-                self._has_changed |= is_missing and not self._witnesses
+                    self._samples.remove(operation.key)
+                self._has_changed |= is_missing and not self._samples
 
     def after_write(self, operations: Sequence[Put | Delete], results: BatchResults) -> None:
         self._has_written = True
@@ -159,7 +159,7 @@ class TargetGuard:
         ]
         if written:
             self._last_write = written[-1]
-            self._witnesses = self._witnesses or [key for key, _ in written[:WITNESSES]]
+            self._samples = self._samples or [key for key, _ in written[:SAMPLE_KEYS]]
 
     async def _check(self, *, adds_mark: bool = False) -> None:
         """Check the target once, without retries. Concurrent calls share a check that begins after each of them."""

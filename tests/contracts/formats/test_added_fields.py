@@ -19,7 +19,7 @@ from kvstore.cluster.model.outbox import Base, WaitingChange
 from kvstore.cluster.outbox.progress import progress_key
 from kvstore.server.http.idempotency.recorded_responses import _ResponseRecord
 from kvstore.storage.engine import StorageBatch
-from kvstore.storage.record import Lineage
+from kvstore.storage.record import Ancestry
 from kvstore.storage.shared_file.file import SharedFile
 from kvstore.storage.shared_file.rows import RegisterRow
 from kvstore.storage.sqlite.engine import SqliteEngine
@@ -33,8 +33,8 @@ def test_pinned_idempotency_record_of_a_batch_is_decoded() -> None:
     )
 
 
-def test_pinned_creation_time_in_a_lineage_is_decoded() -> None:
-    assert msgpack.decode(bytes.fromhex("93050307"), type=Lineage) == Lineage(5, 3, created_ms=7)
+def test_pinned_creation_time_in_an_ancestry_is_decoded() -> None:
+    assert msgpack.decode(bytes.fromhex("93050307"), type=Ancestry) == Ancestry(5, 3, created_ms=7)
 
 
 def test_pinned_waiting_change_with_a_provisional_version_is_decoded() -> None:

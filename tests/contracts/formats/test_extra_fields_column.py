@@ -10,13 +10,13 @@ from msgspec import msgpack
 
 from kvstore.cluster.model.changes import PutChange
 from kvstore.storage.engine import CorruptState, StorageBatch
-from kvstore.storage.record import Lineage, Record, ReplicaState
+from kvstore.storage.record import Ancestry, Record, ReplicaState
 from kvstore.storage.request_log import LoggedRequest, RequestId, RequestLog
 from kvstore.storage.sqlite.data_directory import DATABASE_NAME
 from kvstore.storage.sqlite.engine import SqliteEngine
 
 PLAIN = Record(9, 8, False, b"value")
-TOUCHED = Record(9, 8, False, b"value", lineage=Lineage(value_version=5, root_version=3))
+TOUCHED = Record(9, 8, False, b"value", ancestry=Ancestry(value_version=5, root_version=3))
 PINNED = bytes.fromhex("920992050354ae27d1")
 
 

@@ -125,7 +125,7 @@ def test_member_moves_again_while_a_clone_takes_its_last_address(tmp_path: Path)
         pytest.param(("n1",), SOURCE_ADDRESS, marks=pytest.mark.extended),
         pytest.param(("n2",), SOURCE_ADDRESS, marks=pytest.mark.extended),
     ],
-    ids=["nat", "older-peer", "older-witness"],
+    ids=["nat", "older-peer", "older-third-node"],
 )
 def test_member_that_a_peer_cannot_find_is_not_ready_until_the_dns_entry_expires(
     tmp_path: Path, old: Collection[str], address: str
@@ -159,7 +159,7 @@ def test_restarted_member_does_not_wait_for_a_member_that_is_down(tmp_path: Path
         pytest.param((), True, True, marks=pytest.mark.extended),
         pytest.param(("n2",), False, False, marks=pytest.mark.extended),
     ],
-    ids=["secret", "tls", "paused-original", "older-witness"],
+    ids=["secret", "tls", "paused-original", "older-third-node"],
 )
 def test_clone_is_rejected_by_a_member_that_cannot_find_the_original(
     tmp_path: Path, old: Collection[str], has_tls: bool, is_paused: bool

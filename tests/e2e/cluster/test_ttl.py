@@ -143,11 +143,11 @@ def test_expired_value_stays_expired_after_node_crashes(cluster3: ClusterHarness
 
 def test_write_without_ttl_removes_the_previous_ttl(clients: dict[str, Client]) -> None:
     key = "kept/key"
-    witness = "kept/witness"
-    assert clients["n1"].put(witness, b"short", ttl="1s", timeout=TIMEOUT).status == 200
+    control = "kept/control"
+    assert clients["n1"].put(control, b"short", ttl="1s", timeout=TIMEOUT).status == 200
     assert clients["n1"].put(key, b"short", ttl="1s", timeout=TIMEOUT).status == 200
     assert clients["n3"].put(key, b"long", timeout=TIMEOUT).status == 200
-    wait_expired(clients, witness)
+    wait_expired(clients, control)
     for reader in clients.values():
         response = reader.get(key, timeout=TIMEOUT)
         assert (response.body, "kv-expires-in" in response.headers) == (b"long", False)

@@ -23,9 +23,9 @@ from kvstore.cluster.link.frames import (
     HANDSHAKE_FRAME_BYTES_MAX,
     LENGTH_BYTES,
     FramedConnection,
-    Outbox,
     ReplyFrame,
     RequestFrame,
+    SendBuffer,
     encode,
 )
 from kvstore.cluster.link.handshake import (
@@ -254,9 +254,9 @@ LARGE = Record(1, 1, True, bytes(5 << 20))
 async def test_large_requests_of_one_tick_are_split_into_frames_within_the_limit(message: PeerRequest) -> None:
     """An oversized frame would close the connection, again after every reconnect."""
     batches: list[list[tuple[int, PeerRequest]]] = []
-    outbox = Outbox(TickScheduler(), batches.append)
+    send_buffer = SendBuffer(TickScheduler(), batches.append)
     for number in range(16):
-        outbox.put(number, message)
+        send_buffer.put(number, message)
     await asyncio.sleep(0)
     assert sum(map(len, batches)) == 16
     for items in batches:
@@ -270,9 +270,9 @@ async def test_large_requests_of_one_tick_are_split_into_frames_within_the_limit
 )
 async def test_large_replies_of_one_tick_are_split_into_frames_within_the_limit(reply: PeerReply) -> None:
     batches: list[list[tuple[int, PeerReply]]] = []
-    outbox = Outbox(TickScheduler(), batches.append)
+    send_buffer = SendBuffer(TickScheduler(), batches.append)
     for number in range(16):
-        outbox.put(number, reply)
+        send_buffer.put(number, reply)
     await asyncio.sleep(0)
     assert max(len(items) for items in batches) * (5 << 20) <= FRAME_BYTES_SOFT + (5 << 20)
 

@@ -36,7 +36,7 @@ from tests.integration.cluster.replica_helpers import wait_until_recovered
 from tests.support.in_process_cluster import ANTI_ENTROPY_OFF_S, Cluster, Delivery, Node, form_cluster, until
 from tests.support.memory_engine import MemoryEngine
 
-VICTIM, WITNESS, LAGGARD = range(3)
+VICTIM, SURVIVOR, LAGGARD = range(3)
 KEY = b"lost"
 ALL_KEYS = KeyRange(b"", END_OF_KEYS)
 LOSSES = {"update": (b"old", b"new"), "creation": (None, b"new"), "deletion": (b"old", None)}
@@ -127,7 +127,7 @@ async def test_replica_refuses_the_first_request_for_a_lost_row_and_recovers(nam
     assert isinstance(reply, Unhealthy) or reply.skipped == [0]
     assert node.health.flags & HealthFlag.RECOVERING
     await wait_until_recovered(node)
-    cluster.network.cut_off(WITNESS)
+    cluster.network.cut_off(SURVIVOR)
     found = await cluster.get(VICTIM, KEY)
     assert (found.record and found.record.value) == LOSSES[loss][1]
 
@@ -141,7 +141,7 @@ async def test_replies_that_cannot_wait_for_a_check_report_nothing() -> None:
 @pytest.mark.parametrize("via", [VICTIM, LAGGARD])
 async def test_lost_row_and_lagging_peer_are_no_quorum_while_the_third_replica_is_slow(via: int) -> None:
     cluster = await lose_page("creation", lags=True)
-    cluster.network.add_rule(Delivery.SILENT, target=WITNESS)
+    cluster.network.add_rule(Delivery.SILENT, target=SURVIVOR)
     assert not isinstance(await cluster.put(via, KEY, b"other", condition=Condition(ConditionKind.IF_ABSENT)), WriteOk)
     assert not isinstance(await cluster.get(via, KEY), ReadOk)
 
@@ -151,13 +151,13 @@ async def test_one_peer_with_equal_hash_trees_confirms_nothing() -> None:
     cluster.network.cut_off(LAGGARD)
     cluster.anti_entropy_interval_s = INTERVAL_S
     node = await restart_large(cluster, VICTIM)
-    await until(lambda: node.anti_entropy.stats.differing.get(WITNESS) is not None)
+    await until(lambda: node.anti_entropy.stats.differing.get(SURVIVOR) is not None)
     assert isinstance(await cluster.send(VICTIM, ReadRecord(KEY, value=True)), Unhealthy)
 
 
 async def test_confirmed_row_is_outvoted_like_that_of_a_lagging_replica() -> None:
     cluster = await lose_page("update", lags=False)
-    cluster.network.cut_off(WITNESS)
+    cluster.network.cut_off(SURVIVOR)
     assert (await cluster.get(VICTIM, KEY)).record.value == b"new"
 
 
@@ -180,7 +180,7 @@ async def test_confirmed_row_does_not_answer_a_listing_of_one_replica(loss: str)
 
 async def test_node_without_a_majority_does_not_serve_a_lost_row() -> None:
     cluster = await lose_page("update", lags=True)
-    cluster.network.cut_off(WITNESS)
+    cluster.network.cut_off(SURVIVOR)
     cluster.network.cut_off(LAGGARD)
     node = await cluster.start_node(VICTIM, await cluster.kill(VICTIM))
     await until(lambda: node.health.serves_weak_alone)
@@ -189,7 +189,7 @@ async def test_node_without_a_majority_does_not_serve_a_lost_row() -> None:
 
 async def test_confirmed_row_does_not_bring_back_a_value_after_the_purge_of_its_tombstone() -> None:
     cluster = await lose_page("deletion", lags=False)
-    recovery, rows = cluster.nodes[VICTIM].state_loss.recovery, cluster.nodes[WITNESS].engine.directory.states
+    recovery, rows = cluster.nodes[VICTIM].state_loss.recovery, cluster.nodes[SURVIVOR].engine.directory.states
     await until(lambda: recovery.progress.keys_fetched or KEY not in rows, timeout_s=2 * PURGE_AFTER_S)
     found = await cluster.get(VICTIM, KEY)
     assert (found.record and found.record.value) is None
