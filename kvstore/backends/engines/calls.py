@@ -11,7 +11,7 @@ from typing import Any, TypeVar
 
 from kvstore import errors
 from kvstore.api.failures.outages import WRITE_OUTAGES
-from kvstore.backends.engines.engine import Cell, Compacted, Engine, Write
+from kvstore.backends.engines.engine import Cell, Compacted, Engine, Write, optional_member
 from kvstore.backends.engines.layout import DELETED, PROMOTION
 from kvstore.backends.engines.layout_version import LayoutVersion
 from kvstore.backends.engines.promotion import PromotionCondition
@@ -84,7 +84,7 @@ class EngineCall:
     @property
     def clock_offset_ms(self) -> int:
         """How far the engine's clock is ahead of this machine's, as of the last response."""
-        return getattr(self.engine, "clock_offset_ms", 0)
+        return optional_member(self.engine, lambda engine: engine.clock_offset_ms) or 0
 
     def now_ms(self) -> int:
         """Return the Unix time in milliseconds on the engine's clock, which is the clock that decides when values

@@ -11,7 +11,7 @@ from kvstore.api.limits import LIST_LIMIT_MAX
 from kvstore.backends.copy_state import LocalCopyState
 from kvstore.backends.engines import layout
 from kvstore.backends.engines.calls import EngineCall
-from kvstore.backends.engines.engine import Compacted, Write
+from kvstore.backends.engines.engine import Compacted, Write, optional_member
 from kvstore.errors import DiskFull, NotAllowed
 from kvstore.storage.keyspace import end_of_prefix
 
@@ -39,7 +39,8 @@ class EngineCopyState(LocalCopyState):
             promotion = layout.decode(cells[layout.PROMOTION], Promotion) if layout.PROMOTION in cells else Promotion()
         except NotAllowed:
             found = await call.retry(call.engine.scan, *layout.key_range(self._prefix.encode()), 1, with_values=False)
-        return Lineage(marks, getattr(call.engine, "cluster_id", ""), revision=found.revision, promotion=promotion)
+        cluster_id = optional_member(call.engine, lambda engine: engine.cluster_id) or ""
+        return Lineage(marks, cluster_id, revision=found.revision, promotion=promotion)
 
     async def digest_at(self, revision: int, keys: Sequence[str]) -> str | None:
         """Return a hash of the state that these keys had at a revision, or None if that revision is compacted."""

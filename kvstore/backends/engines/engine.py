@@ -2,14 +2,18 @@
 
 An engine provides ordered keys with revisions, conditional commits, leases, and a stream of changes. The other modules
 of this package build transactions, locks, watches and everything else on those operations.
+
+Engine declares the required members. The protocols after it declare the optional ones.
 """
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Mapping, Sequence
-from typing import NamedTuple, Protocol
+from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
+from typing import NamedTuple, Protocol, TypeVar, cast, runtime_checkable
 
 from kvstore.errors import Unavailable
+
+T = TypeVar("T")
 
 
 class Cell(NamedTuple):
@@ -43,7 +47,7 @@ class Found(NamedTuple):
 
 
 class RangeSummary(NamedTuple):
-    """What a range of keys holds at one revision. It is the result of an engine's optional method summarize()."""
+    """What a range of keys holds at one revision. It is the result of SummarizesRanges.summarize()."""
 
     revision: int
     keys: int
@@ -121,10 +125,7 @@ class Engine(Protocol):
     - OutcomeUnknown: there was no response, or the response does not say whether the call was applied.
       Reads raise this error too.
 
-    An engine may also have an integer attribute `clock_offset_ms`, which says how far the store's clock is ahead of the
-    local clock. Expiry times then follow the store's clock. A string attribute `cluster_id` lets `kvstore copy`
-    recognise the store under another address. A coroutine `summarize(first, end, *, at, known)` that returns a
-    RangeSummary from a linearizable read saves mirrors from scanning their keys.
+    An engine may also implement any of the protocols that FullEngine lists. It does not need to inherit from them.
     """
 
     writes_max: int
@@ -262,3 +263,89 @@ class Engine(Protocol):
         Returns:
             The number of seconds until the lease ends, or 0 if it has already ended.
         """
+
+
+class HasClock(Protocol):
+    """An engine with a clock of its own. Expiry times follow that clock instead of the client's."""
+
+    clock_offset_ms: int
+    """How far the store's clock is ahead of the local clock."""
+
+
+class HasClusterId(Protocol):
+    """An engine whose store `kvstore copy` can recognise under another address."""
+
+    cluster_id: str
+    """The id of the store, which must be set once a read has returned."""
+
+
+class ReportsPreviousValues(Protocol):
+    """An engine that saves a watch from reading the previous values of changed keys."""
+
+    reports_previous_values: bool
+    """True if changes() fills in `Change.before` for every key that existed."""
+
+
+class SummarizesRanges(Protocol):
+    """An engine that lets a mirror prove that it is current without scanning its keys."""
+
+    async def summarize(self, first: bytes, end: bytes, *, at: int, known: int) -> RangeSummary:
+        """Count the keys of a range at the revision `at`, and find the highest revision above `known` among them.
+
+        The read must be linearizable.
+        """
+
+
+class StreamsAllChanges(Protocol):
+    """An engine that lets a mirror prove that it is current without reading its prefix after writes to other keys.
+
+    Each revision of the store must change at least one key.
+    """
+
+    def all_changes(self, after: int) -> AsyncGenerator[tuple[list[Change], int]]:
+        """Stream the changes to all keys after a revision, in order. `Change.before` is not needed.
+
+        Each list of changes comes with the number of bytes received for it, so that the client can end a costly stream.
+        """
+
+
+@runtime_checkable
+class ComparesRanges(Protocol):
+    """An engine that lets a mirror reconnect without listing its prefix.
+
+    The client uses these members only if the engine has all of them. The reads must be linearizable, and a backup of
+    the store must have its keys and its leases from the same moment.
+    """
+
+    outages: int
+    """The number of requests that have lost their connection or found the server unavailable."""
+
+    async def written_since(self, first: bytes, end: bytes, limit: int, *, at: int, since: int) -> Found:
+        """Scan the keys whose revision is at least `since`, without their values."""
+
+    async def count_ranges(self, spans: Sequence[tuple[bytes, bytes]], *, at: int) -> list[int]:
+        """Return the number of keys in each range `(first, end)` at the revision `at`."""
+
+    async def has_leases(self, first: bytes, end: bytes) -> bool:
+        """Return True if any key of a range is attached to a lease now."""
+
+    async def random_lease(self, ttl_s: int) -> int:
+        """Grant a lease with a random id, which a restored engine will not issue again, and return the id."""
+
+
+class FullEngine(
+    Engine, HasClock, HasClusterId, ReportsPreviousValues, SummarizesRanges, StreamsAllChanges, ComparesRanges, Protocol
+):
+    """An engine that has every optional member."""
+
+
+def optional_member(engine: Engine, select: Callable[[FullEngine], T]) -> T | None:
+    """Return the member that `select` reads from the engine, or None if the engine lacks it or has set it to None.
+
+    Unlike a name in a string, `select` is checked by mypy. isinstance() with a protocol is too slow for every call, and
+    from Python 3.12 on it misses the members that a wrapper forwards with `__getattr__`.
+    """
+    try:
+        return select(cast("FullEngine", engine))
+    except AttributeError:
+        return None

@@ -9,7 +9,7 @@ import os
 import secrets
 from collections.abc import AsyncGenerator, Coroutine, Iterator, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, contextmanager, suppress
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import aiohttp
 import msgspec
@@ -22,7 +22,7 @@ from kvstore.backends.cluster.transport.connections import Connections
 from kvstore.backends.cluster.transport.node_endpoints import reasons_by_url, url_of
 from kvstore.backends.engines import etcd_gateway as gateway
 from kvstore.backends.engines.address import Address
-from kvstore.backends.engines.engine import Cell, Change, Compacted, Found, Lease, RangeSummary, Write
+from kvstore.backends.engines.engine import Cell, Change, Compacted, Found, FullEngine, Lease, RangeSummary, Write
 from kvstore.backends.engines.etcd_gateway import LeaseEnded, LoginEnded, MessageTooLarge, decode_cell
 from kvstore.backends.engines.server_clock import corrected_offset_ms, wall_ms
 from kvstore.backends.scheduling import pauses, tasks, timers
@@ -60,7 +60,7 @@ _ADVICE = {
 class Etcd:
     """The Engine implementation for etcd. It sends all requests to one member, and fails over when that member fails.
 
-    The Engine protocol documents each method in full.
+    The protocols in engine.py document each method in full.
     """
 
     reports_previous_values = True
@@ -462,6 +462,10 @@ class Etcd:
             if user:
                 return str((await self._call("auth/authenticate", {"name": user, "password": password}))["token"])
         return ""
+
+
+if TYPE_CHECKING:  # With this assignment, mypy reports an optional member that Etcd has lost or renamed.
+    _FULL_ENGINE: type[FullEngine] = Etcd
 
 
 def _unreachable_error(failures: Mapping[str, errors.KvstoreError]) -> errors.NoNodeReachable:

@@ -15,7 +15,7 @@ from typing import NamedTuple
 from kvstore.api.limits import LIST_LIMIT_MAX
 from kvstore.backends.engines import layout
 from kvstore.backends.engines.calls import EngineCall
-from kvstore.backends.engines.engine import Cell, Change, Compacted
+from kvstore.backends.engines.engine import Cell, Change, Compacted, optional_member
 
 
 class PrefixFingerprint(NamedTuple):
@@ -79,7 +79,8 @@ async def with_previous_values(call: EngineCall, changes: list[Change]) -> list[
     `changes` must have every change to its keys since its first revision.
     """
     keys = list({change.key for change in changes if change.before is None})
-    if not keys or getattr(call.engine, "reports_previous_values", False) or changes[0].revision == 1:
+    is_complete = not keys or optional_member(call.engine, lambda engine: engine.reports_previous_values)
+    if is_complete or changes[0].revision == 1:
         return changes
     try:
         found = await call.retry_at_revision(call.engine.read, keys, at=changes[0].revision - 1)

@@ -17,10 +17,10 @@ from kvstore.api.failures.outages import OUTAGES
 from kvstore.backends.differences import Differences, KnownKeys
 from kvstore.backends.engines import layout
 from kvstore.backends.engines.calls import BACKOFF, EngineCall, map_concurrently
-from kvstore.backends.engines.engine import Change, Compacted
+from kvstore.backends.engines.engine import Change, Compacted, ComparesRanges
 from kvstore.backends.engines.expiry import ExpiryTracker
 from kvstore.backends.engines.mirrors.comparison import Comparison
-from kvstore.backends.engines.mirrors.key_ranges import ComparingEngine, PrefixAtRevision
+from kvstore.backends.engines.mirrors.key_ranges import PrefixAtRevision
 from kvstore.backends.engines.mirrors.marker_lease import MarkerLease, MarkerLeaseKeeper
 from kvstore.backends.engines.mirrors.revision_feed import RevisionFeed
 from kvstore.backends.engines.mirrors.watch_progress import CheckedChanges
@@ -192,7 +192,7 @@ class _MirrorCursor(_Cursor):
         self.revision = await _current_revision(self._call)
         self._expiries = ExpiryTracker(self._call, self._prefix, self.revision)
         self._fingerprint = PrefixFingerprint(self.revision)
-        if isinstance(engine := self._call.engine, ComparingEngine):
+        if isinstance(engine := self._call.engine, ComparesRanges):
             origin = PrefixAtRevision(self._call, engine, self._prefix, self.revision)
             self._markers = MarkerLeaseKeeper(origin, self._freshness)
         return not after

@@ -1,4 +1,4 @@
-"""An engine that was written for version 0.1 still loads and works."""
+"""Engines that were written for version 0.1, or that have no optional member, load and work."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ import kvstore
 from kvstore import addresses
 from tests.support.client_helpers import next_changes, next_events
 from tests.support.etcd import EtcdCluster
+from tests.support.mirrors import texts
 
 
 class OldEngine(Etcd):
@@ -37,14 +38,40 @@ class OldEngine(Etcd):
             yield [change if change.value is None else change._replace(before=None) for change in changes]
 
 
-@pytest.mark.cluster
-def test_watch_on_an_old_engine_resumes_after_overwrites_without_a_reset(tmp_path, monkeypatch):
+class MinimalEngine:
+    """Has only the members that Engine requires."""
+
+    writes_max, bytes_max, replicas = 128, 1 << 20, 1
+
+    def __init__(self, address):
+        etcd = Etcd(address)
+        for name in ("ready", "close", "read", "scan", "commit", "changes", "lease", "renew", "revoke", "left_s"):
+            setattr(self, name, getattr(etcd, name))
+
+
+@pytest.fixture(autouse=True)
+def registered_engines(tmp_path, monkeypatch):
     metadata = tmp_path / "kvstore_old-0.1.dist-info"
     metadata.mkdir()
     (metadata / "METADATA").write_text("Metadata-Version: 2.1\nName: kvstore-old\nVersion: 0.1\n")
-    (metadata / "entry_points.txt").write_text(f"[kvstore.engines]\nold = {__name__}:OldEngine\n")
+    (metadata / "entry_points.txt").write_text(
+        f"[kvstore.engines]\nold = {__name__}:OldEngine\nminimal = {__name__}:MinimalEngine\n"
+    )
     monkeypatch.syspath_prepend(tmp_path)
 
+
+@pytest.mark.cluster
+def test_engine_without_optional_members_serves_ttls_and_mirrors(tmp_path):
+    with EtcdCluster(tmp_path, 1) as etcd, kvstore.connect(f"minimal://{etcd.hosts[0]}", timeout=30) as db:
+        db.put("a/1", "first", ttl=600)
+        mirror = db.mirror("a/")
+        db.put("a/2", "second")
+        mirror.sync(db.put("other", ""))
+        assert texts(mirror) == {"a/1": "first", "a/2": "second"}
+
+
+@pytest.mark.cluster
+def test_watch_on_an_old_engine_resumes_after_overwrites_without_a_reset(tmp_path):
     with EtcdCluster(tmp_path, 1) as etcd, kvstore.connect(f"old://{etcd.hosts[0]}", timeout=30) as db:
         db.put("a/1", "first")
         with db.watch("a/") as watch:

@@ -3,6 +3,9 @@
 The copy and etcd have the same history up to the revision of the copy's marker lease (marker_lease.py). etcd selects
 the newer keys by their revision. Every other stored key existed at that revision, so a range with the expected count
 has lost no key, and deletions are found by counting ever smaller ranges. No step reads history that may be compacted.
+
+When etcd restarts, all mirrors reconnect at once. With 20,000 keys of which ten have changed, a comparison transfers
+about a fiftieth of the bytes of a listing. It costs more than a listing only when most keys have changed.
 """
 
 from __future__ import annotations

@@ -3,16 +3,16 @@
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import pairwise
-from typing import Any, Protocol, TypeVar, runtime_checkable
+from typing import Any, TypeVar
 
 from kvstore.api.limits import LIST_LIMIT_MAX
 from kvstore.backends.engines import layout
 from kvstore.backends.engines.calls import EngineCall, map_concurrently
-from kvstore.backends.engines.engine import Cell, Found
+from kvstore.backends.engines.engine import Cell, ComparesRanges
 from kvstore.backends.engines.reads import Span
 
 T = TypeVar("T")
@@ -21,28 +21,10 @@ RANGE_KEYS = 1_024
 """etcd loads all values of a range to filter it, so a prefix is examined in ranges of this many keys."""
 
 
-@runtime_checkable
-class ComparingEngine(Protocol):
-    """The optional methods of an engine that let a mirror reconnect without a listing. All are linearizable."""
-
-    outages: int
-    """The number of requests that have lost their connection or found the server unavailable."""
-
-    async def written_since(self, first: bytes, end: bytes, limit: int, *, at: int, since: int) -> Found:
-        """Scan the keys whose revision is at least `since`, without their values."""
-
-    async def count_ranges(self, spans: Sequence[Span], *, at: int) -> list[int]: ...
-
-    async def has_leases(self, first: bytes, end: bytes) -> bool: ...
-
-    async def random_lease(self, ttl_s: int) -> int:
-        """Grant a lease with a random id, which a restored engine will not issue again."""
-
-
 @dataclass
 class PrefixAtRevision:
     call: EngineCall
-    engine: ComparingEngine
+    engine: ComparesRanges
     prefix: bytes
     revision: int
 

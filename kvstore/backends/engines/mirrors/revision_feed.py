@@ -8,13 +8,13 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncGenerator, Callable, Iterator
+from collections.abc import AsyncGenerator, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from math import inf
 
 from kvstore.backends.engines import layout
-from kvstore.backends.engines.engine import Change, Engine
+from kvstore.backends.engines.engine import Change, Engine, optional_member
 from kvstore.backends.scheduling import pauses
 from kvstore.backends.scheduling.tasks import cancel_from_anywhere, close_stream, ignore_error, start_background_task
 from kvstore.errors import NotAllowed
@@ -46,8 +46,7 @@ class RevisionFeed:
     """The watch starts when a mirror first needs it, and ends with the last mirror."""
 
     def __init__(self, engine: Engine) -> None:
-        self._all_changes: Callable[[int], AsyncGenerator[tuple[list[Change], int]]] | None
-        self._all_changes = getattr(engine, "all_changes", None)
+        self._all_changes = optional_member(engine, lambda engine: engine.all_changes)
         self._tracked: dict[bytes, set[TrackedPrefix]] = {}
         self._prefix_lengths: set[int] = set()
         self._task: asyncio.Task[None] | None = None

@@ -19,7 +19,7 @@ from math import inf
 from kvstore.api.limits import LIST_LIMIT_MAX
 from kvstore.backends.engines import layout
 from kvstore.backends.engines.calls import EngineCall
-from kvstore.backends.engines.engine import Change, Compacted, RangeSummary
+from kvstore.backends.engines.engine import Change, Compacted, RangeSummary, optional_member
 from kvstore.backends.engines.mirrors.revision_feed import RevisionFeed, TrackedPrefix
 from kvstore.backends.engines.restore_detection import with_previous_values
 from kvstore.backends.events import Confirm, Freshness
@@ -134,9 +134,8 @@ class CheckedChanges:
         call = self._scan_call
         call.reset_deadline()
         first, end = self._range
-        if (summarize := getattr(call.engine, "summarize", None)) is not None:
-            summary: RangeSummary = await call.retry_at_revision(summarize, first, end, at=at, known=self._revision)
-            return summary
+        if (summarize := optional_member(call.engine, lambda engine: engine.summarize)) is not None:
+            return await call.retry_at_revision(summarize, first, end, at=at, known=self._revision)
         keys = newest = 0
         start: bytes | None = first
         while start is not None:
