@@ -8,7 +8,7 @@ VENV ?= .venv
 BIN := $(VENV)/bin
 PIP := $(BIN)/python -m pip --disable-pip-version-check
 
-.PHONY: run test test-all lint lint-python lint-javascript lint-go docker-test production-test kubernetes-test \
+.PHONY: run test test-all test-newest-python lint lint-python lint-javascript lint-go docker-test production-test kubernetes-test \
   django-test description reference http-reference python-reference \
   bench bench-calls bench-cpu bench-cli bench-embedded bench-levels bench-cases bench-locks bench-bulk bench-scale \
   bench-queue bench-interference bench-dead bench-consul bench-vault bench-sites bench-limits bench-optimisations \
@@ -20,12 +20,25 @@ run: $(VENV)/.runs
 
 # Four test processes suit two cores, because many tests wait for real nodes or the disk and use little CPU.
 # The tests that depend on timing then run one at a time.
-test: SELECTED = and not extended
+# The arguments are the interpreter, the directories, and a further condition on the marks.
+define run_tests
+@$(1) -m pytest -n 4 --dist worksteal -m "not alone $(3)" $(2)
+@$(1) -m pytest -m "alone $(3)" $$(grep -rlF --include='test_*.py' mark.alone $(2))
+endef
+
+test: $(VENV)/.develops
+	$(call run_tests,$(BIN)/python,tests,and not extended)
+
 test-all: export TMPDIR ?= /tmp
-test-all: rclone newest-python
-test test-all: $(VENV)/.develops
-	@$(BIN)/python -m pytest -n 4 --dist worksteal -m "not alone $(SELECTED)"
-	@$(BIN)/python -m pytest -m "alone $(SELECTED)" $$(grep -rlF --include='test_*.py' mark.alone tests)
+test-all: $(VENV)/.develops rclone
+	$(call run_tests,$(BIN)/python,tests)
+	@$(MAKE) --no-print-directory test-newest-python
+
+# Runs the tests of the client and the adapters, with the real forking servers, on the newest Python.
+CLIENT_TESTS := tests/contracts/stores tests/e2e/client tests/e2e/integrations tests/e2e/backends/test_file_processes.py \
+  tests/e2e/test_pytest_isolation.py $(addprefix tests/integration/kvstore/,backends client integrations) tests/unit/kvstore
+test-newest-python: newest-python
+	$(call run_tests,.compat/newest-python/bin/python,$(CLIENT_TESTS))
 
 lint: lint-python lint-javascript lint-go
 
@@ -82,9 +95,8 @@ compat-quick-programs:
 rclone:
 	-@$(COMPAT_TESTS)/install.sh rclone
 
-# Installs the newest Python for the tests of closing and mocked time. If that fails, the other tests still run.
 newest-python:
-	-@$(COMPAT_TESTS)/install.sh python
+	@$(COMPAT_TESTS)/install.sh python
 
 # Generates valid and invalid requests from /openapi.json, and checks that a node behaves as that document describes.
 description: $(VENV)/.develops

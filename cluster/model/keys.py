@@ -22,6 +22,11 @@ KEY_CHARACTERS_MAX = 200
 """A longer key is truncated in logs. This many characters are enough to recognize a key."""
 
 
+def common_prefix_length(one: bytes, other: bytes) -> int:
+    differing = (index for index, (first, second) in enumerate(zip(one, other, strict=False)) if first != second)
+    return next(differing, min(len(one), len(other)))
+
+
 def escape_key(key: bytes) -> str:
     """Make a key safe for a log or terminal: escape control characters and invalid UTF-8, and truncate a long key."""
     text = key.decode("utf-8", "backslashreplace")

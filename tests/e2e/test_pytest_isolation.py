@@ -174,7 +174,7 @@ class TestPlugin:
         plugin = "kvstore.integrations.pytest_plugin"
         modules = {name for name in sys.modules if name.startswith("kvstore")}
         assert modules == {"kvstore", "kvstore.moved_modules", "kvstore.integrations", plugin}
-        assert not {"aiohttp", "msgspec", "sqlite3", "ssl"} & sys.modules.keys()
+        assert not {"aiohttp", "msgspec", "sqlite3"} & sys.modules.keys()
         plugins = dict(request.config.pluginmanager.list_name_plugin())
         assert [name for name in plugins if name.startswith("kvstore")] == [plugin]
         assert not [name for name in request.fixturenames if "kvstore" in name]

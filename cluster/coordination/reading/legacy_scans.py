@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from os.path import commonprefix
-
+from kvstore.cluster.model.keys import common_prefix_length
 from kvstore.cluster.protocol.messages.replication import Scan, ScanReply
 from kvstore.storage.ranges import RangeBlock, RangeQuery, block_of
 
@@ -13,7 +12,7 @@ def as_scan(query: RangeQuery) -> Scan:
     after = None
     if start:  # Keys never contain 0xFF, so no key lies between `after` and `start`.
         after = start[:-1] + bytes([start[-1] - 1, 0xFF]) if start[-1] else start[:-1]
-    return Scan(commonprefix([start, query.keys.end]) or b"", after, query.limit, query.bytes_max > 0)  # noqa: RUF071
+    return Scan(start[: common_prefix_length(start, query.keys.end)], after, query.limit, query.bytes_max > 0)
 
 
 def as_block(reply: ScanReply, query: RangeQuery) -> RangeBlock:

@@ -28,6 +28,7 @@ from kvstore.backends.engines.server_clock import corrected_offset_ms, wall_ms
 from kvstore.backends.scheduling import pauses, tasks, timers
 from kvstore.backends.scheduling.race import Race
 from kvstore.backends.tls_errors import NO_TLS
+from kvstore.cluster.model.keys import common_prefix_length
 from kvstore.process.unpatched import monotonic
 
 T = TypeVar("T")
@@ -165,7 +166,7 @@ class Etcd:
             following = cells[-1].key + b"\0"
             stride = 1
             if int(response["count"]) > WALK_KEYS_MAX:
-                common = os.path.commonprefix([cells[0].key, following])  # noqa: RUF071 - keys, not paths
+                common = following[: common_prefix_length(cells[0].key, following)]
                 depth = max(depth + 1, (depth + len(common)) // 2)
         elif stop == end:
             return Found(cells, revision)

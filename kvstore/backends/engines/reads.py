@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import os
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
 from typing import Any, NamedTuple, TypeVar
@@ -19,6 +18,7 @@ from kvstore.backends.engines.layout import METADATA
 from kvstore.backends.engines.reverse_scan import start_of_last_keys
 from kvstore.backends.list_cursor import ListCursor, end_of_subtree
 from kvstore.cluster.model.consistency import Level
+from kvstore.cluster.model.keys import common_prefix_length
 from kvstore.errors import NotAllowed, OutcomeUnknown
 from kvstore.storage.ballot import version_text
 from kvstore.storage.record import Record
@@ -257,7 +257,7 @@ class PageScanner:
         """
         self._scan_keys_max = min(self._scan_keys_max, FIRST_SCAN_KEYS)
         if not self._cursor.is_reverse:
-            depth = len(os.path.commonprefix([self._last_subtree, subtree]))  # noqa: RUF071 - keys, not paths
+            depth = common_prefix_length(self._last_subtree, subtree)
             self._near_ends = [end_of_subtree(subtree[: max(depth - shorter, 0)]) for shorter in (4, 2, 1, 0)]
             self._last_subtree = subtree
 

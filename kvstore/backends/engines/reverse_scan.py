@@ -9,10 +9,10 @@ binary search narrows it down. No scan reads values, and the number of scans gro
 
 from __future__ import annotations
 
-import os
 from collections.abc import Awaitable, Callable, Iterator
 
 from kvstore.backends.engines.engine import Found
+from kvstore.cluster.model.keys import common_prefix_length
 
 KeyScan = Callable[[bytes, bytes, int], Awaitable[Found]]
 """A function that scans the keys from a start to an end, up to a limit, like Engine.scan()."""
@@ -69,8 +69,8 @@ def _lower_bounds(first: bytes, end: bytes) -> Iterator[bytes]:
 def _bounds_above(keys: list[bytes], end: bytes) -> list[bytes]:
     """Return, in ascending order, the points between the last of `keys` and `end` at which a range may be split."""
     last = keys[-1]
-    depth = min(len(os.path.commonprefix([keys[0], last])), len(last) - 1)  # noqa: RUF071 - keys, not paths
-    shared = len(os.path.commonprefix([last, end]))  # noqa: RUF071 - keys, not paths
+    depth = min(common_prefix_length(keys[0], last), len(last) - 1)
+    shared = common_prefix_length(last, end)
     bounds = [last + b"\0"]
     for index in range(max(depth, shared), shared - 1, -1):
         lowest = last[index] + 1 if index < len(last) else 1

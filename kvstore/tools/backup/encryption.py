@@ -65,7 +65,7 @@ def read_key_file(path: Path) -> EncryptionKey:
     if re.fullmatch("[0-9A-Fa-f]{64}", text):
         return EncryptionKey(bytes.fromhex(text))
     if re.fullmatch("[0-9A-Za-z+/_-]{43}=", text):
-        return EncryptionKey(base64.urlsafe_b64decode(text))  # This function also accepts the standard alphabet.
+        return EncryptionKey(base64.b64decode(text.replace("-", "+").replace("_", "/")))
     raise ValueError(_NOT_A_KEY if text else "the file contains no key")
 
 

@@ -70,6 +70,8 @@ def option_names(command: click.Command) -> list[str]:
 def _parameters(value: Any) -> Parameters | None:
     if not callable(value):
         return None
+    if inspect.ismethoddescriptor(value) and getattr(value, "__objclass__", None) is BaseException:
+        return []  # Only newer Pythons know the signatures of these inherited methods.
     try:
         parameters = inspect.signature(value).parameters.values()
     except (TypeError, ValueError):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import hmac
 import os
 import socket
+import sys
 import time
 from collections.abc import Iterator
 from hashlib import sha256
@@ -175,7 +176,10 @@ def test_text_encoding_of_the_secret_file_does_not_change_the_proof(saved: bytes
         (b"\xff\xff\xff\xff" + b"x" * 100, "4294967295 bytes was announced"),
         (b"\x00\x00\x00\x00", "truncated"),
         (b"\x00\x00\x00\x08\xc1\xc1\xc1\xc1\xc1\xc1\xc1\xc1", "MessagePack"),
-        (b"\x00\x00\x0f\x05\x94\x04\xc4\x00\xc0" + b"\x91" * 0xF00, "recursion"),
+        (
+            b"\x00\x00\x0f\x05\x94\x04\xc4\x00\xc0" + b"\x91" * 0xF00,
+            "recursion" if sys.version_info < (3, 12) else "truncated",
+        ),
         (b"\x00\x00\x00\x02\x91\x04", "arrived out of order"),
     ],
     ids=["http", "4 GB", "empty", "no msgpack", "deep", "ready at once"],

@@ -8,9 +8,8 @@ older gateway stores no sign that it is running, so the markers are always writt
 from __future__ import annotations
 
 import asyncio
-import os.path
 from collections.abc import Awaitable, Callable, Iterable
-from itertools import pairwise
+from itertools import pairwise, takewhile
 
 from kvstore.client.async_client import AsyncClient
 from kvstore.errors import NotAllowed
@@ -24,12 +23,16 @@ MARKER_PATH_BYTES_MAX = 700
 """A marker contains only this much of a path, so that the marker's own key stays within the key limit."""
 
 
+def _common_prefix(one: str, other: str) -> str:
+    return "".join(first for first, _ in takewhile(lambda pair: pair[0] == pair[1], zip(one, other, strict=False)))
+
+
 def markers(keys: StateKeys, changed: Iterable[str]) -> list[Put]:
     """Return markers such that a listing finds one if at least two of the changed keys have the listed prefix.
 
     Each marker's key ends with the digest of a changed key, so markers cause no additional conflicts.
     """
-    paths = {os.path.commonprefix(pair): pair[0] for pair in pairwise(sorted(changed))}  # noqa: RUF071
+    paths = {_common_prefix(*pair): pair[0] for pair in pairwise(sorted(changed))}
     longest = [path for path in paths if not any(other != path and other.startswith(path) for other in paths)]
     return [Put(f"{_marker_prefix(keys, path)} {digest(paths[path])}", b"", ttl=MARKER_TTL_S) for path in longest]
 

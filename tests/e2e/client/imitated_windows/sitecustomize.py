@@ -7,7 +7,6 @@ Windows. It does not find calls that exist and behave differently.
 import asyncio  # it has to load its Linux event loop first
 import os
 import select
-import shutil  # noqa: F401 - it checks for POSIX names when it is imported
 import signal
 import socket
 import sys
@@ -30,5 +29,6 @@ POSIX_ONLY = {
 for module, names in (*LINUX_ONLY.items(), *POSIX_ONLY.items()):
     for name in names.split():
         vars(module).pop(name, None)
+os.supports_dir_fd.clear()  # shutil then removes directories by their paths.
 sys.modules.update(dict.fromkeys(("fcntl", "resource", "termios", "tty", "pwd", "grp", "uvloop")))
 del asyncio.SelectorEventLoop.add_signal_handler  # the base class raises NotImplementedError, as on Windows

@@ -6,9 +6,9 @@ import re
 from collections import Counter, deque
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager
-from os.path import commonprefix
 from random import Random
 
+from kvstore.cluster.model.keys import common_prefix_length
 from tests.e2e.consul.differential.differences import TOLERATED, Exchange
 from tests.e2e.consul.differential.generator import Generator, read_back
 from tests.e2e.consul.differential.pairing import INDEX_HEADER, Mismatch, Pairing, errors_of, objects_of
@@ -97,7 +97,7 @@ class Run:
             if (name := expected.get("Key") or expected["ID"]) == (actual.get("Key") or actual["ID"]):
                 self._known.pair_indexes(name, expected, actual)
         if (wanted := repr(consul.body)) != (got := repr(gateway.body)):  # Unlike ==, this tells 1 from true.
-            start = max(0, len(commonprefix([wanted, got])) - 100)  # noqa: RUF071
+            start = max(0, common_prefix_length(wanted, got) - 100)
             raise Mismatch(
                 f"the bodies differ: Consul has {wanted[start:]:.300}, and the gateway has {got[start:]:.300}"
             )

@@ -3,7 +3,7 @@
 # in the current directory, and the tests find the programs in .compat/bin.
 #
 #   install.sh rclone  installs only rclone, for the test of the backup guide
-#   install.sh python  installs only the newest Python, with this checkout, for the tests of closing and mocked time
+#   install.sh python  installs only the newest Python, with this checkout, for the tests of the client
 #   install.sh quick   installs rclone, Consul, OpenTofu and Traefik
 #   install.sh vault   installs Consul and Vault
 #   install.sh all     installs the programs of quick and vault, PostgreSQL and Patroni
@@ -81,15 +81,14 @@ install_patroni() {
 }
 
 install_newest_python() {
-  if [ ! -x .compat/bin/newest-python ]; then
+  if [ ! -x "$compat/newest-python/bin/python" ]; then
     rm -rf "$compat/newest-python"
     echo "installing the newest Python from conda-forge"
     micromamba create --quiet --yes --prefix "$compat/newest-python" --override-channels --channel conda-forge \
       'python>=3.14' pip
   fi
   "$compat/newest-python/bin/python" -m pip --disable-pip-version-check install --quiet -c constraints.txt \
-    -e '.[django,limits]' freezegun gevent time-machine
-  ln -sf ../newest-python/bin/python "$compat/bin/newest-python"
+    -e . --group dev
 }
 
 case ${1:-} in

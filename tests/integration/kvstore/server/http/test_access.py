@@ -164,6 +164,8 @@ async def test_health_routes_are_open_and_metrics_need_a_token_by_default(
 ) -> None:
     default = await start_node(root_token_file=root_file)
     other = await start_node(root_token_file=root_file, metrics_access="open")
+    while (await default.request("GET", "/readyz")).status == 503:  # noqa: ASYNC110 - it has yet to read the tokens
+        await asyncio.sleep(0.01)
     assert [(await default.request("GET", path)).status for path in ("/livez", "/readyz", "/metrics")] == [
         200,
         200,

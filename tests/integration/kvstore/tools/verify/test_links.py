@@ -56,6 +56,7 @@ class ProxiedLink:
         listen = self.addresses["b"].listen
 
         async def accept(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+            self._writers.append(writer)
             await self.accepted.put((reader, writer))
 
         self.server = await asyncio.start_server(accept, listen.host, listen.port)
