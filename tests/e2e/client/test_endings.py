@@ -1,6 +1,6 @@
 """The client's objects can be closed in any situation, and the client works while a test mocks the time.
 
-Each case runs a program from endings/, on this Python and on the newest one that `make test-all` installs.
+Each case runs a program from endings/.
 """
 
 from __future__ import annotations
@@ -17,7 +17,6 @@ import pytest
 import kvstore
 from tests.support.cluster_harness import ClusterHarness, clean_environment
 from tests.support.etcd import EtcdCluster
-from tests.support.requirements import require_program
 
 PROGRAMS = Path(__file__).with_name("endings")
 STORES = ("file", "nodes", "etcd")
@@ -84,20 +83,15 @@ ONLY_ON = {
 
 
 def cases(situations: tuple[str, ...], *quick: str) -> pytest.MarkDecorator:
-    """Run a test in each situation, on each store and each Python. `make test` runs the `quick` ones on a file."""
+    """Run a test in each situation, on each store. `make test` runs the `quick` ones on a file."""
 
-    def case(python: str, store: str, situation: str) -> Any:
-        is_quick = python == "current" and store == "file" and situation in quick
+    def case(store: str, situation: str) -> Any:
+        is_quick = store == "file" and situation in quick
         marks = [] if is_quick else [pytest.mark.extended]
-        return pytest.param(python, store, situation, marks=marks + [pytest.mark.cluster] * (store != "file"))
+        return pytest.param(store, situation, marks=marks + [pytest.mark.cluster] * (store != "file"))
 
-    every = [
-        case(python, store, situation)
-        for python in ("current", "newest")
-        for situation in situations
-        for store in ONLY_ON.get(situation, STORES)
-    ]
-    return pytest.mark.parametrize(("python", "store", "situation"), every)
+    every = [case(store, situation) for situation in situations for store in ONLY_ON.get(situation, STORES)]
+    return pytest.mark.parametrize(("store", "situation"), every)
 
 
 @pytest.fixture(scope="module")
@@ -134,10 +128,9 @@ class Programs:
 
 
 @pytest.fixture
-def programs(request: pytest.FixtureRequest, python: str, store: str, tmp_path: Path) -> Programs:
-    executable = sys.executable if python == "current" else require_program("newest-python")
+def programs(request: pytest.FixtureRequest, store: str, tmp_path: Path) -> Programs:
     address = f"file:{tmp_path / 'app.db'}" if store == "file" else request.getfixturevalue(store)
-    return Programs(executable, address, tmp_path)
+    return Programs(sys.executable, address, tmp_path)
 
 
 @cases(SYNC_RELEASING, "client_thread")

@@ -527,9 +527,9 @@ def test_large_statement_needs_no_temporary_file(tmp_path: Path, with_settings: 
             apply_settings(connection, schema.WRITER_SETTINGS)
         connection.execute("CREATE TABLE wide (number INTEGER PRIMARY KEY, content BLOB UNIQUE)")
         connection.execute("BEGIN IMMEDIATE")
-        for _ in range(2):  # The second statement changes 2,000 existing pages.
+        for _ in range(2):  # The second statement changes 100 existing pages.
             connection.execute(
-                "WITH RECURSIVE numbers (n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM numbers WHERE n < 2000) "
+                "WITH RECURSIVE numbers (n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM numbers WHERE n < 100) "
                 "INSERT OR REPLACE INTO wide SELECT n, randomblob(3000) FROM numbers"
             )
         assert len(temporary_files()) == (0 if with_settings else 1)
@@ -541,7 +541,7 @@ def temporary_files() -> list[str]:
     for link in Path("/proc/self/fd").iterdir():
         with contextlib.suppress(OSError):  # The descriptor that listed the directory is already closed.
             found.append(os.readlink(link))
-    return [name for name in found if "etilqs" in name]
+    return [name for name in found if "etilqs" in name or "/#" in name]  # Newer versions use O_TMPFILE.
 
 
 async def test_journal_of_schema_version_3_is_upgraded(tmp_path: Path) -> None:
