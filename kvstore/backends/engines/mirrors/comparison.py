@@ -4,8 +4,9 @@ The copy and etcd have the same history up to the revision of the copy's marker 
 the newer keys by their revision. Every other stored key existed at that revision, so a range with the expected count
 has lost no key, and deletions are found by counting ever smaller ranges. No step reads history that may be compacted.
 
-When etcd restarts, all mirrors reconnect at once. With 20,000 keys of which ten have changed, a comparison transfers
-about a fiftieth of the bytes of a listing. It costs more than a listing only when most keys have changed.
+When etcd restarts, all mirrors reconnect at once. If ten of 20,000 values of 100 bytes changed, comparing takes
+76 KB in 81 requests, and a listing 4.9 MB in about 220. If all keys have changed, the attempt adds a third to the bytes
+of the listing that follows it.
 """
 
 from __future__ import annotations
