@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 import uuid
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -139,6 +140,8 @@ def test_entry_that_an_unrecorded_value_has_pushed_out_does_not_return(db, prefi
     db.remove_policy(prefix)
     db.put(key, value)
     db.set_policy(prefix, keep_versions=1)
+    set_ms = time.time_ns() // 1_000_000  # Policies are dated in milliseconds, and this one must last for some time.
+    wait_until(lambda: time.time_ns() // 1_000_000 > set_ms, "the next millisecond", interval_s=0.001)
     db.remove_policy(prefix)
     db.delete(key)
     assert [entry.value for entry in db.history(key)] == [value]
