@@ -41,11 +41,11 @@ from kvstore.client.methods.overloads import WatchOptions
 from kvstore.client.methods.prefixes import AsyncPrefixes
 from kvstore.client.methods.result_keys import namespace_of
 from kvstore.client.mirrors import forks as mirror_forks
-from kvstore.client.mirrors.cache_file import cache_location
 from kvstore.client.mirrors.callbacks import OnChange
 from kvstore.client.mirrors.contents import BYTES_MAX
 from kvstore.client.mirrors.follower import Follower
 from kvstore.client.mirrors.mirror import AsyncMirror, mirror_settings
+from kvstore.client.mirrors.saved.cache_file import cache_location
 from kvstore.client.registration import AsyncRegistration
 from kvstore.client.session import AsyncSession
 from kvstore.client.watches.outage import Outage

@@ -19,7 +19,7 @@ from kvstore.client.client_loop import ClientLoop
 from kvstore.client.mirrors.contents import BYTES_MAX, MirroredValue
 from kvstore.client.mirrors.follower import Follower
 from kvstore.client.mirrors.mirror import AsyncMirror
-from kvstore.client.mirrors.subscription import MirrorSettings
+from kvstore.client.mirrors.state import MirrorSettings
 from kvstore.cluster.model.intents import TxnApplied
 from kvstore.errors import ReadFailed, Unavailable
 from kvstore.storage.ballot import parse_version

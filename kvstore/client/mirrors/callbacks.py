@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import inspect
 import logging
-import os
 from collections import deque
 from collections.abc import Callable, Iterable
 from contextlib import suppress
@@ -13,6 +12,7 @@ from functools import partial
 
 from kvstore.backends.scheduling.threads import WorkerThread
 from kvstore.client.mirrors.contents import Change, MirroredValue
+from kvstore.process.forks import PerProcess
 
 OnChange = Callable[[str, MirroredValue | None, MirroredValue | None], object]
 
@@ -99,15 +99,13 @@ class OnOwnThread:
         if not callable(on_change) or inspect.iscoroutinefunction(on_change):
             raise TypeError("Invalid on_change: a synchronous client needs a plain function of key, old and new.")
         self._on_change = on_change
-        self._thread_by_pid: dict[int, WorkerThread] = {}
+        self._thread = PerProcess(partial(WorkerThread, "kvstore mirror"))
         self.unfinished: list[Change] = []
         """The change of the call in progress, if there is one."""
 
     async def __call__(self, key: str, old: MirroredValue | None, new: MirroredValue | None) -> None:
         self.unfinished = [(key, old, new)]
-        if (pid := os.getpid()) not in self._thread_by_pid:
-            self._thread_by_pid[pid] = WorkerThread("kvstore mirror")
-        await self._thread_by_pid[pid].submit(partial(_call_and_log, self._on_change, self.unfinished))
+        await self._thread.get().submit(partial(_call_and_log, self._on_change, self.unfinished))
 
 
 def _call_and_log(on_change: OnChange, unfinished: list[Change]) -> None:

@@ -8,7 +8,6 @@ import sys
 import weakref
 from collections.abc import Callable
 from contextlib import suppress
-from math import inf
 from typing import Any, Protocol
 
 from kvstore.backends.scheduling.threads import is_uwsgi_master
@@ -27,10 +26,10 @@ resumes_at_first_use = False
 
 
 class Forkable(Protocol):
-    readable_until_s: float
-
     @property
     def has_pending_calls(self) -> bool: ...
+
+    def check_at_next_read(self) -> None: ...
 
     def prepare_for_fork(self, *, is_in_on_change: bool = False) -> None: ...
 
@@ -105,7 +104,7 @@ def _after_fork_in_child() -> None:
 
 def _check_at_next_read() -> None:
     for mirror in _registered():
-        mirror.readable_until_s = -inf
+        mirror.check_at_next_read()
 
 
 def _resume_later(sleep: Callable[[float], None]) -> None:

@@ -16,7 +16,7 @@ from kvstore.client.methods.result_keys import possible_keys
 from kvstore.client.mirrors import forks
 from kvstore.client.mirrors.follower import Follower
 from kvstore.client.mirrors.reads import MirrorReads
-from kvstore.client.mirrors.subscription import MirrorSettings
+from kvstore.client.mirrors.state import MirrorSettings
 from kvstore.errors import BadRequest, OutcomeUnknown, VersionLost
 from kvstore.values import Duration, Written
 
@@ -47,6 +47,7 @@ class AsyncMirror(MirrorReads):
     def __init__(self, follower: Follower, get: Callable[..., Awaitable[object]], namespace: str = "") -> None:
         """Create a mirror that has not loaded yet. `get` is the method of its client."""
         self._follower = follower
+        self._state = follower.state
         self._get = get
         self._namespace = namespace
         if not follower.has_callback:  # With one, the application may have no reason to keep the mirror.
@@ -55,7 +56,7 @@ class AsyncMirror(MirrorReads):
     async def begin(self) -> Self:
         """Load the mirror, or let it catch up on a new event loop. It is closed if its first load does not succeed."""
         follower = self._follower
-        if not follower.is_ready:
+        if not self._state.is_ready:
             try:
                 await follower.load()
             except BaseException:
@@ -63,7 +64,7 @@ class AsyncMirror(MirrorReads):
                 raise
         elif (wait_s := self._reload_wait_s()) > 0:
             await follower.wait_until_current(wait_s)
-        self._require_open()
+        self._state.require_open()
         return self
 
     async def sync(self, written: Written | None = None, *, timeout: Duration | None = None) -> None:
@@ -84,13 +85,13 @@ class AsyncMirror(MirrorReads):
             timeout_s = follower.settings.timeout_s
         if timeout_s <= 0:
             raise BadRequest("Invalid timeout: it must be above 0.", code="bad-parameter", parameter="timeout")
-        self._require_open()
+        self._state.require_open()
         deadline_s = follower.now_s() + timeout_s
         if written is not None and written.level != "strong":
             await self._wait_for_majority(written, timeout_s)
         if not await follower.wait_until_current(deadline_s - follower.now_s()):
-            self._require_open()
-            raise self._stale_error(f"did not catch up within {timeout_s:g} s")
+            self._state.require_open()
+            raise self._state.stale_error(f"did not catch up within {timeout_s:g} s")
 
     async def _wait_for_majority(self, written: Written, timeout_s: float) -> None:
         """Read a write at the strong level, unless its key is outside the mirror."""
@@ -136,8 +137,9 @@ class Mirror(MirrorReads):
         self._run = run
         self._mirror = mirror
         self._follower = mirror._follower
+        self._state = mirror._state
         self._run_follower(mirror.begin)
-        if (self._follower.has_callback or is_uwsgi_master()) and not self._follower.is_closed:
+        if (self._follower.has_callback or is_uwsgi_master()) and not self._state.is_closed:
             forks.resume_in_workers(self._follower, partial(start, self._follower.resume))
 
     def sync(self, written: Written | None = None, *, timeout: Duration | None = None) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import copy
 from abc import abstractmethod
 from collections.abc import Callable, ItemsView, Iterator, Mapping, ValuesView
 from math import inf
@@ -12,15 +11,12 @@ from kvstore.client.mirrors import forks
 from kvstore.client.mirrors.contents import MirroredValue
 from kvstore.client.mirrors.fallbacks import INVALID, decode_setting, earlier_values, restore_earlier_values
 from kvstore.client.mirrors.follower import Follower
-from kvstore.errors import TooLarge, Unavailable
+from kvstore.client.mirrors.state import MirrorState
 from kvstore.values import ANY_JSON, Decoded
 from kvstore.values.json_types import TYPE_CLASSES, is_type, require_decodable, type_and_default
 
 Default = TypeVar("Default")
 _PickledValues = list[tuple[str, bytes, str, list[tuple[str, bytes]]]]
-
-OPTIONAL_RELOAD_S = 1.0
-"""How long a read waits for a mirror to load again after a fork, if it could also return the parent's state."""
 
 
 class _State(Protocol):
@@ -37,7 +33,7 @@ class _FixedState:
 
 
 class _Lookups(Mapping[str, MirroredValue]):
-    _follower: _State
+    _state: _State
 
     def __getitem__(self, key: str) -> MirroredValue:
         return self._values()[key]
@@ -93,10 +89,10 @@ class _Lookups(Mapping[str, MirroredValue]):
             ValueError: The value is not valid JSON, or does not have the type.
             KvstoreError: The read failed, as for `get()`.
         """
-        follower = self._follower  # _values() and json() are inlined, to keep a read within a microsecond of a dict's.
-        if follower.now_s() > follower.readable_until_s:
+        state = self._state  # _values() and json() are inlined, to keep a read within a microsecond of a dict's.
+        if state.now_s() > state.readable_until_s:
             self._require_readable()
-        if (found := follower.values.get(key)) is None:
+        if (found := state.values.get(key)) is None:
             return default if default is not None or isinstance(type, TYPE_CLASSES) or is_type(type) else type
         try:
             return found._decoded[type]
@@ -128,12 +124,12 @@ class _Lookups(Mapping[str, MirroredValue]):
             TypeError: JSON cannot be decoded as this type.
             KvstoreError: The read failed, as for `get()`.
         """
-        follower = self._follower
-        if follower.now_s() > follower.readable_until_s:
+        state = self._state
+        if state.now_s() > state.readable_until_s:
             self._require_readable()
         if type is None:
             type = ANY_JSON if default is None else default.__class__
-        if (found := follower.values.get(key)) is None:
+        if (found := state.values.get(key)) is None:
             require_decodable(type)
             return default
         try:
@@ -168,10 +164,10 @@ class _Lookups(Mapping[str, MirroredValue]):
         return self.copy().values()
 
     def _values(self) -> dict[str, MirroredValue]:
-        follower = self._follower
-        if follower.now_s() > follower.readable_until_s:
+        state = self._state
+        if state.now_s() > state.readable_until_s:
             self._require_readable()
-        return follower.values
+        return state.values
 
     def _require_readable(self) -> None:
         """Raise an error if the state is too old to be read."""
@@ -184,7 +180,7 @@ class MirrorSnapshot(_Lookups):
     """
 
     def __init__(self, values: dict[str, MirroredValue]) -> None:
-        self._follower = _FixedState(values)
+        self._state = _FixedState(values)
 
     def __iter__(self) -> Iterator[str]:
         return iter(self._values())
@@ -196,10 +192,10 @@ class MirrorSnapshot(_Lookups):
         """Include the earlier values that setting() needs, which a copy of a single value leaves out."""
         return [(each.key, each.value, each.version, earlier_values(each)) for each in self._values().values()]
 
-    def __setstate__(self, state: _PickledValues) -> None:
-        self._follower = _FixedState({})
-        for key, value, version, earlier in state:
-            found = self._follower.values[key] = MirroredValue(key, value, version)
+    def __setstate__(self, pickled: _PickledValues) -> None:
+        self._state = _FixedState({})
+        for key, value, version, earlier in pickled:
+            found = self._state.values[key] = MirroredValue(key, value, version)
             restore_earlier_values(found, earlier)
 
 
@@ -207,6 +203,7 @@ class MirrorReads(_Lookups):
     """The base class of Mirror and AsyncMirror."""
 
     _follower: Follower
+    _state: MirrorState
     _last_snapshot: tuple[dict[str, MirroredValue], object, MirrorSnapshot] | None = None
 
     def __repr__(self) -> str:
@@ -236,45 +233,22 @@ class MirrorReads(_Lookups):
 
         It is infinite from a start with `cache_file` during an outage until the mirror has caught up.
         """
-        follower = self._follower
-        if follower.now_s() > follower.readable_until_s and follower.is_ready and not follower.is_closed:
-            self._resume()
-            follower.prepare_for_read()
-            forks.note_use()
-        current_at_s = follower.current_at_s
-        return follower.now_s() - current_at_s
+        if self._state.now_s() > self._state.readable_until_s:
+            self._prepare_for_read()
+        return self._state.age_s
 
     def _require_readable(self) -> None:
-        follower = self._follower
-        self._require_open()
-        if not follower.is_ready:
-            raise RuntimeError("The mirror has not been loaded. Await it, or use it in an `async with` block.")
-        bound_s = follower.settings.bound_s
-        age_s = self.age
-        if (rejection := follower.rejection) is not None:
-            raise copy.copy(rejection)
-        if age_s > bound_s or isinstance(follower.error, TooLarge):
-            state = "has only the state from its cache file" if age_s == inf else f"may be {age_s:.2f} s old"
-            raise self._stale_error(f"{state}, and its max_staleness is {bound_s:g} s")
+        self._prepare_for_read()
+        self._state.require_readable()
 
-    def _require_open(self) -> None:
-        if self._follower.is_closed:
-            raise RuntimeError("The mirror is closed.")
-
-    def _stale_error(self, state: str) -> Unavailable | TooLarge:
-        if isinstance(error := self._follower.error, TooLarge):
-            return copy.copy(error)  # Several threads must not raise the same exception object.
-        cause = f"The last error was: {error}" if error else "The store is slow, or this process was paused or busy."
-        return Unavailable(f"Stale mirror: the mirror of {self._follower.settings.prefix!r} {state}. {cause}")
+    def _prepare_for_read(self) -> None:
+        if self._state.is_ready and not self._state.is_closed:
+            self._resume()
+            self._follower.prepare_for_read()
+            forks.note_use()
 
     def _reload_wait_s(self) -> float:
-        """Return how long to wait for the mirror to load in a new process or on a new event loop."""
-        follower = self._follower
-        is_too_old = follower.now_s() - follower.current_at_s > follower.settings.bound_s - OPTIONAL_RELOAD_S
-        wait_s = follower.settings.timeout_s if is_too_old else OPTIONAL_RELOAD_S
-        if not follower.is_running:
-            return wait_s
-        return follower.started_s + wait_s - follower.now_s() if follower.is_starting else 0
+        return self._state.reload_wait_s(is_running=self._follower.is_running)
 
     @abstractmethod
     def _resume(self) -> None:

@@ -6,7 +6,6 @@ New contents stay hidden until their first confirmation, because an earlier even
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
 from functools import partial
 from math import inf
 from typing import Protocol
@@ -15,8 +14,9 @@ from kvstore.backends.events import Confirm, EventBatch
 from kvstore.backends.scheduling.tasks import close_stream
 from kvstore.backends.store import StoreOpener
 from kvstore.client.mirrors import forks
-from kvstore.client.mirrors.contents import Change, Contents, MirroredValue
+from kvstore.client.mirrors.contents import Change, Contents
 from kvstore.client.mirrors.fallbacks import Fallbacks
+from kvstore.client.mirrors.state import MirrorSettings, MirrorState
 from kvstore.client.watches.outage import Outage
 from kvstore.client.watches.watched_keys import WatchedKeys
 from kvstore.errors import TooLarge, Unavailable
@@ -27,36 +27,23 @@ INTERVAL_S_MAX = 1.0
 """The interval of a mirror with a long bound or without one, which keeps its age meaningful."""
 
 
-@dataclass(frozen=True)
-class MirrorSettings:
-    prefix: str
-    bound_s: float
-    """The highest age at which a read returns, or infinity."""
-    bytes_max: int
-    timeout_s: float
-    is_atomic: bool = False
-
-
 class Subscriber(Protocol):
     """Holds the state that readers see, which outlasts each watch."""
 
     settings: MirrorSettings
-    values: dict[str, MirroredValue]
+    state: MirrorState
     history_proof: object
-    """Comes from the watch that has published `values`. It is None for a saved or inherited state."""
+    """Comes from the watch that has published `state.values`. It is None for a saved or inherited state."""
     revision: object | None
-    """Is None while `values` is changed in place, and a new object afterwards."""
+    """Is None while `state.values` is changed in place, and a new object afterwards."""
     fallbacks: Fallbacks
     now_s: Callable[[], float]
 
-    @property
-    def has_loaded(self) -> bool: ...
-
     def begin_check(self) -> Confirm:
-        """Return a function to call once `values` has every strong write that is acknowledged by now."""
+        """Return a function to call once `state.values` has every strong write that is acknowledged by now."""
 
     def report(self, changes: list[Change]) -> None:
-        """Take note of changes that `values` already has."""
+        """Take note of changes that `state.values` already has."""
 
 
 class Subscription:
@@ -91,7 +78,7 @@ class Subscription:
         no_outage = Outage(prefix, limit_s=0)
         keys = WatchedKeys(self._open_store, prefix, no_outage, values=True, is_one_key=False, snapshot=False)
         self.versions = keys.versions_by_suffix
-        known = contents.start_from(subscriber.values, subscriber.history_proof)
+        known = contents.start_from(subscriber.state.values, subscriber.history_proof)
         batches = keys.batches(None, initial=True, freshness=self, known=known)
         try:
             async for batch in batches:
@@ -114,7 +101,7 @@ class Subscription:
     async def _apply(self, batch: EventBatch, *, is_listing: bool) -> None:
         subscriber, contents = self._subscriber, self._contents
         for event in batch.events:
-            if contents.values is not subscriber.values:
+            if contents.values is not subscriber.state.values:
                 contents.apply(event)
                 continue
             with forks.GUARD:
@@ -142,11 +129,11 @@ class Subscription:
 
     def _publish(self) -> None:
         subscriber, contents = self._subscriber, self._contents
-        if contents.values is not subscriber.values:
-            changes = contents.take_over_from(subscriber.values) if subscriber.has_loaded else []
+        if contents.values is not subscriber.state.values:
+            changes = contents.take_over_from(subscriber.state.values) if subscriber.state.has_loaded else []
             subscriber.fallbacks.record(changes)
             subscriber.history_proof = None
-            subscriber.values = contents.values
+            subscriber.state.values = contents.values
             self._has_published = True
             subscriber.report(changes)
         subscriber.history_proof = self.history_proof

@@ -8,9 +8,9 @@ from pathlib import Path
 
 from kvstore.backends.credentials import Credentials
 from kvstore.backends.namespace.store import NamespacedStore
-from kvstore.client.mirrors.cache_file import CacheFile, cache_location
 from kvstore.client.mirrors.fallbacks import earlier_values
-from kvstore.client.mirrors.subscription import MirrorSettings
+from kvstore.client.mirrors.saved.cache_file import CacheFile, cache_location
+from kvstore.client.mirrors.state import MirrorSettings
 from kvstore.client.stores import store_for_address
 
 

@@ -21,7 +21,7 @@ pytestmark = pytest.mark.quick_on("file")
 
 
 def mirror_tasks() -> list[asyncio.Task]:
-    return [task for task in asyncio.all_tasks() if task.get_name() == "kvstore mirror"]
+    return [task for task in asyncio.all_tasks() if task.get_name().startswith("kvstore mirror")]
 
 
 def test_invalid_arguments_are_rejected(db: Client, key: str) -> None:

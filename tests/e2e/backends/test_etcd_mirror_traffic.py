@@ -50,7 +50,7 @@ def relayed_mirror(
 @contextmanager
 def disconnected(relay: Relay, mirror: kvstore.Mirror) -> Iterator[None]:
     relay.response_bytes_max = 0
-    wait_until(lambda: mirror._follower.error, "the mirror to lose its stream")
+    wait_until(lambda: mirror._state.error, "the mirror to lose its stream")
     yield
     relay.from_clients.clear()
     relay.from_server.clear()

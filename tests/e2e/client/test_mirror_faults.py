@@ -131,7 +131,7 @@ def test_mirror_follows_the_rotation_and_revocation_of_its_token(
 
         token_command(cluster, "revoke", "app")
         for mirror in (bounded, unbounded):
-            wait_until(lambda mirror=mirror: isinstance(mirror._follower.error, kvstore.NotAllowed), "the revocation")
+            wait_until(lambda mirror=mirror: isinstance(mirror._state.error, kvstore.NotAllowed), "the revocation")
         # A revocation takes up to 5 s to reach every node, and until then the mirror can connect again.
         wait_until(lambda: "token" in read_error(bounded), "reads to fail because of the token")
         assert texts(unbounded) == {"app/key": "new"}

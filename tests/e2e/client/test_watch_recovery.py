@@ -245,7 +245,7 @@ def test_mirror_of_a_file_that_a_rename_has_replaced_says_so(tmp_path: Path) -> 
         db.put("key", "old")
         bounded, unbounded = db.mirror(max_staleness=BOUND_S), db.mirror()
         (tmp_path / "new.db").replace(tmp_path / "app.db")
-        wait_until(lambda: bounded._follower.error and bounded.age > BOUND_S, "the mirror to notice")
+        wait_until(lambda: bounded._state.error and bounded.age > BOUND_S, "the mirror to notice")
         with pytest.raises(kvstore.Unavailable, match="removed or replaced"):
             bounded.get("key")
         assert texts(unbounded) == {"key": "old"}

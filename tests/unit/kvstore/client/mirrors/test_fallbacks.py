@@ -11,7 +11,6 @@ import msgspec
 import pytest
 
 from kvstore import MirroredValue
-from kvstore.client.mirrors.cache_file import CacheFile, CacheLocation
 from kvstore.client.mirrors.fallbacks import (
     BUDGET_BYTES_MIN,
     EARLIER_VALUES_MAX,
@@ -21,8 +20,9 @@ from kvstore.client.mirrors.fallbacks import (
     earlier_values,
     restore_earlier_values,
 )
-from kvstore.client.mirrors.state_log import Stamp
-from kvstore.client.mirrors.subscription import MirrorSettings
+from kvstore.client.mirrors.saved.cache_file import CacheFile, CacheLocation
+from kvstore.client.mirrors.saved.state_log import Stamp
+from kvstore.client.mirrors.state import MirrorSettings
 
 
 class Keys(dict[str, MirroredValue]):

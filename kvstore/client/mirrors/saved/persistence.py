@@ -3,30 +3,22 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Collection
+from collections.abc import Collection
 from math import inf
-from typing import Protocol
 
 from kvstore.backends.scheduling import timers
-from kvstore.client.mirrors.cache_file import CacheFile, CacheLocation
-from kvstore.client.mirrors.cache_writer import CacheWriter
 from kvstore.client.mirrors.contents import MirroredValue
 from kvstore.client.mirrors.forks import GUARD
-from kvstore.client.mirrors.saved_state import Deletions
-from kvstore.client.mirrors.shared_state import SharedState
-from kvstore.client.mirrors.state_log import Stamp, clock_id
-from kvstore.client.mirrors.subscription import MirrorSettings
+from kvstore.client.mirrors.saved.cache_file import CacheFile, CacheLocation
+from kvstore.client.mirrors.saved.cache_writer import CacheWriter
+from kvstore.client.mirrors.saved.saved_state import Deletions
+from kvstore.client.mirrors.saved.shared_state import SharedState
+from kvstore.client.mirrors.saved.state_log import Stamp, clock_id
+from kvstore.client.mirrors.state import MirrorState
 
 SHARE_AFTER_S = 0.01
 """Changes that nobody reads are collected for this long before they go to the shared log."""
 log = logging.getLogger("kvstore.client")
-
-
-class MirrorState(Protocol):
-    settings: MirrorSettings
-    values: dict[str, MirroredValue]
-    current_at_s: float
-    now_s: Callable[[], float]
 
 
 class Persistence:
@@ -38,10 +30,8 @@ class Persistence:
         """It is created before the first fork."""
         self._changed_at_s = -inf
         self._is_sharing_scheduled = False
-        self.has_unshared_changes = False
-        """While this is True, a read must call share() first, so that no later worker starts with an older state."""
 
-    def state(self) -> tuple[dict[str, MirroredValue], Stamp]:
+    def stamped_values(self) -> tuple[dict[str, MirroredValue], Stamp]:
         mirror = self._mirror
         return mirror.values, Stamp(mirror.settings.is_atomic, clock_id(), mirror.current_at_s, self._changed_at_s)
 
@@ -52,7 +42,7 @@ class Persistence:
             cache.save_soon(keys, deletions)
         if (shared := self._shared) is not None:
             shared.note_changes(keys, deletions)
-            self.has_unshared_changes = True
+            self._mirror.note_unshared_changes()
             if not self._is_sharing_scheduled:
                 self._is_sharing_scheduled = True
                 timers.call_later(SHARE_AFTER_S, self._share_until_done)
@@ -66,15 +56,15 @@ class Persistence:
 
     def share(self) -> None:
         def save() -> None:
-            if (shared := self._shared) is None or shared.save(*self.state()):
-                self.has_unshared_changes = False
+            if (shared := self._shared) is None or shared.save(*self.stamped_values()):
+                self._mirror.note_shared()
 
         GUARD.call(save, may_wait=True)
 
     def _share_until_done(self) -> None:
-        if self.has_unshared_changes:
+        if self._mirror.has_unshared_changes:
             self.share()
-        if self.has_unshared_changes and self._is_sharing_scheduled:
+        if self._mirror.has_unshared_changes and self._is_sharing_scheduled:
             timers.call_later(SHARE_AFTER_S, self._share_until_done)
         else:
             self._is_sharing_scheduled = False
@@ -82,7 +72,7 @@ class Persistence:
     def prepare_for_fork(self) -> None:
         if (shared := self._shared) is None or not shared.is_open:
             try:
-                self._shared = SharedState(*self.state(), self._mirror.now_s)
+                self._shared = SharedState(*self.stamped_values(), self._mirror.now_s)
             except OSError as error:
                 log.warning("Cannot share the mirror of %r between workers: %s", self._mirror.settings.prefix, error)
 
@@ -91,14 +81,14 @@ class Persistence:
         mirror = self._mirror
         values = mirror.values
         if (shared := self._shared) is not None:
-            values, self._changed_at_s = shared.newest(*self.state())
+            values, self._changed_at_s = shared.newest(*self.stamped_values())
         if self._location is not None:  # The parent's thread may have been using its objects during the fork.
             file = CacheFile(self._location, mirror.settings, values, mirror.now_s)
             self.cache = CacheWriter(file)
-            if (saved := file.load_if_newer(values, self.state()[1])) is not None:
+            if (saved := file.load_if_newer(values, self.stamped_values()[1])) is not None:
                 if shared is not None:
                     shared.note_changes(values.keys() | saved.keys())
-                    self.has_unshared_changes = True
+                    self._mirror.note_unshared_changes()
                 values, self._changed_at_s = saved, mirror.now_s()
         return values
 

@@ -13,8 +13,8 @@ from contextlib import suppress
 
 from kvstore.api.settings.platforms import IS_POSIX
 from kvstore.client.mirrors.contents import MirroredValue
-from kvstore.client.mirrors.saved_state import Deletions, SavedState
-from kvstore.client.mirrors.state_log import DamagedLog, Stamp, StateLog
+from kvstore.client.mirrors.saved.saved_state import Deletions, SavedState
+from kvstore.client.mirrors.saved.state_log import DamagedLog, Stamp, StateLog
 
 if IS_POSIX:
     import fcntl

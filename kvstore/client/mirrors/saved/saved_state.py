@@ -16,7 +16,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 
 from kvstore.client.mirrors.contents import MirroredValue
 from kvstore.client.mirrors.fallbacks import earlier_values, restore_earlier_values
-from kvstore.client.mirrors.state_log import Stamp, StateLog
+from kvstore.client.mirrors.saved.state_log import Stamp, StateLog
 
 Deletions = Collection[tuple[str, str]]
 """Keys that a mirror has seen deleted, each with the last version that it had."""

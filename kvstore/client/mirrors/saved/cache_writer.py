@@ -9,10 +9,10 @@ from math import inf
 
 from kvstore.backends.scheduling import timers
 from kvstore.backends.scheduling.threads import WorkerThread
-from kvstore.client.mirrors.cache_file import CacheFile
 from kvstore.client.mirrors.contents import MirroredValue
-from kvstore.client.mirrors.saved_state import Deletions
-from kvstore.client.mirrors.state_log import Stamp
+from kvstore.client.mirrors.saved.cache_file import CacheFile
+from kvstore.client.mirrors.saved.saved_state import Deletions
+from kvstore.client.mirrors.saved.state_log import Stamp
 
 PAUSE_S = 0.02
 """The pause after a save that had changes, which limits the syncs under constant writes."""

@@ -14,9 +14,9 @@ import pytest
 
 import kvstore
 from kvstore import MirroredValue
-from kvstore.client.mirrors.cache_file import RECLAIM_INTERVAL_S, CacheFile, CacheLocation
-from kvstore.client.mirrors.state_log import APPENDED_BYTES_MIN, Stamp
-from kvstore.client.mirrors.subscription import MirrorSettings
+from kvstore.client.mirrors.saved.cache_file import RECLAIM_INTERVAL_S, CacheFile, CacheLocation
+from kvstore.client.mirrors.saved.state_log import APPENDED_BYTES_MIN, Stamp
+from kvstore.client.mirrors.state import MirrorSettings
 from kvstore.storage import output_files
 
 

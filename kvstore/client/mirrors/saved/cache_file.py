@@ -18,9 +18,9 @@ from msgspec.structs import replace
 from kvstore.api.settings.platforms import IS_POSIX
 from kvstore.backends.store import Store
 from kvstore.client.mirrors.contents import BYTES_PER_KEY, MirroredValue
-from kvstore.client.mirrors.saved_state import Deletions, SavedState
-from kvstore.client.mirrors.state_log import DamagedLog, ForeignLog, Stamp, StateLog
-from kvstore.client.mirrors.subscription import MirrorSettings
+from kvstore.client.mirrors.saved.saved_state import Deletions, SavedState
+from kvstore.client.mirrors.saved.state_log import DamagedLog, ForeignLog, Stamp, StateLog
+from kvstore.client.mirrors.state import MirrorSettings
 from kvstore.errors import BadRequest, Unsupported
 from kvstore.process.unpatched import monotonic, unpatched
 from kvstore.storage import output_files
