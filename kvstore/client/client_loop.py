@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-import os
 import sys
 import traceback
 from collections import deque
@@ -19,6 +18,7 @@ from typing import Any, Protocol, TypeVar
 from kvstore.backends.scheduling.cleanups import Cleanups
 from kvstore.backends.scheduling.shutdown import ShutdownGuard
 from kvstore.backends.scheduling.tasks import running_loop
+from kvstore.process.forks import abandon, this_process
 
 Result = TypeVar("Result")
 Work = Callable[[], Coroutine[Any, Any, Result]]
@@ -39,7 +39,7 @@ class ClientLoop:
 
     def __init__(self, cleanups: Cleanups | None = None) -> None:
         self._loop: asyncio.AbstractEventLoop | None = None
-        self._pid = os.getpid()
+        self._process = this_process()
         self._queued: deque[Work[None]] = deque()
         self.cleanups = cleanups or Cleanups()
         self.resume_functions: set[Callable[[], None]] = set()
@@ -51,20 +51,21 @@ class ClientLoop:
     @property
     def is_running(self) -> bool:
         """True if the loop is running in this process, on any thread."""
-        return self._loop is not None and self._pid == os.getpid() and self._loop.is_running()
+        return self._loop is not None and self._process.is_current() and self._loop.is_running()
 
     def bind(self, loop: asyncio.AbstractEventLoop) -> None:
         """Switch to another event loop. Raise RuntimeError if the previous one is still running."""
         if self.is_running:
             raise RuntimeError("The client is in use on another event loop. Create one client for each running loop.")
-        if self._pid != os.getpid():
+        if not self._process.is_current():
+            abandon(self._loop)  # Its finalizer would change the epoll instance that the parent still uses.
             self._queued = deque()
         self._loop = loop
-        self._pid = os.getpid()
+        self._process = this_process()
 
     @property
     def has_cleanups(self) -> bool:
-        return self.cleanups.is_pending or (self._pid == os.getpid() and bool(self._queued))
+        return self.cleanups.is_pending or (self._process.is_current() and bool(self._queued))
 
     def closes_without_waiting(self, close_soon: Callable[[], None]) -> bool:
         """Call `close_soon` and return True if the calling coroutine cannot wait for the store."""
@@ -78,7 +79,7 @@ class ClientLoop:
 
     def run_soon(self, cleanup: Work[None]) -> None:
         """Run a cleanup on the loop, or on the next one if it has ended, but not in a forked child. Never block."""
-        if self._loop is not None and self._pid == os.getpid():
+        if self._loop is not None and self._process.is_current():
             self._queued.append(cleanup)
             with suppress(RuntimeError):  # The loop is closed.
                 self._loop.call_soon_threadsafe(self.start_queued)

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import os
 from functools import partial
 from typing import Self
 
@@ -25,6 +24,7 @@ from kvstore.client.client_loop import ClientLoop, RunOnLoop
 from kvstore.client.locks.lease_renewer import RENEW_AFTER, RETRY_AFTER
 from kvstore.client.registered_key import RegisteredKey
 from kvstore.errors import BadRequest, KvstoreError
+from kvstore.process.forks import this_process
 from kvstore.process.unpatched import monotonic
 from kvstore.values import Put
 
@@ -60,7 +60,7 @@ class AsyncRegistration:
         self._put = put
         self._ttl_s = ttl_s
         self._started = started
-        self._pid = os.getpid()
+        self._process = this_process()
         self._first_write: asyncio.Task[Store] | None = None
         self._task: asyncio.Task[None] | None = None
         self._key = RegisteredKey(put)
@@ -81,7 +81,7 @@ class AsyncRegistration:
         if self in self._started:
             raise RuntimeError(f"The key {self.key!r} is already registered by this object.")
         self._started.add(self)
-        self._pid = os.getpid()
+        self._process = this_process()
         self._task = None
         self._key = RegisteredKey(self._put)
         # A cancelled request may still be applied, so the write must end before the key can be deleted reliably.
@@ -124,7 +124,7 @@ class AsyncRegistration:
 
     def _stop_renewing(self) -> bool:
         """End the renewals, from any thread. Return False if this process was not renewing the key."""
-        is_renewing = self in self._started and self._pid == os.getpid()
+        is_renewing = self in self._started and self._process.is_current()
         self._started.discard(self)
         if is_renewing and self._task is not None:
             cancel_from_anywhere(self._task)

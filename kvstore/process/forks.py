@@ -10,6 +10,8 @@ A child inherits every object, but only the thread that forked. The client there
 4. No other module compares process ids, because a child can get the id of an ancestor that has ended.
 5. Correctness does not depend on `os.register_at_fork()`, because uWSGI forks without running those hooks. They serve
    only for work that cannot wait until the next use, such as holding a lock across the fork.
+6. In uWSGI's master process, an idle thread never waits on a Python lock or queue, because that crashes the workers.
+   It takes its work from `new_thread_queue()` in backends/scheduling/threads.py.
 """
 
 from __future__ import annotations
@@ -83,10 +85,9 @@ class PerProcess(Generic[T]):
 
     def get(self) -> T:
         """Return the value of this process, and create it if necessary."""
-        process = this_process()
-        if process in self._values:
+        if (process := _latest).is_current() and process in self._values:  # Many calls of the client come here.
             return self._values[process]
-        return self._values.setdefault(process, self._create())
+        return self._values.setdefault(this_process(), self._create())
 
     def peek(self) -> T | None:
         """Return the value of this process, or None if it has none."""

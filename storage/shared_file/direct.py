@@ -29,6 +29,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
+from kvstore.process.forks import abandon
 from kvstore.process.interruptions import raise_if_interruption
 from kvstore.process.unpatched import NativeRLock
 from kvstore.storage.engine import StorageError
@@ -132,9 +133,9 @@ class DirectReader:
     def forget_connection(self) -> None:
         """Abandon the connections that a forked child inherited from its parent, without closing them."""
         if self._locked is not None:
-            forks.keep_unclosed(self._locked)
+            abandon(self._locked)
         if self._snapshot is not None:
-            forks.keep_unclosed(self._snapshot.connection)
+            abandon(self._snapshot.connection)
         self._locked = None
         self._snapshot = None
 

@@ -18,6 +18,7 @@ from functools import partial
 from pathlib import Path
 from typing import TypeVar
 
+from kvstore.process.forks import abandon, this_process
 from kvstore.process.interruptions import raise_if_interruption
 from kvstore.process.unpatched import NativeRLock, monotonic, unpatched
 from kvstore.storage.engine import CommitFailed, DataDirectoryUnusable, OutOfDiskSpace, StorageError
@@ -58,7 +59,7 @@ class SharedFile:
         yields.
         """
         self._connection: sqlite3.Connection | None = None
-        self._pid = os.getpid()
+        self._process = this_process()
         self._identity: tuple[int, int] | None = None
         """The device and inode of the file when it was first opened, used to detect that the file was replaced."""
         self._is_closed = False
@@ -72,7 +73,7 @@ class SharedFile:
         If this raises DirectReadDeclined, use read() instead. `may_queue` says whether to wait for another thread's
         direct read, which an event loop must not do.
         """
-        if self._connection is None or self._pid != os.getpid():  # a transaction has to check the file first
+        if self._connection is None or not self._process.is_current():  # a transaction has to check the file first
             raise DirectReadDeclined
         return self._direct.entry(key, self._identity, may_queue)
 
@@ -115,9 +116,9 @@ class SharedFile:
 
     def forget_connection(self) -> None:
         """Abandon the connection that a forked child inherited from its parent, without closing it."""
-        self._pid = os.getpid()
+        self._process = this_process()
         if self._connection is not None:
-            forks.keep_unclosed(self._connection)
+            abandon(self._connection)
             self._connection = None
 
     def _reset_after_fork(self) -> None:
@@ -125,7 +126,7 @@ class SharedFile:
 
         A thread that does not exist in the child may still hold one of the locks.
         """
-        if self._pid != os.getpid():
+        if not self._process.is_current():
             self.guard = NativeRLock()
             self._direct.forget_connection()
             self._direct = DirectReader(self.path)

@@ -5,14 +5,13 @@ process forked during a transaction, the child would believe that it holds the l
 A fork therefore waits until no transaction is in progress. The child then abandons the inherited connections without
 closing them, and opens its own.
 
-A fork that bypasses Python's hooks is detected by SharedFile through the changed process id. It cannot be made safe if
-another thread was in a transaction at that moment.
+SharedFile notices a fork that bypasses Python's hooks at its next use. Such a fork cannot be made safe if another
+thread was in a transaction at that moment.
 """
 
 from __future__ import annotations
 
 import os
-import sqlite3
 import weakref
 from _thread import RLock
 from typing import Any, Protocol
@@ -31,18 +30,12 @@ class Forkable(Protocol):
 _open: weakref.WeakSet[Any] = weakref.WeakSet()
 _registry_lock = RLock()
 _held: list[Forkable] = []
-_inherited: list[sqlite3.Connection] = []
 
 
 def register(holder: Forkable) -> None:
     """Make every future fork wait until `holder` is not using its connection, and reset `holder` in the child."""
     with _registry_lock:
         _open.add(holder)
-
-
-def keep_unclosed(connection: sqlite3.Connection) -> None:
-    """Keep a reference to a connection inherited from the parent, so that the garbage collector never closes it."""
-    _inherited.append(connection)
 
 
 def _before_fork() -> None:

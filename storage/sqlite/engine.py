@@ -59,7 +59,7 @@ from kvstore.storage.sqlite.ranges.summary_updates import SummaryChange, apply_c
 from kvstore.storage.sqlite.reading.purgeable import find_dead_fenced, find_purgeable
 from kvstore.storage.sqlite.reading.reader import SqliteReader, overlay_journal
 from kvstore.storage.sqlite.rows import SqlRow
-from kvstore.storage.sqlite.thread import OnDone, WorkerThread
+from kvstore.storage.sqlite.thread import DatabaseThread, OnDone
 from kvstore.storage.sqlite.writing.statements import batch_statements
 from kvstore.storage.sqlite.writing.writer import SqliteWriter
 
@@ -100,7 +100,7 @@ class SqliteEngine:
         self._writer = SqliteWriter(self._directory, page_cache_bytes_max // 2, is_only_copy=is_only_copy)
         self._reader_cache_bytes = page_cache_bytes_max // 2
         # Each transaction is a single call in this thread, so statements of different tasks never interleave.
-        self._thread: WorkerThread | None = None
+        self._thread: DatabaseThread | None = None
         self._loop: asyncio.AbstractEventLoop
         self._reader: SqliteReader | None = None
         self.incarnation = ""
@@ -158,7 +158,7 @@ class SqliteEngine:
         """Start the writer thread, open the database, replay the state journal and open the read connections."""
         assert self._thread is None, "open() must be called only once"
         self._loop = asyncio.get_running_loop()
-        self._thread = WorkerThread("kvstore-writer")
+        self._thread = DatabaseThread("kvstore-writer")
         try:
             preview = await self._in_thread(self._writer.inspect)
             if preview is not None and check is not None:

@@ -12,7 +12,7 @@ T = TypeVar("T")
 OnDone = Callable[[T | BaseException], None]
 
 
-class WorkerThread:
+class DatabaseThread:
     """A daemon thread that runs submitted functions one at a time. It never delays the exit of the process.
 
     A ThreadPoolExecutor would also work, but it uses much more CPU time per call.

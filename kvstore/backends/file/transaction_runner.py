@@ -9,7 +9,6 @@ shorter the longer a caller has waited, so that no caller starves.
 from __future__ import annotations
 
 import asyncio
-import os
 import random
 from collections.abc import Awaitable, Callable
 from functools import partial
@@ -18,6 +17,7 @@ from typing import TypeVar
 from kvstore.backends.scheduling import timers, waits
 from kvstore.backends.scheduling.threads import WorkerThread
 from kvstore.errors import KvstoreError
+from kvstore.process.forks import PerProcess
 from kvstore.process.unpatched import is_patched, monotonic
 from kvstore.storage.engine import OutOfDiskSpace
 from kvstore.storage.io_errors import log_failed_read
@@ -40,7 +40,6 @@ class _ProcessState:
     """The queued writes and the worker thread of one process. A forked child must use neither."""
 
     def __init__(self, file: SharedFile) -> None:
-        self.pid = os.getpid()
         self.writes = WriteQueue(file, (KvstoreError,))
         self.worker: WorkerThread | None = None
 
@@ -53,7 +52,7 @@ class TransactionRunner:
         self._file = file
         self._sweep = sweep
         self._random = random.Random()
-        self._state = _ProcessState(file)
+        self._state = PerProcess(partial(_ProcessState, file))
 
     async def read(self, work: Callable[[ReadTransaction], T], timeout_s: float) -> T:
         """Run `work` in a read transaction. Raise FileBusy if the file is still locked after `timeout_s` seconds."""
@@ -88,7 +87,7 @@ class TransactionRunner:
 
         This does not wait for blocking calls, because a signal handler that closes the client may have interrupted one.
         """
-        state = self._current_state()
+        state = self._state.get()
         close = partial(self._file.close, may_wait=False)
         if state.worker is None:
             close()
@@ -129,7 +128,7 @@ class TransactionRunner:
         return self._file.read(work, timeout_s)
 
     async def _write_once(self, work: Callable[[WriteTransaction], T], timeout_s: float) -> T:
-        queue = self._current_state().writes
+        queue = self._state.get().writes
         write = QueuedWrite(work)
         commit = partial(queue.commit, write, monotonic() + timeout_s)
         try:
@@ -144,7 +143,7 @@ class TransactionRunner:
             raise
 
     async def _on_worker(self, function: Callable[[], T], timeout_s: float, may_give_up: Callable[[], bool]) -> T:
-        state = self._current_state()
+        state = self._state.get()
         state.worker = state.worker or WorkerThread("kvstore file")
         finished = state.worker.submit(function)
         try:
@@ -154,8 +153,3 @@ class TransactionRunner:
             return await finished  # The transaction has started and will finish soon.
         finally:
             finished.cancel()
-
-    def _current_state(self) -> _ProcessState:
-        if self._state.pid != os.getpid():
-            self._state = _ProcessState(self._file)
-        return self._state

@@ -11,7 +11,6 @@ call's coroutines, and with them every socket whose exchange is unfinished.
 from __future__ import annotations
 
 import math
-import os
 import select
 import time
 import types
@@ -21,6 +20,7 @@ from contextvars import ContextVar, copy_context
 from typing import Any, TypeVar
 
 from kvstore.errors import KvstoreError, OutcomeUnknown
+from kvstore.process.forks import Process, this_process
 from kvstore.process.unpatched import is_patched, monotonic
 
 T = TypeVar("T")
@@ -211,15 +211,15 @@ class BlockingRunner:
         self.is_closed = False
         self.paused_tasks: list[list[BlockingTask]] = []
         """The unfinished tasks that earlier calls have left for later ones, in groups that wait for each other."""
-        self.pid: int | None = None
+        self.process: Process | None = None
         """The process that made the last call."""
 
     def run(self, work: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine that waits only through waits.py, and return its result."""
         try:
-            if (pid := os.getpid()) != self.pid:
+            if self.process is None or not self.process.is_current():
                 self.paused_tasks = []  # Their sockets belong to the parent process.
-                self.pid = pid
+                self.process = this_process()
             # The call gets a context of its own, so that no exception can leave CURRENT_CALL set.
             result: T = copy_context().run(BlockingCall(self, BlockingTask(work)).run)
         except BaseException as error:

@@ -9,7 +9,6 @@ an `asynccontextmanager`, which the ending loop would close under it.
 from __future__ import annotations
 
 import asyncio
-import os
 import sys
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine
 from contextlib import suppress
@@ -19,6 +18,7 @@ from typing import Any
 
 from kvstore.backends.scheduling import timers
 from kvstore.backends.scheduling.tasks import cancel_from_anywhere, ignore_error, running_loop, start_background_task
+from kvstore.process.forks import abandon, this_process
 
 RETRY_S = 0.2
 """The pause before a cleanup that has failed is tried again."""
@@ -49,7 +49,7 @@ class Cleanups:
         self._reset()
 
     def _reset(self) -> None:
-        self._pid = os.getpid()
+        self._process = this_process()
         self._loop: asyncio.AbstractEventLoop | None = None
         self._loop_end: AsyncGenerator[None] | None = None
         self._resume_timer: asyncio.TimerHandle | None = None
@@ -59,9 +59,14 @@ class Cleanups:
         """The cleanups that have failed, oldest first."""
         self._is_closed = False
 
+    def _reset_if_forked(self) -> None:
+        if not self._process.is_current():
+            abandon((self._unfinished, self._retries))
+            self._reset()
+
     @property
     def is_pending(self) -> bool:
-        return self._pid == os.getpid() and bool(self._unfinished or self._retries)
+        return self._process.is_current() and bool(self._unfinished or self._retries)
 
     @property
     def includes_current_task(self) -> bool:
@@ -73,8 +78,7 @@ class Cleanups:
 
         At the end of the loop, `stop_helpers` is awaited to end the backend's tasks that the cleanups have started.
         """
-        if self._pid != os.getpid():
-            self._reset()
+        self._reset_if_forked()
         self._is_closed = False
         if self._loop is not (loop := asyncio.get_running_loop()):
             self._loop = loop
@@ -87,8 +91,7 @@ class Cleanups:
 
     def start(self, work: Callable[[], Coroutine[Any, Any, None]], name: str) -> asyncio.Task[None]:
         """Run a cleanup in a task of the running event loop. If that task is cancelled, run the cleanup again."""
-        if self._pid != os.getpid():
-            self._reset()
+        self._reset_if_forked()
         cleanup = _Cleanup(work, name)
         task = self._start(cleanup)
         self._unfinished[cleanup] = None
@@ -215,7 +218,7 @@ class Cleanups:
     def _stop_retries(self) -> list[Attempt]:
         retries, self._retries = self._retries, {}
         for task in filter(None, retries.values()):
-            if self._pid == os.getpid():
+            if self._process.is_current():
                 cancel_from_anywhere(task)
         return list(retries)
 

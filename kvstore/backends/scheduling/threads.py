@@ -7,6 +7,7 @@ forked child that lacks them. An exception from a signal handler can also leave 
 from __future__ import annotations
 
 import _queue
+import _socket
 import asyncio
 import inspect
 import math
@@ -20,10 +21,11 @@ from contextlib import suppress
 from functools import partial
 from importlib import import_module
 from pathlib import Path
-from typing import Any, TypeVar, cast
+from typing import Any, Generic, Protocol, TypeVar, cast
 
 from kvstore.backends.scheduling.blocking_call import WAIT_SLICE_S
-from kvstore.process.unpatched import is_patched, is_patched_by_gevent, monotonic, native_lock, unpatched
+from kvstore.process.forks import Process, this_process
+from kvstore.process.unpatched import NativeSocket, is_patched, is_patched_by_gevent, monotonic, native_lock, unpatched
 
 T = TypeVar("T")
 
@@ -142,13 +144,55 @@ class Event:
         return partial(lock.acquire, True)
 
 
+class ThreadQueue(Protocol[T]):
+    """The queue on which one of the client's threads waits for work."""
+
+    def put(self, item: T) -> None: ...
+
+    def get(self, *, timeout: float | None = None) -> T: ...
+
+
+def new_thread_queue() -> ThreadQueue[Any]:
+    return _SocketQueue() if is_uwsgi_master() else _queue.SimpleQueue()
+
+
+class _SocketQueue(Generic[T]):
+    """A queue whose one reader waits on a socket, so that the process can fork without Python's hooks.
+
+    Since Python 3.13, a thread that waits on a queue or lock is linked into a global table of waiters, with an entry on
+    its own stack. Only the hooks clear that table. Without them, the child's first thread overwrites the stack, and the
+    child crashes when it next uses that part of the table, even for an unrelated lock.
+    """
+
+    def __init__(self) -> None:
+        self._items: _queue.SimpleQueue[T] = _queue.SimpleQueue()
+        self._reader, self._writer = (NativeSocket(fileno=end.detach()) for end in _socket.socketpair())
+        self._writer.setblocking(False)
+
+    def put(self, item: T) -> None:
+        self._items.put(item)
+        with suppress(BlockingIOError):  # The reader has enough unread bytes to wake it.
+            self._writer.send(b"\0")
+
+    def get(self, *, timeout: float | None = None) -> T:
+        """Return the next item. Raise queue.Empty after the timeout."""
+        self._reader.settimeout(timeout)
+        with suppress(TimeoutError, BlockingIOError):
+            while self._items.empty():
+                self._reader.recv(1024)
+        return self._items.get_nowait()
+
+
 class WorkerThread:
-    """Runs blocking functions for an event loop, one at a time and in order. The thread ends with this object."""
+    """Runs blocking functions for an event loop, one at a time and in order. The thread ends with this object.
+
+    A forked child may drop the object, but must create its own to run anything.
+    """
 
     def __init__(self, name: str) -> None:
-        self._jobs: _queue.SimpleQueue[Callable[[], None] | None] = _queue.SimpleQueue()
+        self._jobs: ThreadQueue[Callable[[], None] | None] = new_thread_queue()
         start_thread(name, partial(_run_jobs, self._jobs))
-        weakref.finalize(self, self._jobs.put, None).atexit = False
+        weakref.finalize(self, _end_thread, self._jobs, this_process()).atexit = False
 
     def submit(self, function: Callable[[], T]) -> asyncio.Future[T]:
         """Queue a function, and return a future of the running event loop. Cancelling it may skip the function."""
@@ -157,7 +201,12 @@ class WorkerThread:
         return future
 
 
-def _run_jobs(jobs: _queue.SimpleQueue[Callable[[], None] | None]) -> None:
+def _end_thread(jobs: ThreadQueue[Callable[[], None] | None], process: Process) -> None:
+    if process.is_current():
+        jobs.put(None)
+
+
+def _run_jobs(jobs: ThreadQueue[Callable[[], None] | None]) -> None:
     while (job := jobs.get()) is not None:
         job()
         del job  # It may refer to the owner of the WorkerThread, which must be free to end.

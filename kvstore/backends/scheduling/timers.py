@@ -10,7 +10,6 @@ import _queue
 import asyncio
 import heapq
 import math
-import os
 import sys
 from collections.abc import Callable, Collection
 from contextlib import AbstractAsyncContextManager, suppress
@@ -18,7 +17,8 @@ from functools import partial
 from types import TracebackType
 from typing import Any, Protocol
 
-from kvstore.backends.scheduling.threads import start_thread
+from kvstore.backends.scheduling.threads import ThreadQueue, new_thread_queue, start_thread
+from kvstore.process.forks import PerProcess
 from kvstore.process.unpatched import monotonic
 
 MOCKED_OFFSET_S = 60.0
@@ -107,7 +107,7 @@ class _ThreadTimer:
         self._loop = loop
         self._callback: Callable[[], object] | None = callback
         if delay_s < math.inf:
-            _new_timers().put(self)
+            _new_timers.get().put(self)
 
     def __lt__(self, other: _ThreadTimer) -> bool:
         return self.due_s < other.due_s
@@ -125,19 +125,16 @@ class _ThreadTimer:
             self._callback()
 
 
-_queues: dict[int, _queue.SimpleQueue[_ThreadTimer]] = {}
-"""The queue of the timer thread, by process id, because a forked child needs a thread of its own."""
-
-
-def _new_timers() -> _queue.SimpleQueue[_ThreadTimer]:
-    if (queue := _queues.get(os.getpid())) is None:
-        queue = _queue.SimpleQueue()
-        start_thread("kvstore timers", partial(_run_timers, queue))
-        _queues[os.getpid()] = queue
+def _start_timer_thread() -> ThreadQueue[_ThreadTimer]:
+    queue: ThreadQueue[_ThreadTimer] = new_thread_queue()
+    start_thread("kvstore timers", partial(_run_timers, queue))
     return queue
 
 
-def _run_timers(queue: _queue.SimpleQueue[_ThreadTimer]) -> None:
+_new_timers = PerProcess(_start_timer_thread)
+
+
+def _run_timers(queue: ThreadQueue[_ThreadTimer]) -> None:
     pending: list[_ThreadTimer] = []
     while True:
         while pending and pending[0].due_s <= monotonic():

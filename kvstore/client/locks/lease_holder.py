@@ -29,6 +29,7 @@ from kvstore.backends.store import WAIT_S_MAX, Store, StoreOpener
 from kvstore.client.client_loop import ClientLoop, Work
 from kvstore.client.locks.lease_renewer import Clock, LeaseRenewer
 from kvstore.errors import KvstoreError, LockLost
+from kvstore.process.forks import Process, this_process
 from kvstore.process.unpatched import monotonic
 from kvstore.values import Fence, LockLease
 from kvstore.values.fences import issued_fence
@@ -54,7 +55,7 @@ class Acquisition:
     """Set while the acquisition waits for the lock. Making this timeout expire ends the wait."""
     loop: asyncio.AbstractEventLoop | None = None
     wait_ended: asyncio.Event = field(default_factory=asyncio.Event)
-    pid: int = field(default_factory=os.getpid)
+    process: Process = field(default_factory=this_process)
 
     async def end_wait(self) -> None:
         """End the wait for the lock, if there is one, and return when the waiting call has cleaned up."""
@@ -66,7 +67,7 @@ class Acquisition:
     def is_in_use_by_other_caller(self, other: Acquisition) -> bool:
         """Return True if the thread or task that acquired the lock still runs, and is not the caller of `other`."""
         caller = self.caller
-        if caller is None or caller is other.caller or self.pid != other.pid:
+        if caller is None or caller is other.caller or self.process is not other.process:
             return False
         return caller.is_alive() if isinstance(caller, threading.Thread) else not caller.done()
 
@@ -260,9 +261,9 @@ class AsyncLeaseHolder:
         block = self._block
         if self.is_held:
             problem = "is held by this object already"
-        elif current is not None and current.waiting is not None and current.pid == new.pid:
+        elif current is not None and current.waiting is not None and current.process is new.process:
             problem = "is being acquired through this object already"
-        elif block is not None and block.pid == new.pid and (new.is_block or block.caller is not new.caller):
+        elif block is not None and block.process is new.process and (new.is_block or block.caller is not new.caller):
             problem = "is in use by a `with` block of this object that has not ended"
         elif current is not None and current.is_in_use_by_other_caller(new):
             problem = "was lost by another thread or task, which has not released this object yet"

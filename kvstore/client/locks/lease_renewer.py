@@ -13,13 +13,13 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import os
 from collections.abc import Callable
 
 from kvstore.backends.scheduling import timers
 from kvstore.backends.scheduling.tasks import call_on_loop, start_background_task, wait_until_ended
 from kvstore.backends.store import Store
 from kvstore.errors import KvstoreError, LockLost, NotAllowed
+from kvstore.process.forks import this_process
 from kvstore.values import LockLease
 
 RENEW_AFTER = 1 / 3
@@ -51,7 +51,7 @@ class LeaseRenewer:
         self._loop = asyncio.get_running_loop()
         self._timer: timers.Timer | None = None
         self._task: asyncio.Task[None] | None = None
-        self._pid = os.getpid()
+        self._process = this_process()
         self._is_stopped = False
         self.is_refused = False
         """Whether the store has refused a renewal, so that a release would be pointless."""
@@ -61,7 +61,7 @@ class LeaseRenewer:
     @property
     def is_inherited(self) -> bool:
         """True in a forked child process, which must leave renewing and releasing the lock to its parent."""
-        return self._pid != os.getpid()
+        return not self._process.is_current()
 
     @property
     def is_held(self) -> bool:

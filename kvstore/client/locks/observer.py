@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import os
 import weakref
 from collections import deque
 from collections.abc import Generator
@@ -22,6 +21,7 @@ from kvstore.backends.store import StoreOpener
 from kvstore.client.client_loop import ClientLoop, RunOnLoop
 from kvstore.client.watches.outage import Outage
 from kvstore.errors import KvstoreError, OutcomeUnknown
+from kvstore.process.forks import this_process
 from kvstore.values import Duration, Leader
 
 UNREAD_MAX = 10_000
@@ -39,7 +39,7 @@ class _Receiver:
     def __init__(self, open_store: StoreOpener, name: str) -> None:
         self._open_store = open_store
         self._name = name
-        self.pid = os.getpid()
+        self.process = this_process()
         self.outage = Outage(name, None)
         self.unread: deque[Leader | None] = deque(maxlen=UNREAD_MAX)
         self.changed = asyncio.Event()
@@ -47,14 +47,14 @@ class _Receiver:
         self.task: asyncio.Task[None] | None = None
 
     def start(self) -> asyncio.Task[None]:
-        self.pid = os.getpid()
+        self.process = this_process()
         self.task = start_background_task(self._receive(), "kvstore observer")
         self.task.add_done_callback(lambda _: self.changed.set())
         self.task.add_done_callback(ignore_error)
         return self.task
 
     def stop(self) -> None:
-        if self.task is not None and self.pid == os.getpid():
+        if self.task is not None and self.process.is_current():
             cancel_from_anywhere(self.task)
 
     async def _receive(self) -> None:
@@ -91,7 +91,7 @@ class AsyncObserver:
     def is_connected(self) -> bool:
         """True if the observer is receiving changes. It is False during an outage, and after the observer has ended."""
         receiver = self._receiver
-        is_running = receiver.task is not None and not receiver.task.done() and receiver.pid == os.getpid()
+        is_running = receiver.task is not None and not receiver.task.done() and receiver.process.is_current()
         return is_running and receiver.has_begun and not self._is_closed and receiver.outage.duration_s is None
 
     async def next(self, timeout: Duration | None = None) -> Leader | None:
@@ -139,7 +139,7 @@ class AsyncObserver:
         """Wait for a change or for the end of the background task. If that task has failed, raise its error."""
         receiver = self._receiver
         task = receiver.task or receiver.start()
-        if receiver.pid != os.getpid() or task.get_loop() is not asyncio.get_running_loop():
+        if not receiver.process.is_current() or task.get_loop() is not asyncio.get_running_loop():
             raise RuntimeError("The observer belongs to another process or event loop. Call observe() again.")
         if self._is_closed:  # Another thread has closed the observer before it could see the task.
             task.cancel()

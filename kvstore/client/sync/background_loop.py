@@ -13,7 +13,6 @@ starts no thread. It waits for the background thread only where that is safe, an
 from __future__ import annotations
 
 import asyncio
-import os
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
@@ -27,6 +26,7 @@ from kvstore.backends.scheduling.threads import Event, may_wait_for_threads, sta
 from kvstore.backends.store import TIMEOUT_S
 from kvstore.client.client_loop import Result, Work
 from kvstore.errors import KvstoreError
+from kvstore.process.forks import PerProcess
 from kvstore.process.unpatched import NativeRLock, is_patched, monotonic
 
 EXIT_TIMEOUT_S = 1.0
@@ -52,14 +52,14 @@ class BackgroundLoop:
     @property
     def loop(self) -> asyncio.AbstractEventLoop | None:
         """The event loop, if this client has used it in this process and has not finished closing."""
-        thread = _this_process().thread
+        thread = _process_state.get().thread
         return thread.loop if thread is not None and self in thread.tasks else None
 
     def run(self, work: Work[Result]) -> Result:
         """Run a coroutine on the background loop, and return its result. An interruption such as Ctrl-C cancels it."""
         if self.shutdown.is_finalizing():
             raise RuntimeError("The client is closed, because the program is exiting.")
-        process = _this_process()
+        process = _process_state.get()
         if process.is_blocked_by_caller:
             raise RuntimeError(
                 "A synchronous client cannot be called from its own background thread, for example in a "
@@ -78,9 +78,9 @@ class BackgroundLoop:
         """Start a coroutine on the background loop without waiting for it. Closing the client cancels it."""
         if self.shutdown.is_finalizing():
             raise RuntimeError("The client is closed, because the program is exiting.")
-        self._submit(_this_process(), _Call(work))
+        self._submit(_process_state.get(), _Call(work))
 
-    def _submit(self, process: _Process, call: _Call[Any]) -> None:
+    def _submit(self, process: _ProcessState, call: _Call[Any]) -> None:
         try:  # The guard is acquired inside the try block, so that a signal handler's exception cannot leave it held.
             process.guard.acquire()  # It ensures that the call is scheduled before the loop stops.
             if self.is_closed:
@@ -104,7 +104,7 @@ class BackgroundLoop:
         """
         if self.shutdown.closes_at_shutdown(close_soon):
             return
-        process = _this_process()
+        process = _process_state.get()
         thread = process.thread
         call = _Call(work)
         try:
@@ -131,7 +131,7 @@ class BackgroundLoop:
         self.is_closed = True
         if self.shutdown.is_finalizing():
             return False
-        process = _this_process()
+        process = _process_state.get()
         thread = process.thread
         closing = self.start_closing()
         if thread is not None and closing is not None and process.may_wait():
@@ -145,7 +145,7 @@ class BackgroundLoop:
     def start_closing(self) -> _Call[None] | None:
         """Schedule the client's cleanup once, and return it, or None if there is nothing to clean up."""
         self.is_closed = True
-        thread = _this_process().thread
+        thread = _process_state.get().thread
         if thread is None or self not in thread.tasks:
             return None
         closing = thread.closings.setdefault(self, _Call(partial(thread.close_client, self)))
@@ -218,7 +218,7 @@ class _Call(Generic[Result]):
 class _LoopThread:
     """The background thread and its event loop."""
 
-    def __init__(self, process: _Process) -> None:
+    def __init__(self, process: _ProcessState) -> None:
         self.loop = NativeEventLoop()
         self.tasks: dict[BackgroundLoop, set[asyncio.Task[Any]]] = {}
         """The calls in progress, for each client that uses the thread."""
@@ -256,7 +256,7 @@ class _LoopThread:
             self.stopped.set()
 
 
-class _Process:
+class _ProcessState:
     """The background thread of one process, and the lock that guards its start and its end."""
 
     def __init__(self) -> None:
@@ -273,17 +273,11 @@ class _Process:
         return not self.is_blocked_by_caller and may_wait_for_threads()
 
 
-_processes: dict[int, _Process] = {}
-"""The state of this process by its id. A forked child ignores the parent's entry, whose lock may be held."""
-
-
-def _this_process() -> _Process:
-    pid = os.getpid()
-    return _processes.get(pid) or _processes.setdefault(pid, _Process())
+_process_state = PerProcess(_ProcessState)
 
 
 def _close_all() -> None:
-    process = _this_process()
+    process = _process_state.get()
     if (thread := process.thread) is not None:
         deadline_s = monotonic() + EXIT_TIMEOUT_S
         for closing in [client.start_closing() for client in list(thread.tasks)]:
@@ -294,5 +288,3 @@ def _close_all() -> None:
 
 
 call_after_exit_handlers(_close_all)
-if hasattr(os, "register_at_fork"):  # A child can have the process id of an ancestor that has ended.
-    os.register_at_fork(after_in_child=_processes.clear)

@@ -39,6 +39,7 @@ from kvstore.client.session import AsyncSession
 from kvstore.client.sync.background_loop import BackgroundLoop
 from kvstore.client.watches.watch import Watch
 from kvstore.errors import KvstoreError
+from kvstore.process.forks import this_process
 from kvstore.process.unpatched import is_patched
 from kvstore.values import (
     Append,
@@ -256,7 +257,7 @@ class Client(SyncKeys):
         self.close()
 
     async def __aenter__(self) -> AsyncClient:
-        if self._background.loop is not None or self._runner.pid == os.getpid() or self._is_async:
+        if self._background.loop is not None or self._runner.process is this_process() or self._is_async:
             raise RuntimeError("Cannot use `async with` on a client that is already in use. Create a new client.")
         self._is_async = True
         self._finalizer.detach()  # The AsyncClient may outlive this object.
@@ -584,5 +585,5 @@ async def _close_on_loop(client: AsyncClient, store: BlockingStore | None) -> No
 
 def _close_dropped_client(background: BackgroundLoop, runner: BlockingRunner, store: BlockingStore | None) -> None:
     """Close the connections of a client that the application has used, and has dropped without closing it."""
-    if background.start_closing() is None and store is not None and runner.pid is not None:
+    if background.start_closing() is None and store is not None and runner.process is not None:
         store.close_blocking()

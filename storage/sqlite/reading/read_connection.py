@@ -13,7 +13,7 @@ import aiosqlite
 from kvstore.storage.sqlite import schema
 from kvstore.storage.sqlite.pragmas import verify_setting
 from kvstore.storage.sqlite.rows import SqlRow, decode_text
-from kvstore.storage.sqlite.thread import WorkerThread
+from kvstore.storage.sqlite.thread import DatabaseThread
 
 
 def read_only_uri(database: Path) -> str:
@@ -32,7 +32,7 @@ class ReadConnection:
         self._cache_bytes = cache_bytes
         self._connection: aiosqlite.Connection | None = None
 
-    async def open(self, daemon_thread: WorkerThread) -> None:
+    async def open(self, daemon_thread: DatabaseThread) -> None:
         """Connect and apply the read settings. Raises DataDirectoryUnusable or sqlite3.Error.
 
         A process that exits without closing the connection must not wait for aiosqlite's thread. aiosqlite has no

@@ -36,7 +36,7 @@ from kvstore.storage.sqlite.ranges.columns import SEPARATOR, bytes_of, concatena
 from kvstore.storage.sqlite.reading.inline_reader import InlineReader
 from kvstore.storage.sqlite.reading.read_connection import ReadConnection
 from kvstore.storage.sqlite.rows import SIZE, SqlRow, format_key, hint_of, state_of, summarize_row
-from kvstore.storage.sqlite.thread import WorkerThread
+from kvstore.storage.sqlite.thread import DatabaseThread
 
 KEYS_PER_LOAD = (1, 8, 64)
 """The numbers of keys that a lookup query can take. Having few sizes keeps each statement in SQLite's cache.
@@ -82,7 +82,7 @@ class SqliteReader:
         self._read_error_until_s = 0.0
 
     @classmethod
-    async def open(cls, database: Path, cache_bytes: int, daemon_thread: WorkerThread) -> SqliteReader:
+    async def open(cls, database: Path, cache_bytes: int, daemon_thread: DatabaseThread) -> SqliteReader:
         """Open the read connections, which share `cache_bytes` of page cache.
 
         ReadConnection.open explains `daemon_thread`. Raises DataDirectoryUnusable or sqlite3.Error.

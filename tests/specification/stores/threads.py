@@ -21,6 +21,7 @@ from kvstore.backends.scheduling import blocking_call, threads
 from kvstore.client.sync import background_loop
 from kvstore.cluster.runtime import workers
 from kvstore.cluster.runtime.tasks import set_result_once
+from kvstore.process.forks import PerProcess
 from kvstore.storage.sqlite import engine
 from kvstore.storage.sqlite.reading import read_connection
 from kvstore.storage.sqlite.thread import _deliver
@@ -41,9 +42,9 @@ def thread_replacements(loop: asyncio.AbstractEventLoop) -> list[tuple[Any, str,
     return [
         (transaction_runner, "WorkerThread", lambda _: SimpleNamespace(submit=partial(loop.run_in_executor, None))),
         (workers, "Thread", lambda target, name, daemon: SimpleNamespace(start=target)),
-        (engine, "WorkerThread", lambda _: WriterThread(loop)),
+        (engine, "DatabaseThread", lambda _: WriterThread(loop)),
         (read_connection, "aiosqlite", SimpleNamespace(connect=ReadConnection.connect)),
-        (background_loop, "_processes", {}),
+        (background_loop, "_process_state", PerProcess(background_loop._ProcessState)),
         (background_loop, "NativeEventLoop", lambda: shared_loop),
         (background_loop, "start_thread", lambda *_: None),
         (background_loop._LoopThread, "__init__", start_client_thread),

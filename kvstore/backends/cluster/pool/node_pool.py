@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import asyncio
 import math
-import os
 import random
 from collections.abc import Callable, Iterable, Iterator
 from typing import TYPE_CHECKING
@@ -31,6 +30,7 @@ from kvstore.backends.cluster.transport.pipeline import Pipeline
 from kvstore.backends.credentials import NO_CREDENTIALS, Credentials
 from kvstore.backends.scheduling import timers
 from kvstore.errors import KvstoreError, NoNodeReachable, ReadFailed, ReadTimedOut
+from kvstore.process.forks import this_process
 from kvstore.process.unpatched import monotonic
 
 if TYPE_CHECKING:  # Routing is slow to import, and a command that sends one request does not need it.
@@ -94,7 +94,7 @@ class NodePool:
         self.retry = retry
         self.random = random.Random()
         self._routing = routing
-        self._pid = os.getpid()
+        self._process = this_process()
         self.now_s: Callable[[], float] = monotonic
         """The clock of all deadlines. Once the pool is open on an event loop, it is that loop's clock."""
         self.liveness = LivenessProbe(self._probe)
@@ -171,9 +171,9 @@ class NodePool:
 
     def reset_if_forked(self) -> None:
         """In a forked child, drop the parent's sockets and its work in progress. Any thread may call this."""
-        if self._pid != os.getpid():
+        if not self._process.is_current():
             self._reset()
-            self._pid = os.getpid()
+            self._process = this_process()
 
     def _reset(self) -> None:
         """Set up the state that each process needs for itself."""

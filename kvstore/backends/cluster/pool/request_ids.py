@@ -15,6 +15,7 @@ from msgspec import Struct
 from kvstore.api.idempotency import request_ids
 from kvstore.backends.scheduling import waits
 from kvstore.cluster.runtime.clock import SystemClock
+from kvstore.process.forks import this_process
 
 SAMPLE_S_MAX = 1.0
 """The longest round trip for which the timestamp in a node's response is accurate enough to estimate its clock."""
@@ -39,7 +40,7 @@ class RequestIdSeries:
 
     def __init__(self) -> None:
         self.client = int.from_bytes(os.urandom(8)) >> 4  # 60 random bits
-        self.pid = os.getpid()
+        self.process = this_process()
         """The only process that may use the series. A forked child would repeat the ids of its parent."""
         self.next_number = 0
         self.created_ms = 0
@@ -111,7 +112,9 @@ class RequestIds:
             series = self._free_series.pop() if is_blocking else self._loop_series
         except IndexError:
             series = RequestIdSeries()
-        if series.pid != os.getpid() or now_ms < series.created_ms - STEP_MS_MAX:  # Times never decrease in a series.
+        if (
+            not series.process.is_current() or now_ms < series.created_ms - STEP_MS_MAX
+        ):  # Times never decrease in a series.
             series = RequestIdSeries()
             if not is_blocking:
                 self._loop_series = series

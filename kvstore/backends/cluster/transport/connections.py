@@ -11,9 +11,7 @@ aiohttp is loaded only for streams and for etcd (see aiohttp_session.py).
 from __future__ import annotations
 
 import asyncio
-import ctypes
 import math
-import os
 import re
 import weakref
 from base64 import b64encode
@@ -31,6 +29,7 @@ from kvstore.backends.cluster.transport.messages import NodeResponse, trace_head
 from kvstore.backends.cluster.transport.node_endpoints import url_of
 from kvstore.backends.credentials import NO_CREDENTIALS, Credentials
 from kvstore.backends.scheduling import waits
+from kvstore.process.forks import Process, abandon, this_process
 
 if TYPE_CHECKING:
     import aiohttp
@@ -72,7 +71,7 @@ class Connections:
         self._release()
         self._loop = asyncio.get_running_loop()
         self._pools = _Pools(pipeline, self.blocking)
-        self._release = weakref.finalize(self, _release_pools, self._pools, self._loop, os.getpid())
+        self._release = weakref.finalize(self, _release_pools, self._pools, self._loop, this_process())
 
     @property
     def belong_to_running_loop(self) -> bool:
@@ -179,14 +178,10 @@ def _basic_authorization(url: str) -> dict[str, str]:
     return {"Authorization": f"Basic {b64encode(encoded).decode()}"}
 
 
-def _release_pools(pools: _Pools, loop: asyncio.AbstractEventLoop, pid: int) -> None:
-    """Release connection pools that were never closed, or whose event loop has ended. `pid` is the process that made
-    them.
-    """
-    if pid != os.getpid():
-        # A forked child leaks the pools on purpose. Their finalizers would unregister sockets from the epoll instance
-        # that the child shares with the parent's event loop.
-        ctypes.pythonapi.Py_IncRef(ctypes.py_object(pools))
+def _release_pools(pools: _Pools, loop: asyncio.AbstractEventLoop, process: Process) -> None:
+    """Release connection pools that were never closed, or whose event loop has ended."""
+    if not process.is_current():
+        abandon(pools)  # Their finalizers would unregister sockets from the epoll instance of the parent's event loop.
     elif not pools.is_closed and not loop.is_running():
         pools.is_closed = True
         if pools.session is not None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import os
 import socket
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -93,7 +92,7 @@ class KnownAddresses:
 
     async def _look_up(self, name: _Name, endpoint: str, timeout_s: float) -> None:
         host, port = _host_and_port(endpoint)
-        if (lookup := name.lookup) is None or lookup.pid != os.getpid():
+        if (lookup := name.lookup) is None or not lookup.process.is_current():
             try:
                 lookup = name.lookup = NameLookup(host, port)
             except UnicodeError as error:

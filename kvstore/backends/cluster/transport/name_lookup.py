@@ -6,7 +6,6 @@ The thread takes no lock and nobody joins it, so a lookup that hangs delays neit
 from __future__ import annotations
 
 import asyncio
-import os
 import socket
 import sys
 from collections.abc import Callable
@@ -16,6 +15,7 @@ from typing import Any
 
 from kvstore.backends.scheduling import waits
 from kvstore.backends.scheduling.threads import prepare_for_uwsgi_fork
+from kvstore.process.forks import this_process
 from kvstore.process.interruptions import raise_if_interruption
 from kvstore.process.unpatched import monotonic, unpatched
 
@@ -31,7 +31,7 @@ class NameLookup:
     def __init__(self, host: str, port: int) -> None:
         """Start the lookup. Raise UnicodeError if a part of the name is empty or too long."""
         host.encode("idna")  # This imports the codec here, so that a fork cannot catch the thread in an import.
-        self.pid = os.getpid()
+        self.process = this_process()
         """The only process in which the lookup can end."""
         self.began_s = self.ended_s = monotonic()
         self.result: list[Any] | Exception | None = None
