@@ -16,6 +16,7 @@ A child inherits every object, but only the thread that forked. The client there
 
 from __future__ import annotations
 
+import ctypes
 import mmap
 import os
 import sys
@@ -100,8 +101,6 @@ class PerProcess(Generic[T]):
 
 def abandon(inherited: object) -> None:
     """Keep an inherited object from ever being finalized in this process, even when the interpreter exits."""
-    import ctypes  # noqa: PLC0415 - only a forked child needs it
-
     ctypes.pythonapi.Py_IncRef(ctypes.py_object(inherited))
 
 

@@ -6,7 +6,6 @@ the file as their atomic register.
 
 from __future__ import annotations
 
-import asyncio
 import os
 import random
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
@@ -43,7 +42,7 @@ from kvstore.backends.list_cursor import ListCursor, end_of_subtree
 from kvstore.backends.local_ops import BatchItem, ValidatedOp
 from kvstore.backends.local_store import LocalStore
 from kvstore.backends.scheduling import waits
-from kvstore.backends.scheduling.threads import may_wait_for_threads
+from kvstore.backends.scheduling.threads import WorkerThread, may_wait_for_threads
 from kvstore.backends.store import TIMEOUT_S, BatchResults, CallOptions, LeaderReport, PageCount, StoreIdentity
 from kvstore.backends.version_filter import VersionFilter
 from kvstore.cluster.model.consistency import Level
@@ -213,7 +212,7 @@ class FileStore(LocalStore):
             lambda file, now_ms: snapshots.page(file, now_ms, copy(cursor), limit, with_values), options
         )
         with client_errors(is_read=True):
-            return build() if waits.is_blocking() else await asyncio.to_thread(build)
+            return build() if waits.is_blocking() else await WorkerThread("kvstore listing").submit(build)
 
     async def _read_page(self, work: Callable[[ReadTransaction, int], T], options: CallOptions) -> T:
         """Call `work` with a transaction and the current time, to read one page of a listing or a count."""

@@ -10,7 +10,7 @@ from typing import Any, Protocol, TypeVar, cast
 
 from kvstore.backends.scheduling import timers
 from kvstore.backends.scheduling.blocking_call import CURRENT_CALL, BlockingTask, suspend
-from kvstore.backends.scheduling.tasks import ignore_error
+from kvstore.backends.scheduling.tasks import ignore_error, running_loop
 from kvstore.process.unpatched import monotonic
 
 T = TypeVar("T")
@@ -81,6 +81,8 @@ async def wait(tasks: Collection[Task[Any]], timeout_s: float = math.inf) -> Non
 async def stop(tasks: Collection[Task[Any]]) -> None:
     """Cancel the tasks, and wait until they have cleaned up."""
     for task in tasks:
+        if _is_stranded(task):
+            return
         task.cancel()
     while unfinished := [task for task in tasks if not task.done()]:
         await wait(unfinished)
@@ -95,4 +97,13 @@ async def gather(works: Iterable[Coroutine[Any, Any, T]]) -> list[T]:
         return [task.result() for task in tasks]
     finally:
         for task in tasks:
-            task.cancel()
+            if not _is_stranded(task):
+                task.cancel()
+
+
+def _is_stranded(task: Task[Any]) -> bool:
+    """Return True if the task's event loop is not the running one, so that the caller must not cancel it.
+
+    That happens when the garbage collector closes a coroutine of a loop that was closed or inherited.
+    """
+    return isinstance(task, asyncio.Future) and task.get_loop() is not running_loop()

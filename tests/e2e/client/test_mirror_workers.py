@@ -112,3 +112,22 @@ def test_idle_workers_get_changes_and_their_successors_do_not_go_back(
                 db.put("app/flag", "last")
                 wait_until(lambda: all("last" in calls(pid) for pid in workers()), "on_change in each new worker")
                 assert not any("on" in calls(pid) for pid in workers())
+
+
+@pytest.mark.extended
+def test_uwsgi_workers_survive_the_idle_threads_of_their_master(node: str, ports: PortBlock, tmp_path: Path) -> None:
+    """Since Python 3.13, a thread that waits on a lock during a fork without hooks can crash the child."""
+
+    def visit() -> list[str]:
+        with closing(HTTPConnection("127.0.0.1", ports.base, timeout=60)) as connection:
+            connection.request("GET", "/")
+            return connection.getresponse().read().decode().split()
+
+    with kvstore.connect(node, timeout=60) as db:
+        db.put("cached/flag", "on")
+    command = f"pyuwsgi --http-socket 127.0.0.1:{ports.base} --master --enable-threads --module=busy_worker --need-app"
+    with running(f"{command} --logto=uwsgi.log", node, tmp_path) as host:
+        wait_until(host.children, "the worker to start")
+        replies = [visit() for _ in range(2)]
+        assert replies == [[str(host.children()[0].pid), "on", "local"]] * 2
+    assert "DAMN" not in (tmp_path / "uwsgi.log").read_text()  # uWSGI's word for a worker that has died

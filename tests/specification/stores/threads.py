@@ -16,6 +16,7 @@ from functools import partial
 from types import SimpleNamespace
 from typing import Any
 
+from kvstore.backends.file import store as file_store
 from kvstore.backends.file import transaction_runner
 from kvstore.backends.scheduling import blocking_call, threads
 from kvstore.client.sync import background_loop
@@ -34,13 +35,15 @@ def thread_replacements(loop: asyncio.AbstractEventLoop) -> list[tuple[Any, str,
     shared_loop = SimpleNamespace(
         call_soon_threadsafe=loop.call_soon_threadsafe, create_task=loop.create_task, stop=lambda: None
     )
+    worker = SimpleNamespace(submit=partial(loop.run_in_executor, None))
 
     def start_client_thread(thread: Any, process: Any, original: Any = background_loop._LoopThread.__init__) -> None:
         original(thread, process)
         thread.stopped.set()
 
     return [
-        (transaction_runner, "WorkerThread", lambda _: SimpleNamespace(submit=partial(loop.run_in_executor, None))),
+        (transaction_runner, "WorkerThread", lambda _: worker),
+        (file_store, "WorkerThread", lambda _: worker),
         (workers, "Thread", lambda target, name, daemon: SimpleNamespace(start=target)),
         (engine, "DatabaseThread", lambda _: WriterThread(loop)),
         (read_connection, "aiosqlite", SimpleNamespace(connect=ReadConnection.connect)),
