@@ -72,6 +72,21 @@ def test_last_record_of_a_key_wins_across_batches(cli: Cli, store: Path) -> None
     assert contents(store) == {f"k{number % 700}": b"%d" % number for number in range(2_800, 3_500)}
 
 
+@pytest.mark.parametrize(
+    ("options", "text"),
+    [
+        ((), "key,value," + ",".join(f"c{number}" for number in range(30)) + ("\na,1" + ",x" * 30) * 2),
+        (("--no-header", "--key-column=1", "--value-column=2"), ("a,1" + ",x" * 30 + "\n") * 2),
+        ((), (json.dumps({"key": "a", "value": "1"} | {f"f{number}": 0 for number in range(30)}) + "\n") * 2),
+    ],
+    ids=["columns", "cells", "fields"],
+)
+def test_many_ignored_columns_hide_no_other_warning(cli: Cli, options: tuple[str, ...], text: str) -> None:
+    warnings = cli("import", "-", *options, stdin=text.encode()).err
+    assert "the key is repeated" in warnings
+    assert (warnings.count(" is ignored"), warnings.count("are ignored too")) == (20, 1)
+
+
 def test_csv_options_imply_the_format_and_are_checked(cli: Cli, store: Path) -> None:
     options = ("--no-header", "--delimiter", "tab", "--key-column", "3")
     for wrong in (("--format", "env"), ("--value-column", "3"), ("--value-column", "name")):

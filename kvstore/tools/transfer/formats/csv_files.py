@@ -117,7 +117,7 @@ def _record_of(row: list[str], layout: Layout, position: Position, warnings: War
     if "" in layout.names:
         for number, (name, field, cell) in enumerate(zip(layout.names, layout.fields, row, strict=False), 1):
             if cell.strip() and not (name or field):
-                warnings.add(position, f"the cell in column {number} is ignored")
+                warnings.add_ignored(position, "cells", f"the cell in column {number} is ignored")
     _check_for_header(row, layout, position, warnings)
     _check_key(fields["key"], position, warnings)
     for name in ("ttl", "expires_in"):

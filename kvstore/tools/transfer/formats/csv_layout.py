@@ -103,7 +103,7 @@ def read_layout(lines: Iterator[str], options: CsvOptions, warnings: Warnings) -
         if field and layout.fields.count(field) > 1:
             raise InvalidInput(position, f'the column "{name}" appears twice')
         if name and not field:
-            warnings.add(position, f"the column {name!r:.40} is ignored")
+            warnings.add_ignored(position, "columns", f"the column {name!r:.40} is ignored")
     return layout, lines
 
 

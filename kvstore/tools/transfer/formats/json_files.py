@@ -206,8 +206,9 @@ def _consul_record(warnings: Warnings, position: Position, fields: _Fields) -> R
     if "value" not in fields:
         raise ValueError('the field "value" is missing')
     for name in sorted(fields.keys() - _CONSUL_KEY_FIELDS):
-        warnings.add(
+        warnings.add_ignored(
             position,
+            "fields",
             f"the field {name!r:.40} is ignored, and the value is decoded from base64 as in a Consul export; pass "
             "--format jsonl if the values are text",
         )
@@ -225,4 +226,4 @@ def _base64_value(fields: _Fields) -> bytes:
 
 def _warn_of_ignored(warnings: Warnings, position: Position, names: set[str]) -> None:
     for name in sorted(names):
-        warnings.add(position, f"the field {name!r:.40} is ignored")
+        warnings.add_ignored(position, "fields", f"the field {name!r:.40} is ignored")

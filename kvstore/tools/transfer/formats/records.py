@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import binascii
 import re
+from collections import Counter
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from datetime import UTC, datetime
@@ -21,8 +22,8 @@ EXPIRY_FIELDS = ("expires_at", "expires_in", "ttl")
 IMPORTED_FIELDS = frozenset(("key", "content_type", *VALUE_FIELDS, *EXPIRY_FIELDS))
 KNOWN_FIELDS = IMPORTED_FIELDS | {"version", "size", "last_modified"}
 """The JSON fields that cause no warning. `list` and `get` print the additional ones, and the store sets them."""
-WARNINGS_MAX = 20
-"""The most different warnings for one file. Without a limit, a file with ever new field names would fill the memory."""
+IGNORED_NAMES_MAX = 20
+"""The most ignored columns or fields that get a warning each. Ever new field names would fill the memory."""
 WINDOWS_PATH = re.compile(r"[A-Za-z]:\\[^\\]|\\\\\w[\w.-]*\\[^\\]")
 """Matches the start of a Windows path whose backslashes are not escaped."""
 
@@ -81,10 +82,18 @@ class Warnings:
 
     def __init__(self) -> None:
         self._found: dict[str, tuple[Position, int]] = {}
+        self._ignored = Counter[str]()
+
+    def add_ignored(self, position: Position, kind: str, text: str) -> None:
+        """Warn of an ignored column or field. Only these warnings are limited, because a file can have any number."""
+        if text not in self._found:
+            if self._ignored[kind] >= IGNORED_NAMES_MAX:
+                text = f"further {kind} are ignored too, and are not listed"
+            self._ignored[kind] += 1
+        self.add(position, text)
 
     def add(self, position: Position, text: str) -> None:
-        if text not in self._found and len(self._found) >= WARNINGS_MAX:
-            text = "further warnings are not shown; fix those above, and run the command again"
+        """Add a warning that is always shown. Its text must not vary with the data."""
         first, count = self._found.get(text, (position, 0))
         self._found[text] = first, count + 1
 

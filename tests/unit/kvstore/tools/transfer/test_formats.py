@@ -240,7 +240,7 @@ def test_value_that_all_programs_read_alike_causes_no_warning(tmp_path: Path) ->
 def test_warnings_beyond_the_limit_are_counted(tmp_path: Path) -> None:
     warnings: list[str] = []
     read(tmp_path / "a.csv", "key,value," + ",".join(f"c{number}" for number in range(30)), warnings=warnings)
-    assert warnings[-1].startswith("line 1 and 9 more: further warnings")
+    assert warnings[-1].startswith("line 1 and 9 more: further columns")
 
 
 def test_utf_8_that_is_read_in_another_encoding_causes_a_warning(tmp_path: Path) -> None:
