@@ -34,7 +34,8 @@ from kvstore.cluster.model.keys import KEY_BYTES_MAX
 from kvstore.errors import BadRequest
 from kvstore.values import BatchStep, Compare, Count, Delete, Fence, Fencing, MaybeVersioned, Put, TxnStep
 from kvstore.values.fences import AbsoluteFence, NamespacedFence
-from kvstore.values.pydantic_models import encode_model, is_model_class
+from kvstore.values.pydantic_models import encode_model, encode_value
+from kvstore.values.pydantic_types import is_model_class, is_pydantic_type
 
 T = TypeVar("T")
 S = TypeVar("S", bound=TxnStep)
@@ -250,6 +251,8 @@ def _to_base_type(item: object) -> object:
             if base.__module__ == "datetime" and item != item:  # noqa: PLR0124 - pandas' NaT is a datetime
                 break
             return convert(base, item)
+    if is_pydantic_type(type(item)) and hasattr(item, "__get_pydantic_core_schema__"):
+        return msgspec.json.decode(encode_value(item))
     raise TypeError(f"objects of type {type(item).__name__} are not supported.")
 
 

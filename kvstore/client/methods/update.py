@@ -9,7 +9,8 @@ from kvstore.backends.arguments import JSON_CONTENT_TYPE, to_bytes, to_json_byte
 from kvstore.errors import OutcomeUnknown, VersionMismatch
 from kvstore.process.unpatched import monotonic
 from kvstore.values import Data, Duration, Value
-from kvstore.values.pydantic_models import PydanticModel, is_model_class
+from kvstore.values.pydantic_models import PydanticModel
+from kvstore.values.pydantic_types import is_model_class
 
 UpdateFunction = Callable[[Value | None], Data | PydanticModel | None]
 """Receives the current value of a key, or None if there is none. Returns the new value, or None for no change."""

@@ -1,0 +1,152 @@
+"""Random nestings of pydantic's types and other types come back as they were written."""
+
+import dataclasses
+import random
+from datetime import date
+from typing import Annotated, Any, Generic, NamedTuple, NotRequired, TypedDict, TypeVar
+
+import attrs
+import msgspec
+import pydantic
+import pytest
+from pydantic import BaseModel, Field, HttpUrl, PositiveInt, conbytes, conlist, constr, v1
+
+import kvstore
+
+T = TypeVar("T")
+
+
+class Plan(BaseModel):
+    max_users: int = Field(1, serialization_alias="maxUsers")
+    details: dict[str, Any] = {}
+
+
+class Offer(BaseModel, strict=True):
+    unit_price: int = Field(alias="unitPrice", ge=0)
+    until: date
+    code: bytes
+
+
+@pydantic.dataclasses.dataclass(frozen=True)
+class Pool:
+    max_size: int = Field(default=5, alias="maxSize", gt=0)
+    replicas: list[str] = Field(default_factory=list)
+    salt: bytes = b""
+
+
+class Point(msgspec.Struct):
+    x: int
+
+
+class OldModel(v1.BaseModel):
+    size: int = v1.Field(0, alias="Size", ge=0)
+
+
+@dataclasses.dataclass
+class Box(Generic[T]):
+    item: T
+
+
+@dataclasses.dataclass
+class Tree:
+    size: PositiveInt
+    children: list["Tree"] = dataclasses.field(default_factory=list)
+
+
+LEAVES = [  # Each has a type, a function that makes a value of a positive number, and JSON that the type rejects.
+    (Plan, lambda n: Plan(max_users=n), {"max_users": "many"}),
+    (Offer, lambda n: Offer(unitPrice=n, until=date(2030, 1, 1), code=b"abcd"), {"unitPrice": -1}),
+    (Pool, lambda n: Pool(maxSize=n, replicas=["a"], salt=b"\xff%d" % n), {"maxSize": 0}),
+    (OldModel, lambda n: OldModel(Size=n), {"Size": -1}),
+    (Tree, lambda n: Tree(n, [Tree(1)]), {"size": 1, "children": [{"size": 0}]}),
+    (PositiveInt, int, 0),
+    (Annotated[float, Field(gt=0)], lambda n: n / 7, -1),
+    (constr(pattern="^a"), "a{}".format, "b"),
+    (conbytes(min_length=2), lambda n: b"\xfb\xff%d" % n, b"a"),
+    (pydantic.Base64Bytes, lambda n: b"\xff%d" % n, 1),
+    (conlist(Point, min_length=1), lambda n: [Point(n)], []),
+    (HttpUrl, lambda n: HttpUrl(f"https://example.com/{n}"), "nowhere"),
+]
+
+
+def containers(kind):
+    """Return types that contain `kind`, each with a function that wraps a value."""
+    plain = dataclasses.make_dataclass("Plain", [("item", kind), ("data", bytes)], frozen=True)
+    renamed = msgspec.defstruct("Renamed", [("the_item", kind), ("size", int, 3)], rename="camel", tag=True)
+    array = msgspec.defstruct("Array", [("item", kind)], array_like=True)
+    row = NamedTuple("Row", [("item", kind)])  # noqa: UP014
+    slots = attrs.make_class("Slots", {"item": attrs.field(type=kind)})
+    slots.__annotations__ = {"item": kind}
+    return [
+        (list[kind], lambda item: [item, item]),
+        (tuple[bytes, kind], lambda item: (b"\xff", item)),
+        (dict[PositiveInt, kind], lambda item: {7: item}),
+        (Annotated[list[kind], msgspec.Meta(min_length=1)], lambda item: [item]),
+        (list[kind | None], lambda item: [None, item]),
+        (dict[str, kind | pydantic.StrictBool], lambda item: {"a": item, "b": True}),
+        (Box[kind], Box),
+        (plain, lambda item: plain(item, b"\xff")),
+        (renamed, renamed),
+        (array, array),
+        (row, row),
+        (slots, slots),
+        (TypedDict("Typed", {"an-item": kind, "other": NotRequired[int]}), lambda item: {"an-item": item}),
+    ]
+
+
+@pytest.fixture
+def db(tmp_path):
+    with kvstore.open(tmp_path / "app.db") as db:
+        yield db
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_nested_values_come_back_and_constraints_apply(db, seed):
+    rng = random.Random(seed)
+    for kind, make, leaf in LEAVES * 2:
+        valid, invalid = make(rng.randrange(2, 1000)), leaf
+        for _ in range(rng.randrange(4)):
+            kind, wrap = rng.choice(containers(kind))  # noqa: PLW2901
+            valid, invalid = wrap(valid), wrap(invalid)
+        db.put_json("k", valid)
+        assert db.get_json("k", kind) == valid, kind
+        db.put_json("k", invalid)
+        with pytest.raises(ValueError, match="requested type"):
+            db.get_json("k", kind)
+
+
+def test_an_output_alias_loses_no_value_if_json_changes_another_field(db):
+    class Account(BaseModel):
+        plans: list[Plan] = Field(alias="Plans")
+
+    plan = Plan(max_users=500, details={"since": date(2026, 1, 1)})
+    expected = Plan(max_users=500, details={"since": "2026-01-01"})
+    db.put_json("k", [plan, Account(Plans=[plan])])
+    assert db.get_json("k", tuple[Plan, Account]) == (expected, Account(Plans=[expected]))
+
+
+@pytest.mark.parametrize(
+    ("stored", "kind", "expected"),
+    [
+        ('{"maxSize":50}', Pool, Pool(maxSize=50)),
+        # Release 0.5.0 wrote the following values.
+        ('{"max_size":50,"replicas":[],"salt":"+/8="}', Pool, Pool(maxSize=50, salt=b"\xfb\xff")),
+        ('{"item":{"max_users":500,"details":{}}}', Box[Plan], Box(Plan(max_users=500))),
+        ('["YWJjZA=="]', list[pydantic.StrictBytes], [b"abcd"]),
+    ],
+)
+def test_stored_values_are_read(db, stored, kind, expected):
+    db.put("k", stored)
+    with db.mirror() as mirror:
+        assert db.get_json("k", kind) == mirror.setting("k", None, kind) == expected
+
+
+def test_a_union_takes_the_member_that_fits_best(db):
+    struct = msgspec.defstruct("Defaults", [("size", int, 0)])
+    db.put_json("k", values := [Plan(max_users=500), struct(1), Pool(maxSize=7), 5, "5"])
+    assert db.get_json("k", list[struct | Plan | Pool | PositiveInt | str]) == values
+
+
+def test_a_secret_outside_a_model_is_rejected(db):
+    with pytest.raises(TypeError, match="get_secret_value"):
+        db.put_json("k", [pydantic.SecretStr("hunter2")])
