@@ -6,7 +6,8 @@ import asyncio
 from collections.abc import AsyncGenerator
 
 from kvstore.backends.events import EventBatch
-from kvstore.backends.scheduling.tasks import ignore_error, start_background_task
+from kvstore.backends.scheduling.tasks import cancel_from_anywhere, ignore_error, start_background_task
+from kvstore.process.forks import this_process
 
 
 class ReadAhead:
@@ -17,6 +18,7 @@ class ReadAhead:
     """
 
     def __init__(self, batches: AsyncGenerator[EventBatch]) -> None:
+        self._process = this_process()
         self._taken = asyncio.Event()
         self._loop = asyncio.get_running_loop()
         self.batch: asyncio.Future[EventBatch] = self._loop.create_future()
@@ -40,6 +42,11 @@ class ReadAhead:
             self.batch.cancel()
         self._taken.set()
         return batch
+
+    def stop(self) -> None:
+        """Cancel the task from any thread, unless this process has inherited it."""
+        if self._process.is_current():
+            cancel_from_anywhere(self.task)
 
     async def _read(self, batches: AsyncGenerator[EventBatch]) -> None:
         try:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import os
 import weakref
 from collections import deque
 from collections.abc import Generator, Sequence
@@ -13,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar, cast
 from kvstore.backends.arguments import optional, to_seconds
 from kvstore.backends.events import Event
 from kvstore.backends.scheduling import timers
-from kvstore.backends.scheduling.tasks import cancel_from_anywhere, wait_until_ended
+from kvstore.backends.scheduling.tasks import wait_until_ended
 from kvstore.client.client_loop import ClientLoop, RunOnLoop
 from kvstore.client.watches.read_ahead import ReadAhead
 from kvstore.client.watches.watched_keys import WatchedKeys
@@ -44,7 +43,6 @@ class AsyncWatch(Generic[Change_co, Existing_co]):
         self._batches = keys.batches(after, initial)
         self._client_loop = client_loop
         self._reader: ReadAhead | None = None
-        self._pid = os.getpid()
         self.ready: deque[Event] = deque()
         """The events that have arrived and have not been returned yet."""
         self.resets = 0
@@ -152,8 +150,7 @@ class AsyncWatch(Generic[Change_co, Existing_co]):
 
     def _start_reading(self) -> ReadAhead:
         reader = self._reader = ReadAhead(self._batches)
-        self._pid = os.getpid()
-        weakref.finalize(self, _stop_reading, reader, self._pid).atexit = False  # It may be dropped without close().
+        weakref.finalize(self, reader.stop).atexit = False  # It may be dropped without close().
         if self.is_closed:  # Another thread has closed the watch before it could see the reader.
             reader.task.cancel()
         return reader
@@ -172,7 +169,7 @@ class AsyncWatch(Generic[Change_co, Existing_co]):
         self._is_initial_fetched = self.has_initial_state  # Unread events are dropped.
         self.ready.clear()
         if self._reader is not None:
-            _stop_reading(self._reader, self._pid)
+            self._reader.stop()
 
     def __await__(self) -> Generator[Any, None, Self]:
         return self.begin().__await__()
@@ -190,11 +187,6 @@ class AsyncWatch(Generic[Change_co, Existing_co]):
         if (event := await self.next()) is None:
             raise StopAsyncIteration
         return event
-
-
-def _stop_reading(reader: ReadAhead, pid: int) -> None:
-    if pid == os.getpid():
-        cancel_from_anywhere(reader.task)
 
 
 class Watch(Generic[Change_co, Existing_co]):
