@@ -28,12 +28,12 @@ from kvstore.backends.halving import send_halving_if_too_large
 from kvstore.backends.history import history_store_of, to_stored_policy
 from kvstore.backends.store import BatchResults, CallOptions, Store
 from kvstore.cluster.model.policies import Policy, PolicyTable
-from kvstore.cluster.runtime.workers import in_batches
+from kvstore.cluster.runtime.workers import for_each_concurrently, in_batches
 from kvstore.errors import KvstoreError
 from kvstore.tools.bulk_writer import BulkWriter, Outcome, RetryPolicy
 from kvstore.tools.copy.pairs import KeyPair, KeyState, Pages
 from kvstore.tools.errors import is_token_rejected
-from kvstore.values import Delete, Entry, Get, Put, Value
+from kvstore.values import Delete, Entry, Get, Put, Touch, Value
 
 ATTEMPT_TIMEOUT_S = 20.0
 """The maximum timeout of a single attempt."""
@@ -51,14 +51,17 @@ EXPIRING_MAX = 200
 An engine such as etcd may have to create a lease for each such key. That takes time, which would make the keys in a
 large batch expire late.
 """
+CONCURRENT_TOUCHES = 32
+"""A batch cannot contain touches, so a copy sends this many at once."""
 is_probe = re.compile(re.escape(PROBE_PREFIX) + "[0-9a-f]{16}$").search
+Write = Put | Delete | Touch
 
 
 class WriteGuard(Protocol):
-    async def before_write(self, operations: Sequence[Put | Delete]) -> None:
+    async def before_write(self, operations: Sequence[Write]) -> None:
         """Prevent an attempt to write by raising an error. A change of a policy has no operations."""
 
-    def after_write(self, operations: Sequence[Put | Delete], results: BatchResults) -> None: ...
+    def after_write(self, operations: Sequence[Write], results: BatchResults) -> None: ...
 
 
 class StoreEndpoint:
@@ -84,6 +87,8 @@ class StoreEndpoint:
         self._options = CallOptions("strong", timeout_s=min(ATTEMPT_TIMEOUT_S, timeout_s))
         self._ttl_s_min = TTL_S_MIN
         """The shortest TTL that the store accepts. An engine reports its own minimum when it rejects a shorter TTL."""
+        self._sends_touches = hasattr(store, "history_store")
+        """Whether a new TTL is copied with a touch. A put would add the value to the history, and thus to a quota."""
         self.after_read: Callable[[Iterable[tuple[str, str]], bool], Awaitable[None]] | None = None
         """Is awaited before pages() or read() returns a result, and can prevent that by raising an error.
 
@@ -229,20 +234,23 @@ class StoreEndpoint:
         """Write or delete each key to match the source. Return the error for each key that the store rejects."""
         refused: dict[str, KvstoreError] = {}
 
-        async def settle(outcomes: list[Outcome[KeyPair, Put | Delete]]) -> list[KeyPair]:
-            too_short = []
+        async def settle(outcomes: list[Outcome[KeyPair, Write]]) -> list[KeyPair]:
+            resend = []
             conflicts = []
             for pair, operation, result in outcomes:
                 if isinstance(result, KvstoreError) and (result.code == PROMOTED or is_token_rejected(result)):
                     raise result
                 if shortest_s := _required_ttl_s(operation, result):
                     self._ttl_s_min = shortest_s
-                    too_short.append(pair)
+                    resend.append(pair)
+                elif isinstance(operation, Touch) and isinstance(result, errors.Unsupported):
+                    self._sends_touches = False
+                    resend.append(pair)
                 elif isinstance(result, REJECTIONS):
                     refused[pair.key] = result
                 elif isinstance(result, errors.ConditionFailed):
                     conflicts.append(pair)
-            return too_short + await self._recheck(conflicts)
+            return resend + await self._recheck(conflicts)
 
         send = partial(send_halving_if_too_large, partial(self._send, exempt_policies=exempt_policies))
         expected = (*REJECTIONS, errors.ConditionFailed)
@@ -262,28 +270,46 @@ class StoreEndpoint:
         current = [pair._replace(found=found[pair.key]) for pair in conflicts if pair.key in found]
         return unread + [pair for pair in current if pair.wanted and pair.difference]
 
-    def _operation(self, pair: KeyPair) -> Put | Delete:
+    def _operation(self, pair: KeyPair) -> Write:
         key, wanted, found = pair
         version = found.version if found else None
         if wanted is None:
             return Delete(key, version)
         ttl_s = None if wanted.expires_s == inf else max(self._ttl_s_min, round(wanted.expires_s - monotonic(), 1))
+        if self._sends_touches and found and (found.value, found.content_type) == (wanted.value, wanted.content_type):
+            return Touch(key, ttl_s, version)
         return Put(key, wanted.value, version, ttl=ttl_s, content_type=wanted.content_type)
 
-    async def _send(self, operations: Sequence[Put | Delete], exempt_policies: tuple[bytes, ...] = ()) -> BatchResults:
-        """Send the operations as a batch. Send a single operation as a plain write, which has no JSON overhead."""
+    async def _send(self, operations: Sequence[Write], exempt_policies: tuple[bytes, ...] = ()) -> BatchResults:
+        """Send the puts and deletes and then the touches, and return the results in the order of the operations."""
         if self.write_guard:
             await self.write_guard.before_write(operations)
-        if len(operations) > 1 or exempt_policies:  # Only a batch can be exempt.
-            results = await self.store.batch(operations, replace(self._options, exempt_policies=exempt_policies))
-        else:
+        writes = [operation for operation in operations if not isinstance(operation, Touch)]
+        written = await self._send_batch(writes, exempt_policies) if writes else []
+        by_key = {operation.key: result for operation, result in zip(writes, written, strict=True)}
+
+        async def touch(operation: Touch) -> None:
             try:
-                results = [await self.store.write(operations[0], self._options)]
+                await self.store.edit(operation, self._options)
+                by_key[operation.key] = None
             except KvstoreError as error:
-                results = [error]
+                by_key[operation.key] = error
+
+        touches = [operation for operation in operations if isinstance(operation, Touch)]
+        await for_each_concurrently(touches, touch, CONCURRENT_TOUCHES)
+        results = [by_key[operation.key] for operation in operations]
         if self.write_guard:
             self.write_guard.after_write(operations, results)
         return results
+
+    async def _send_batch(self, operations: Sequence[Put | Delete], exempt_policies: tuple[bytes, ...]) -> BatchResults:
+        """Send the operations as a batch. Send a single operation as a plain write, which has no JSON overhead."""
+        if len(operations) > 1 or exempt_policies:  # Only a batch can be exempt.
+            return await self.store.batch(operations, replace(self._options, exempt_policies=exempt_policies))
+        try:
+            return [await self.store.write(operations[0], self._options)]
+        except KvstoreError as error:
+            return [error]
 
     async def policies(self) -> PolicyTable:
         """Return the policies that the access token may manage. Raises Unsupported if the store cannot have any."""
@@ -303,7 +329,7 @@ def _is_invalid_key(result: object) -> bool:
     return isinstance(result, errors.BadRequest) and not isinstance(result, errors.TooLarge)
 
 
-def _required_ttl_s(operation: Put | Delete, result: object) -> float:
+def _required_ttl_s(operation: Write, result: object) -> float:
     """Return the store's minimum TTL if a write was rejected because its TTL is shorter, or else 0."""
     if isinstance(result, KvstoreError) and result.fields.get("feature") == "ttl" and isinstance(operation, Put):
         shortest_s: float = result.fields.get("limit", 0)

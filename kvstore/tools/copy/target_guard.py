@@ -20,8 +20,8 @@ from kvstore.backends.file.store import FileStore
 from kvstore.backends.local_store import LocalStore
 from kvstore.backends.store import BatchResults
 from kvstore.errors import BadRequest, NotAllowed, Unavailable
-from kvstore.tools.copy.endpoint import REJECTIONS, StoreEndpoint
-from kvstore.values import Delete, Put, Written
+from kvstore.tools.copy.endpoint import REJECTIONS, StoreEndpoint, Write
+from kvstore.values import Put, Written
 
 SAMPLE_KEYS = 8
 """How many keys must all be gone before the target counts as emptied. Someone may delete a single key on purpose."""
@@ -139,7 +139,7 @@ class TargetGuard:
         with suppress(TargetChanged, BadRequest, *OUTAGES):
             await self._check()
 
-    async def before_write(self, operations: Sequence[Put | Delete]) -> None:
+    async def before_write(self, operations: Sequence[Write]) -> None:
         await self._check(adds_mark=True)
         for operation in operations:
             if self._last_write and self._last_write[0] == operation.key:
@@ -150,7 +150,7 @@ class TargetGuard:
                     self._samples.remove(operation.key)
                 self._has_changed |= is_missing and not self._samples
 
-    def after_write(self, operations: Sequence[Put | Delete], results: BatchResults) -> None:
+    def after_write(self, operations: Sequence[Write], results: BatchResults) -> None:
         self._has_written = True
         written = [
             (operation.key, result.version)
@@ -211,5 +211,5 @@ class TargetGuard:
         return bool(before and now and before.isdisjoint(now))
 
 
-def _is_lasting_put(operation: Put | Delete) -> bool:
+def _is_lasting_put(operation: Write) -> bool:
     return isinstance(operation, Put) and operation.ttl is None

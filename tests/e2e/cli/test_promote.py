@@ -6,10 +6,12 @@ import asyncio
 import os
 import subprocess
 import sys
+import time
 from contextlib import closing
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 import kvstore
 from kvstore import Delete, Put
@@ -80,9 +82,9 @@ def test_store_itself_rejects_the_write_of_a_copy_that_has_passed_its_last_check
                 for key, size in (("a", 1), ("b", 1), ("c", 1 << 20))
             )
             delete = KeyPair("old", None, (await endpoint.read(["old"]))["old"])
-            writes = [
-                lambda pairs=pairs: endpoint.write(pairs) for pairs in ([small], [small, other], [large], [delete])
-            ]
+            touch = delete._replace(wanted=replace(delete.found, expires_s=time.monotonic() + 100))
+            batches = [small], [small, other], [large], [delete], [touch]
+            writes = [lambda pairs=pairs: endpoint.write(pairs) for pairs in batches]
             if not target.address.startswith("etcd"):
                 writes += [lambda policy=policy: endpoint.write_policy("", policy, 60) for policy in (Policy(5), None)]
             for attempt in writes:

@@ -12,6 +12,7 @@ from tests.specification.model.keys import Operation
 from tests.specification.model.state import Refused
 from tests.specification.rules.writes import WriteRules
 from tests.specification.stores.targets import File, Node
+from tests.specification.world import KEYS
 
 COPY_S = 1.5
 """A copy of a few keys ends within this time, and a copy that follows catches up within it."""
@@ -134,6 +135,29 @@ class CopyRules(WriteRules):
 
         self._run(copy, "--follow", meanwhile=change_the_source)
         self._compare_values(copy)
+
+    @step(when=lambda self: self.environment.is_virtual and self.store.has_history, weight=0.5, has_caller=False)
+    def copy_touches(self) -> None:
+        """A touch adds as little to a quota in the standby as in the source."""
+        source, target = (self.new_subject(self.dice.one_of(File, Node)(self.environment)) for _ in range(2))
+        keys, clients = self.dice.some(KEYS, 1, 3), [each.store.connect() for each in (source, target)]
+        command = ("copy", source.store.address, target.store.address, "--policies", "-o", "json")
+        tokens = {"KVSTORE_TOKEN": source.store.token or "", "KVSTORE_TO_TOKEN": target.store.token or ""}
+        self.succeed(clients[0].set_policy, "", keep_versions=10, bytes_max=100_000)
+        self.command(*command, **tokens)
+        self.succeed(clients[0].put_many, dict.fromkeys(keys, b"value"))
+        self.command(*command, **tokens)
+        for number, ttl in enumerate(self.dice.one_of((100, 200), (100, None))):
+            for key in keys:
+                self.succeed(clients[0].touch, key, ttl)
+            self.succeed(clients[0].put, "other", b"%d" % number)
+            self.command(*command, **tokens)
+            self.command(*command, "--check", **tokens)
+        self.settle(COPY_S)
+        used = [self.succeed(client.policies)[0].bytes_used for client in clients]
+        self.compare("the usage of a quota in the standby", *used)
+        source.store.close()
+        target.store.close()
 
     def _policies(self) -> list[Any]:
         return [*self.model.state.policies.values(), *self._standby.model.state.policies.values()]

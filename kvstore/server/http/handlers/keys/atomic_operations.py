@@ -46,6 +46,7 @@ from kvstore.cluster.model.requests import (
 )
 from kvstore.cluster.protocol.writes.retries import RETENTION_MS
 from kvstore.cluster.transactions.outcomes import NotYetSupported, TransactionRequest, TxnCompleted, TxnKeyReused
+from kvstore.server.http.handlers.copies import reject_copy_if_promoted
 from kvstore.server.http.idempotency import atomic_writes, keys
 from kvstore.server.http.idempotency.atomic_writes import Edits
 from kvstore.server.http.idempotency.replays import Replay
@@ -84,7 +85,9 @@ async def parse_action(spec: OperationSpec[Any], context: RequestContext) -> Act
 
 async def serve(spec: OperationSpec[Any], context: RequestContext) -> Response:
     """Handle a request to the route of an atomic operation."""
-    return await write(context, await parse_action(spec, context))
+    action = await parse_action(spec, context)
+    await reject_copy_if_promoted(context)
+    return await write(context, action)
 
 
 async def look_up(spec: OperationSpec[Any], context: RequestContext) -> Replay:
