@@ -77,6 +77,7 @@ ONLY_ON_NODES = {
     "renew_token",
     "rotate_during_lock_wait",
     "abandon_token",
+    "follow_across_restore",
     "operation_on_all_replicas",
     "restore_over_keys",
     "whoami_command",

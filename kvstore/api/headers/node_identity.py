@@ -1,6 +1,7 @@
-"""The HTTP headers with which a node identifies itself to a client that has not sent its access token yet.
+"""The HTTP headers with which a node identifies itself to a client, even one without a valid access token.
 
 A client asks for them in `GET /livez`, to check who is listening at an address before it sends anything else there.
+It also asks when it opens an event stream, to tell a revoked token from a cluster that has lost its data.
 """
 
 from __future__ import annotations

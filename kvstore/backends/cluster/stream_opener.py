@@ -13,6 +13,7 @@ import aiohttp
 
 from kvstore.api.failures.connection_problems import combined_problem_fields
 from kvstore.api.failures.outages import READ_OUTAGES
+from kvstore.api.headers.node_identity import IDENTIFY, Identity
 from kvstore.api.headers.rate_limits import is_rate_limited, retry_after_s
 from kvstore.api.headers.watch_progress import EARLY_HEADERS, PREFER
 from kvstore.api.paths import EVENT_STREAM
@@ -50,7 +51,7 @@ class StreamOpener:
         self._nodes = nodes
         self._credentials = nodes.connections.credentials
         self._target = target
-        self.headers = {"Accept": EVENT_STREAM}
+        self.headers = {"Accept": EVENT_STREAM, IDENTIFY: "true"}
         self._clock = pauses.running_clock()
         self._now_s = self._clock.now_s
         self._paused_s = self._clock.paused_s
@@ -65,6 +66,8 @@ class StreamOpener:
         self._pauses_s: dict[str, float] = {}
         self._not_before_s: dict[str, float] = {}
         self._reports: list[KvstoreError] = []
+        self._accepted_by: set[str] = set()
+        """The incarnations of the data directories whose nodes have accepted the access token."""
 
     async def open(self, last_id: str) -> Stream | None:
         """Return a stream that continues after this event id, or None if the nodes that may be tried now all fail."""
@@ -81,10 +84,11 @@ class StreamOpener:
                 return None
             if self._nodes.follower is not None:
                 await self._nodes.follower.verify(endpoint, connect_s)
+            known = self._known_incarnations()  # A node delays its rejections, so a restore can overtake one.
             with as_read_failure():
                 opening = self._nodes.stream(endpoint, self._target, headers, SILENCE_S, connect_s)
                 opened.append(response := await opening.__aenter__())
-                await _require_event_stream(response, endpoint)
+                await self._require_accepted(response, endpoint, known)
             _stop_read_timeout(response)
             return response
 
@@ -112,6 +116,26 @@ class StreamOpener:
                 if stream is None or response is not stream.response:
                     response.close()
         return stream
+
+    def _known_incarnations(self) -> set[str | None]:
+        """Return the incarnations of the cluster that has accepted the token, or none if it has not named any."""
+        follower = self._nodes.follower
+        members = follower.known.members.values() if follower and self._accepted_by else ()
+        return {*self._accepted_by, *(member.incarnation for member in members)}
+
+    async def _require_accepted(self, response: aiohttp.ClientResponse, endpoint: str, known: set[str | None]) -> None:
+        """Raise the error in a response. A node with a new data directory rejects all tokens until it is restored."""
+        identity = Identity.from_headers(response.headers)
+        try:
+            await _require_event_stream(response, endpoint)
+        except NotAllowed as error:
+            is_new = identity is not None and bool(known) and identity.incarnation not in known
+            if self._has_begun and not self._is_mirror and rejects_secret(error) and is_new:
+                detail = f"the node has a new data directory, and may be waiting for a restore. It said: {error.detail}"
+                raise ReadFailed(detail) from error
+            raise
+        if identity is not None:
+            self._accepted_by.add(identity.incarnation)
 
     def _note_overtaken(self, endpoint: str) -> None:
         if self._clock.paused_s == self._paused_s:

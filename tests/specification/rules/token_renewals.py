@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from math import inf
+from typing import Any
 
 from tests.specification.comparison import require
 from tests.specification.machine import step
 from tests.specification.model.secrets import Secrets
 from tests.specification.model.state import Refused
-from tests.specification.rules.tokens import TokenRules, has_tokens
+from tests.specification.rules.tokens import REVOCATION_S, TokenRules, has_tokens
 from tests.specification.stores import sizes
 
 GRANTS = {("read", "a/b/")}
@@ -17,6 +19,7 @@ CACHE_S = 1.0
 EXPIRED_KEPT_S = 30
 """Stands in for the seven days for which an expired token is kept."""
 SWEEP_S = 6
+RECONNECT_S = 10.0
 
 
 class TokenRenewalRules(TokenRules):
@@ -43,6 +46,41 @@ class TokenRenewalRules(TokenRules):
             self.command("token", "extend", name, "--expires=1h", code=Refused("NotFound"))
             self.command("token", "create", name, "--expires=5s", "-o", "json")
             self._try_secrets(name, secrets, CACHE_S)
+
+    @step(when=lambda self: has_tokens(self) and self.environment.is_virtual, weight=0.2, has_caller=False)
+    def follow_across_restore(self) -> None:
+        """Watches and observers wait while a new cluster lacks their token, and end once it is revoked."""
+        subject = self.new_subject(type(self.store)(self.environment))
+        store, backup = subject.store, self.environment.new_path(".kvbackup")
+        at_store = {"KVSTORE_ENDPOINTS": store.address, "KVSTORE_TOKEN": store.token}
+        create = ("token", "create", "--allow=read", "--allow=lock", "-o", "json")
+        secret = self.command(*create, "app", **at_store).json["token"]
+        self.command("backup", backup, "-o", "json", **at_store)
+        client = store.connect(secret, follow_members=self.dice.chance(0.5))
+        watch, observer = self.call(client.watch, "a"), self.call(client.election("a").observe)
+        self.succeed(watch.begin)
+        self.succeed(observer.next, CACHE_S)
+        store.restart(loses_data=True)
+        self.command(*create, "other", **at_store)
+        self.compare("a watch before the restore", None, self.call(watch.next, REVOCATION_S))
+        self.command("restore", backup, "-o", "json", **at_store)
+        self.succeed(store.connect().put, "a", b"1")
+        self.compare("a watch after the restore", {"key": "a"}, self.call(watch.next, RECONNECT_S))
+        self.compare("an observer after the restore", None, self._end_of(observer))
+        self.command("token", "revoke", "app", "-o", "json", **at_store)
+        if self.dice.chance(0.5):
+            store.restart()
+        for stream in (watch, observer):
+            self.compare("the end of a stream with a revoked token", Refused("NotAllowed"), self._end_of(stream))
+        store.close()
+
+    def _end_of(self, stream: Any) -> Exception | None:
+        """Read a stream until it is idle, and return the error that ends it, if there is one."""
+        with suppress(TimeoutError):
+            while (result := self.call(stream.next, RECONNECT_S)) is not None:
+                if isinstance(result, Exception):
+                    return result
+        return None
 
     @step(when=lambda self: has_tokens(self) and self.environment.is_virtual, weight=1)
     def renew_token(self) -> None:

@@ -153,10 +153,15 @@ class InvalidToken(Problem):
     Repeated failures are delayed to slow guessing.
     """
 
+    def __init__(self, detail: str, challenge: str, identity: str) -> None:
+        """Create the error. `challenge` and `identity` are header lines."""
+        super().__init__("unauthenticated", detail, headers=challenge + identity)
+        self._identity = identity
+
     def too_many_attempts(self) -> Problem:
         """Return the 429 error to send at once if too many responses to invalid tokens are already being delayed."""
         detail = f"Too many invalid tokens have been sent from this address. {self.detail}"
-        return Problem("too-many-attempts", detail, headers="Retry-After: 1\r\n", close=True)
+        return Problem("too-many-attempts", detail, headers=f"Retry-After: 1\r\n{self._identity}", close=True)
 
 
 class AccessControl:
@@ -345,7 +350,7 @@ class AccessControl:
     def _invalid_token(self, context: AuthContext, metric_reason: str, explanation: str) -> InvalidToken:
         self.failures[metric_reason] += 1
         detail = f"Authentication failed: {explanation}. Nothing was done. {HOW_TO_AUTHENTICATE}"
-        return InvalidToken("unauthenticated", detail, headers=_challenge(context))
+        return InvalidToken(detail, _challenge(context), identity_header(context.request, self._view))
 
 
 def _challenge(context: AuthContext) -> str:

@@ -1,16 +1,15 @@
-"""Identifies this node to a client that asks for that in GET /livez (see kvstore/api/headers/node_identity.py)."""
+"""Identifies this node to a client that asks for that (see kvstore/api/headers/node_identity.py)."""
 
 from __future__ import annotations
 
 from kvstore.api.headers.node_identity import IDENTIFY, Identity
-from kvstore.api.paths import LIVE
 from kvstore.server.http.request_types import AnyRequest
 from kvstore.server.member.cluster_view import ClusterView
 
 
 def identity_header(request: AnyRequest, view: ClusterView) -> str:
     """Return the header line with this node's identity if the request asks for it, and otherwise an empty string."""
-    if IDENTIFY not in request.headers or request.raw_path != LIVE:
+    if IDENTIFY not in request.headers:
         return ""
     incarnation = next((member.incarnation for member in view.members if member.state == "self"), None)
     return Identity(view.topology.cluster_id, incarnation or "-", view.topology.epoch).header_line()

@@ -18,6 +18,7 @@ from aiohttp import HttpVersion11, hdrs
 
 from kvstore.cluster.watching.events import WatchUnavailable
 from kvstore.server.http.access.cors import cors_headers
+from kvstore.server.http.access.identification import identity_header
 from kvstore.server.http.connections.connection import ClientTracker, ServerConnection
 from kvstore.server.http.pipeline.context import RequestContext
 from kvstore.server.http.pipeline.event_source import STREAM_HEADERS
@@ -123,6 +124,7 @@ class EventStream(Response, ABC):
 
     def __init__(self, streams: EventStreams, context: RequestContext) -> None:
         super().__init__(200, STREAM_HEADERS + cors_headers(context.request), b"")
+        self.headers += identity_header(context.request, context.service.view)
         self._streams = streams
         self._context = context
         self.keep_alive = False
