@@ -21,7 +21,7 @@ from typing import Any
 import msgspec
 import structlog
 
-from kvstore.cluster.link.frames import SendBuffer
+from kvstore.cluster.link import frames
 from kvstore.cluster.protocol.prepared import PREPARED_MS_MAX
 from kvstore.storage.sqlite.writing.writer import SqliteWriter
 from loadtests.bench.work import cases
@@ -37,7 +37,7 @@ WARM_UP_S = 6
 SETTLE_S = 0.15
 """Counting goes on for this long after the last response, to include the cleanup of transactions."""
 EVENTS = [
-    ("peer messages", SendBuffer, "put", 1),
+    ("peer messages", vars(frames).get("Outbox") or frames.SendBuffer, "put", 1),  # Release 0.5.0 has the first name.
     ("socket writes", VirtualNetworkLoop, "write_or_lose", 1),
     ("commits", SqliteWriter, "commit", 1),
     ("tasks", BaseEventLoop, "create_task", 1),
