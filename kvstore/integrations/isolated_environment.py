@@ -10,6 +10,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from kvstore.api.settings.isolation import VARIABLE, state
+from kvstore.process.forks import this_process
 
 ENDPOINTS = "KVSTORE_ENDPOINTS"
 
@@ -21,7 +22,7 @@ class IsolatedEnvironment:
     """
 
     def __init__(self) -> None:
-        self._pid = os.getpid()
+        self._owner = this_process()
         self._directory = Path(tempfile.mkdtemp(prefix="kvstore-tests-"))
         # Commands that only read require the file. An empty one avoids importing the client, which would load `ssl`
         # before a conftest.py can apply gevent's patches.
@@ -81,7 +82,7 @@ class IsolatedEnvironment:
 
     def remove_store(self) -> None:
         """Delete the store's files, unless this process is a forked child of their owner."""
-        if os.getpid() == self._pid:
+        if self._owner.is_current():
             shutil.rmtree(self._directory, ignore_errors=True)
 
     def _changes(self) -> dict[str, str]:

@@ -11,7 +11,6 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import operator
-import os
 import threading
 import time
 from collections.abc import Callable, Coroutine
@@ -29,6 +28,7 @@ from kvstore.api.settings.addresses import is_bare_path
 from kvstore.api.settings.isolation import is_isolated_test_running
 from kvstore.integrations.connection import Connection
 from kvstore.integrations.rate_windows import FixedWindow, MovingWindow, SlidingWindow
+from kvstore.process.forks import PerProcess
 from kvstore.values import Consistency
 
 try:
@@ -108,7 +108,7 @@ class KvstoreStorage(storage.Storage, storage.MovingWindowSupport, storage.Slidi
         except (ValueError, TypeError, kvstore.BadRequest) as error:
             raise ConfigurationError(f"Invalid rate limit storage: {error}") from error
         self._ttl_s_min = TTL_S_MIN
-        self._queues: WeakValueDictionary[tuple[int, str, int], _Queue] = WeakValueDictionary()
+        self._queues: PerProcess[WeakValueDictionary[tuple[str, int], _Queue]] = PerProcess(WeakValueDictionary)
 
     @property
     def base_exceptions(self) -> tuple[type[Exception], ...]:
@@ -228,8 +228,7 @@ class KvstoreStorage(storage.Storage, storage.MovingWindowSupport, storage.Slidi
         `change` receives the window and the current time, and returns whether the window must be stored. One thread
         applies the changes of all threads that wait for the key, so that they do not make each other retry.
         """
-        # The process id keeps a forked child from waiting for its parent's threads.
-        queue = self._queues.setdefault((os.getpid(), key, expiry), _Queue())
+        queue = self._queues.get().setdefault((key, expiry), _Queue())
         result: Future[bool] = Future()
         queue.waiting[result] = change
         with queue.lock:

@@ -7,7 +7,6 @@ until it works again, so no request has to. The breaker has no lock, which a for
 from __future__ import annotations
 
 import logging
-import os
 from collections import Counter
 from collections.abc import Callable, Iterable
 from contextlib import suppress
@@ -23,6 +22,7 @@ from kvstore.backends.scheduling import timers
 from kvstore.backends.scheduling.threads import is_uwsgi_master
 from kvstore.integrations.connection import Connection
 from kvstore.integrations.django.entries import DIGEST_MARK
+from kvstore.process.forks import Process, this_process
 from kvstore.process.unpatched import monotonic
 from kvstore.values import Consistency
 
@@ -120,12 +120,12 @@ class _Outage:
         self.allows_weak_calls = False
         self.has_ended = False
         self._began_s = self._seen_s = monotonic()
-        self._failed_calls: dict[int, Counter[str]] = {}
-        """The counts of each process that probes the store. uWSGI forks without running Python's hooks."""
+        self._failed_calls: dict[Process, Counter[str]] = {}
+        """The counts of each process that probes the store."""
 
     @property
     def is_over(self) -> bool:
-        is_probed = os.getpid() in self._failed_calls
+        is_probed = this_process() in self._failed_calls
         return self.has_ended or (not is_probed and monotonic() > self._seen_s + UNPROBED_S_MAX)
 
     def note_failed_call(self, kind: CallKind) -> None:
@@ -133,7 +133,7 @@ class _Outage:
         if is_uwsgi_master():  # It may fork at any time, and no thread may be running then.
             return
         self._seen_s = monotonic()
-        counts = self._failed_calls.setdefault(os.getpid(), new := Counter[str]())
+        counts = self._failed_calls.setdefault(this_process(), new := Counter[str]())
         counts[kind] += 1
         if counts is new:
             try:
@@ -170,7 +170,7 @@ class _Outage:
         return True
 
     def _summary(self) -> str:
-        counts = ", ".join(f"{kind}: {count:,}" for kind, count in sorted(self._failed_calls[os.getpid()].items()))
+        counts = ", ".join(f"{kind}: {count:,}" for kind, count in sorted(self._failed_calls[this_process()].items()))
         return f"after {monotonic() - self._began_s:.0f} s (failed {counts})"
 
 
