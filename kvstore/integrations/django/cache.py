@@ -21,7 +21,7 @@ from kvstore.api.failures.outages import WRITE_OUTAGES
 from kvstore.api.headers.rate_limits import is_rate_limited
 from kvstore.api.limits import OPERATIONS_MAX, TTL_S_MAX, TTL_S_MIN
 from kvstore.cluster.model.keys import KEY_BYTES_MAX
-from kvstore.integrations.django.connections import Location, shared_connection
+from kvstore.integrations.django.connections import Location, owns_journals, shared_connection
 from kvstore.integrations.django.entries import (
     KEY_PREFIX_BYTES_MAX,
     ROOT_PREFIX,
@@ -102,6 +102,7 @@ class KvstoreCache(BaseCache):  # type: ignore[misc]
         if not isinstance(journal_dir := options.pop("journal_dir", None), str | os.PathLike | None):
             raise InvalidCacheBackendError("Invalid OPTIONS in CACHES: journal_dir must be a path.")
         self._journal_dir = None if journal_dir is None else os.fsdecode(journal_dir)
+        self._owns_journals = owns_journals(location, self.key_prefix, self._journal_dir)
         self._is_weak = options.get("consistency") in ("weak", "eventual")
         self._no_quorum_until_s = -math.inf
         self._connection = shared_connection(location, options)
@@ -361,7 +362,7 @@ class KvstoreCache(BaseCache):  # type: ignore[misc]
     @property
     def _repairer(self) -> Repairer:
         """A cache without `ignore_outages` has one too, because it can share its entries with one that skips writes."""
-        return repairer_of(self._connection, self._prefix, self._journal_dir, self._is_weak)
+        return repairer_of(self._connection, self._prefix, self._journal_dir, self._is_weak, self._owns_journals)
 
     def _without_breaker(self) -> Self:
         """Return this cache as it would be without `ignore_outages`."""

@@ -39,11 +39,32 @@ def shared_connection(location: Location, options: Mapping[str, Any]) -> Connect
     return _connections[identity]
 
 
-def _is_in_project_settings(location: Location) -> bool:
-    """Return whether a LOCATION comes from the project's own settings, and not from `override_settings()` in a test."""
-    if not settings.configured:
+def owns_journals(location: Location, key_prefix: object, journal_dir: str | None) -> bool:
+    """Return whether this is the project's only store with this KEY_PREFIX and `journal_dir`.
+
+    Other journals of that prefix then come from its former addresses. All projects share the default directory.
+    """
+    if journal_dir is None:
         return False
+    locations = [
+        cache.get("LOCATION", "")
+        for cache in _project_caches()
+        if str(cache.get("KEY_PREFIX", "")) == str(key_prefix)
+        and isinstance(directory := cache.get("OPTIONS", {}).get("journal_dir"), str | os.PathLike)
+        and os.path.abspath(os.fsdecode(directory)) == os.path.abspath(journal_dir)
+    ]
+    return bool(locations) and all(each == location for each in locations)
+
+
+def _is_in_project_settings(location: Location) -> bool:
+    return any(cache.get("LOCATION") == location for cache in _project_caches())
+
+
+def _project_caches() -> Iterable[Mapping[str, Any]]:
+    """Return the caches in the project's own settings, and not those from `override_settings()` in a test."""
+    if not settings.configured:
+        return ()
     layer = settings._wrapped  # noqa: SLF001 - Django has no public way to look beneath an override
     while isinstance(getattr(layer, "default_settings", None), Settings | UserSettingsHolder):
         layer = layer.default_settings
-    return any(cache.get("LOCATION") == location for cache in layer.CACHES.values())
+    return list(layer.CACHES.values())

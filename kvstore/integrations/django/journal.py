@@ -6,6 +6,7 @@ JSON for each record. A record never moves, and is removed by overwriting it wit
 
 from __future__ import annotations
 
+import copy
 import hashlib
 import os
 import sys
@@ -62,6 +63,19 @@ class Journal:
     def exists(self) -> bool:
         return os.access(self._directory, os.F_OK) and self._is_private()
 
+    def others_with_prefix(self, prefix: str) -> list[Journal]:
+        """Return the journals beside this one that belong to the same key prefix, and so to another address."""
+        others = []
+        with suppress(OSError), os.scandir(self._root) as entries:
+            for entry in entries:
+                if entry.is_dir() and entry.path != self._directory:
+                    other = copy.copy(self)
+                    other._directory = entry.path  # noqa: SLF001
+                    with suppress(kvstore.Unavailable):
+                        if other.exists() and (first := next(other.scan(), None)) and first.key.startswith(prefix):
+                            others.append(other)
+        return others
+
     def add(self, records: Iterable[Record]) -> None:
         """Store records. That of a set or a touch replaces the key's earlier record of the same call."""
         for shard, group in _by_shard(records).items():
@@ -87,8 +101,9 @@ class Journal:
 
     def scan(self) -> Iterator[Record]:
         """Yield all records, and remove what a crash has left. Processes start at different shards to share work."""
+        start = os.urandom(1)[0]
         for number in range(256):
-            shard = f"{(number + os.getpid() * 97) % 256:02x}"
+            shard = f"{(number + start) % 256:02x}"
             if records := list(_parse(self._read(shard).splitlines())):
                 yield from records
             elif os.path.exists(os.path.join(self._directory, shard)):

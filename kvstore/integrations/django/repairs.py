@@ -6,10 +6,10 @@ Every process that finds a journal repairs it in the background, and repairs a k
 
 from __future__ import annotations
 
+import atexit
 import hashlib
 import logging
 import math
-import os
 import secrets
 from collections.abc import Collection, Iterable
 from functools import partial
@@ -17,6 +17,7 @@ from itertools import islice
 from weakref import WeakKeyDictionary
 
 import kvstore
+from kvstore.api.settings import isolation
 from kvstore.backends.scheduling import timers
 from kvstore.backends.scheduling.threads import is_uwsgi_master
 from kvstore.integrations.connection import Connection
@@ -29,6 +30,8 @@ from kvstore.integrations.django.outages import (
     REMINDER_S,
     is_outage,
 )
+from kvstore.integrations.django.skipped_writes import SkippedWrites
+from kvstore.process.forks import Process, this_process
 from kvstore.process.unpatched import monotonic
 from kvstore.values import Consistency
 
@@ -68,51 +71,64 @@ def _must_delete(record: Record, found: kvstore.Value) -> bool:
 
 
 class Repairer:
-    def __init__(self, client: kvstore.Client, prefix: str, journal: Journal, is_weak: bool) -> None:
+    def __init__(self, client: kvstore.Client, prefix: str, skipped: SkippedWrites, is_weak: bool) -> None:
         self.client = client
         self.is_retired = False
         self._async = client._async  # noqa: SLF001
         self._prefix = prefix
-        self._journal = journal
+        self._skipped = skipped
         self._is_weak = is_weak
+        self._has_skipped = False
         self._no_quorum_until_s = self._warned_s = -math.inf
-        self._running: dict[int, object] = {}
-        """The processes that have a background task, by id. A forked child needs a task of its own."""
+        self._running: dict[Process, object] = {}
+        """The processes that have a background task. A forked child needs a task of its own."""
 
     def remember(self, records: Iterable[Record]) -> None:
+        if not (records := list(records)):
+            return
         try:
-            self._journal.add(records)
+            self._skipped.add(records)
         finally:
+            self._has_skipped = True
             self._start_if_needed()
+
+    def warn_if_unrepaired(self) -> None:
+        if self._has_skipped and self._skipped.exist():
+            log.warning(
+                "Cache not repaired: this process is exiting, and writes that were skipped during an outage have left "
+                "old values under %r. The next process that finds its journal deletes them. If the journal ends with "
+                "this process, as in a container without journal_dir, clear the cache when the store is back.",
+                self._prefix,
+            )
 
     def outdated(self, keys: Iterable[str]) -> Collection[str]:
         """Return those keys whose stored values must not be served. Call this before reading them."""
         if not self._start_if_needed():
             return ()
-        return {record.key for record in self._journal.find(keys) if record.call == "set"}
+        return {record.key for record in self._skipped.find(keys) if record.call == "set"}
 
     def repair_before_write(self, keys: Iterable[str]) -> None:
         if self._start_if_needed():
-            records = iter(self._journal.find(keys))
+            records = iter(self._skipped.find(keys))
             while batch := list(islice(records, BATCH_RECORDS_MAX)):
                 self.client._run(partial(self._repair, batch))  # noqa: SLF001
 
     def _start_if_needed(self) -> bool:
-        """Return whether the journal exists, and make sure that a background task repairs it if it does."""
-        if not self._journal.exists():
+        """Return whether there are skipped writes, and make sure that a background task repairs them."""
+        if not self._skipped.exist():
             return False
-        if not is_uwsgi_master() and self._running.setdefault(os.getpid(), new := object()) is new:
+        if not is_uwsgi_master() and self._running.setdefault(this_process(), new := object()) is new:
             try:
                 self.client._background.start(self._repair_all)  # noqa: SLF001
             except RuntimeError:  # The client is closed, or the process cannot start a thread.
-                del self._running[os.getpid()]
+                del self._running[this_process()]
         return True
 
     async def _repair_all(self) -> None:
         size, must_wait = BATCH_RECORDS_MAX, True
-        records = self._journal.scan()
+        records = self._skipped.scan()
         try:
-            while not self.is_retired and self._journal.exists():
+            while not self.is_retired and self._skipped.exist():
                 try:
                     if must_wait:
                         await self._async.exists(self._prefix + PROBE_KEY)
@@ -122,14 +138,14 @@ class Repairer:
                         await timers.sleep(0)  # A batch that needs no request must not hold up the event loop.
                         size, must_wait = min(size * 2, BATCH_RECORDS_MAX), False
                     else:
-                        records, must_wait = self._journal.scan(), True
+                        records, must_wait = self._skipped.scan(), True
                 except kvstore.KvstoreError as error:
                     # Smaller batches get past large values, and past a key that keeps failing.
                     size, must_wait = max(size // 4, 1), True
                     self._warn(error)
                     await timers.sleep(PROBE_PAUSE_S)
         finally:
-            del self._running[os.getpid()]
+            del self._running[this_process()]
         if not self.is_retired:
             self._start_if_needed()  # Another thread may have added a record just now.
 
@@ -153,7 +169,7 @@ class Repairer:
         # Without a usable version, the deletes are unconditional, and the records of other calls wait.
         sets = [record for record in self._still_pending(records) if record.call == "set"]
         await self._delete([kvstore.Delete(record.key) for record in sets], None, None)
-        return self._journal.remove(sets)
+        return self._skipped.remove(sets)
 
     async def _repair_with_quorum(self, records: list[Record], wait_s: float | None) -> None:
         keys = [record.key for record in records]
@@ -168,10 +184,10 @@ class Repairer:
         for record, entry in entries:
             if record.call == "touch" and record.key not in outdated:
                 await self._shorten_ttl(entry, float(record.detail), wait_s)
-        self._journal.remove(records)
+        self._skipped.remove(records)
 
     def _still_pending(self, records: list[Record]) -> list[Record]:
-        pending = set(self._journal.find({record.key for record in records}))
+        pending = set(self._skipped.find({record.key for record in records}))
         return [record for record in records if record in pending]
 
     async def _delete(self, deletes: list[kvstore.Delete], level: Consistency | None, wait_s: float | None) -> None:
@@ -192,8 +208,20 @@ class Repairer:
 _repairers: WeakKeyDictionary[Connection, dict[tuple[str, str | None], Repairer]] = WeakKeyDictionary()
 
 
-def repairer_of(connection: Connection, prefix: str, journal_dir: str | None, is_weak: bool) -> Repairer:
-    """Return the repairer that the cache objects with these settings share, for the connection's current store."""
+@atexit.register
+def _warn_at_exit() -> None:
+    for repairers in list(_repairers.values()):
+        for repairer in list(repairers.values()):
+            repairer.warn_if_unrepaired()
+
+
+def repairer_of(
+    connection: Connection, prefix: str, journal_dir: str | None, is_weak: bool, owns_journals: bool
+) -> Repairer:
+    """Return the repairer that the cache objects with these settings share, for the connection's current store.
+
+    If `owns_journals` is true, every journal of this prefix in `journal_dir` belongs to this store, at any address.
+    """
     repairers, client = _repairers.setdefault(connection, {}), connection.client
     if (repairer := repairers.get((prefix, journal_dir))) is not None and repairer.client is client:
         return repairer
@@ -202,5 +230,8 @@ def repairer_of(connection: Connection, prefix: str, journal_dir: str | None, is
             other.is_retired = True
             repairers.pop(settings, None)
     journal = Journal(journal_dir, f"{connection.store_names[client]} {prefix}")
-    repairer = repairers[prefix, journal_dir] = Repairer(client, prefix, journal, is_weak)
-    return repairer
+    former = journal.others_with_prefix(prefix) if owns_journals and not isolation.temporary_store() else []
+    # Threads that race must share one repairer, because it can hold records in memory.
+    return repairers.setdefault(
+        (prefix, journal_dir), Repairer(client, prefix, SkippedWrites(journal, former), is_weak)
+    )

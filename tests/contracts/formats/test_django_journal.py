@@ -19,7 +19,7 @@ def test_pinned_journal_is_read(tmp_path):
     shard.write_bytes(SAMPLE)
     cache = KvstoreCache("http://127.0.0.1:2,127.0.0.1:1", {"OPTIONS": {"journal_dir": tmp_path}})
     with closing(cache._connection):
-        skipped_set, add, touch = cache._repairer._journal.find(["django-cache//:1:k"])
+        skipped_set, add, touch = cache._repairer._skipped.find(["django-cache//:1:k"])
     assert skipped_set.call == "set"
     assert content_type_of(add) == "application/octet-stream;id=0001020304050607"
     assert add.detail[16:] == add_record(add.key, b"1").detail[16:]

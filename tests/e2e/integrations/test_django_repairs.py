@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import json
 import secrets
+import subprocess
+import sys
 import threading
 from contextlib import ExitStack, closing, contextmanager
 
@@ -10,7 +13,9 @@ import pytest
 
 import kvstore
 from kvstore.integrations.django import KvstoreCache
-from tests.support.cluster_harness import ClusterHarness, wait_until
+from kvstore.integrations.django.journal import Record
+from kvstore.integrations.django.skipped_writes import MEMORY_RECORDS_MAX
+from tests.support.cluster_harness import ClusterHarness, clean_environment, wait_until
 from tests.support.etcd import EtcdCluster
 from tests.support.relay import Relay, http_error
 from tests.support.tiers import quick_first
@@ -136,8 +141,46 @@ def test_an_add_whose_response_is_lost_is_undone_unless_another_caller_uses_the_
     assert site.other_host.get("lock") == {"add": 1, "incr": 2}.get(other_call)
 
 
-def test_a_write_that_cannot_be_recorded_raises(site):
+def test_writes_that_the_journal_cannot_take_are_repaired_from_a_bounded_memory(site, caplog):
     site.directory.rmdir()
     site.directory.touch()
-    with site.outage(), pytest.raises(kvstore.Unavailable, match="journal_dir"):
-        site.worker.set("k", 1)
+    site.other_host.set_many({"k": "old", "other": "old"})
+    with site.outage():
+        site.worker.set("k", "new")
+        site.worker.set("k", "newer")
+        with pytest.raises(kvstore.Unavailable, match="journal_dir"):
+            site.worker._repairer.remember(Record(str(number), "set", "") for number in range(MEMORY_RECORDS_MAX))
+    assert caplog.text.count("Cache journal unavailable") == 1
+    wait_until(lambda: not site.other_host.has_key("k"), "the entry is deleted")
+    wait_until(lambda: not site.worker._repairer._running, "the repair ends")
+    assert site.other_host.get("other") == "old"
+
+
+JOB = """
+import json, sys
+from django.conf import settings
+settings.configure(CACHES=json.loads(sys.argv[1]))
+from django.core.cache import cache
+"""
+
+
+def run_job(code, directory, **locations):
+    """Run a process with one cache for each location, and return what it has printed and logged."""
+    options = {"ignore_outages": True, "timeout": 1 if "set" in code else 30, "journal_dir": str(directory)}
+    backend = {"BACKEND": "kvstore.integrations.django.KvstoreCache", "KEY_PREFIX": directory.name, "OPTIONS": options}
+    caches = json.dumps({alias: backend | {"LOCATION": location} for alias, location in locations.items()})
+    command = [sys.executable, "-c", JOB + code, caches]
+    done = subprocess.run(command, env=clean_environment(), capture_output=True, text=True, timeout=120, check=True)
+    return done.stdout.strip(), done.stderr
+
+
+def test_a_job_warns_of_its_skipped_writes_and_they_are_repaired_at_a_new_address(site, address, tmp_path):
+    other_host = KvstoreCache(address, {"KEY_PREFIX": tmp_path.name})
+    other_host.set("k", "old", None)
+    site.relay.is_open.clear()
+    assert "Cache not repaired" in run_job("cache.set('k', 'new')", tmp_path, default=site.relay.address)[1]
+    # The journal may belong to a second store in the settings, so the first one must leave it alone.
+    assert run_job("print(cache.get('k'))", tmp_path, default=address, second=site.relay.address) == ("old", "")
+    assert run_job("print(cache.get('k'), cache.add('k', 2))", tmp_path, default=address) == ("None True", "")
+    site.wait_for_repairs()
+    assert other_host.get("k") == 2
