@@ -24,7 +24,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from operator import getitem
-from typing import Generic, TypeVar
+from typing import Generic, TypeVar, cast
 
 T = TypeVar("T")
 
@@ -58,7 +58,7 @@ def _flag_cleared_by_fork() -> Callable[[], bool] | None:
                 return None  # An emulator such as QEMU accepts any advice, and ignores it.
             page.madvise(_MADV_WIPEONFORK)
             page[0] = 1
-            return partial(getitem, memoryview(page).cast("?"), 0)
+            return cast("Callable[[], bool]", partial(getitem, memoryview(page).cast("?"), 0))
     return None
 
 
