@@ -24,9 +24,7 @@ Row = tuple[str, int]
 
 
 def _archive(commit: str) -> bytes:
-    """Return a commit's product, with its tests, whose virtual environment refers to the product's internal names."""
-    directories = ("cli", "cluster", "kvstore", "storage", "tests")
-    command = ["git", "-C", ROOT, "archive", "--end-of-options", commit, *directories]
+    command = ["git", "-C", ROOT, "archive", "--end-of-options", commit, "cli", "cluster", "kvstore", "storage"]
     git = subprocess.run(command, capture_output=True, check=False)
     if git.returncode:
         raise click.UsageError(f"Cannot read the commit {commit}: {git.stderr.decode().strip()}")
