@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from functools import lru_cache, partial
 from types import GenericAlias, NoneType, UnionType
@@ -168,10 +168,16 @@ def _is_container(kind: Any) -> bool:
 
 
 def _with_delegated_items(kind: Any) -> Any:
-    origin, arguments = get_origin(kind), get_args(kind)
+    origin: Any = get_origin(kind)
+    arguments = get_args(kind)
     if origin is Annotated:
         return Annotated[(_with_delegated_items(arguments[0]), *arguments[1:])]
-    return origin[tuple(map(_delegated, arguments))]
+    items = [_delegated(each) for each in arguments]
+    if issubclass(origin, Mapping) and is_pydantic_type(arguments[0]) and not is_version_1_type(arguments[0]):
+        # A key is text in JSON, which a strict number accepts only if pydantic knows that it is a key.
+        decode = _checked(pydantic_decoder(GenericAlias(dict, (arguments[0], None)), decoder_of))
+        items[0] = _Part("Key", (), {"_decode": lambda key: decode(b"{%b:null}" % key).popitem()[0]})
+    return origin[tuple(items)]
 
 
 def _involves_pydantic(kind: Any) -> bool:

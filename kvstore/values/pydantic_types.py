@@ -92,11 +92,15 @@ def _adapt_schema(schema: Any, decoder_of: Callable[[Any], Decoder]) -> Any:
     if type(schema) is not dict:
         return schema
     builders, kind = sys.modules["pydantic_core"].core_schema, schema.get("type")
-    if kind == "model" or (kind == "function-after" and _decodes_bytes_itself(schema["function"]["function"])):
+    if kind == "model":
         return schema
+    unnamed = {name: each for name, each in schema.items() if name != "ref"}
+    if kind == "json" or (kind == "function-after" and _is_text_decoding(schema["function"]["function"])):
+        # msgspec writes the decoded value of a type such as Json or Base64Str, so it must not be decoded again.
+        decoded = _adapt_schema(schema.get("schema") or builders.any_schema(), decoder_of)
+        return builders.union_schema([decoded, unnamed], mode="left_to_right", ref=schema.get("ref"))
     if kind == "bytes":
-        inner = {name: each for name, each in schema.items() if name != "ref"}
-        return builders.no_info_before_validator_function(_from_base64, inner, ref=schema.get("ref"))
+        return builders.no_info_before_validator_function(_from_base64, unnamed, ref=schema.get("ref"))
     if kind == "is-instance":
         decode = partial(_decode_instance, schema["cls"], decoder_of)
         return builders.no_info_plain_validator_function(decode, ref=schema.get("ref"))
@@ -107,8 +111,9 @@ def _adapt_schema(schema: Any, decoder_of: Callable[[Any], Decoder]) -> Any:
     return copy
 
 
-def _decodes_bytes_itself(validator: object) -> bool:
-    return isinstance(getattr(validator, "__self__", None), sys.modules["pydantic"].EncodedBytes)
+def _is_text_decoding(validator: object) -> bool:
+    pydantic = sys.modules["pydantic"]
+    return isinstance(getattr(validator, "__self__", None), pydantic.EncodedBytes | pydantic.EncodedStr)
 
 
 def _from_base64(data: object) -> object:

@@ -7,7 +7,7 @@ from __future__ import annotations
 import dataclasses
 import sys
 from collections.abc import Callable
-from typing import Any, TypeVar, get_args, get_origin, get_type_hints
+from typing import Any, Final, TypeVar, get_args, get_origin, get_type_hints
 
 import msgspec
 
@@ -59,7 +59,9 @@ def _substitute(hint: Any, variables: dict[Any, Any]) -> Any:
 
 
 def alias_target(kind: Any) -> Any:
-    """Return the type that a type alias or a NewType stands for, or None for any other type."""
+    """Return the type that a type alias, a NewType or a Final stands for, or None for any other type."""
+    if get_origin(kind) is Final:
+        return get_args(kind)[0]
     if hasattr(alias := get_origin(kind) or kind, "__value__"):
         return _substitute(alias.__value__, _type_variables(kind))
     return getattr(alias, "__supertype__", None)

@@ -64,6 +64,8 @@ LEAVES = [  # Each has a type, a function that makes a value of a positive numbe
     (constr(pattern="^a"), "a{}".format, "b"),
     (conbytes(min_length=2), lambda n: b"\xfb\xff%d" % n, b"a"),
     (pydantic.Base64Bytes, lambda n: b"\xff%d" % n, 1),
+    (pydantic.Base64Str, "ab{:06}".format, 1),
+    (pydantic.Json[list[int]], lambda n: [n], ["a"]),
     (conlist(Point, min_length=1), lambda n: [Point(n)], []),
     (HttpUrl, lambda n: HttpUrl(f"https://example.com/{n}"), "nowhere"),
 ]
@@ -80,7 +82,7 @@ def containers(kind):
     return [
         (list[kind], lambda item: [item, item]),
         (tuple[bytes, kind], lambda item: (b"\xff", item)),
-        (dict[PositiveInt, kind], lambda item: {7: item}),
+        (dict[pydantic.StrictInt, kind], lambda item: {7: item}),
         (Annotated[list[kind], msgspec.Meta(min_length=1)], lambda item: [item]),
         (list[kind | None], lambda item: [None, item]),
         (dict[str, kind | pydantic.StrictBool], lambda item: {"a": item, "b": True}),
