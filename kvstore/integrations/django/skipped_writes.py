@@ -35,7 +35,7 @@ class SkippedWrites:
         try:
             self._journal.add(records)
         except kvstore.Unavailable as error:
-            by_call = {(record.key, record.call): record for record in records}
+            by_call: dict[tuple[str, str], Record] = {(record.key, record.call): record for record in records}
             if len(self._in_memory) + sum(each not in self._in_memory for each in by_call) > MEMORY_RECORDS_MAX:
                 raise
             if not self._in_memory:
