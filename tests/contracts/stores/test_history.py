@@ -132,16 +132,23 @@ def test_erase_keeps_the_current_value_and_a_removed_policy_keeps_the_history(db
     assert texts(db, prefix) == ["current", "recorded", "public"]
 
 
+def wait_for_next_millisecond():
+    """Policies and entries are dated in milliseconds, and a file can take several changes within one."""
+    now_ms = time.time_ns() // 1_000_000
+    wait_until(lambda: time.time_ns() // 1_000_000 > now_ms, "the next millisecond", interval_s=0.001)
+
+
 @pytest.mark.parametrize("value", [b"small", b"large" * 200])
 def test_entry_that_an_unrecorded_value_has_pushed_out_does_not_return(db, prefix, value):
     key = f"{prefix}a"
     db.set_policy(prefix, keep_versions=3)
     db.put(key, "secret")
+    wait_for_next_millisecond()
     db.remove_policy(prefix)
     db.put(key, value)
+    wait_for_next_millisecond()
     db.set_policy(prefix, keep_versions=1)
-    set_ms = time.time_ns() // 1_000_000  # Policies are dated in milliseconds, and this one must last for some time.
-    wait_until(lambda: time.time_ns() // 1_000_000 > set_ms, "the next millisecond", interval_s=0.001)
+    wait_for_next_millisecond()
     db.remove_policy(prefix)
     db.delete(key)
     assert [entry.value for entry in db.history(key)] == [value]
