@@ -90,14 +90,6 @@ class PerProcess(Generic[T]):
             return self._values[process]
         return self._values.setdefault(this_process(), self._create())
 
-    def peek(self) -> T | None:
-        """Return the value of this process, or None if it has none."""
-        return self._values.get(this_process())
-
-    def discard(self) -> None:
-        """Forget the value of this process, so that get() creates another."""
-        self._values.pop(this_process(), None)
-
 
 def abandon(inherited: object) -> None:
     """Keep an inherited object from ever being finalized in this process, even when the interpreter exits."""

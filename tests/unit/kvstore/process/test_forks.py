@@ -36,7 +36,6 @@ if generation > 0:
     forks["abandon"](loud)
 if generation == 2:
     assert not first.is_current() and forks["this_process"]().is_current()
-    assert value.peek() is None
     assert value.get() is value.get() is not first_value
 else:
     assert os.wait()[1] == 0
