@@ -13,6 +13,8 @@ KEYS = ("a", "a/1", "a/2", "a/b/2", "a/b/3", "a/c/", "a0", "ç é%2F?#a/b.json")
 
 The last key needs escaping, has another prefix in its middle, and looks like a file name."""
 PREFIXES = ("", "", "a", "a/", "a/", "a/b/", "ç")
+SHARED_PREFIXES = ("", "a", "a/", "a/b/")
+"""Each of these covers several keys."""
 NUMBERS = (b"0", b"1", b"99", b"-1")
 """An increment can make each of the last two longer or shorter."""
 LARGE = b"\xff" * 600

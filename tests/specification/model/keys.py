@@ -119,6 +119,9 @@ class Keys(Timeline):
                 results.append(refused)
         return results
 
+    def value_size(self, key: str) -> int:
+        return len(current.value) if (current := self.current(key)) else 0
+
     def may_run(self, operation: Operation) -> bool:
         may_fence = operation.fence is None or self.may("lock", operation.fence[0])
         return may_fence and all(self.may(permission, operation.key) for permission in PERMISSIONS[operation.kind])

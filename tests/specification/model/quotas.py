@@ -52,10 +52,15 @@ class Quotas(History):
         room = max(0, min(quotas[prefix] - self.quota_usage(prefix, "bytes") for prefix in prefixes))
 
         def is_refused(size: int) -> bool:
-            return self._growth(key, Change(Version(key, 0), Commit(0, self.now), bytes(size)), "bytes") > room
+            return self.growth_to(key, size, "bytes") > room
 
         sizes = range(1, room + self.quota_usage(key, "bytes") + 1)
         return min(bisect_left(sizes, True, key=is_refused), self.state.size_limit(key))
+
+    def growth_to(self, key: str, size: int | None, unit: str) -> int:
+        """Return what a quota is charged if the key gets a value of this size, or is deleted."""
+        value = None if size is None else bytes(size)
+        return self._growth(key, Change(Version(key, 0), Commit(0, self.now), value), unit)
 
     def _growth(self, key: str, new: Change, unit: str) -> int:
         old = self.current(key)

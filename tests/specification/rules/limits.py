@@ -2,12 +2,21 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from dataclasses import replace
+from math import inf
 from typing import Any
+from unittest.mock import patch
 
 import kvstore
+from kvstore.api import limits
+from kvstore.api.rules import size_limits
 from tests.specification.comparison import require
 from tests.specification.machine import step
-from tests.specification.model.state import Refused
+from tests.specification.model.keys import Operation
+from tests.specification.model.state import Policy, Refused
+from tests.specification.rules.operations import for_client
 from tests.specification.rules.writes import WriteRules
 
 KEY = "limit"
@@ -57,6 +66,33 @@ def _invalid_calls(client: Any, key: str) -> list[tuple]:
     ]
 
 
+def _needs(steps: list[Operation], sizes: dict[str, int]) -> dict[str, int]:
+    """Return the lowest value of each limit that admits a transaction on values of these sizes."""
+    read = appended = 0
+    for each in steps:
+        read += sizes[each.key] * (each.kind in ("get", "getset"))
+        if each.writes:
+            sizes[each.key] = sizes[each.key] * (each.kind == "append") + len(each.value or b"")
+        appended += sizes[each.key] * (each.kind == "append")
+    return {
+        "OPERATIONS_MAX": len(steps),
+        "TRANSACTION_KEYS_MAX": len({each.key for each in steps if each.writes}),
+        "BATCH_BYTES_MAX": sum(len(each.value or each.condition or b"") for each in steps),
+        "read": read,
+        "appended": appended,
+    }
+
+
+@contextmanager
+def _lowered(amounts: dict[str, int]) -> Iterator[None]:
+    """Lower limits, so that small values reach them. A name in lower case is a total that size_limits.py computes."""
+    totals = {name: (amount, "{}") for name, amount in amounts.items() if name.islower()}
+    with patch.dict(size_limits._EXCEEDED, totals), ExitStack() as constants:
+        for name in amounts.keys() - totals.keys():
+            constants.enter_context(patch.object(limits, name, amounts[name]))
+        yield
+
+
 def _is_unobserved(machine: WriteRules) -> bool:
     """Return True if no policy applies to the key outside the model."""
     return "" not in machine.model.state.policies and machine.store.has_history
@@ -81,6 +117,48 @@ class LimitRules(WriteRules):
                 result = self.call(*_cases(client, 0, namespace)[name])
                 require(not isinstance(result, Exception), f"a request at the {name} was refused", result)
                 self.succeed(client.delete_prefix, KEY)
+
+    @step(when=lambda self: self.store.has_history, weight=0.7, has_caller=False)
+    def several_values_at_size_limit(self) -> None:
+        """Values grow and shrink to a policy's limit. Each in turn ends a byte above it, and finally none does."""
+        keys, limit, before = self.fill_keys("a/"), self.dice.randint(6, 9), self.model.state.policies.get("a/")
+        self.change_policy("a/", replace(before or Policy(), value_bytes_max=limit))
+        attempts = [(self.run_transaction, key) for key in keys]
+        for run, too_large in (*attempts, (self.run_batch, self.dice.choice(keys)), (self.run_transaction, None)):
+            self.settle()
+            run([self.resizing(key, limit + (key == too_large)) for key in keys])
+        self.settle()
+        if before:
+            self.change_policy("a/", before)
+        else:
+            self.check(lambda: self.model.remove_policy("a/"), self.client.remove_policy, "a/")
+
+    @step(when=lambda self: self.environment.is_virtual, has_caller=False)
+    def several_keys_at_request_limits(self) -> None:
+        """Each limit is lowered to one less than a request needs, and then all are set to exactly what it needs."""
+        keys, is_batch = self.fill_keys("a"), self.dice.chance(0.25)
+        if any(self.model.state.size_limit(key) < inf for key in keys):  # A policy would refuse with another limit.
+            return
+        kinds = ("put", "append", "append", "get", "delete", *(() if is_batch else ("getset", "get")))
+        steps = [Operation("append", keys[0], b"12"), Operation("put", keys[1], b"3")]
+        for key in self.dice.choices(keys, k=4):
+            kind = self.dice.choice(kinds)
+            steps.append(Operation(kind, key, None if kind in ("get", "delete") else b"w" * self.dice.randint(1, 20)))
+        steps = [Operation("get", keys[1]), *steps, Operation("get", keys[0])]
+        if not is_batch:
+            steps.insert(0, Operation("compare", keys[-1], condition=self.model.current(keys[-1]).value))
+        needed = _needs(steps, {key: self.model.value_size(key) for key in keys})
+        if is_batch:  # The limit on a request's values also applies to the response of a batch.
+            steps = [each for each in steps if each.kind != "get"]
+            needed = {"OPERATIONS_MAX": len(steps), "BATCH_BYTES_MAX": needed["BATCH_BYTES_MAX"]}
+        changes = [for_client(each) for each in steps if each.kind != "compare"]
+        comparisons = [for_client(each) for each in steps if each.kind == "compare"]
+        request = (self.client.batch, changes) if is_batch else (self.client.txn, changes, comparisons)
+        for name, amount in needed.items():
+            with _lowered({name: amount - 1}):
+                self.compare(f"a request beyond {name}", Refused("TooLarge", limit=amount - 1), self.call(*request))
+        with _lowered(needed):
+            (self.run_batch if is_batch else self.run_transaction)(steps)
 
     @step(weight=0.7)
     def call_with_invalid_arguments(self) -> None:

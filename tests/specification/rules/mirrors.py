@@ -28,7 +28,7 @@ from tests.specification.model.state import Refused
 from tests.specification.model.watches import EXPIRY_S
 from tests.specification.rules.writes import WriteRules
 from tests.specification.stores.targets import Cluster, Etcd, File
-from tests.specification.world import KEYS
+from tests.specification.world import KEYS, SHARED_PREFIXES
 
 MIRRORS_MAX = 2
 BOUND_S = 1.0
@@ -36,6 +36,8 @@ HEALTHY_AGE_S = 1.1
 """The highest age of a mirror without a bound while its store is well."""
 TIMEOUT_S = 30.0
 TTL_S = 2.0
+EVENT_S = 0.15
+"""A mirror usually has a change within this time."""
 BUSY_S = 0.05
 """The virtual time that an attempt to read a locked file takes."""
 WAIT_S_MAX = 2.0
@@ -202,6 +204,30 @@ class MirrorRules(WriteRules):
                 self.seen["mirror that outgrows its limit"] += 1
             else:
                 self._sync(each)
+        self._close(each)
+
+    @step(has_caller=False)
+    def overwrite_in_full_mirror(self) -> None:
+        """Values keep their size, shrink and grow in a mirror that has no room to spare, until one byte is too many."""
+        prefix, is_atomic = self.dice.choice(SHARED_PREFIXES), self.dice.chance(0.5)
+        first, second, *_ = keys = self.fill_keys(prefix)
+        for key in self.model.live_keys(prefix):  # An expiry would make room.
+            if self.model.current(key).expires_at:
+                self.run_alone(Operation("delete", key))
+        if any(self.model.state.size_limit(key) < inf for key in keys):
+            return
+        limit = MirrorView(self.model, prefix).size()
+        each = self._open(self.client, prefix, None, max_bytes=limit, atomic=is_atomic)
+        rounds = [dict.fromkeys(keys, 0), {first: -3}, {second: 3}, {first: 2, second: -2}, {first: -2, second: 2}]
+        for changes in rounds:
+            self.settle()
+            self.run_transaction([self.resizing(key, self.model.value_size(key) + by) for key, by in changes.items()])
+            self.settle(EVENT_S)
+            self.succeed(each.mirror.copy)  # sync() would make a mirror that is too large load again.
+            self._sync(each)
+        self.settle()
+        self.run_alone(self.resizing(first, self.model.value_size(first) + 1))
+        self.compare("sync above the limit", Refused("TooLarge", limit=limit), self.call(each.mirror.sync))
         self._close(each)
 
     @step("Client.mirror", when=lambda self: isinstance(self.store, File | Cluster | Etcd), weight=0.4)

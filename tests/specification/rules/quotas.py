@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Iterator
+from contextlib import contextmanager
 
 from tests.specification.machine import step
 from tests.specification.model.keys import Operation
-from tests.specification.model.state import Policy
+from tests.specification.model.state import Policy, Refused
 from tests.specification.rules.history import has_history
 from tests.specification.rules.operations import for_client
 from tests.specification.rules.writes import DELIVERY_S, WriteRules
 from tests.specification.stores.sizes import set_constant
+from tests.specification.world import SHARED_PREFIXES
 
 FREED_AFTER_S = 1.0
 """A cluster frees the space of an expired value within this time."""
@@ -43,8 +46,64 @@ class QuotaRules(WriteRules):
         limit = max(1, self.model.quota_usage(prefix, unit) + room)
         if len(self.model.quotas) > 2:
             (prefix, unit), limit = self.dice.choice([*self.model.quotas]), None
+        self._limit(prefix, unit, limit)
+
+    def _limit(self, prefix: str, unit: str, limit: int | None) -> None:
         setting = {f"{unit}_max": limit}
         self.check(lambda: self.model.set_quota(prefix, unit, limit), self.client.update_policy, prefix, **setting)
+
+    @contextmanager
+    def _only_quota(self, prefix: str, unit: str, room: int) -> Iterator[None]:
+        """Replace all quotas by one with this much room, and afterwards raise it so that later writes can fit."""
+        for other in sorted(self.model.quotas.keys() - {(prefix, unit)}):
+            self._limit(*other, None)
+        self._limit(prefix, unit, max(1, self.model.quota_usage(prefix, unit) + room))
+        self.settle()
+        yield
+        self.settle()
+        self.run_within_step("set_quota")
+
+    def _draw_sizes(self, prefix: str, unit: str, changes: tuple[int | None, ...]) -> dict[str, int | None]:
+        """Return new sizes for several keys. Two of them grow, and each other one gets one of these changes."""
+        keys = self.fill_keys(prefix)
+        for key in keys[: 2 if unit == "keys" else self.dice.randint(0, 1)]:
+            self.run_alone(Operation("delete", key))
+            self.settle()
+        self.settle(FREED_AFTER_S, quiet_s=2 * FREED_AFTER_S)
+        drawn = [self.dice.randint(1, 9), self.dice.randint(1, 9), *(self.dice.choice(changes) for _ in keys[2:])]
+        sizes = [
+            (key, None if change is None else max(0, self.model.value_size(key) + change))
+            for key, change in zip(keys, drawn, strict=True)
+        ]
+        return dict(self.dice.sample(sizes, len(sizes)))
+
+    @step(when=has_history, weight=1.5, has_caller=False)
+    def transaction_at_quota(self) -> None:
+        """The growth of all keys, less the space that others free, is refused by one unit and then just fits."""
+        prefix, unit = self.dice.choice(SHARED_PREFIXES), self.dice.one_of("keys", "bytes")
+        sizes = self._draw_sizes(prefix, unit, (3, 0, -2, None))
+        steps = [self.resizing(key, size, "getset") for key, size in sizes.items()]
+        growth = sum(self.model.growth_to(key, size, unit) for key, size in sizes.items())
+        with self._only_quota(prefix, unit, growth - 1):
+            self.run_transaction(steps)
+            self._limit(prefix, unit, self.model.quotas[prefix, unit] + 1)
+            self.settle()
+            self.run_transaction(steps)
+
+    @step(when=has_history, weight=0.7, has_caller=False)
+    def batch_at_quota(self) -> None:
+        """The writes take the room in any order. Those that succeed fit together, and no other one fits after them."""
+        prefix, unit = self.dice.choice(SHARED_PREFIXES), self.dice.one_of("keys", "bytes")
+        sizes = self._draw_sizes(prefix, unit, (3, 0))
+        growths = {key: self.model.growth_to(key, size, unit) for key, size in sizes.items()}
+        steps = [self.resizing(key, size) for key, size in sizes.items() if growths[key] >= 0]
+        room = sum(growths[each.key] for each in steps) - self.dice.one_of(0, 1)
+        with self._only_quota(prefix, unit, room):
+            results = zip(steps, self.succeed(self.client.batch, [*map(for_client, steps)]), strict=True)
+            for operation, result in sorted(results, key=lambda pair: isinstance(pair[1], Exception)):
+                (expected,) = self.model.batch([operation])
+                expected = Refused(*expected.args) if isinstance(expected, Refused) else expected
+                self.compare("a write of a batch at a quota", expected, result)
 
     @step(when=has_history, weight=1.5, has_caller=False)
     def list_quotas(self) -> None:
@@ -90,5 +149,4 @@ class QuotaRules(WriteRules):
         if not self.model.quotas:
             super().put_many()
             return
-        batch = [Operation("put", self.key(), self.dice.value())]
-        self.check(lambda: self.model.batch(batch), self.client.batch, [*map(for_client, batch)])
+        self.run_batch([Operation("put", self.key(), self.dice.value())])

@@ -77,6 +77,25 @@ class WriteRules(Machine):
         changes = [draw(*kinds, key=self.dice.choice(keys)) for _ in range(self.dice.randint(1, 4))]
         return comparisons + changes
 
+    def fill_keys(self, prefix: str) -> list[str]:
+        """Try to give several keys under a prefix values of different sizes, and return those keys."""
+        keys = self.dice.some([key for key in KEYS if key.startswith(prefix)], 2, 4)
+        for key in keys:
+            self.run_alone(Operation("put", key, b"v" * self.dice.randint(4, 12)))
+            self.settle()
+        return keys
+
+    def resizing(self, key: str, size: int | None, *kinds: str) -> Operation:
+        """Return an operation that leaves a value of this size, or none. `kinds` adds ways besides put and append."""
+        if size is None:
+            return Operation("delete", key)
+        added = size - self.model.value_size(key)
+        kind = self.dice.one_of("put", *kinds, *["append"] * (added > 0))
+        return Operation(kind, key, b"w" * (added if kind == "append" else size))
+
+    def run_batch(self, steps: list[Operation]) -> None:
+        self.check(lambda: self.model.batch(steps), self.client.batch, [*map(for_client, steps)])
+
     def wait_for_delivery(self) -> None:
         if self.store.is_cluster:
             self.settle(DELIVERY_S if self.environment.is_virtual else 5 * DELIVERY_S)
