@@ -218,13 +218,13 @@ class MirrorRules(WriteRules):
             return
         limit = MirrorView(self.model, prefix).size()
         each = self._open(self.client, prefix, None, max_bytes=limit, atomic=is_atomic)
-        rounds = [dict.fromkeys(keys, 0), {first: -3}, {second: 3}, {first: 2, second: -2}, {first: -2, second: 2}]
+        rounds = [{first: 2, second: -2}, {first: -2, second: 2}, dict.fromkeys(keys, 0), {first: -3}, {second: 3}]
         for changes in rounds:
             self.settle()
             self.run_transaction([self.resizing(key, self.model.value_size(key) + by) for key, by in changes.items()])
             self.settle(EVENT_S)
-            self.succeed(each.mirror.copy)  # sync() would make a mirror that is too large load again.
-            self._sync(each)
+            self.succeed(each.mirror.copy)  # After a sync(), a mirror that is too large would load again at once.
+        self._sync(each)
         self.settle()
         self.run_alone(self.resizing(first, self.model.value_size(first) + 1))
         self.compare("sync above the limit", Refused("TooLarge", limit=limit), self.call(each.mirror.sync))

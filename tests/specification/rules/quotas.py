@@ -11,7 +11,7 @@ from tests.specification.model.keys import Operation
 from tests.specification.model.state import Policy, Refused
 from tests.specification.rules.history import has_history
 from tests.specification.rules.operations import for_client
-from tests.specification.rules.writes import DELIVERY_S, WriteRules
+from tests.specification.rules.writes import BRIEF_TTL_S, DELIVERY_S, WriteRules
 from tests.specification.stores.sizes import set_constant
 from tests.specification.world import SHARED_PREFIXES
 
@@ -54,7 +54,7 @@ class QuotaRules(WriteRules):
 
     @contextmanager
     def _only_quota(self, prefix: str, unit: str, room: int) -> Iterator[None]:
-        """Replace all quotas by one with this much room, and afterwards raise it so that later writes can fit."""
+        """Replace all quotas by one with this much room, and afterwards draw another one."""
         for other in sorted(self.model.quotas.keys() - {(prefix, unit)}):
             self._limit(*other, None)
         self._limit(prefix, unit, max(1, self.model.quota_usage(prefix, unit) + room))
@@ -122,6 +122,17 @@ class QuotaRules(WriteRules):
         errors = self.command("status", code=2).errors
         shown = re.findall(r"Quota ([a-z ]+): the prefix (.*) uses \S+ of \S+ (\w+)", errors)
         self.compare("the quotas in `kvstore status`", expected, sorted(shown))
+
+    @step(when=lambda self: has_history(self) and self.environment.is_virtual, weight=0.7, has_caller=False)
+    def expire_under_quota(self) -> None:
+        """A value that has expired takes no room, and a prefix delete does not count it."""
+        key = self.key()
+        with self._only_quota(key, "keys", 1):
+            self.run_alone(Operation("put", key, b"1", ttl=BRIEF_TTL_S))
+            self.settle(BRIEF_TTL_S)
+            self.run_within_step("list_quotas")
+            self.check(lambda: self.model.delete_prefix(key), self.client.delete_prefix, key)
+            self._limit(key, "keys", None)
 
     @step(when=has_history, weight=0.5, has_caller=False)
     def erase_under_quota(self) -> None:
