@@ -522,6 +522,7 @@ async def test_entry_that_reuses_a_slot_writes_only_its_own_pages(tmp_path: Path
 @pytest.mark.parametrize("with_settings", [True, False])
 def test_large_statement_needs_no_temporary_file(tmp_path: Path, with_settings: bool) -> None:
     """A node may have no writable temporary directory, or that directory may be full."""
+    before = temporary_files()
     with contextlib.closing(sqlite3.connect(tmp_path / "some.db", isolation_level=None)) as connection:
         if with_settings:
             apply_settings(connection, schema.WRITER_SETTINGS)
@@ -532,16 +533,16 @@ def test_large_statement_needs_no_temporary_file(tmp_path: Path, with_settings: 
                 "WITH RECURSIVE numbers (n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM numbers WHERE n < 100) "
                 "INSERT OR REPLACE INTO wide SELECT n, randomblob(3000) FROM numbers"
             )
-        assert len(temporary_files()) == (0 if with_settings else 1)
+        assert len(temporary_files() - before) == (0 if with_settings else 1)
 
 
-def temporary_files() -> list[str]:
-    """Return the temporary SQLite files that this process has open. SQLite has already unlinked them."""
+def temporary_files() -> set[str]:
+    """Return the open files of this process that have no name, as SQLite's temporary files do."""
     found = []
     for link in Path("/proc/self/fd").iterdir():
         with contextlib.suppress(OSError):  # The descriptor that listed the directory is already closed.
             found.append(os.readlink(link))
-    return [name for name in found if "etilqs" in name or "/#" in name]  # Newer versions use O_TMPFILE.
+    return {name for name in found if name.endswith("(deleted)")}
 
 
 async def test_journal_of_schema_version_3_is_upgraded(tmp_path: Path) -> None:

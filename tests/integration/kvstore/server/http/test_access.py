@@ -37,7 +37,14 @@ def root_file(tmp_path: Path) -> Path:
 
 @pytest.fixture
 async def secured_node(start_node: StartNode, root_file: Path) -> HttpNode:
-    return await start_node(root_token_file=root_file, health_access="closed", audit_log=root_file.with_name("audit"))
+    node = await start_node(root_token_file=root_file, health_access="closed", audit_log=root_file.with_name("audit"))
+    await wait_for_token_table(node)
+    return node
+
+
+async def wait_for_token_table(node: HttpNode) -> None:
+    service = node.server.service
+    await wait_until(lambda: service.access.keyring.is_fresh(service.wall_ms()))
 
 
 async def create_token(node: HttpNode, *allow: str, creator: str = ROOT, **more: Any) -> str:
@@ -164,8 +171,7 @@ async def test_health_routes_are_open_and_metrics_need_a_token_by_default(
 ) -> None:
     default = await start_node(root_token_file=root_file)
     other = await start_node(root_token_file=root_file, metrics_access="open")
-    while (await default.request("GET", "/readyz")).status == 503:  # noqa: ASYNC110 - it has yet to read the tokens
-        await asyncio.sleep(0.01)
+    await wait_for_token_table(default)
     assert [(await default.request("GET", path)).status for path in ("/livez", "/readyz", "/metrics")] == [
         200,
         200,
