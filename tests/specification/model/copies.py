@@ -61,7 +61,7 @@ class Copy:
     def run(self) -> dict[str, int]:
         """Copy the keys and then the policies. Return the counts of the command's report."""
         values, surplus = self.source.readable(self.prefix), self.surplus_keys()
-        results = self.target.batch([self.target.rewriting(values[key]) for key in self.different_keys()])
+        results = self.target.batch([self._write_of(values[key]) for key in self.different_keys()])
         refused = sum(isinstance(result, Refused) for result in results)
         deleted = self.target.batch([Operation("delete", key) for key in surplus if self.deletes])
         if self.has_policies:
@@ -72,6 +72,13 @@ class Copy:
                     self.target.set_policy(prefix, policy)
         counts = {"keys": len(values), "written": len(results) - refused, "refused": refused}
         return counts | {"deleted": len(deleted), "kept": 0 if self.deletes else self.reported(surplus)}
+
+    def _write_of(self, change: Change) -> Operation:
+        """Return a put, or a touch if only the expiry time differs. No size limit refuses a touch."""
+        put = self.target.rewriting(change)
+        found = self.target.current(put.key)
+        is_touch = found and (found.value, found.content_type) == (change.value, change.content_type)
+        return Operation("touch", put.key, ttl=put.ttl) if is_touch else put
 
     def _source_policies(self) -> dict[str, Policy]:
         return self._within_prefix(self.source.visible_policies())

@@ -147,12 +147,14 @@ class CopyRules(WriteRules):
         self.command(*command, **tokens)
         self.succeed(clients[0].put_many, dict.fromkeys(keys, b"value"))
         self.command(*command, **tokens)
-        for number, ttl in enumerate(self.dice.one_of((100, 200), (100, None))):
+        for number, ttl in enumerate((200, 100, self.dice.one_of(300, None))):
             for key in keys:
                 self.succeed(clients[0].touch, key, ttl)
             self.succeed(clients[0].put, "other", b"%d" % number)
             self.command(*command, **tokens)
-            self.command(*command, "--check", **tokens)
+            for key in keys:
+                left_s = self.succeed(clients[1].get, key).expires_in
+                require(abs((left_s or 0) - (ttl or 0)) < SAME_EXPIRY_S, "a copy missed a touch", (ttl, left_s))
         self.settle(COPY_S)
         used = [self.succeed(client.policies)[0].bytes_used for client in clients]
         self.compare("the usage of a quota in the standby", *used)

@@ -127,6 +127,10 @@ class LimitRules(WriteRules):
         for run, too_large in (*attempts, (self.run_batch, self.dice.choice(keys)), (self.run_transaction, None)):
             self.settle()
             run([self.resizing(key, limit + (key == too_large)) for key in keys])
+        counters = [Operation("put", key, b"0") for key in keys]
+        for excess in (1, 0):  # A minus sign counts too.
+            self.settle()
+            self.run_transaction([*counters, Operation("incr", keys[-1], by=1 - 10 ** (limit - 1) - excess)])
         self.settle()
         if before:
             self.change_policy("a/", before)

@@ -14,6 +14,7 @@ from tests.specification.machine import step
 from tests.specification.model.keys import Operation
 from tests.specification.model.state import BYTES, Change, Refused
 from tests.specification.rules.writes import WriteRules
+from tests.specification.world import KEYS
 
 COMMAND_S = 0.5
 """A command that moves a few keys ends within this time."""
@@ -32,8 +33,17 @@ class TransferRules(WriteRules):
 
     @step()
     def export_keys(self) -> None:
+        self._export(self.dice.one_of("", "", "a/", "a/b/"), self.dice.one_of(".jsonl", ".jsonl.gz", ""))
+
+    @step(weight=0.4, has_caller=False)
+    def round_trip_through_directory(self) -> None:
+        """The extension of a key's file does not replace its content type, not even the default one."""
+        self.run_alone(Operation("put", KEYS[-1], b"1", self.dice.content_type()))
+        self._export("", "")
+        self.import_keys()
+
+    def _export(self, prefix: str, suffix: str) -> None:
         self.settle(quiet_s=COMMAND_S)
-        prefix, suffix = self.dice.one_of("", "", "a/", "a/b/"), self.dice.one_of(".jsonl", ".jsonl.gz", "")
         path, values = self.environment.new_path(suffix), self.predict(lambda: self.model.readable(prefix))
         command = (
             "export",

@@ -40,6 +40,20 @@ class WeakChangeRules(KeyRules):
         self.wait_for_delivery()
         self.succeed(client.close)
 
+    @step(when=lambda self: not self.store.weak_quorum, weight=0.5, has_caller=False)
+    def create_key_with_appends(self) -> None:
+        """The first append sets the content type. A batch with appends is weak only if the call itself says so."""
+        key, client = self.key(), self.new_client(routing=False, consistency="weak")
+        batch = [Operation("append", key, b"1", content_type) for content_type in ("text/html", "text/css", None)]
+        for options in ({}, {"consistency": "weak"}):
+            self.settle(quiet_s=DELIVERY_S)
+            self.run_alone(Operation("delete", key))
+            expected = self.model.batch(batch, options.get("consistency", "strong"))
+            self.compare("batch", expected, self.call(client.batch, [*map(for_client, batch)], **options))
+            self.wait_for_delivery()
+            self.audit()
+        self.succeed(client.close)
+
     @step("Client.incr", "Client.append", weight=0.5)
     def weak_change_with_a_guard(self) -> None:
         for guard in ({"min": 0}, {"max": 1_000}, {"condition": "exists"}):
