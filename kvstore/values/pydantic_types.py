@@ -94,6 +94,8 @@ def _adapt_schema(schema: Any, decoder_of: Callable[[Any], Decoder]) -> Any:
     builders, kind = sys.modules["pydantic_core"].core_schema, schema.get("type")
     if kind == "model":
         return schema
+    if kind == "union" and {"str", "bytes"} <= set(map(_underlying_type, schema["choices"])):
+        raise TypeError("Invalid type: a union cannot contain both str and bytes, because JSON stores both as text.")
     unnamed = {name: each for name, each in schema.items() if name != "ref"}
     if kind == "json" or (kind == "function-after" and _is_text_decoding(schema["function"]["function"])):
         # msgspec writes the decoded value of a type such as Json or Base64Str, so it must not be decoded again.
@@ -109,6 +111,13 @@ def _adapt_schema(schema: Any, decoder_of: Callable[[Any], Decoder]) -> Any:
     if kind == "dataclass":
         copy.setdefault("generic_origin", schema["cls"])  # Otherwise, pydantic uses the class's original schema.
     return copy
+
+
+def _underlying_type(choice: Any) -> str:
+    """Return the schema type of a union's member, which can have a label and validators."""
+    schema = choice[0] if isinstance(choice, tuple) else choice
+    is_wrapped = schema["type"].startswith("function-") and "schema" in schema
+    return _underlying_type(schema["schema"]) if is_wrapped else str(schema["type"])
 
 
 def _is_text_decoding(validator: object) -> bool:

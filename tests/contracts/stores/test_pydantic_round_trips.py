@@ -149,6 +149,17 @@ def test_a_union_takes_the_member_that_fits_best(db):
     assert db.get_json("k", list[struct | Plan | Pool | PositiveInt | str]) == values
 
 
+@pytest.mark.parametrize("text", [str, constr(min_length=1), Annotated[str, pydantic.AfterValidator(str.strip)]])
+def test_text_in_a_union_with_bytes_is_never_decoded_as_base64(db, text):
+    db.put_json("k", "prod")
+    assert db.get_json("k", Plan | bytes | text) == "prod"
+
+    stage = pydantic.dataclasses.dataclass(type("Stage", (), {"__annotations__": {"name": text | bytes}}))
+    db.put_json("k", stage("prod"))
+    with pytest.raises(TypeError, match="both str and bytes"):
+        db.get_json("k", stage)
+
+
 def test_a_secret_outside_a_model_is_rejected(db):
     with pytest.raises(TypeError, match="get_secret_value"):
         db.put_json("k", [pydantic.SecretStr("hunter2")])
