@@ -40,6 +40,10 @@ class Process:
         self.is_current: Callable[[], bool] = _flag_cleared_by_fork() or partial(self._has_id, os.getpid())
         """Return True in this process, and False in every process that was forked from it."""
 
+    def __reduce__(self) -> tuple[Callable[[], Process], tuple[()]]:
+        """A copied or unpickled object has no thread or socket of its original, so it belongs to its new process."""
+        return this_process, ()
+
     def _has_id(self, pid: int, getpid: Callable[[], int] = os.getpid) -> bool:
         return not self._successors and getpid() == pid
 

@@ -186,6 +186,8 @@ class TestPlugin:
 @pytest.fixture(scope="module")
 def pytest_path(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Return a directory for PYTHONPATH that provides the requested version of pytest."""
+    if request.param in ("oldest", "unsupported") and sys.version_info >= (3, 14):
+        pytest.skip("this version of pytest does not run on Python 3.14 and later")
     directory = tmp_path_factory.mktemp("pytest")
     if request.param != "installed":
         command = [sys.executable, "-m", "pip", "install", "-q", "--target", directory, *REQUIREMENTS[request.param]]

@@ -55,7 +55,7 @@ def test_threads_share_one_commit(path):
         store = db._async._store
         with store._file.guard:
             writes = [pool.submit(db.put, f"k{number}", "v") for number in range(16)]
-            while len(store._runner._state.writes._waiting) < 15:  # the first has left the queue, or soon will
+            while len(store._runner._state.get().writes._waiting) < 15:  # the first has left the queue, or soon will
                 time.sleep(0.001)
         assert len({write.result().version for write in writes}) == db.count("k") == 16
         assert commit_count(path) <= before + 2
