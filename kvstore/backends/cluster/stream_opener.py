@@ -188,7 +188,10 @@ class StreamOpener:
         self._errors[endpoint] = error
         log.info("watch failed at %s, trying the next endpoint: %s", url_of(endpoint), error)
         if self._has_begun:
-            self._reports.append(_rate_limit_among(self._errors) or ReadFailed(f"{url_of(endpoint)}: {error}"))
+            report = ReadFailed(f"{url_of(endpoint)}: {error}")
+            if isinstance(error.__cause__, NotAllowed):  # A copy does not wait for a restore.
+                report.__cause__ = error.__cause__
+            self._reports.append(_rate_limit_among(self._errors) or report)
         backoff_s = self._pauses_s.get(endpoint, BACKOFF.first_s)
         self._pauses_s[endpoint] = BACKOFF.next_delay_s(backoff_s)
         pause_s = BACKOFF.with_jitter(backoff_s, self._nodes.random.uniform)

@@ -17,7 +17,7 @@ from kvstore.api.failures.outages import OUTAGES
 from kvstore.backends.events import EventBatch
 from kvstore.backends.local_store import LocalStore
 from kvstore.cluster.runtime.tasks import Tasks, poll_until
-from kvstore.errors import ReadTimedOut
+from kvstore.errors import NotAllowed, ReadTimedOut
 from kvstore.tools.copy.endpoint import PROBE_REJECTIONS, RETRY_PAUSE_S, StoreEndpoint, is_probe
 
 PENDING_BYTES_MAX = 128 << 20
@@ -126,6 +126,8 @@ class ChangeTracker:
             self._bytes = 0
             self.has_gap = True
         if batch.error is not None:
+            if isinstance(rejection := batch.error.__cause__, NotAllowed):
+                raise rejection  # The source came back empty, and the operator may have to copy the target back.
             self._outage_began_s = self.reported_until_s
         elif batch.id != self._last_event_id or isinstance(self._source.store, LocalStore):
             self._outage_began_s = inf  # A cluster repeats the last id until it has sent all the missed events.
