@@ -42,7 +42,7 @@ class KvstoreUser(User):
 
     A listing counts once, when it ends or is dropped. A batch fails if one of its operations does. Waiting for an event
     and reading a mirror count only if they fail. The name is `none` for watches, mirrors and observers, and `default`
-    for a call without a level that fails before any node has told the user its default level.
+    for a failed call that specified no level, if no earlier response has shown which level the nodes use.
 
     The client connects to Locust's `--host`, or else to the class's `host`, or else to `KVSTORE_ENDPOINTS`.
     """

@@ -58,7 +58,7 @@ class Call:
 
     operation: str
     level: str | None = None
-    """The consistency level. It is "none" for a stream, and "default" if no node has yet told its default level."""
+    """The consistency level. It is "none" for a stream, and "default" if neither the call nor a response names it."""
     seconds: float = 0.0
     response_bytes: int = 0
     failure: Exception | None = None
