@@ -285,7 +285,7 @@ groups:
         annotations:
           summary: "Token expiring: the access token {{ $labels.token }} expires soon or has just expired"
           description: After the token expires, every request that uses it fails with status 401.
-          action: Extend or rotate the token as described in docs/design/security.md#renew-a-token, or revoke it if it is no longer needed.
+          action: Extend or rotate the token as described in docs/guides/security.md#renew-a-token, or revoke it if it is no longer needed.
 
       # The counter exists only during a grace period. Clients get its first hour to switch. Any later use keeps the
       # alert firing for an hour, so that it also reports a client that calls rarely.
