@@ -122,7 +122,7 @@ class RollbackStep(msgspec.Struct, frozen=True):
     With "owned", the action is "unknown" because a live registration or Consul session owns the key. The other two
     mark a "delete" that rests on an assumption. With "before-policy", the time is before the key's first policy, when
     it may have had a value that was deleted again. With "older-release", the history does not show whether an earlier
-    one was erased (see docs/guides/upgrade.md).
+    one was erased (see docs/reference/releases.md).
     """
 
 

@@ -30,9 +30,15 @@ def test_changelog_has_one_section_for_the_current_version_and_a_dated_one_for_e
         assert re.fullmatch(rf"{re.escape(version)}(, commit {commit})? \({DATE}\)", heading)
 
 
-def test_upgrade_guide_lists_every_release_and_the_current_version():
-    guide = (ROOT / "docs/guides/upgrade.md").read_text("utf-8")
-    *released, current = re.findall(r"^\| (?:Early |Late )?([\d.]+) \| (\w*) ?\| (\d+) \|", guide, re.MULTILINE)
+def test_reference_lists_every_release_and_the_current_version():
+    page = (ROOT / "docs/reference/releases.md").read_text("utf-8")
+    *released, current = re.findall(r"^\| (?:Early |Late )?([\d.]+) \| (\w*) ?\| (\d+) \|", page, re.MULTILINE)
     assert {commit: version for version, commit, _ in released} == RELEASED_VERSIONS
     assert current == (VERSION.base_version, "", str(LATEST_PROTOCOL))
+
+
+def test_upgrade_guide_leads_to_the_current_version():
+    guide = (ROOT / "docs/guides/upgrade.md").read_text("utf-8")
     assert f"`kvstore --version` reports {VERSION.base_version}" in guide
+    assert f"pip install kvstore-{VERSION.base_version}-py3-none-any.whl" in guide
+    assert f"must print peer protocol {LATEST_PROTOCOL} " in guide
