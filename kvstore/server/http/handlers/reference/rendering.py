@@ -38,7 +38,11 @@ CONTENT_SECURITY_POLICY = (
 
 
 def markdown_page(document: JsonObject) -> str:
-    blocks = [Heading(1, "HTTP reference"), _GUIDE_LINK, *reference_blocks(document)]
+    blocks = list(reference_blocks(document))
+    sections = [block for block in blocks if isinstance(block, Heading) and block.level == 2]
+    contents = ", ".join(f"[{section.text}](#{_anchor(section.text)})" for section in sections)
+    blocks.insert(blocks.index(sections[0]), f"Contents: {contents}.")
+    blocks = [Heading(1, "HTTP reference"), _GUIDE_LINK, *blocks]
     return "\n\n".join(map(_markdown, blocks)) + "\n"
 
 

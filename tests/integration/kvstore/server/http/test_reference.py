@@ -35,6 +35,13 @@ async def test_committed_reference_equals_the_page_that_a_node_serves(node_witho
     assert PAGE.read_text("utf-8") == response.body.decode(), advice
 
 
+def test_reference_has_one_section_for_each_route() -> None:
+    paths = build_document(1 << 20, 3, 64)["paths"]
+    routes = [f"{method.upper()} {path}" for path in paths for method in paths[path].keys() - {"head", "parameters"}]
+
+    assert sorted(re.findall(r"^### ([A-Z]+ /.*)", PAGE.read_text("utf-8"), re.MULTILINE)) == sorted(routes)
+
+
 async def test_browser_gets_an_html_page_with_the_node_status_and_the_reference(
     node_with_one_peer_down: HttpNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -124,7 +131,7 @@ def test_every_example_in_the_reference_gets_the_documented_response(tmp_path: P
     assert shell is not None
     (tmp_path / ".curlrc").write_text(f'silent\noutput = "{body}"\nwrite-out = "%{{http_code}}"\n')
     examples = EXAMPLE.findall(PAGE.read_text("utf-8"))
-    assert len(examples) == len(re.findall(r"^### ", PAGE.read_text("utf-8"), re.MULTILINE))
+    assert len(examples) == len(re.findall(r"^### [A-Z]+ /", PAGE.read_text("utf-8"), re.MULTILINE))
     with ClusterHarness(tmp_path / "nodes") as cluster:
         for command, status, shown in examples:
             local_command = command.replace("http://127.0.0.1:7001", cluster.endpoints[0])
