@@ -35,15 +35,18 @@ with signals.handling_signals():  # The user may press Ctrl-C during these impor
 
 ATOMIC_COMMANDS = ("incr", "append", "touch", "getset")
 """The commands of the atomic operations. Importing their table (kvstore/api/operations.py) would slow every command."""
-COMMANDS = (
-    *("serve", "dev", "demo"),
-    *("put", "get", "delete", "list", "exists", "count", "usage", *ATOMIC_COMMANDS, "txn"),
-    *("history", "rollback", "policy", "watch", "lock", "vote", "elect", "consul"),
-    *("import", "export", "backup", "restore", "copy", "promote", "demote"),
-    *("status", "top", "cluster", "token", "certs", "health", "replicas", "trace", "repair"),
-    *("check", "put-back", "verify", "loadtest"),
-)
-"""The names of all commands, in the order in which `--help` lists them."""
+COMMANDS_BY_HEADING = {
+    "Run nodes": ("dev", "serve", "demo"),
+    "Read and write keys": ("put", "get", "delete", "list", "exists", "count", *ATOMIC_COMMANDS, "txn", "watch"),
+    "Coordinate programs": ("lock", "elect", "vote", "consul"),
+    "Manage history and space": ("history", "rollback", "policy", "usage"),
+    "Administer a cluster": ("status", "top", "health", "cluster", "token", "certs"),
+    "Move data": ("backup", "restore", "import", "export", "copy", "promote", "demote"),
+    "Test a cluster": ("loadtest", "verify"),
+    "Find and repair faults": ("trace", "replicas", "repair", "check", "put-back"),
+}
+"""All commands, as `--help` lists them."""
+COMMANDS = tuple(name for names in COMMANDS_BY_HEADING.values() for name in names)
 COMMANDS_WITH_FILE_SUPPORT = (
     *("put", "get", "delete", "list", "exists", "count", "usage", *ATOMIC_COMMANDS, "txn", "watch"),
     *("lock", "vote", "elect", "consul", "import", "export", "health", "history", "rollback", "policy"),
@@ -66,11 +69,7 @@ class LazyGroup(click.Group):
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
         """Import and return the named command, or return None if there is no such command."""
-        if cmd_name not in COMMANDS:
-            return None
-        if cmd_name in POSIX_ONLY and not IS_POSIX:
-            return _windows_stub(cmd_name)
-        return _import_command(cmd_name)
+        return _load_command(cmd_name) if cmd_name in COMMANDS else None
 
     def format_help(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """Write the summary and the commands first, and the options and the rest of the description after them."""
@@ -85,6 +84,15 @@ class LazyGroup(click.Group):
         with formatter.indentation():
             formatter.write_text(details)
 
+    def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        """Write the commands under their headings, with all summaries in one column."""
+        name_width = max(map(len, COMMANDS))
+        summary_width = formatter.width - name_width - 6  # click leaves the same margin.
+        for heading, names in COMMANDS_BY_HEADING.items():
+            rows = [(name.ljust(name_width), _load_command(name).get_short_help_str(summary_width)) for name in names]
+            with formatter.section(heading):
+                formatter.write_dl(rows)
+
     def resolve_command(
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
@@ -98,8 +106,10 @@ class LazyGroup(click.Group):
         return super().resolve_command(ctx, args)
 
 
-def _import_command(name: str) -> click.Command:
+def _load_command(name: str) -> click.Command:
     """Import `<name>_command` from `commands/<name>.py`, or from `commands/<name>/command.py` for a package."""
+    if name in POSIX_ONLY and not IS_POSIX:
+        return _windows_stub(name)
     name = name.replace("-", "_")
     module_name = f"kvstore.cli.commands.{name}_" if keyword.iskeyword(name) else f"kvstore.cli.commands.{name}"
     module = importlib.import_module(module_name)
@@ -136,39 +146,8 @@ def _windows_stub(name: str) -> click.Command:
 def kvstore(context: click.Context, endpoints: str, output: str | None) -> None:
     """A replicated key-value store with strong, weak or eventual consistency, chosen per request.
 
-    Most options can also be set with an environment variable that is named after the option, such as KVSTORE_TOKEN_FILE
-    for --token-file and KVSTORE_R for -r. The command line takes precedence. These options have no variable:
-
-    \b
-      --help, --version
-      put --file, get --file, list --file
-      delete --prefix, delete --all
-      incr --consistency, append --consistency
-      history --prefix, history --since
-      history --erase, history --all, history --yes
-      rollback --prefix, rollback --to, rollback --dry-run, rollback --yes
-      policy set --keep-versions, policy set --keep-for
-      policy set --keys-max, policy set --bytes-max
-      policy set --value-bytes-max, policy update --value-bytes-max
-      policy update --keep-versions, policy update --keep-for
-      policy update --keys-max, policy update --bytes-max
-      policy update --unset
-      lock break --fence
-      import --format, import --encoding, import --exclude, export --format
-      import --dry-run, import --skip-invalid, import --allow-empty
-      import --key-column, import --value-column
-      import --no-header, import --delimiter
-      trace --write
-      restore --accept-partial, copy --into-promoted
-      cluster recover --accept-data-loss
-
-    The variables of the options that only `consul` has start with KVSTORE_CONSUL_, such as KVSTORE_CONSUL_LISTEN.
-    Those of `loadtest` start with KVSTORE_LOADTEST_. The variable of `vote --ttl` is KVSTORE_VOTE_TTL, and that of
-    `verify --prefix` is KVSTORE_VERIFY_PREFIX.
-
-    KVSTORE_FILE selects an embedded store, but `put`, `get`, `list`, `delete KEY`, `import`, `export` and `health`
-    ignore it and use the endpoints. To use an embedded store with all data commands, set KVSTORE_ENDPOINTS=file:PATH
-    instead.
+    Run `kvstore COMMAND --help` for the options of a command. Most options can also be set with an environment
+    variable, such as KVSTORE_ENDPOINTS for --endpoints. See docs/reference/cli.md#environment-variables.
 
     \b
     Exit codes:

@@ -7,12 +7,14 @@ import re
 from collections.abc import Iterator
 from pathlib import Path
 
+import click
 import pytest
 
 from kvstore.cli.common.errors import ExitCode
 from kvstore.cli.main import COMMANDS
 from kvstore.server.config.settings import SETTINGS, Setting
 from tests.support.repository import ROOT
+from tests.unit.cli.all_commands import commands
 
 PAGES = sorted([*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), *ROOT.glob("*/DESIGN.md")])
 DIRECTORIES = ("cli", "cluster", "deploy", "docs", "examples", "kvstore", "loadtests", "storage", "tests")
@@ -100,6 +102,21 @@ def test_every_command_is_listed() -> None:
     listed = set(re.findall(r"^\| \[?`kvstore ([\w-]+)`", read_page("reference/cli.md"), re.MULTILINE))
 
     assert listed == set(COMMANDS)
+
+
+def test_every_option_that_has_no_variable_is_listed() -> None:
+    read_elsewhere = {"--endpoints", "-o", "--token", "--token-file", "--ca", "--cert", "--key"}
+    without_variable = {
+        (name, parameter.opts[0])
+        for name, command in commands().items()
+        for parameter in command.params
+        if name != "serve" and isinstance(parameter, click.Option) and parameter.envvar is None
+        if parameter.opts[0] not in read_elsewhere
+    }
+    section = read_page("reference/cli.md").partition("## Environment variables")[2].partition("\n## ")[0]
+    rows = [[re.findall(r"`(.*?)`", cell) for cell in cells] for cells in table_rows(section)]
+
+    assert {(name, flag) for names, flags in rows for name in names for flag in flags} == without_variable
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))

@@ -116,8 +116,8 @@ def test_watch_runs_a_command_and_kills_it_when_terminated(node: dict[str, str])
 
 
 def test_help_lists_every_command() -> None:
-    listed = on_windows("-m", "kvstore", "--help").stdout.split("\n\n")[2]  # It follows the usage and the summary.
-    assert [line.split()[0] for line in listed.splitlines()] == ["Commands:", *COMMANDS]
+    listed = on_windows("-m", "kvstore", "--help").stdout.partition("Options:")[0].split("\n\n", 2)[2]
+    assert [line.split()[0] for line in listed.splitlines() if line.startswith(" ")] == list(COMMANDS)
 
 
 @pytest.mark.parametrize(

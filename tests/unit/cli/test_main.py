@@ -10,6 +10,7 @@ from pathlib import Path
 import click
 import pytest
 from click.shell_completion import BashComplete
+from click.testing import CliRunner
 
 from kvstore.cli import main as program
 from kvstore.cli.common.errors import CommandFailed, ExitCode
@@ -61,17 +62,13 @@ def test_every_option_has_an_environment_variable_except_the_listed_ones() -> No
     assert flags == {"--endpoints", "-o", "--version", "--file", *credentials}
 
 
-def test_help_lists_every_option_that_has_no_variable() -> None:
-    read_elsewhere = {"--endpoints", "-o", "--token", "--token-file", "--ca", "--cert", "--key"}
-    without_variable = {
-        f"{name} {parameter.opts[0]}"
-        for name, command in commands().items()
-        for parameter in command.params
-        if name != "serve" and isinstance(parameter, click.Option) and parameter.envvar is None
-        if parameter.opts[0] not in read_elsewhere
-    }
-    listed = str(program.kvstore.help).split("\b")[1].partition("\n\n")[0]
-    assert set(re.split(r",\s+|\n\s*", listed.strip())) == without_variable | {"--help", "--version"}
+def test_help_lists_each_command_once_under_a_heading() -> None:
+    text = CliRunner().invoke(program.kvstore, ["--help"]).output.partition("Options:")[0]
+    sections = re.findall(r"^(\w.*):\n((?:  .*\n)+)", text, re.MULTILINE)
+    listed = {heading: re.findall(r"^  (\S+)", rows, re.MULTILINE) for heading, rows in sections}
+
+    assert sorted(name for names in listed.values() for name in names) == sorted(set(COMMANDS))
+    assert listed["Test a cluster"] == ["loadtest", "verify"]
 
 
 @pytest.mark.parametrize(
