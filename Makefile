@@ -1,4 +1,4 @@
-# `make run` starts three local nodes. `make test` and `make lint` check the project.
+# `make run` starts three local nodes, and `make help` lists the other common targets.
 # The only requirement is python3 (3.11 or newer) with pip. A virtual environment is created on first use, with a faster
 # build of the same Python version if deploy/choose_python.py finds one. Set PYTHON=... to choose the interpreter.
 
@@ -8,8 +8,8 @@ VENV ?= .venv
 BIN := $(VENV)/bin
 PIP := $(BIN)/python -m pip --disable-pip-version-check
 
-.PHONY: run test test-all test-newest-python lint lint-python lint-javascript lint-go docker-test production-test kubernetes-test \
-  django-test description reference http-reference python-reference \
+.PHONY: run help docs test test-all test-newest-python lint lint-python lint-javascript lint-go docker-test \
+  production-test kubernetes-test django-test description reference http-reference python-reference \
   bench bench-calls bench-cpu bench-cli bench-embedded bench-levels bench-cases bench-locks bench-bulk bench-scale \
   bench-queue bench-interference bench-dead bench-consul bench-vault bench-sites bench-limits bench-optimisations \
   bench-contention bench-throughput bench-sick bench-floods bench-mirrors overload loadtest convergence soak campaign \
@@ -17,6 +17,39 @@ PIP := $(BIN)/python -m pip --disable-pip-version-check
 
 run: $(VENV)/.runs
 	@exec $(BIN)/kvstore dev
+
+define HELP
+Use kvstore:
+  make run        Start three nodes on 127.0.0.1, ports 7001 to 7003.
+  make docs       Build the manual as a searchable site in build/docs.
+  make loadtest   Run a Locust load test on a temporary cluster.
+  make bench      Compare kvstore with etcd and others, in about four minutes.
+
+Change kvstore:
+  make test       Run the tests that CI runs, in a few minutes.
+  make lint       Run the linters and the type checker.
+  make reference  Regenerate the HTTP and Python references.
+  make clean      Delete the virtual environment, the caches and all build output.
+
+Check a release:
+  make test-all   Run all tests, including the slow ones.
+  make compat     Run Patroni, Vault and other programs on the Consul gateway.
+  make soak       Check for 30 minutes that disk usage and memory stay level.
+  make campaign   Search for consistency violations, for several hours.
+
+CONTRIBUTING.md and docs/performance.md describe the other targets.
+endef
+
+help: export HELP := $(HELP)
+help:
+	@echo "$$HELP"
+
+# A warning, such as one for a broken link, fails the build. Sphinx would not check an unchanged page again, or delete
+# the output of a removed one, so each build starts afresh.
+docs: $(VENV)/.documents
+	@rm -rf build/docs build/doctrees
+	@$(BIN)/python -m sphinx --quiet --fail-on-warning --jobs auto --conf-dir docs --doctree-dir build/doctrees . build/docs
+	@echo "Open $(CURDIR)/build/docs/index.html in a browser."
 
 # Four test processes suit two cores, because many tests wait for real nodes or the disk and use little CPU.
 # The tests that depend on timing then run one at a time.
@@ -30,7 +63,7 @@ test: $(VENV)/.develops
 	$(call run_tests,$(BIN)/python,tests,and not extended)
 
 test-all: export TMPDIR ?= /tmp
-test-all: $(VENV)/.develops rclone
+test-all: $(VENV)/.develops $(VENV)/.documents rclone
 	$(call run_tests,$(BIN)/python,tests)
 	@$(MAKE) --no-print-directory test-newest-python
 
@@ -283,3 +316,8 @@ $(VENV)/.develops: $(VENV)/.made pyproject.toml constraints.txt
 	$(PIP) install --quiet --no-compile -c constraints.txt -e . --group dev
 	@$(BIN)/python -W ignore -m compileall -qq -j 0 $(VENV)/lib || true
 	@touch $(VENV)/.runs $@
+
+$(VENV)/.documents: $(VENV)/.made pyproject.toml constraints.txt
+	$(PIP) install --quiet --upgrade 'pip>=25.1'
+	$(PIP) install --quiet -c constraints.txt --group docs
+	@touch $@

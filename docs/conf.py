@@ -59,7 +59,9 @@ def _topics(index: str) -> Iterator[tuple[str, list[str]]]:
 
 
 def _toctree(caption: str, pages: list[str]) -> str:
-    return "\n".join(["", "```{toctree}", ":hidden:", *([f":caption: {caption}"] if caption else []), *pages, "```", ""])
+    return "\n".join(
+        ["", "```{toctree}", ":hidden:", *([f":caption: {caption}"] if caption else []), *pages, "```", ""]
+    )
 
 
 def _unlink_directories(app: Sphinx, document: nodes.document) -> None:
