@@ -32,6 +32,7 @@ suppress_warnings = ["misc.highlighting_failure"]  # An example may abbreviate, 
 
 html_theme = "furo"
 html_title = f"kvstore {release}"
+html_static_path = html_css_files = ["site.css"]
 html_copy_source = False
 html_use_index = False
 html_show_copyright = False

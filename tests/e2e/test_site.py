@@ -61,7 +61,7 @@ def test_manual_is_searchable_from_its_files_alone(tmp_path):
 )
 def test_broken_link_or_unlisted_page_fails_the_build(tmp_path, page, text, named):
     (tmp_path / "docs").mkdir()
-    for name in ("Makefile", "pyproject.toml", "docs/conf.py"):
+    for name in ("Makefile", "pyproject.toml", "docs/conf.py", "docs/site.css"):
         shutil.copyfile(ROOT / name, tmp_path / name)
     (tmp_path / "README.md").write_text("# Overview\n")
     for name, content in ({"README.md": INDEX, "locks.md": "# Locks\n"} | {page: f"# Page\n\n{text}\n"}).items():

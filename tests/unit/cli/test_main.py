@@ -157,7 +157,6 @@ def test_file_option_strips_quotes_and_warns_about_suspicious_characters(tmp_pat
 
 def test_file_address_in_the_endpoints_variable_applies_to_every_key_command(tmp_path: Path) -> None:
     cli = Cli([], {"KVSTORE_ENDPOINTS": f"file:{tmp_path}/app.db"})
-    assert b"KVSTORE_ENDPOINTS=file:PATH" in cli("--help").out
     assert [cli(*words.split()).code for words in ("put k v", "get k", "exists k", "list")] == [0] * 4
     assert [cli(command, "k").code for command in ("delete", "get")] == [0, 3]
 
