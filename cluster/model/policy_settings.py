@@ -20,6 +20,8 @@ QUOTA_MAX = 1 << 52
 class PolicySetting(Struct, frozen=True, kw_only=True):
     name: str
     """The name in Python and in JSON."""
+    label: str
+    """The name in the console's forms and tables."""
     unit: Literal["count", "bytes", "ms"]
     """The unit of the stored number and its range. A duration is in seconds in Python, and text like `30d` in JSON."""
     minimum: int = 1
@@ -54,6 +56,7 @@ class PolicySetting(Struct, frozen=True, kw_only=True):
 SETTINGS = (
     PolicySetting(
         name="keep_versions",
+        label="Versions to keep",
         unit="count",
         maximum=KEEP_VERSIONS_MAX,
         inherited_with="keep_versions",
@@ -62,6 +65,7 @@ SETTINGS = (
     ),
     PolicySetting(
         name="keep_for",
+        label="Time to keep versions",
         unit="ms",
         maximum=1000 * KEEP_FOR_S_MAX,
         inherited_with="keep_versions",
@@ -69,6 +73,7 @@ SETTINGS = (
     ),
     PolicySetting(
         name="value_bytes_max",
+        label="Maximum value size",
         unit="bytes",
         maximum=16 << 20,  # No node accepts a larger value.
         inherited_with="value_bytes_max",
@@ -76,6 +81,7 @@ SETTINGS = (
     ),
     PolicySetting(
         name="keys_max",
+        label="Maximum keys",
         unit="count",
         maximum=QUOTA_MAX,
         inherited_with=None,
@@ -83,6 +89,7 @@ SETTINGS = (
     ),
     PolicySetting(
         name="bytes_max",
+        label="Maximum total size",
         unit="bytes",
         maximum=QUOTA_MAX,
         inherited_with=None,

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.membership.failure_detector import HEARTBEAT_INTERVAL_S, QUIET_AFTER_INTERVALS
-from kvstore.storage.ballot import BALLOT_MAX, ballot_of
+from kvstore.storage.ballot import BALLOT_MAX, ballot_of, unix_ms_of
 
 POLL_S = 0.1
 """How often a node checks which peers are back. It is half a heartbeat interval."""
@@ -37,6 +37,13 @@ class PeerOutages:
     def covers(self, node_id: int, first: int, last: int) -> bool:
         """Return True if the peer was unreachable for the whole time between two versions."""
         return any(outage.start <= first and last <= outage.end for outage in self._outages.get(node_id, ()))
+
+    def ongoing(self, node_id: int) -> tuple[int, bool] | None:
+        """Return the Unix time in ms at which a peer's present outage began, and whether this node saw it begin."""
+        outages = self._outages.get(node_id)
+        if not outages or outages[-1].end != BALLOT_MAX:
+            return None
+        return unix_ms_of(outages[-1].start), len(outages) > 1
 
     def note_missed(self, version: int, node_ids: Iterable[int] | None = None) -> None:
         """Record that a write has not reached these peers, or any peer. An outage of theirs began no later than it."""

@@ -34,11 +34,19 @@ def expiry_of(token: TokenRecord, now_ms: int) -> Expiry | None:
     """Return None for a token that never expires, is short-lived, or expired long ago."""
     if token.expires_ms is None:
         return None
-    lifetime_ms = token.lifetime_ms or token.expires_ms - token.created_ms
-    notice_ms = min(lifetime_ms // NOTICE_DIVISOR, NOTICE_MS_MAX)
-    if lifetime_ms < LIFETIME_MS_MIN or now_ms >= token.expires_ms + min(notice_ms, EXPIRED_KEPT_MS):
+    notice_ms = notice_ms_of(token)
+    if _lifetime_ms(token) < LIFETIME_MS_MIN or now_ms >= token.expires_ms + min(notice_ms, EXPIRED_KEPT_MS):
         return None
     return Expiry(token.name, token.expires_ms, now_ms >= token.expires_ms - notice_ms)
+
+
+def notice_ms_of(token: TokenRecord) -> int:
+    """Return how long before its expiry a token needs renewal."""
+    return min(_lifetime_ms(token) // NOTICE_DIVISOR, NOTICE_MS_MAX)
+
+
+def _lifetime_ms(token: TokenRecord) -> int:
+    return token.lifetime_ms or (token.expires_ms or 0) - token.created_ms
 
 
 def needs_renewal(token: TokenRecord, now_ms: int) -> bool:

@@ -39,6 +39,7 @@ from kvstore.server.member.cluster_operations import ClusterOperations
 from kvstore.server.member.cluster_view import ClusterView
 from kvstore.server.metrics import Metrics
 from kvstore.server.problems.collector import ProblemCollector
+from kvstore.server.problems.presentation import ProblemPresenter
 
 if TYPE_CHECKING:
     from kvstore.server.tls.port import PortTls
@@ -129,6 +130,7 @@ class HttpServer:
             budget=ValueBudget(cluster, view, config.value_bytes_max, wall_ms),
             change_ids=ChangeIds(str(config.advertised_http)),
             problems=ProblemCollector(cluster, keyring, tasks, wall_ms),
+            problem_presenter=ProblemPresenter(view.outage_start),
         )
         own_hosts = [config.http.host, *(member.host for member in config.members)]
         cors = CorsPolicy(config.cors_origins) if config.cors_origins else None

@@ -150,6 +150,11 @@ class ClusterView:
             for node_id in self.topology.by_node_id
         )
 
+    def outage_start(self, name: str) -> tuple[int, bool] | None:
+        """Return since when in Unix ms a member has been unreachable, and whether this node ever reached it before."""
+        node_ids = [member.node_id for member in self.topology.members if member.name == name]
+        return self._cluster.superseded_writes.outages.ongoing(node_ids[0]) if node_ids else None
+
     def describe_unhealthy(self) -> str:
         """Say why members cannot serve requests. Return "" unless a member is up but unhealthy."""
         services = self._cluster.services

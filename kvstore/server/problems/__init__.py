@@ -2,5 +2,6 @@
 
 `kinds` declares what can be listed. `collector` asks the members for their reports (node/problem_report.py), and
 `listing` turns those into the list for one caller. `members`, `quotas` and `tokens` describe the problems. They do no
-I/O, and `kvstore status` also uses them for files, etcd and older nodes.
+I/O, and `kvstore status` also uses them for files, etcd and older nodes. `presentation` adds the fields that
+the console needs, with the help of `grouping` and `starts`.
 """

@@ -81,12 +81,16 @@ def _performance_problems(overview: members.Overview, facts: ClusterFacts) -> It
             )
 
 
+def permitted_ranges(permissions: PermissionSet, prefix: str) -> list[NameRange]:
+    """Return the keys under a prefix whose problems the holder of these permissions may see."""
+    return [names for each in KEY_PERMISSIONS for names in permissions.permitted_ranges(each, prefix.encode())]
+
+
 def _quota_problems(facts: ClusterFacts, permissions: PermissionSet) -> Iterator[StoreProblem]:
     covered = []
     for quota in facts.quotas:
-        prefix = quota.prefix.encode()
-        ranges = [names for each in KEY_PERMISSIONS for names in permissions.permitted_ranges(each, prefix)]
-        if NameRange(prefix) in ranges:
+        ranges = permitted_ranges(permissions, quota.prefix)
+        if NameRange(quota.prefix.encode()) in ranges:
             covered.append(quota)
         elif ranges and quota.is_full:
             yield ENCLOSING_QUOTA_FULL
@@ -130,8 +134,12 @@ def _old_secrets(facts: ClusterFacts, caller: Caller, now_ms: int) -> Iterator[S
             yield old_secret_problem(name, member, age_s, rfc3339(ends_ms))
 
 
+def last_backup_ms(facts: ClusterFacts) -> int:
+    return max((report.last_backup_ms for report in facts.reports.values()), default=0)
+
+
 def _store_problems(facts: ClusterFacts, now_ms: int) -> Iterator[StoreProblem]:
-    backup_ms = max((report.last_backup_ms for report in facts.reports.values()), default=0)
+    backup_ms = last_backup_ms(facts)
     if 0 < backup_ms < now_ms - BACKUP_AGE_MS_MAX:
         yield Kind.BACKUP_OVERDUE.problem(
             f"Backup overdue: the last one is {(now_ms - backup_ms) // HOUR_MS} hours old."

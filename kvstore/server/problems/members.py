@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator, Mapping
 from typing import Any
 
-from kvstore.cluster.membership.machines import shared_machine_warnings
+from kvstore.cluster.membership.machines import SHARED_MACHINE_ADVICE, describe_shared_machines
 from kvstore.cluster.model.placement import replica_set
 from kvstore.cluster.model.problems import StoreProblem
 from kvstore.server.problems.kinds import Kind
@@ -88,6 +88,5 @@ def _shared_machines(overview: Overview) -> Iterator[StoreProblem]:
         sets = (replica_set(number, zones, overview["n"]) for number in range(overview.get("partitions", 0)))
         placement = [[node_ids[name] for name in names] for names in sets]
     peers = {member["slot"]: member["peer"] for member in members if "peer" in member}
-    for warning in shared_machine_warnings(peers, placement):
-        cause, _, action = warning.partition(". ")
-        yield Kind.SHARED_MACHINE.problem(f"{cause}.", action)
+    if cause := describe_shared_machines(peers, placement):
+        yield Kind.SHARED_MACHINE.problem(cause, SHARED_MACHINE_ADVICE)

@@ -259,7 +259,7 @@ def _no_history() -> Problem:
 
 
 def _describe_setting(setting: PolicySetting) -> dict[str, Any]:
-    fields = {name: getattr(setting, name) for name in ("name", "unit", "minimum", "maximum", "description")}
+    fields = {name: getattr(setting, name) for name in ("name", "label", "unit", "minimum", "maximum", "description")}
     return fields | {"usage_field": f"{setting.name.removesuffix('_max')}_used" if setting.is_quota else None}
 
 

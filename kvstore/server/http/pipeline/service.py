@@ -21,6 +21,7 @@ from kvstore.server.member.cluster_operations import ClusterOperations, await_ou
 from kvstore.server.member.cluster_view import ClusterView
 from kvstore.server.metrics import Metrics
 from kvstore.server.problems.collector import ProblemCollector
+from kvstore.server.problems.presentation import ProblemPresenter
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,6 +49,7 @@ class HttpService:
     budget: ValueBudget
     change_ids: ChangeIds
     problems: ProblemCollector
+    problem_presenter: ProblemPresenter
 
     async def read_strongly(self, key: bytes, timeout_s: float) -> object:
         """Read a key from a majority of its replicas. Return a ReadOk, or else the failure."""

@@ -21,7 +21,6 @@ from kvstore.server.http.responses.response import Response, json_response
 from kvstore.server.member.cluster_operations import Unreachable
 from kvstore.server.member.cluster_view import ClusterView
 from kvstore.server.metrics import CONTENT_TYPE
-from kvstore.server.problems.listing import list_problems
 from kvstore.server.stats.recent_traffic import cluster_traffic
 from kvstore.storage.ballot import version_text
 from kvstore.storage.keyspace import partition_of
@@ -72,7 +71,7 @@ async def overview(context: RequestContext) -> Response:
     context.exclude_from_latency()  # Waiting for a hung member does not show that this node is overloaded.
     facts = await service.problems.collect()
     fields = to_builtins(describe_cluster(service))
-    problems = list_problems(fields, facts, context.caller, service.wall_ms())
+    problems = service.problem_presenter.present(fields, facts, context.caller, service.wall_ms())
     return json_response(
         fields | {"problems": problems, "promoted": facts.is_promoted, "reported_by": [*facts.reports]}
     )
