@@ -55,6 +55,6 @@ def test_server_uses_every_kind_of_problem() -> None:
     assert set(re.findall(r"\bKind\.([A-Z_]+)", source)) == Kind.__members__.keys()
 
 
-def test_guide_names_every_kind_and_every_alert_without_a_counterpart() -> None:
-    guide = (ROOT / "docs/guides/monitoring.md").read_text("utf-8")
-    assert [name for name in (*(kind.label for kind in Kind), *REASONS) if f"`{name}`" not in guide] == []
+def test_manual_names_every_kind_and_every_alert_without_a_counterpart() -> None:
+    page = (ROOT / "docs/advanced/health.md").read_text("utf-8")
+    assert [name for name in (*(kind.label for kind in Kind), *REASONS) if f"`{name}`" not in page] == []
