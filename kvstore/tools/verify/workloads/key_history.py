@@ -148,7 +148,7 @@ def planned_state(
 
 def _skip_reason(error: KvstoreError | None) -> str:
     if isinstance(error, NotAllowed):
-        return "the token lacks admin:verify/, which is needed to set a policy"
+        return "the token lacks admin on the prefix, such as admin:verify/, which is needed to set a policy"
     detail = "invalid response" if error is None else error.detail.rstrip(".")
     return f"{'not supported by the store' if isinstance(error, Unsupported) else 'cannot set a policy'} ({detail})"
 
