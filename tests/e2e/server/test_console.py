@@ -78,7 +78,7 @@ def test_limited_token_sees_only_its_keys_as_escaped_text_until_it_is_revoked(
     assert "Basic" not in rejection.value.all_headers()["www-authenticate"]
     expect(page.get_by_role("alert")).to_contain_text("invalid, revoked or expired")
     sign_in(page, token)
-    expect(card(page, "Locks: permission denied")).to_be_visible()
+    expect(page.get_by_role("heading", name="Overview")).to_be_visible()
     assert token not in page.url + json.dumps(page.context.storage_state())
 
     for key, shown in {
@@ -371,7 +371,7 @@ def test_history_is_paginated_and_explains_what_is_not_possible(page: Page, clus
     page.goto("/ui#history?key=app/binary")
     expect(card(page, "No history")).to_contain_text("policy")
     page.goto("/ui#history?key=secret")
-    expect(card(page, "Cannot read the history")).to_contain_text("Permission denied")
+    expect(page.get_by_text("Your token does not cover this page")).to_be_visible()
 
     keep_history(cluster, "paged/", value_bytes_max=1)
     click(page, "Sign out")
@@ -383,6 +383,7 @@ def test_history_is_paginated_and_explains_what_is_not_possible(page: Page, clus
     page.get_by_label("Key", exact=True).fill("paged/a")
     page.get_by_label("Value").fill("1")
     click(page, "Write weak")
+    click(page, "Overwrite the key")
     expect(page.locator("tbody tr").first).to_contain_text(re.compile("failed.*history"))
 
 
@@ -515,7 +516,7 @@ def test_overview_shows_a_slow_node_a_stuck_lock_and_a_stale_replica(page: Page,
         expect(card(page, "1 lock may be stuck")).to_contain_text(f"nightly has been held by {MARKUP}")
         expect(page.get_by_role("link", name="price")).to_be_focused()
         follow(page, "nightly")
-        expect(card(page, "nightly").locator("tbody tr")).to_contain_text([MARKUP, "1. worker-8"])
+        expect(page.locator("tbody td")).to_contain_text(["nightly may be stuck", MARKUP, "worker-8"])
 
         call_as_root(cluster, "PUT", "/v1/locks/nightly", {"token": token})
         follow(page, "Overview")
@@ -560,7 +561,7 @@ def test_consistency_page_shows_which_levels_work_during_a_partition(page: Page,
     cluster.heal()
     cluster.cut(["n3"], ["n1", "n2"])
     follow(page, "Overview")
-    expect(card(page, "n3 is")).to_contain_text("The cluster still serves all keys. No more nodes may fail.")
+    expect(card(page, "Member down: n3")).to_contain_text("The cluster still serves all keys. No more nodes may fail.")
     expect(page.get_by_text("The charts do not include n3,")).to_be_visible()
     cluster.heal()
     put(cluster, "console/try", b"the same everywhere")
@@ -591,7 +592,7 @@ def test_overview_names_a_sick_member_and_the_cause(browser: Browser, tmp_path: 
         page = context.new_page()
         page.goto(nodes.url("n1", "/ui"))
         nodes.disks["n2"].hang()
-        expect(card(page, "Sick member")).to_contain_text("n2 is sick and has stepped aside as primary (hung disk")
+        expect(card(page, ": n2")).to_contain_text(re.compile(r"Sick member: n2.*Stepped aside as primary \(hung disk"))
         nodes.disks["n2"].heal()
 
 

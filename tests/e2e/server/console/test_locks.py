@@ -57,7 +57,7 @@ def test_lock_is_taken_only_from_the_holder_that_the_confirmation_names(
     assert fences(cluster, name) == [second]
 
     break_lock(page, name, MARKUP)
-    expect(card(page, name)).to_be_hidden()
+    expect(page.locator("tr", has_text=name)).to_be_hidden()
     expect(page.get_by_role("status")).to_be_focused()
     assert fences(cluster, name) == []
 
@@ -94,7 +94,7 @@ def test_breaking_needs_the_admin_permission_and_no_other(page: Page, cluster: C
     for name in ("app/job", "apple"):
         acquire(cluster, name, "worker")
     open_locks(page, create_token(cluster, "viewer", "lock", "admin:app"))
-    expect(card(page, "apple")).to_be_visible()
+    expect(page.locator("tr", has_text="apple")).to_be_visible()
     expect(page.get_by_role("button", name="Break")).to_have_accessible_name("Break app/job, held by worker")
     click(page, "Sign out")
     sign_in(page, create_token(cluster, "only-admin", "admin:app"))

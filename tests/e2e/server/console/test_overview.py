@@ -9,6 +9,7 @@ import pytest
 from playwright.sync_api import Page, expect
 
 import kvstore
+from kvstore.server.problems.kinds import Kind
 from tests.support.cli_runner import Cli
 from tests.support.cluster_harness import ClusterHarness, wait_until
 from tests.support.console import (
@@ -48,26 +49,28 @@ def test_overview_shows_the_problems_of_status_until_they_are_mended(
     cli = Cli([cluster.url("n2")], {"KVSTORE_TOKEN": admin_token})
     assert cli("put", f"{PREFIX}a", "v").code == 0
     sign_in(page, admin_token)
-    expect(card(page, "Quota full")).to_contain_text(PREFIX)
+    expect(card(page, "Quota full").filter(has_text=PREFIX)).to_be_visible()
     expect(card(page, "Old secret in use")).to_contain_text("kvstore token extend team-app")
     problems = cli("status").json()["problems"]
     for kind in ("quota-full", "member-down", "promoted"):
         problem = next(each for each in problems if each["kind"] == kind)
-        expect(card(page, problem["title"])).to_contain_text(problem["cause"] + problem["action"].replace("`", ""))
-    assert ("payroll" in card(page, "Quota full").inner_text()) == (admin_token == ROOT_TOKEN)
+        shown = card(page, problem["title"]).filter(has_text=problem["cause"].partition(": ")[2])
+        expect(shown).to_contain_text(problem["action"].replace("`", ""))
+        assert shown.inner_text().count(problem["title"]) == 1
+    assert ("payroll" in page.locator("main").inner_text()) == (admin_token == ROOT_TOKEN)
     assert_fits_window(page)
 
     (link := page.get_by_role("link", name="Show the token")).focus()
     assert cli("delete", f"{PREFIX}a").code == 0
-    expect(page.get_by_role("listitem").filter(has_text=PREFIX)).to_have_count(0)
+    expect(card(page, "Quota full").filter(has_text=PREFIX)).to_have_count(0)
     expect(link).to_be_focused()
 
 
 def test_failure_tolerance_counts_only_the_members_that_a_quorum_can_rely_on(page: Page) -> None:
-    def describe(links: tuple[str, ...] = (), **kinds: str) -> str:
+    def describe(links: tuple[str, ...] = (), **kinds: Kind) -> str:
         members = [{"name": name, "state": "alive", "unfit": []} for name in ("n1", "n2", "n3")]
         broken = [dict(zip(("source", "target"), link.split(">"), strict=True)) for link in links]
-        problems = [{"member": name, "kind": kind} for name, kind in kinds.items()]
+        problems = [{"member": name, "affects_replica": kind.affects_replica} for name, kind in kinds.items()]
         script = """async ([cluster, problems]) =>
             (await (await import('/ui/availability.js')).availability(cluster, problems)).text.textContent"""
         return page.evaluate(script, [{"members": members, "broken_links": broken}, problems])
@@ -75,7 +78,7 @@ def test_failure_tolerance_counts_only_the_members_that_a_quorum_can_rely_on(pag
     sign_in(page)
     expect(page.get_by_text("may fail")).to_be_visible()  # The end of a sign-in cancels the requests in progress.
     no_reserve = "The cluster still serves all keys. No more nodes may fail."
-    assert describe(n2="files-set-aside") == "1 node may fail without causing an outage."
-    assert describe(n2="disk-reads-fail") == describe(n2="list-incomplete") == no_reserve
+    assert describe(n2=Kind.FILES_SET_ASIDE) == "1 node may fail without causing an outage."
+    assert describe(n2=Kind.DISK_READS_FAIL) == describe(n2=Kind.LIST_INCOMPLETE) == no_reserve
     assert describe(links=("n1>n2", "n2>n1")) == no_reserve
-    assert describe(n1="corrupt-records", n2="corrupt-records").startswith("Some keys may lack a quorum")
+    assert describe(n1=Kind.CORRUPT_RECORDS, n2=Kind.CORRUPT_RECORDS).startswith("Some keys may lack a quorum")

@@ -29,6 +29,8 @@ from tests.support.http_client import kv_path, until_ok
 from tests.support.relay import Relay, http_error
 from tests.support.tokens import ROOT_TOKEN
 
+LABELS = {"prefix": "Prefix", **{setting.name: setting.label for setting in SETTINGS}}
+
 
 @pytest.fixture(autouse=True)
 def all_members_and_no_policies(cluster: ClusterHarness) -> None:
@@ -63,8 +65,8 @@ def action(page: Page, prefix: str, name: str) -> Locator:
 
 
 def save(page: Page, **texts: str) -> None:
-    for label, text in texts.items():
-        page.get_by_label(label, exact=True).fill(text)
+    for name, text in texts.items():
+        page.get_by_role("dialog").get_by_label(LABELS.get(name, name), exact=True).fill(text)
     click(page, "Save")
 
 
@@ -78,9 +80,9 @@ def test_policy_is_created_changed_and_removed(page: Page, cluster: ClusterHarne
     prefix = f"team/{admin_token == ROOT_TOKEN}/{MARKUP}?#%+&"
     open_policies(page, admin_token)
     click(page, "New policy")
-    expect(page.locator("dialog label")).to_have_text(["Prefix", *(setting.name for setting in SETTINGS)])
-    save(page, Prefix=prefix, keep_versions="9", keep_for="30", value_bytes_max="1.5kib", bytes_max=str(2**52 - 1))
-    expect(page.get_by_role("alert")).to_contain_text("keep_for must be a number with a unit")
+    expect(page.locator("dialog label")).to_have_text([*LABELS.values()])
+    save(page, prefix=prefix, keep_versions="9", keep_for="30", value_bytes_max="1.5kib", bytes_max=str(2**52 - 1))
+    expect(page.get_by_role("alert")).to_contain_text("Time to keep versions must be a number with a unit")
     save(page, keep_for="86400001ms")
     expect_success(page)
 
@@ -111,9 +113,9 @@ def test_question_covers_a_hidden_parent_and_is_repeated_if_that_changes(page: P
     change(cluster, "org/", keep_versions=20)
     open_policies(page, create_token(cluster, "child", "admin:org/child"))
     click(page, "New policy")
-    save(page, Prefix="org/child", keep_versions="5")
+    save(page, prefix="org/child", keep_versions="5")
     expect(page.get_by_role("alert")).to_contain_text("must start with org/child/")
-    save(page, Prefix="org/child/")
+    save(page, prefix="org/child/")
     expect(page.get_by_role("alertdialog")).to_contain_text("now keeps 20 versions")
     change(cluster, "org/", keep_versions=50)
     click(page, "Keep less history")
@@ -140,7 +142,7 @@ def test_concurrent_changes_keep_the_focus_and_are_not_overwritten(page: Page, c
     page.keyboard.press("Escape")
     expect(action(page, "b/", "Edit")).to_be_focused()
     click(page, "New policy")
-    save(page, Prefix="b/", keys_max="7")
+    save(page, prefix="b/", keys_max="7")
     expect(page.get_by_role("alert")).to_contain_text("already exists")
     assert stored(cluster)["b/"] == {"keys_max": 50}
     save(page)
@@ -176,14 +178,14 @@ def test_lost_response_is_unknown_until_a_repetition_succeeds(
 def test_form_has_a_field_for_a_setting_of_a_later_release(page: Page) -> None:
     def add_setting(route) -> None:
         listing = route.fetch().json()
-        listing["settings"].append(listing["settings"][1] | {"name": "ttl_max"})
+        listing["settings"].append(listing["settings"][1] | {"name": "ttl_max", "label": "Lifetime"})
         route.fulfill(json=listing)
 
     page.route(re.compile(r"/v1/policies\?details"), add_setting)
     open_policies(page)
     click(page, "New policy")
     with page.expect_request(lambda request: request.method == "PATCH"):
-        save(page, ttl_max="1.5h")
+        save(page, Lifetime="1.5h")
     expect(card(page, "The policy was not saved")).to_contain_text("ttl_max")
     page.unroute_all(behavior="wait")
 
@@ -194,16 +196,16 @@ def test_quota_that_refuses_writes_below_its_limit_is_marked(page: Page, cluster
     until_ok(lambda: call_as_root(cluster, "PUT", kv_path("small/a"), bytes(600)))
     assert call_as_root(cluster, "PUT", kv_path("small/b"), bytes(600)).json()["code"] == "quota-exceeded"
     open_policies(page)
-    expect(page.get_by_text("refuses writes", exact=True)).to_be_visible()
+    expect(page.get_by_text("Quota full", exact=True)).to_be_visible()
     change(cluster, "small/", bytes_max=10_000)
-    expect(page.get_by_text("refuses writes", exact=True)).to_be_hidden()
+    expect(page.get_by_text("Quota full", exact=True)).to_be_hidden()
 
 
 @pytest.mark.extended
 def test_page_is_offered_only_to_administrators(page: Page, cluster: ClusterHarness) -> None:
     sign_in(page, create_token(cluster, "reader", "read:"))
     page.goto("/ui#policies")
-    expect(card(page, "Policies: permission denied")).to_be_visible()
+    expect(page.get_by_text("Your token does not cover this page")).to_be_visible()
     expect(page.get_by_role("link", name="Policies")).to_be_hidden()
     expect(page.get_by_role("button", name="New policy")).to_be_hidden()
 
@@ -231,7 +233,7 @@ def test_policies_can_be_changed_with_a_member_down(page: Page, cluster: Cluster
     cluster.kill("n3")
     open_policies(page, admin_token)
     expect(card(page, "n3 cannot be reached")).to_be_visible()
-    expect(page.get_by_text("1 of 1 keys full")).to_be_visible()
+    expect(page.locator("td", has_text="1 of 1 keys")).to_contain_text("Quota full")
 
     action(page, "team/history/", "Edit").press("Enter")
     save(page, keep_versions="6")
@@ -260,7 +262,7 @@ def test_change_that_is_not_in_force_yet_is_reported_as_stored(page: Page, clust
     open_policies(page)
     click(page, "New policy")
     page.route(re.compile("accept_loss"), shorten_timeout, times=1)
-    save(page, Prefix="missed/", keep_versions="5")
+    save(page, prefix="missed/", keep_versions="5")
     expect(card(page, "Outcome unknown")).to_contain_text("is stored, but may not be in force yet on n3")
     assert stored(cluster) == {"missed/": {"keep_versions": 5}}
     cluster.kill("n2")
@@ -284,5 +286,5 @@ def test_page_works_with_the_most_policies_and_the_longest_prefixes(page: Page, 
     click(page, "Filter")
     expect(page.locator("tbody tr")).to_have_count(1)
     click(page, "New policy")
-    save(page, Prefix="one-more/", keys_max="5")
+    save(page, prefix="one-more/", keys_max="5")
     expect(page.get_by_role("alert")).to_contain_text(f"already has {POLICIES_MAX} policies")

@@ -100,6 +100,10 @@ def test_token_is_created_extended_rotated_and_revoked(
     assert (works(cluster, first), works(cluster, second)) == (True, True)
     expect(row).to_contain_text("An old secret works until")
     submit(page, f"Extend {name}", grace="0", lifetime="30d")
+    expect(page.get_by_role("alertdialog")).to_contain_text(
+        re.compile("expire in 30 d.*old secrets stop working at once")
+    )
+    click(page, "Extend token anyway")
     expect(page.get_by_role("status")).to_contain_text("Lifetime shortened")
     assert (works(cluster, first), works(cluster, second)) == (False, True)
 
@@ -121,6 +125,7 @@ def test_own_token_is_rotated_without_losing_the_secret_and_revoked_after_a_warn
     open_tokens(page, create_token(cluster, name, "admin:own/"))
     with page.expect_response(lambda response: response.status == 401):
         submit(page, f"Rotate {name}", grace="0")
+        click(page, "Rotate token anyway")
     secret = shown_secret(page)
     click(page, "Done")
     assert_gone(page, secret)
@@ -158,6 +163,8 @@ def test_lost_response_is_an_unknown_outcome(
     def lose_response(opener: str, advice: str, **fields: str) -> None:
         relay.fail_after_write(response)
         submit(page, opener, **fields)
+        if "grace" in fields:
+            click(page, "Rotate token anyway")
         expect(page.get_by_role("alert")).to_contain_text(re.compile(f"Outcome unknown.*{advice}"))
         click(page, "Cancel")
 
@@ -221,7 +228,7 @@ def test_page_offers_only_what_the_token_allows(page: Page, cluster: ClusterHarn
     click(page, "Cancel")
     click(page, "Sign out")
     sign_in(page, reader)
-    expect(page.get_by_text("Managing tokens needs the admin permission")).to_be_visible()
+    expect(page.get_by_text("Your token does not cover this page")).to_be_visible()
     expect(page.get_by_role("link", name="Tokens")).to_be_hidden()
 
 
@@ -239,6 +246,10 @@ def test_thousands_of_tokens_are_paginated_and_searched(page: Page, cluster: Clu
     expect(rows.first).to_contain_text("t0049")
     page.keyboard.press("Enter")
     expect(rows.first).to_contain_text("t0099")
+    click(page, "Name")
+    click(page, "Name")
+    expect(rows.first).to_contain_text("t4999")
+    expect(page.get_by_text("The order covers all pages.")).to_be_visible()
     page.get_by_label("Name or permission").fill("t4999")
     page.keyboard.press("Enter")
     expect(rows).to_have_text([re.compile("t4999")])

@@ -29,6 +29,16 @@ export function cancelReads() {
   pageReads = new AbortController();
 }
 
+/** Wrap a read so that concurrent calls from one page share it. A read of an earlier page has been cancelled. */
+export function shared(read) {
+  const pending = new WeakMap();
+  return () => {
+    const page = pageReads;
+    if (!pending.has(page)) pending.set(page, read().finally(() => pending.delete(page)));
+    return pending.get(page);
+  };
+}
+
 let signOutDelay = Promise.resolve();
 
 /** Keep a rejected token from signing the user out until a promise resolves, as that would erase a new secret. */
@@ -113,22 +123,4 @@ export async function readJson(response) {
   return response.text().then(parseJson).catch(() => {
     throw new Problem(0, `Connection failed: the response from ${location.host} is incomplete.`);
   });
-}
-
-/** Return true if the caller has a permission for a key or a lock name. */
-export const may = (caller, permission, key) =>
-  permittedPrefixes(caller, permission).includes(key) ||
-  coveredPrefixes(caller, permission).some((prefix) => key.startsWith(prefix));
-
-/** Return the prefixes under which a permission covers every key. One for `app` covers `app/`, but not `apple`. */
-export const coveredPrefixes = (caller, permission) =>
-  permittedPrefixes(caller, permission).map((prefix) => prefix.replace(/[\p{L}\p{N}\p{M}]$/u, "$&/"));
-
-export const isAdmin = (caller) => may(caller, "admin", "");
-export const administersAny = (caller) => permittedPrefixes(caller, "admin").length > 0;
-
-/** Return the key prefixes for which the caller, as described by /v1/whoami, has a permission. */
-export function permittedPrefixes(caller, permission) {
-  const label = `${permission}:`;
-  return caller.allow.filter((grant) => grant.startsWith(label)).map((grant) => grant.slice(label.length));
 }

@@ -6,20 +6,6 @@ import { count, number } from "./format.js";
 import { fetchProblems } from "./problems.js";
 
 const NAMES_MAX = 8;
-/** A member with one of these problems may be unable to serve some keys, even if its last heartbeat was healthy. */
-const REPLICA_PROBLEMS = new Set([
-  "clock-skew",
-  "corrupt-records",
-  "data-lost",
-  "disk-full",
-  "disk-reads-fail",
-  "list-incomplete",
-  "log-in-doubt",
-  "member-down",
-  "member-not-ready",
-  "no-quorum",
-  "writes-stuck",
-]);
 
 export const isReachable = ({ state }) => state !== "down" && state !== "suspect";
 
@@ -48,7 +34,7 @@ export function assess(partitions, available) {
 /** Return the available members that a quorum can rely on if another node fails, which may be a link's relay. */
 function reliableAmong(available, problems, brokenLinks) {
   const reliable = new Set(available);
-  for (const { kind, member } of problems) if (REPLICA_PROBLEMS.has(kind)) reliable.delete(member);
+  for (const problem of problems) if (problem.affects_replica) reliable.delete(problem.member);
   for (const { source, target } of brokenLinks) if (reliable.has(source)) reliable.delete(target);
   return reliable;
 }

@@ -4,7 +4,8 @@
 import { Problem, timeout, write } from "./api.js";
 import { changeDialog } from "./change-dialog.js";
 import { exclusive } from "./dialog.js";
-import { alertCard, button, card, field, form, h, input, keyName, literal, p, statusCard, table } from "./dom.js";
+import { alertCard, card, destructiveButton, field, form, h, input, keyName, literal, p, statusCard } from "./dom.js";
+import { table } from "./dom.js";
 
 const describe = ({ owner, fence }) => [literal(owner), ` (fencing token ${fence})`];
 
@@ -33,7 +34,7 @@ export function breakButton({ name, permits = 1, holders }, holder, show) {
     });
     if (outcome) show(outcome);
   };
-  return Object.assign(button("Break", confirm), { ariaLabel: `Break ${name}, held by ${holder.owner}` });
+  return Object.assign(destructiveButton("Break", confirm), { ariaLabel: `Break ${name}, held by ${holder.owner}` });
 }
 
 function outcomeCard(holder, { name, broken, holders }) {
@@ -60,7 +61,7 @@ export function holderLookup(show) {
     }
   });
   return [
-    p("Listing locks needs the lock permission. To break a lock for which you have only admin, enter its full name."),
+    p("Your token can break locks that it cannot list. Enter the full name of one to see its holders."),
     form(find, field("Lock to break", name), h("button", {}, "Find holders")),
   ];
 }

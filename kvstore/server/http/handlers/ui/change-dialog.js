@@ -1,20 +1,23 @@
 // A dialog that sends one change, and stays open if the change fails.
 
 import { postponeSignOut, token } from "./api.js";
-import { failureCard, openDialog, whenClosed } from "./dialog.js";
+import { confirmAction, failureCard, openDialog, whenClosed } from "./dialog.js";
 import { button, form, h, note, p, row } from "./dom.js";
 
 /**
  * Resolve to the result of `report`, or to undefined if the dialog is closed without a successful change.
  * `send` gets the form's non-empty fields by name, and `report` gets its result after the dialog has closed.
+ * `findHarms` gets the same fields, and returns paragraphs. If there are any, they are shown below `question` first.
  */
-export async function changeDialog({ title, body, action, isDestructive = false, ifUnknown, send, report }) {
+export async function changeDialog(options) {
+  const { title, body, action, isDestructive = false, ifUnknown, question, findHarms, send, report } = options;
   const session = token.get();
   const content = h("div", {}, body);
   const progress = h("div", {});
   const cancel = button("Cancel", () => isSending || dialog.close());
   const confirm = h("button", { className: isDestructive ? "danger" : "primary" }, action);
-  const fields = Object.assign(form(submit, content, progress, row(confirm, cancel)), { className: "editor" });
+  const actions = isDestructive ? row(cancel, confirm) : row(confirm, cancel);
+  const fields = Object.assign(form(submit, content, progress, actions), { className: "editor" });
   const dialog = openDialog(title, fields);
   let isSending = false;
   let attempt;
@@ -27,21 +30,41 @@ export async function changeDialog({ title, body, action, isDestructive = false,
   }
 
   async function sendAndReport() {
-    const values = [...new FormData(fields)].map(([name, value]) => [name, value.trim()]);
+    const entries = [...new FormData(fields)].map(([name, value]) => [name, value.trim()]);
+    const values = Object.fromEntries(entries.filter(([, value]) => value));
     isSending = true;
-    progress.replaceChildren(note("Sending…"));
     try {
-      const response = await send(Object.fromEntries(values.filter(([, value]) => value)));
+      if (findHarms && !(await isAccepted(values))) {
+        isSending = false;
+        return progress.replaceChildren();
+      }
+      progress.replaceChildren(note("Sending…"));
+      const response = await send(values);
       dialog.close();
       await dismissed;
       if (session === token.get()) return report(response);
     } catch (problem) {
       isSending = false;
+      problem.message = withLabel(problem);
       if (problem.isUnknown) unknown = problem;
       const failure = failureCard(`${action} failed`, unknown ?? problem, ifUnknown);
       if (unknown && unknown !== problem) failure.append(p(`A later attempt failed. ${problem.message}`));
       if (session === token.get()) await showFailure(failure);
     }
+  }
+
+  async function isAccepted(values) {
+    progress.replaceChildren(note("Checking…"));
+    const harms = await findHarms(values);
+    progress.replaceChildren();
+    if (!harms.length) return session === token.get();
+    return dialog.open && confirmAction(question, `${action} anyway`, harms);
+  }
+
+  /** Return the node's message, with the label of a rejected field in place of its name in the API. */
+  function withLabel({ message, fields: { parameter } = {} }) {
+    const label = parameter && fields.elements.namedItem(parameter)?.labels[0].firstChild.textContent;
+    return label ? message.replace(`Invalid ${parameter}:`, `Invalid ${label.toLowerCase()}:`) : message;
   }
 
   async function showFailure(failure) {

@@ -1,40 +1,33 @@
 // Shows a membership change. Administrators see its progress, and other callers see only how many partitions move.
 
-import { get, isAdmin } from "./api.js";
-import { badge, card, code, h, note, p } from "./dom.js";
+import { get } from "./api.js";
+import { badge, card, h, note, p } from "./dom.js";
 import { count, percent, size } from "./format.js";
+import { isAdmin } from "./permissions.js";
+import { fetchProblems, nextStep } from "./problems.js";
 
 const COMMIT_PHASES = ["admitting", "joint", "streaming", "switched", "done"];
 const ABORT_PHASES = ["returning", "aborted"];
 const IDLE_STATES = ["none", "done", "aborted"];
 
-/** Return a card for the membership change in progress, or false if there is none. */
-export async function changeInProgress(caller) {
-  if (!isAdmin(caller)) return summaryCard();
+/** Return an administrator's card for the membership change in progress, or false if there is none. */
+export async function changeInProgress() {
   const progress = await get("/v1/cluster/progress");
   return !IDLE_STATES.includes(progress.state) && progressCard(progress);
 }
 
 /** Show the current membership change or the result of the last one, and the nodes that are waiting to join. */
 export async function latestChange(caller) {
-  const { candidates, members } = await get("/v1/cluster");
+  const waiting = (await fetchProblems()).filter(({ kind }) => kind === "waiting-to-join");
   const progress = isAdmin(caller) && (await get("/v1/cluster/progress"));
   const change = progress ? progress.state !== "none" && progressCard(progress) : await summaryCard();
-  return [change || note("No membership change is in progress."), waitingToJoin(candidates, members)];
-}
-
-/** Name the nodes that are waiting to join, each with the command that admits it. */
-function waitingToJoin(candidates, members) {
-  const down = members.filter(({ state }) => state === "down");
-  const replace = (name) => code(`kvstore cluster replace ${down.length === 1 ? down[0].name : "MEMBER"} ${name}`);
-  return candidates.map(({ name }) =>
-    p(`${name} is waiting to join: `, code(`kvstore cluster join ${name}`), down.length > 0 && [" or ", replace(name)]),
-  );
+  const admissions = waiting.map((problem) => p(problem.detail, " ", nextStep(problem)));
+  return [change || note("No membership change is in progress."), admissions];
 }
 
 async function summaryCard() {
   const { moving } = await get("/v1/cluster");
-  const body = [p(`Moving ${count(moving.length, "partition")}.`), note("Only an admin token can see progress.")];
+  const body = p(`Moving ${count(moving.length, "partition")}.`);
   return moving.length > 0 && card("warn", "Membership change in progress", body);
 }
 

@@ -2,9 +2,10 @@
 
 import { get } from "./api.js";
 import { card, cards, h, note } from "./dom.js";
-import { count, millis, number } from "./format.js";
+import { clockTime, count, millis, number } from "./format.js";
 
 const PERIOD_S = 900;
+const TICK_S = 300;
 
 function svg(tag, attributes, ...children) {
   const element = document.createElementNS("http://www.w3.org/2000/svg", tag);
@@ -51,15 +52,23 @@ function chart({ points, now_s: nowS, interval_s: intervalS }, fields, format) {
   };
   const tooltip = (point) => {
     const values = fields.map((field) => (point[field] === null ? "–" : format(point[field])));
-    const text = `${new Date(point.start_s * 1000).toLocaleTimeString()}: ${values.toReversed().join(", ")}`;
+    const text = `${clockTime(point.start_s)} UTC: ${values.toReversed().join(", ")}`;
     return svg("rect", { x: x(point), width: intervalS, height: 100 }, svg("title", {}, text));
+  };
+  const lastTickS = Math.floor(nowS / TICK_S) * TICK_S;
+  const ticks = Array.from({ length: PERIOD_S / TICK_S }, (_, index) => lastTickS - index * TICK_S).reverse();
+  const gridLine = (unixS) => svg("line", { x1: x({ start_s: unixS }), x2: x({ start_s: unixS }), y2: 100 });
+  const tickLabel = (unixS) => {
+    const label = h("time", {}, clockTime(unixS).slice(0, 5));
+    label.style.left = `${(100 * x({ start_s: unixS })) / PERIOD_S}%`;
+    return label;
   };
   const frame = { viewBox: `0 0 ${PERIOD_S} 100`, preserveAspectRatio: "none", "aria-hidden": true };
   return h(
     "div",
     { className: "chart" },
-    h("small", {}, format(maximum)),
-    svg("svg", frame, ...fields.map(line), ...points.map(tooltip)),
-    h("small", {}, h("span", {}, "15 min ago"), h("span", {}, "now")),
+    h("small", {}, h("span", {}, format(maximum)), h("span", {}, "UTC")),
+    svg("svg", frame, ...ticks.map(gridLine), ...fields.map(line), ...points.map(tooltip)),
+    h("small", { className: "axis" }, ticks.map(tickLabel)),
   );
 }

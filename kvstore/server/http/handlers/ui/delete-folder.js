@@ -1,7 +1,7 @@
 // The page that deletes all keys of a folder and its subfolders, after a confirmation.
 
 import { get, remove, timeout } from "./api.js";
-import { alertCard, button, code, h, keyName, note, p, pageUrl, row, statusCard } from "./dom.js";
+import { alertCard, button, code, confirmRow, h, keyName, note, p, pageUrl, row, statusCard } from "./dom.js";
 import { breadcrumbs } from "./folders.js";
 import { count } from "./format.js";
 
@@ -33,7 +33,7 @@ export function deleteFolderPage({ prefix = "" }) {
     try {
       const total = await sumOverFolder(get, "/v1/count", "count", (keys) => `Counting: ${keys} so far…`);
       if (!total) return show(statusCard("The folder has no keys."));
-      const actions = row(button(`Delete ${count(total, "key")}`, deleteAll, "danger"), button("Cancel", back));
+      const actions = confirmRow(`Delete ${count(total, "key")}`, deleteAll, back);
       const scope = p("This deletes every key that starts with ", keyName(prefix), ", including any added meanwhile.");
       show(alertCard(`Delete ${count(total, "key")}?`, scope, await describeHistory(prefix), actions));
     } catch (problem) {

@@ -1,6 +1,6 @@
 // Modal dialogs, and the other parts that the pages which change something have in common.
 
-import { alertCard, button, h, heading, p, row } from "./dom.js";
+import { alertCard, confirmRow, h, heading, p } from "./dom.js";
 
 /** Open and return a modal dialog. Closing it removes it from the page, and returns the focus to where it was. */
 export function openDialog(title, ...body) {
@@ -31,8 +31,9 @@ export function closeDialogs() {
 /** Ask before a destructive action, and resolve to true if the user confirms it. The focus starts on Cancel. */
 export function confirmAction(title, actionLabel, ...body) {
   const question = h("div", {}, body);
-  const cancel = Object.assign(button("Cancel", () => dialog.close()), { autofocus: true });
-  const dialog = openDialog(title, question, row(button(actionLabel, () => dialog.close("yes"), "danger"), cancel));
+  const actions = confirmRow(actionLabel, () => dialog.close("yes"), () => dialog.close());
+  actions.firstChild.autofocus = true;
+  const dialog = openDialog(title, question, actions);
   Object.assign(dialog, { role: "alertdialog", ariaDescription: question.textContent });
   return whenClosed(dialog).then(() => dialog.returnValue === "yes");
 }

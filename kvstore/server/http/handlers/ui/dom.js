@@ -14,6 +14,11 @@ export const note = (...children) => h("p", { className: "quiet" }, children);
 export const cards = (...children) => h("div", { className: "cards" }, children);
 export const row = (...children) => h("div", { className: "row" }, children);
 export const button = (label, onclick, className = "") => h("button", { type: "button", onclick, className }, label);
+/** Create a button that leads to a deletion or a similar loss. It must come last in its row. */
+export const destructiveButton = (label, onclick) => button(label, onclick, "destructive");
+/** Create the row that ends a question: Cancel, and apart from it the button that does the damage. */
+export const confirmRow = (label, onconfirm, oncancel) =>
+  row(button("Cancel", oncancel), button(label, onconfirm, "danger"));
 export const field = (label, input) => h("label", { className: "field" }, label, input);
 export const input = (properties) => h("input", { autocapitalize: "off", spellcheck: false, ...properties });
 

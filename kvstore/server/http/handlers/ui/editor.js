@@ -1,7 +1,8 @@
 // The form that creates or edits a key. A failed save leaves the form as it is, so the user's text is never lost.
 
+import { confirmAction } from "./dialog.js";
 import { alertCard, button, field, h, input, note, p, row } from "./dom.js";
-import { expiry, size } from "./format.js";
+import { duration, expiry, parseSeconds, size } from "./format.js";
 import { readKey, writeIfUnchanged } from "./store.js";
 import { editableForm, formatJson, isJsonDocument, jsonError, textOf, toBase64, valueView } from "./value.js";
 
@@ -40,7 +41,9 @@ export function editor(key, entry) {
   const save = async (target, base) => {
     const isUntouched = entry && !value.isChanged() && type.value === entry.content_type && !ttl.isChanged();
     if (!isUntouched && !(await writeIfUnchanged(target, base, operation(base)))) {
-      const current = await readKey(target);
+      const current = await readKey(target).catch((problem) => {
+        throw problem.status === 403 ? new Error("Conflict: the key already exists. Nothing was saved.") : problem;
+      });
       const overwrite = () => save(targetKey(), targetKey() === target ? current : null);
       return feedback.replaceChildren(conflictCard(entry, current, () => attempt(overwrite)));
     }
@@ -57,8 +60,10 @@ export function editor(key, entry) {
     controls.disabled = false;
     feedback.firstChild?.focus();
   };
-  const onsubmit = (event) => {
+  const onsubmit = async (event) => {
     event.preventDefault();
+    const harm = ttl.describeHarm();
+    if (harm && !(await confirmAction("Let the key expire sooner?", "Shorten its life", p(harm)))) return;
     attempt(() => save(targetKey(), entry));
   };
   const finish = (detail) => {
@@ -148,7 +153,13 @@ function expiryField(entry) {
     }
     return { keep_ttl: mode.value === "keep" };
   };
-  return { element: [field("Expiry", mode), timeField], isChanged: () => mode.value !== "keep", fields };
+  const describeHarm = () => {
+    const seconds = entry && mode.value === "after" ? parseSeconds(fields(entry).ttl) : NaN;
+    if (!(seconds > 0 && seconds < (entry.expires_in ?? Infinity))) return null;
+    const before = "expires_in" in entry ? `expires ${expiry(entry.expires_in)}` : "never expires";
+    return `The key now ${before}. After this change it is deleted in ${duration(seconds)}.`;
+  };
+  return { element: [field("Expiry", mode), timeField], isChanged: () => mode.value !== "keep", fields, describeHarm };
 }
 
 function conflictCard(entry, current, retry) {
@@ -158,6 +169,6 @@ function conflictCard(entry, current, retry) {
     entry ? "Conflict: the key was changed after you opened it" : "Conflict: the key already exists",
     p(kept, ` The stored value (type: ${current.content_type}, expires: ${expiry(current.expires_in)}) is:`),
     valueView(current.bytes),
-    row(button("Overwrite with my changes", retry)),
+    row(button("Overwrite with my changes", retry, "danger")),
   );
 }

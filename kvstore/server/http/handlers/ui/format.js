@@ -5,18 +5,20 @@ export const count = (value, noun) => `${number(value)} ${noun}${value === 1 ? "
 export const percent = (share) => `${Math.round(share * 100)}%`;
 export const timestamp = (rfc3339) => rfc3339.replace("T", " ").replace("Z", " UTC");
 export const wholeSeconds = (rfc3339) => timestamp(rfc3339.replace(/\.\d+/, ""));
+export const clockTime = (unixS) => new Date(unixS * 1000).toISOString().slice(11, 19);
 export const millis = (ms) => (ms < 1000 ? `${number(ms)} ms` : `${number(ms / 1000)} s`);
 
 const UNIT_MS = { ms: 1, s: 1000, m: 60_000, h: 3_600_000, d: 86_400_000 };
 
-/** Convert a duration in the API's format, such as "1500ms" or "600s", to seconds. */
+/** Convert a duration in the API's format, such as "1500ms" or "600s", to seconds. Any other text gives NaN. */
 export const parseSeconds = (text) => (parseInt(text, 10) * UNIT_MS[text.replace(/^\d+/, "")]) / 1000;
 
 export function duration(seconds) {
   const minutes = Math.floor(seconds / 60);
-  if (minutes >= 1440) return `${Math.floor(minutes / 1440)} d ${Math.floor(minutes / 60) % 24} h`;
-  if (minutes >= 60) return `${Math.floor(minutes / 60)} h ${minutes % 60} min`;
-  return `${minutes ? `${minutes} min ` : ""}${Math.floor(seconds % 60)} s`;
+  const both = (large, largeUnit, small, smallUnit) => `${large} ${largeUnit}${small ? ` ${small} ${smallUnit}` : ""}`;
+  if (minutes >= 1440) return both(Math.floor(minutes / 1440), "d", Math.floor(minutes / 60) % 24, "h");
+  if (minutes >= 60) return both(Math.floor(minutes / 60), "h", minutes % 60, "min");
+  return minutes ? both(minutes, "min", Math.floor(seconds % 60), "s") : `${Math.floor(seconds)} s`;
 }
 
 /** Describe when a value expires, given the API's field `expires_in`, which is absent for a value without a TTL. */

@@ -1,11 +1,12 @@
 // The page that shows a key's history and restores a version. It does not refresh, so the user acts on what is shown.
 
-import { get, may, timeout } from "./api.js";
+import { get, timeout } from "./api.js";
 import { diffView } from "./diff.js";
 import { alertCard, badge, button, card, code, h, keyName, link, literal, note, p, propertyList } from "./dom.js";
-import { row, statusCard } from "./dom.js";
+import { confirmRow, row, statusCard } from "./dom.js";
 import { breadcrumbs, folderOf } from "./folders.js";
 import { size, timestamp } from "./format.js";
+import { may } from "./permissions.js";
 import { readKey, writeIfUnchanged } from "./store.js";
 import { bytesOf, toBase64, valueView } from "./value.js";
 
@@ -20,12 +21,12 @@ export function historyPage({ key = "", before }, caller) {
     content.querySelector("[role=alert], [role=status]")?.focus();
   };
   const askToRestore = (entry, current) => {
-    const confirm = button(entry.deleted ? "Delete the key" : "Restore", () => restore(entry, current), "danger");
+    const label = entry.deleted ? "Delete the key" : "Restore";
     const effect = entry.deleted
       ? p("This deletes the key.")
       : p("This writes a new version with the content type ", literal(entry.content_type), " and no expiry.");
     const changes = [note("Changes to the current value:"), diffView(current?.bytes, entry.bytes)];
-    const actions = row(confirm, button("Cancel", () => load(before)));
+    const actions = confirmRow(label, () => restore(entry, current), () => load(before));
     show(alertCard(`Restore the version of ${timestamp(entry.time)}?`, effect, changes, actions));
   };
   const restore = async (entry, current) => {

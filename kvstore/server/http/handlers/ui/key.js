@@ -1,20 +1,24 @@
 // The pages that show, edit, delete and create one key. They do not refresh, so the user acts on what is shown.
 
-import { may } from "./api.js";
 import { alertCard, button, card, code, h, keyName, link, literal, note, p, pageUrl, propertyList } from "./dom.js";
-import { row, statusCard } from "./dom.js";
+import { confirmRow, destructiveButton, row, statusCard } from "./dom.js";
 import { drafts, editor } from "./editor.js";
 import { breadcrumbs, folderOf, weakReadCard } from "./folders.js";
 import { expiry, size } from "./format.js";
+import { may } from "./permissions.js";
 import { readKey, readStrongOrWeak, writeIfUnchanged } from "./store.js";
 import { valueView } from "./value.js";
 
 /** How long the browser has to start a download before the memory of the value is released. */
 const DOWNLOAD_MS = 60_000;
 
-export function newKeyPage({ prefix = "" }) {
+export function newKeyPage({ prefix = "" }, caller) {
   const content = h("div", {}, drafts.get(location.hash) ?? editor(prefix, null));
   content.addEventListener("finished", ({ detail: { savedKey: key } }) => {
+    if (key && !may(caller, "read", key)) {
+      content.replaceChildren(statusCard(["Saved ", keyName(key), "."]), editor(prefix, null));
+      return content.firstChild.focus();
+    }
     if (content.isConnected) location.hash = key ? pageUrl("key", { key }) : pageUrl("keys", { prefix });
   });
   return [breadcrumbs(prefix), content];
@@ -31,7 +35,7 @@ export function keyPage({ key = "" }, caller) {
     content.querySelector("textarea").focus();
   };
   const askToDelete = (entry) => {
-    const actions = row(button("Delete the key", () => remove(entry), "danger"), button("Cancel", reload));
+    const actions = confirmRow("Delete the key", () => remove(entry), reload);
     const risk = p("It can be restored only if its prefix keeps history.");
     show(alertCard("Delete this key?", risk, actions), details(entry));
     content.querySelector("[role=alert]").focus();
@@ -48,9 +52,10 @@ export function keyPage({ key = "" }, caller) {
   };
   const actions = (entry) =>
     row(
-      may(caller, "write", key) && [button("Edit", () => edit(entry)), button("Delete", () => askToDelete(entry))],
+      may(caller, "write", key) && button("Edit", () => edit(entry)),
       button("Download", () => download(key, entry.bytes)),
       button("Reload", reload),
+      may(caller, "write", key) && destructiveButton("Delete", () => askToDelete(entry)),
     );
   const load = async (message) => {
     try {

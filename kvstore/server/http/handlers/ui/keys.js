@@ -1,12 +1,12 @@
 // The keys page. It shows one folder and its recorded changes, or the keys whose replicas differ.
 
-import { may, permittedPrefixes } from "./api.js";
 import { recentChanges } from "./changes.js";
 import { badge, button, card, code, field, form, h, input, keyName, link, literal, note, p, pageUrl } from "./dom.js";
-import { table } from "./dom.js";
+import { destructiveButton, table } from "./dom.js";
 import { breadcrumbs, folderListing, folderOf } from "./folders.js";
 import { count, number, size } from "./format.js";
 import { live } from "./live.js";
+import { coveredPrefixes, may, mayAll, maySome, outsideNote } from "./permissions.js";
 import { ReplicaScan } from "./replica-scan.js";
 import { STATES } from "./replicas.js";
 
@@ -21,22 +21,31 @@ export function keysPage({ prefix = "", after = "", different }, caller) {
   const search = () => (location.hash = pageUrl("keys", { prefix: text.value, different: only.checked }));
   only.onchange = search;
   const scan = new ReplicaScan(prefix, SCAN_STEP_MS);
-  const create = () => (location.hash = pageUrl("new", { prefix: folderOf(prefix) }));
+  const folder = folderOf(prefix);
+  const writable = mayAll(caller, "write", folder)
+    ? folder
+    : coveredPrefixes(caller, "write").find((covered) => covered.startsWith(folder));
+  const open = (page, start) => () => (location.hash = pageUrl(page, { prefix: start }));
   const isFolder = prefix.endsWith("/");
-  const mayDelete = isFolder && may(caller, "read", prefix) && may(caller, "write", prefix);
+  const mayDelete = isFolder && mayAll(caller, "read", prefix) && mayAll(caller, "write", prefix);
+  const newKey = writable !== undefined && button("New key", open("new", writable), "primary");
+  if (!maySome(caller, "read")) return [outsideNote(caller, "read", "keys"), newKey || link("keys", {}, "All keys")];
   return [
     form(
       search,
       field("Key prefix", text),
       h("button", {}, "Search"),
-      permittedPrefixes(caller, "write").length > 0 && button("New key", create, "primary"),
-      mayDelete && button("Delete folder", () => (location.hash = pageUrl("delete-folder", { prefix }))),
+      newKey,
       h("label", {}, only, " Only keys whose replicas differ"),
+      mayDelete && destructiveButton("Delete folder", open("delete-folder", prefix)),
     ),
     breadcrumbs(prefix),
-    live("Keys", only.checked ? () => differing(scan) : folderListing(prefix, after)),
-    prefix && !isFolder && p(link("history", { key: prefix }, "History of the key ", keyName(prefix))),
-    !only.checked && may(caller, "read", prefix) && recentChanges(prefix, folderOf(prefix)),
+    maySome(caller, "read", prefix)
+      ? live("Keys", only.checked ? () => differing(scan) : folderListing(prefix, after))
+      : outsideNote(caller, "read", "keys"),
+    Boolean(prefix) && !isFolder && may(caller, "read", prefix) &&
+      p(link("history", { key: prefix }, "History of the key ", keyName(prefix))),
+    !only.checked && mayAll(caller, "read", prefix) && recentChanges(prefix, folder),
   ];
 }
 
@@ -47,6 +56,10 @@ export async function replicaFindings(scan) {
     return p(keyLink(key), ` is out of date on ${behind.join(", ")}.`);
   };
   const more = p(link("keys", { different: true }, "Compare all keys"));
+  // The list of problems already has a card for each member that does not respond.
+  if (pass.isComplete && !pass.different && pass.unresponsive.size) {
+    return card("", "No differences found", note(`${count(pass.compared, "key")} compared on the nodes that respond.`));
+  }
   return resultCard(pass, pass.keys.slice(0, FINDINGS_MAX).map(finding), more);
 }
 

@@ -1,11 +1,14 @@
 // The page for trying the consistency levels. It sends real requests and shows their outcomes and the key's replicas.
 
-import { get, permittedPrefixes, readProblem, send, timeout, token } from "./api.js";
-import { badge, card, cards, code, field, form, h, heading, input, literal, note, p, table } from "./dom.js";
+import { get, readProblem, send, timeout } from "./api.js";
+import { confirmAction } from "./dialog.js";
+import { badge, card, cards, field, form, h, heading, input, keyName, literal, note, p, table } from "./dom.js";
 import { millis } from "./format.js";
 import { live } from "./live.js";
 import { health } from "./members.js";
+import { may, maySome, permittedPrefixes } from "./permissions.js";
 import { compareReplicas } from "./replicas.js";
+import { readKey, readStrongOrWeak } from "./store.js";
 
 const LEVELS = {
   strong: "Needs a majority of the key's replicas. A read sees every earlier strong write.",
@@ -13,11 +16,13 @@ const LEVELS = {
   eventual: "A write is accepted even if no replica is reachable. A read may return a stale value.",
 };
 const ACTIONS = { Write: "PUT", Read: "GET", Delete: "DELETE" };
+const permissionFor = (action) => (action === "Read" ? "read" : "write");
 const HISTORY_ROWS = 8;
 const SHOWN_BYTES_MAX = 200;
 
 export function levelsPage(_, caller) {
-  const [prefix = ""] = permittedPrefixes(caller, "write");
+  const [readable, writable] = ["read", "write"].map((permission) => permittedPrefixes(caller, permission));
+  const prefix = writable.find((each) => may(caller, "read", each)) ?? writable[0] ?? readable[0];
   const ownKey = `${prefix}${prefix && !prefix.endsWith("/") ? "/" : ""}console/try`;
   const key = input({ value: ownKey, required: true, pattern: "(?!\\.\\.?$).*", title: "Any key except . and .." });
   const value = input({ value: "hello" });
@@ -25,11 +30,20 @@ export function levelsPage(_, caller) {
   const latest = h("p", { role: "status", className: "latest" });
   const replicas = h("div", {});
   const history = [];
+  const levelCards = h("div", {});
+  let acceptedKey = ownKey;
 
-  const showReplicas = (name) => replicas.replaceChildren(live("Replicas", () => compareReplicas(name)));
+  const showReplicas = (name) => {
+    const view = may(caller, "read", name) && live("Replicas", () => compareReplicas(name));
+    replicas.replaceChildren(...(view ? [heading("What each replica stores"), view] : []));
+  };
   const run = async (action, level) => {
     if (!key.reportValidity()) return;
     const name = key.value;
+    if (action !== "Read" && name !== acceptedKey && name !== ownKey) {
+      if (!(await confirmChange(action, name))) return;
+      acceptedKey = name;
+    }
     const request = `${level} ${action.toLowerCase()}`;
     latest.textContent = `${request}: sent…`;
     const startedAt = performance.now();
@@ -41,31 +55,45 @@ export function levelsPage(_, caller) {
     showReplicas(name);
   };
   const levelCard = ([level, meaning]) => {
-    const button = (action) =>
-      h("button", { ariaLabel: `${action} ${level}`, onclick: () => run(action, level) }, action);
-    return card("", level, h("div", { className: "row" }, Object.keys(ACTIONS).map(button)), note(meaning));
+    const button = (action) => {
+      const className = action === "Delete" ? "destructive" : "";
+      return h("button", { ariaLabel: `${action} ${level}`, className, onclick: () => run(action, level) }, action);
+    };
+    const actions = Object.keys(ACTIONS).filter((action) => may(caller, permissionFor(action), key.value));
+    return card("", level, h("div", { className: "row" }, actions.map(button)), note(meaning));
+  };
+  key.oninput = () => {
+    const isCovered = may(caller, "read", key.value) || may(caller, "write", key.value);
+    const content = isCovered ? cards(Object.entries(LEVELS).map(levelCard)) : p("Your token does not cover this key.");
+    levelCards.replaceChildren(content);
   };
 
+  key.oninput();
   showReplicas(ownKey);
+  const needsMajority = caller.name && caller.name !== "root" && !caller.offline;
   return [
     live("Members", memberStatus),
-    token.get() && note("A node that cannot reach a majority accepts only the root token, at any consistency level."),
-    form(() => {}, field("Key", key), field("Value", value)),
-    note("Write and Delete change this key at once, without a conflict check. Do not use a key that you need."),
-    cards(Object.entries(LEVELS).map(levelCard)),
-    [latest, heading("Results"), results],
-    [heading("What each replica stores"), replicas],
+    needsMajority ? note("A node without a majority cannot verify your token, so all levels fail there.") : null,
+    form(() => {}, field("Key", key), maySome(caller, "write") && field("Value", value)),
+    levelCards,
+    [latest, heading("Results"), results, replicas],
   ];
+}
+
+/** Ask before the first change of a key that the user has typed, unless it certainly does not exist. */
+async function confirmChange(action, key) {
+  const read = await readStrongOrWeak((level, cancel) => readKey(key, level, cancel)).catch(() => null);
+  if (read?.consistency === "strong" && !read.result) return true;
+  const verb = action === "Write" ? "Overwrite" : "Delete";
+  const state = read?.result ? "This key has a value." : "This key may have a value.";
+  const effect = p(`${state} This page replaces or deletes it without a conflict check, and does not ask again.`);
+  return confirmAction([`${verb} `, keyName(key), "?"], `${verb} the key`, effect);
 }
 
 async function memberStatus() {
   const { members, node } = await get("/v1/cluster");
   return [
-    p(
-      `These are real requests to ${node}. Pause one other node, then a second, and see which levels still work: `,
-      [code("kill -STOP PID"), " pauses a node, and ", code("kill -CONT PID"), " resumes it. "],
-      [code("kvstore dev"), " lists the PIDs in ", code("cluster.json"), " in its data directory."],
-    ),
+    p(`These are real requests to ${node}. Each result shows how long it took, and which replicas acknowledged it.`),
     h("p", { className: "row" }, members.map((member) => h("span", {}, `${member.name} `, health(member)))),
   ];
 }

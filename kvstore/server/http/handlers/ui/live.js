@@ -8,28 +8,44 @@ const REFRESH_MS = 2_000;
 const isPaused = () => document.hidden || document.getElementById("paused").checked;
 
 /**
- * Create a region that shows the result of draw() and redraws it until the region is removed from the page.
- * Its nodes are reused, so `onclick` is the only event handler that they may have. `refresh()` redraws it at once.
+ * Create a region that shows the result of read() and refreshes it until the region is removed from the page.
+ * Its nodes are reused, so `onclick` is the only event handler that they may have. `refresh()` reads again at once.
+ *
+ * With `draw`, read() returns data for that function, and `redraw()` draws the same data again without a request.
+ * With `isMinor`, a failure takes one line instead of a card.
  */
-export function live(subject, draw) {
+export function live(subject, read, { draw = (content) => content, isMinor = false } = {}) {
   const region = h("div", {}, note(`${subject}: loading…`));
   let started = 0;
   let shown = 0;
   let isDenied = false;
+  let data;
+  let failure = null;
   const describeFailure = (problem) => {
     isDenied = problem.status === 401 || problem.status === 403;
     if (problem.status === 403) return [card("", `${subject}: permission denied`, note(problem.message))];
     const last = region.querySelector(":scope > [data-key]");
     last?.classList.add("stale");
-    return [card("bad", `${subject}: unavailable`, p(problem.message)), last].filter(Boolean);
+    const title = `${subject}: unavailable`;
+    return [isMinor ? note(`${title}.`) : card("bad", title, p(problem.message)), last].filter(Boolean);
+  };
+  region.redraw = () => {
+    const fresh = keyed("content", h("div", { className: failure ? "stale" : "" }, draw(data)));
+    patchKeepingFocus(region, failure ? [region.firstChild, fresh] : [fresh]);
   };
   region.refresh = async () => {
     const turn = ++started;
     try {
-      const content = keyed("content", h("div", { className: "" }, await draw()));
-      if (turn > shown) patchKeepingFocus(region, [content]);
+      const result = await read();
+      if (turn > shown) {
+        [data, failure] = [result, null];
+        region.redraw();
+      }
     } catch (problem) {
-      if (turn > shown) patchKeepingFocus(region, describeFailure(problem));
+      if (turn > shown) {
+        failure = problem;
+        patchKeepingFocus(region, describeFailure(problem));
+      }
     }
     shown = Math.max(shown, turn);
   };
@@ -64,6 +80,7 @@ function patch(parent, children) {
     if (old === fresh) return;
     if (old instanceof HTMLElement && old.nodeName === fresh.nodeName) {
       if (old.className !== fresh.className) old.className = fresh.className;
+      if (old.ariaSort !== fresh.ariaSort) old.ariaSort = fresh.ariaSort;
       old.onclick = fresh.onclick;
     }
     if (old.cloneNode().isEqualNode(fresh.cloneNode())) patch(old, [...fresh.childNodes]);

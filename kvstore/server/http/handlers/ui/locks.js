@@ -1,10 +1,12 @@
 // The locks page and the overview's lock card. They show the holders and waiters of each lock.
 
-import { administersAny, get, may, permittedPrefixes, timeout } from "./api.js";
+import { get, timeout } from "./api.js";
 import { breakButton, holderLookup } from "./break-lock.js";
-import { badge, card, field, form, h, input, keyed, link, literal, note, p, pageUrl, table } from "./dom.js";
+import { badge, card, field, form, h, input, link, literal, note, p, pageUrl } from "./dom.js";
 import { count, duration, number, parseSeconds } from "./format.js";
 import { live } from "./live.js";
+import { may, maySome, outsideNote, permittedPrefixes } from "./permissions.js";
+import { isSorted, sortableTable, sorted } from "./sorting.js";
 
 /** A lock is reported as stuck only after a client has waited this long for the same holders. */
 const STUCK_S = 5;
@@ -15,6 +17,16 @@ const LONG_LEASE_S = 300;
 const FETCHED_MAX = 10_000;
 const SHOWN_MAX = 100;
 const FINDINGS_MAX = 3;
+/** Each row is one holder of a lock. */
+const COLUMNS = [
+  { label: "Lock", value: ({ lock }) => lock.name },
+  { label: "Holder", value: ({ holder }) => holder.owner },
+  { label: "Held for", value: ({ holder }) => holder.held_for },
+  { label: "Lease left", value: ({ holder }) => secondsLeft(holder) },
+  { label: "Renewed", value: ({ holder }) => holder.renewals },
+  { label: "Fencing token", value: ({ holder }) => BigInt(holder.fence) },
+  { label: "Waiters", value: ({ lock }) => lock.waiters },
+];
 
 /** Return how many seconds a lock's queue has not advanced, or -1 without waiters. Older nodes only count waiters. */
 function blockedSeconds({ waiters, waiting, holders }) {
@@ -44,7 +56,8 @@ async function fetchHeldLocks(prefix) {
     (a, b) =>
       isStuck(b) - isStuck(a) || blockedSeconds(b) - blockedSeconds(a) || a.holders[0].fence - b.holders[0].fence,
   );
-  return { locks, summary: `${count(locks.length, "lock")} held${after ? ", and more that were not loaded" : ""}.` };
+  const summary = `${count(locks.length, "lock")} held${after ? ", and more that were not loaded" : ""}.`;
+  return { locks, summary, isComplete: !after };
 }
 
 export async function lockFindings() {
@@ -54,7 +67,7 @@ export async function lockFindings() {
   const highlighted = contended.length ? (stuck.length ? stuck : contended).slice(0, FINDINGS_MAX) : locks.slice(0, 1);
   const body = [highlighted.map(finding), note(summary), p(link("locks", {}, "Show holders and waiters"))];
   if (stuck.length) return card("bad", `${count(stuck.length, "lock")} may be stuck`, body);
-  if (locks.some(areWaitersUnknown)) return card("warn", "Some nodes did not report their waiters", body);
+  if (locks.some(areWaitersUnknown)) return card("", "The waiters of some locks are unknown", body);
   if (contended.length) return card("good", `Clients are waiting for ${count(contended.length, "lock")}`, body);
   return card("good", "No client is waiting for a lock", body);
 }
@@ -70,8 +83,6 @@ function finding({ name, holders: [holder], waiting: [first], waiters }) {
   );
 }
 
-export const mayUseLocksPage = (caller) => permittedPrefixes(caller, "lock").length > 0 || administersAny(caller);
-
 export function locksPage({ prefix = "" }, caller) {
   const text = input({ type: "search", value: prefix });
   const search = () => (location.hash = pageUrl("locks", { prefix: text.value }));
@@ -79,51 +90,65 @@ export function locksPage({ prefix = "" }, caller) {
   const showResult = (element) => {
     result.replaceChildren(Object.assign(element, { tabIndex: -1 }));
     element.focus();
-    list.refresh();
+    list.refresh?.();
   };
-  const drawLock = (lock) => keyed(lock.name, lockCard(lock, may(caller, "admin", lock.name), showResult));
-  const draw = async () => {
-    const { locks, summary } = await fetchHeldLocks(prefix);
-    const truncated = locks.length > SHOWN_MAX && ` Showing the ${SHOWN_MAX} with the longest waits or hold times.`;
-    return [note(summary, truncated), locks.slice(0, SHOWN_MAX).map(drawLock)];
+  const draw = ({ locks, summary, isComplete }) => {
+    const all = sorted("locks", COLUMNS, locks.flatMap((lock) => lock.holders.map((holder) => ({ lock, holder }))));
+    const shown = all.slice(0, SHOWN_MAX);
+    const mayBreak = ({ lock }) => may(caller, "admin", lock.name);
+    const hasActions = shown.some(mayBreak);
+    const rows = shown.map((item) => [
+      ...holderCells(item, item === shown.find(({ lock }) => lock === item.lock)),
+      ...(hasActions ? [mayBreak(item) && breakButton(item.lock, item.holder, showResult)] : []),
+    ]);
+    const columns = hasActions ? [...COLUMNS, { label: "Action" }] : COLUMNS;
+    const keys = shown.map(({ lock, holder }) => `${holder.fence} ${lock.name}`);
+    const order = isSorted("locks") ? "in the chosen order" : "by the time waited or held";
+    return [
+      note(
+        summary,
+        all.length > SHOWN_MAX && ` Showing the first ${SHOWN_MAX} of ${number(all.length)} holders, ${order}.`,
+        !isComplete && " The order covers only the loaded locks, so enter a prefix to narrow the list.",
+      ),
+      rows.length > 0 && sortableTable("locks", columns, rows, keys, () => list.redraw()),
+      shown.some(({ lock }) => isStuck(lock)) &&
+        note("A stuck holder has not renewed its lease. The next waiter gets the lock when that lease ends."),
+    ];
   };
-  const list = live("Locks", draw);
+  const list = maySome(caller, "lock", prefix)
+    ? live("Locks", () => fetchHeldLocks(prefix), { draw })
+    : maySome(caller, "lock") && outsideNote(caller, "lock", "locks");
   const mayBreakUnlisted = permittedPrefixes(caller, "admin").some((granted) => !may(caller, "lock", granted));
   return [
-    form(search, field("Lock name prefix", text), h("button", {}, "Search")),
+    maySome(caller, "lock") && form(search, field("Lock name prefix", text), h("button", {}, "Search")),
     mayBreakUnlisted && holderLookup(showResult),
     result,
     list,
   ];
 }
 
-/** Format the time left on a lease. Nodes add a margin for clock drift, so the value is capped at the lease length. */
-function leaseLeft({ lease, expires_in }) {
-  const leaseSeconds = parseSeconds(lease);
-  return `${expires_in === null ? "?" : duration(Math.min(expires_in, leaseSeconds))} of ${duration(leaseSeconds)}`;
-}
+/** Return the time left on a lease, or null. It is capped at the lease, as nodes add a margin for clock drift. */
+const secondsLeft = ({ lease, expires_in }) => (expires_in === null ? null : Math.min(expires_in, parseSeconds(lease)));
 
-function lockCard(lock, mayBreak, showResult) {
-  const columns = ["Holder", "Held for", "Lease left", "Renewed", "Fencing token", ...(mayBreak ? ["Action"] : [])];
-  const holderRow = (holder) => [
+/** Only the first row of a semaphore names its waiters. */
+function holderCells({ lock, holder }, isFirst) {
+  const left = secondsLeft(holder);
+  return [
+    [
+      p(literal(lock.name), " ", isStuck(lock) && badge("bad", "may be stuck")),
+      lock.permits > 1 && note(`${lock.holders.length} of ${lock.permits} permits are taken.`),
+    ],
     literal(holder.owner),
     duration(holder.held_for),
-    leaseLeft(holder),
+    `${left === null ? "?" : duration(left)} of ${duration(parseSeconds(holder.lease))}`,
     holder.renewals ? count(holder.renewals, "time") : "never",
     literal(String(holder.fence)),
-    ...(mayBreak ? [breakButton(lock, holder, showResult)] : []),
+    areWaitersUnknown(lock) ? "unknown" : isFirst && lock.waiting.length ? waiterList(lock) : number(lock.waiters),
   ];
-  const waiterRow = ({ owner, waited, node }, index) => [[`${index + 1}. `, literal(owner)], duration(waited), node];
-  const unnamed = lock.waiters - lock.waiting.length;
-  return card(
-    isStuck(lock) ? "bad" : "",
-    [literal(lock.name), " ", isStuck(lock) && badge("bad", "may be stuck")],
-    lock.permits > 1 && p(`${lock.holders.length} of ${lock.permits} permits are taken.`),
-    table(columns, lock.holders.map(holderRow), "", lock.holders.map((holder) => holder.fence)),
-    lock.waiting.length > 0 && table(["Waiter", "Time waited", "Node"], lock.waiting.map(waiterRow)),
-    areWaitersUnknown(lock) && note("Timeout: the node that manages this lock did not report its waiters."),
-    unnamed > 0 && note(`${count(unnamed, "waiter")} not shown.`),
-    isStuck(lock) &&
-      note("A holder has not renewed its lease. The next waiter gets the lock when it is released or its lease ends."),
-  );
+}
+
+function waiterList({ waiters, waiting }) {
+  const item = ({ owner, waited, node }) => h("li", {}, literal(owner), note(`for ${duration(waited)} at ${node}`));
+  const unnamed = waiters - waiting.length;
+  return [h("ol", {}, waiting.map(item)), unnamed > 0 && note(`and ${number(unnamed)} more`)];
 }

@@ -1,16 +1,17 @@
 // The console's entry point. It signs the user in and shows the page that the URL fragment names.
 
-import { administersAny, cancelReads, get, token } from "./api.js";
+import { cancelReads, get, token } from "./api.js";
 import { deleteFolderPage } from "./delete-folder.js";
 import { closeDialogs } from "./dialog.js";
-import { card, code, field, form, h, input, note, p } from "./dom.js";
+import { card, code, field, form, h, input, link, note, p } from "./dom.js";
 import { drafts } from "./editor.js";
 import { historyPage } from "./history.js";
 import { keyPage, newKeyPage } from "./key.js";
 import { keysPage } from "./keys.js";
 import { levelsPage } from "./levels.js";
-import { locksPage, mayUseLocksPage } from "./locks.js";
+import { locksPage } from "./locks.js";
 import { overviewPage } from "./overview.js";
+import { may, mayAll, maySome } from "./permissions.js";
 import { placementPage } from "./placement.js";
 import { policiesPage } from "./policies.js";
 import { referencePage } from "./reference.js";
@@ -19,25 +20,29 @@ import { requestsPage } from "./requests.js";
 import { tokensPage } from "./token-list.js";
 import { usagePage } from "./usage.js";
 
+const hasAny = (...permissions) => (caller) => permissions.some((permission) => maySome(caller, permission));
+const readsKey = (caller, { key = "" }) => may(caller, "read", key);
+const ownsFolder = (caller, { prefix = "" }) => ["read", "write"].every((each) => mayAll(caller, each, prefix));
+
 /**
  * The pages by name. Each `draw` function receives the URL fragment's parameters and the response of /v1/whoami.
- * A page with `isOffered` has a tab only for the callers that this function accepts.
+ * A page with `isOffered` has a tab and opens only for the callers that this function accepts.
  */
 const PAGES = {
   overview: { title: "Overview", draw: overviewPage },
   requests: { title: "Requests", draw: requestsPage },
-  keys: { title: "Keys", draw: keysPage },
-  key: { title: "Key", draw: keyPage, tab: "keys" },
-  new: { title: "New key", draw: newKeyPage, tab: "keys" },
-  history: { title: "History of a key", draw: historyPage, tab: "keys" },
-  "delete-folder": { title: "Delete a folder", draw: deleteFolderPage, tab: "keys" },
-  replicas: { title: "Replicas of a key", draw: replicasPage, tab: "keys" },
-  locks: { title: "Locks", draw: locksPage, isOffered: mayUseLocksPage },
-  policies: { title: "Policies", draw: policiesPage, isOffered: administersAny },
-  tokens: { title: "Tokens", draw: tokensPage, isOffered: administersAny },
-  usage: { title: "Usage", draw: usagePage },
+  keys: { title: "Keys", draw: keysPage, isOffered: hasAny("read", "write") },
+  key: { title: "Key", draw: keyPage, tab: "keys", isOffered: readsKey },
+  new: { title: "New key", draw: newKeyPage, tab: "keys", isOffered: hasAny("write") },
+  history: { title: "History of a key", draw: historyPage, tab: "keys", isOffered: readsKey },
+  "delete-folder": { title: "Delete a folder", draw: deleteFolderPage, tab: "keys", isOffered: ownsFolder },
+  replicas: { title: "Replicas of a key", draw: replicasPage, tab: "keys", isOffered: readsKey },
+  locks: { title: "Locks", draw: locksPage, isOffered: hasAny("lock", "admin") },
+  policies: { title: "Policies", draw: policiesPage, isOffered: hasAny("admin") },
+  tokens: { title: "Tokens", draw: tokensPage, isOffered: hasAny("admin") },
+  usage: { title: "Usage", draw: usagePage, isOffered: hasAny("read") },
   placement: { title: "Key placement", draw: placementPage },
-  levels: { title: "Try consistency levels", draw: levelsPage },
+  levels: { title: "Try consistency levels", draw: levelsPage, isOffered: hasAny("read", "write") },
   api: { title: "HTTP reference", draw: referencePage },
 };
 
@@ -62,10 +67,20 @@ function show(title, ...content) {
 function showPage() {
   const [, name, query] = location.hash.match(/^#?([^?]*)(.*)/);
   const known = Object.hasOwn(PAGES, name) ? name : "overview";
-  const { title, draw, tab = known } = PAGES[known];
-  for (const link of tabs) link.ariaCurrent = link.hash === `#${tab}` ? "page" : null;
+  const { title, draw, isOffered, tab = known } = PAGES[known];
+  for (const each of tabs) each.ariaCurrent = each.hash === `#${tab}` ? "page" : null;
   cancelReads();
-  show(title, draw(Object.fromEntries(new URLSearchParams(query)), caller));
+  const parameters = Object.fromEntries(new URLSearchParams(query));
+  show(title, isOffered?.(caller, parameters) === false ? notOffered() : draw(parameters, caller));
+}
+
+/** Answer a bookmark, a typed key, or the address that an earlier user of this tab has left. */
+function notOffered() {
+  const grants = caller.allow.map((grant, index) => [index > 0 && ", ", code(grant.replace(/^(\w+):$/, "$1"))]);
+  return [
+    p("Your token does not cover this page. ", grants.length ? ["It has ", grants, "."] : "It is for monitoring only."),
+    p(link("overview", {}, "Go to the overview")),
+  ];
 }
 
 function askForToken() {
@@ -73,6 +88,7 @@ function askForToken() {
   token.forget();
   caller = null;
   connectionInfo.textContent = "";
+  for (const tab of tabs) tab.hidden = true;
   const secret = input({ type: "password", required: true, autocomplete: "off", pattern: "[ -~]+" });
   const signIn = () => {
     token.set(secret.value.trim());
@@ -83,7 +99,7 @@ function askForToken() {
     p("This cluster requires an access token. The token is stored in this tab until you sign out or close the tab."),
     wasRejected && h("p", { className: "card bad", role: "alert" }, "The token is invalid, revoked or expired."),
     form(signIn, field("Token", secret), h("button", {}, "Sign in")),
-    note("To create a token, run ", code("kvstore token create NAME --allow read --allow lock --allow write:sandbox/")),
+    note("An administrator creates one on the Tokens page, or with ", code("kvstore token create"), "."),
   );
   secret.focus();
 }
@@ -93,7 +109,7 @@ async function start() {
     const identity = await get("/v1/whoami");
     const cluster = await get("/v1/cluster");
     caller = identity;
-    for (const link of tabs) link.hidden = PAGES[link.hash.slice(1)].isOffered?.(caller) === false;
+    for (const tab of tabs) tab.hidden = PAGES[tab.hash.slice(1)].isOffered?.(caller) === false;
     const signedInAs = identity.name ? `, signed in as ${identity.name}` : "";
     connectionInfo.textContent = `cluster ${cluster.cluster_name}, node ${cluster.node}${signedInAs}`;
     showPage();

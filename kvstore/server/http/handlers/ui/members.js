@@ -1,10 +1,8 @@
 // Shows the members and their health. The server decides which members are slow, and reports them in /v1/stats.
 
-import { get } from "./api.js";
-import { availability } from "./availability.js";
-import { badge, bar, card, h, link, note, p, table } from "./dom.js";
+import { get, shared } from "./api.js";
+import { badge, bar, h, note, p, table } from "./dom.js";
 import { count, duration, millis, number, percent, size } from "./format.js";
-import { fetchProblems } from "./problems.js";
 
 const CAUSES = {
   process: "slow process",
@@ -16,21 +14,15 @@ const CAUSES = {
 /** A full latency bar represents at least this many milliseconds, so that healthy latencies look small. */
 const SCALE_MS_MIN = 50;
 
-let pendingFetch = null;
-
-/** Fetch the cluster, and add `figures` (statistics) and `slow` to each member. Concurrent calls share one fetch. */
-function fetchCluster() {
-  pendingFetch ??= Promise.all([get("/v1/cluster"), get("/v1/stats")])
-    .then(([cluster, stats]) => {
-      for (const member of cluster.members) {
-        member.figures = stats.members.find((entry) => entry.name === member.name)?.figures;
-        member.slow = stats.slow.filter((finding) => finding.member === member.name);
-      }
-      return cluster;
-    })
-    .finally(() => (pendingFetch = null));
-  return pendingFetch;
-}
+/** Fetch the cluster, and add `figures` (statistics) and `slow` to each member. */
+export const fetchCluster = shared(async () => {
+  const [cluster, stats] = await Promise.all([get("/v1/cluster"), get("/v1/stats")]);
+  for (const member of cluster.members) {
+    member.figures = stats.members.find((entry) => entry.name === member.name)?.figures;
+    member.slow = stats.slow.filter((finding) => finding.member === member.name);
+  }
+  return cluster;
+});
 
 /** Return one word for a member's problem, or null if the member is healthy. */
 function problemOf({ state, unfit, sickness, slow = [] }) {
@@ -52,21 +44,6 @@ export function health(member) {
 export function timeBars(times) {
   const scale = Math.max(SCALE_MS_MIN, ...times.map((ms) => ms ?? 0));
   return (ms) => (ms == null ? "–" : [millis(ms), bar(ms / scale)]);
-}
-
-/** Sum up which nodes the list of problems concerns, and how many more may fail. */
-export async function memberFindings() {
-  const [cluster, problems] = await Promise.all([fetchCluster(), fetchProblems()]);
-  const { tone, text } = await availability(cluster, problems);
-  const more = p(link("requests", {}, "Show latencies and round trips"));
-  const states = cluster.members.flatMap((member) => {
-    if (problemOf(member)) return `${member.name} is ${problemOf(member)}`;
-    return problems.some((problem) => problem.member === member.name) ? `${member.name} needs attention` : [];
-  });
-  if (states.length) return card(tone === "bad" ? "bad" : "warn", states.join(", "), text, more);
-  const summary = [p(`${count(cluster.members.length, "member")} up.`), text, more];
-  if (problems.every(({ severity }) => severity === "info")) return card(tone, "All nodes are healthy", summary);
-  return card(tone === "good" ? "" : tone, "All nodes are up", summary);
 }
 
 /** Show a member's version and uptime, which older releases do not report. */

@@ -1,13 +1,16 @@
 // The overview page. It shows problems that need attention, the recent traffic, and the table of members.
 
+import { availability } from "./availability.js";
 import { changeInProgress } from "./change.js";
 import { trafficCharts } from "./charts.js";
-import { cards, heading } from "./dom.js";
+import { card, cards, heading, link, p } from "./dom.js";
+import { count } from "./format.js";
 import { replicaFindings } from "./keys.js";
 import { live } from "./live.js";
 import { lockFindings } from "./locks.js";
-import { memberFindings, memberTable } from "./members.js";
-import { problemCards } from "./problems.js";
+import { fetchCluster, memberTable } from "./members.js";
+import { isAdmin, maySome } from "./permissions.js";
+import { fetchProblems, problemCards } from "./problems.js";
 import { ReplicaScan } from "./replica-scan.js";
 
 /** This page stays open for hours, so each refresh spends only a short time on comparing replicas. */
@@ -15,17 +18,38 @@ const SCAN_STEP_MS = 300;
 
 export function overviewPage(_, caller) {
   const scan = new ReplicaScan("", SCAN_STEP_MS);
+  // An outage fails all parts of the page at once, and only the first reports it with a card.
+  const part = (subject, read) => live(subject, read, { isMinor: true });
   return [
-    live("Problems", () => problemCards(caller)),
+    live("Problems", () => problems(caller)),
     cards(
-      live("Nodes", memberFindings),
-      live("Locks", lockFindings),
-      live("Replicas", () => replicaFindings(scan)),
+      part("Nodes", nodeSummary),
+      maySome(caller, "lock") && part("Locks", lockFindings),
+      maySome(caller, "read") && part("Replicas", () => replicaFindings(scan)),
     ),
-    live("Membership change", () => changeInProgress(caller)),
+    isAdmin(caller) && part("Membership change", changeInProgress),
     heading("Last 15 minutes"),
-    live("History", trafficCharts),
+    part("History", trafficCharts),
     heading("Members"),
-    live("Members", memberTable),
+    part("Members", memberTable),
   ];
+}
+
+const concernsReplica = (listed) => listed.some((problem) => problem.affects_replica);
+
+async function problems(caller) {
+  const [cluster, listed] = await Promise.all([fetchCluster(), fetchProblems()]);
+  const consequence = concernsReplica(listed) && (await availability(cluster, listed)).text;
+  return problemCards(listed, caller, cluster.members, consequence);
+}
+
+/** Say how many nodes may fail, unless the card of a problem says it. */
+async function nodeSummary() {
+  const [cluster, listed] = await Promise.all([fetchCluster(), fetchProblems()]);
+  if (concernsReplica(listed)) return null;
+  const { tone, text } = await availability(cluster, listed);
+  const title = listed.every(({ severity }) => severity === "info") ? "All nodes are healthy" : "All nodes are up";
+  const more = p(link("requests", {}, "Show latencies and round trips"));
+  if (tone !== "good") return card(tone === "bad" ? tone : "", "Availability", text, more);
+  return card(tone, title, p(`${count(cluster.members.length, "member")} up.`), text, more);
 }

@@ -6,6 +6,7 @@ import { field, form, h, heading, input, note, pageUrl, table } from "./dom.js";
 import { count } from "./format.js";
 import { live } from "./live.js";
 import { health } from "./members.js";
+import { maySome } from "./permissions.js";
 
 const ROLES = { first: "first replica", replica: "replica", arriving: "being moved here", none: "not stored here" };
 
@@ -15,7 +16,7 @@ export function placementPage(_, caller) {
   const key = input({ required: true });
   const find = () => (location.hash = pageUrl("replicas", { key: key.value }));
   return [
-    form(find, field("Key", key), h("button", {}, "Find its replicas")),
+    maySome(caller, "read") && form(find, field("Key", key), h("button", {}, "Find its replicas")),
     live("Partitions", partitionMap),
     heading("Membership change"),
     live("Membership change", () => latestChange(caller)),

@@ -3,15 +3,32 @@
 import { get } from "./api.js";
 import { isReachable } from "./availability.js";
 import { exclusive } from "./dialog.js";
-import { badge, bar, button, card, field, form, h, input, note, p, pageUrl, propertyList, row, table } from "./dom.js";
-import { number, size } from "./format.js";
+import { badge, bar, button, card, destructiveButton, field, form, h, input, note, p, pageUrl, row } from "./dom.js";
+import { number, parseSeconds, size } from "./format.js";
 import { live } from "./live.js";
 import { editPolicy, prefixName, readPolicies, removePolicy } from "./policy-changes.js";
-import { settingTexts } from "./policy-settings.js";
-import { fetchProblems } from "./problems.js";
+import { settingText } from "./policy-settings.js";
+import { fetchProblems, toneOf } from "./problems.js";
+import { sortableTable, sorted } from "./sorting.js";
 
-/** The threshold of the alert KvstoreQuotaFills. */
-const NEARLY_FULL = 0.8;
+const quotasOf = (settings, policy) => settings.filter((setting) => setting.usage_field && policy[setting.name]);
+const shareOf = (setting, policy) => (policy[setting.usage_field] ?? 0) / policy[setting.name];
+
+/** Return the fraction that is used of a policy's fullest quota, or null if it has none. */
+function fullestShare(settings, policy) {
+  const shares = quotasOf(settings, policy).map((setting) => shareOf(setting, policy));
+  return shares.length ? Math.max(...shares) : null;
+}
+
+function columnsFor(settings) {
+  const amount = (value) => (typeof value === "string" ? parseSeconds(value) : value);
+  return [
+    { label: "Prefix", value: (policy) => policy.prefix },
+    ...settings.map(({ name, label }) => ({ label, value: (policy) => amount(policy[name]) })),
+    { label: "Usage", value: (policy) => fullestShare(settings, policy) },
+    { label: "Actions" },
+  ];
+}
 
 export function policiesPage({ prefix = "" }, caller) {
   const result = h("div", {});
@@ -27,37 +44,42 @@ export function policiesPage({ prefix = "" }, caller) {
     },
   };
   const remove = exclusive((policy) => removePolicy(page, policy.prefix));
-  const cells = (settings, policy, isRefusing) => {
-    const action = (label, run) =>
-      Object.assign(button(label, run), { ariaDescription: `The policy of ${policy.prefix || "all keys"}` });
-    const quotas = settings.filter((setting) => setting.usage_field && policy[setting.name]);
+  const cells = (settings, policy, problem) => {
+    const described = { ariaDescription: `The policy of ${policy.prefix || "all keys"}` };
+    const edit = Object.assign(button("Edit", () => editPolicy(page, settings, policy)), described);
+    const fullest = fullestShare(settings, policy);
+    const tone = (setting) => (problem && shareOf(setting, policy) === fullest ? toneOf(problem) : "");
     return [
       prefixName(policy.prefix),
-      propertyList(settingTexts(settings, policy)),
-      quotas.length
-        ? [quotas.map((setting) => usage(setting, policy)), isRefusing && p(badge("bad", "refuses writes"))]
-        : note("No quota"),
-      row(action("Edit", () => editPolicy(page, settings, policy)), action("Remove", () => remove(policy))),
+      ...settings.map((setting) => settingCell(setting, policy[setting.name])),
+      [
+        quotasOf(settings, policy).map((setting) => usage(setting, policy, tone(setting))),
+        problem && p(badge(toneOf(problem), problem.title)),
+      ],
+      row(edit, Object.assign(destructiveButton("Remove", () => remove(policy)), described)),
     ];
   };
-  const list = live("Policies", async () => {
-    const reads = [readPolicies(), get("/v1/cluster"), fetchProblems()];
-    const [{ policies, settings }, { members }, problems] = await Promise.all(reads);
-    // A quota of bytes refuses writes before its usage reaches the limit.
-    const refusing = new Set(problems.filter(({ kind }) => kind === "quota-full").map((problem) => problem.prefix));
-    const shown = policies.filter((policy) => policy.prefix.startsWith(prefix));
-    const rows = shown.map((policy) => cells(settings, policy, refusing.has(policy.prefix)));
+  const draw = ([{ policies, settings }, { members }, problems]) => {
+    const columns = columnsFor(settings);
+    const shown = sorted("policies", columns, policies.filter((policy) => policy.prefix.startsWith(prefix)));
+    const rows = shown.map((policy) => cells(settings, policy, problems.find((each) => each.prefix === policy.prefix)));
     return [
       h("div", {}, missingMembers(members)),
       row(button("New policy", () => editPolicy(page, settings), "primary")),
       shown.length
-        ? table(["Prefix", "Settings", "Usage", "Actions"], rows, "policies", shown.map((policy) => policy.prefix))
+        ? sortableTable("policies", columns, rows, shown.map((policy) => policy.prefix), () => list.redraw())
         : note(prefix ? "No policy matches the filter." : "The prefixes that you administer have no policies."),
     ];
-  });
+  };
+  const list = live("Policies", () => Promise.all([readPolicies(), get("/v1/cluster"), fetchProblems()]), { draw });
   const filter = input({ value: prefix });
   const search = () => (location.hash = pageUrl("policies", { prefix: filter.value }));
   return [form(search, field("Starts with", filter), h("button", {}, "Filter")), result, list];
+}
+
+function settingCell(setting, value) {
+  if (value == null) return null;
+  return setting.unit === "count" ? number(value) : settingText(setting, value);
 }
 
 function missingMembers(members) {
@@ -69,14 +91,13 @@ function missingMembers(members) {
   return names.length > 0 && card("warn", `${names.join(", ")} cannot be reached`, effect);
 }
 
-function usage(setting, policy) {
+function usage(setting, policy, tone) {
   const [used, limit] = [policy[setting.usage_field], policy[setting.name]];
-  if (used == null) return note(`The usage of ${setting.name} is not known yet.`);
+  if (used == null) return note("Not counted yet");
   const share = Math.min(1, used / limit);
-  const [tone, state] = share === 1 ? ["bad", "full"] : share >= NEARLY_FULL ? ["warn", "nearly full"] : [""];
   const noun = setting.usage_field.replace(/_used$/, "");
   const text =
     setting.unit === "bytes" ? `${size(used)} of ${size(limit)}` : `${number(used)} of ${number(limit)} ${noun}`;
-  const meter = { role: "meter", ariaLabel: setting.usage_field, ariaValueNow: 100 * share, ariaValueText: text };
-  return [p(text, " ", state && badge(tone, state)), h("div", { className: "meter", ...meter }, bar(share, tone))];
+  const meter = { role: "meter", ariaLabel: setting.label, ariaValueNow: 100 * share, ariaValueText: text };
+  return [p(text), h("div", { className: "meter", ...meter }, bar(share, tone))];
 }

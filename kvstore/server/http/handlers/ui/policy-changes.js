@@ -3,15 +3,26 @@
 // The node decides whether a change loses history, atomically with the change. The browser could not, because a prefix
 // can inherit its history from a policy that the token may not list.
 
-import { coveredPrefixes, get, Problem, timeout, write } from "./api.js";
+import { get, Problem, timeout, write } from "./api.js";
 import { confirmAction, exclusive, openDialog } from "./dialog.js";
 import { alertCard, button, field, form, h, input, keyName, note, p, propertyList, row, statusCard } from "./dom.js";
-import { describeValidInput, parseSetting, settingTexts } from "./policy-settings.js";
+import { coveredPrefixes } from "./permissions.js";
+import { findHarms } from "./policy-harms.js";
+import { describeValidInput, labelledTexts, parseSetting, settingTexts } from "./policy-settings.js";
 
 const PATH = "/v1/policies";
 const NO_LOSS = "none";
 
-export const readPolicies = () => get(PATH, { details: true, timeout });
+export async function readPolicies() {
+  const listing = await get(PATH, { details: true, timeout });
+  for (const setting of listing.settings) setting.label ??= olderLabel(setting.name);
+  return listing;
+}
+
+/** Make a label for a node of release 0.5.0, which sends none: `keys_max` becomes "Maximum keys". */
+const olderLabel = (name) =>
+  name.replace(/^(.*)_max$/, "maximum $1").replaceAll("_", " ").replace(/^./, (first) => first.toUpperCase());
+
 export const prefixName = (prefix) => (prefix ? keyName(prefix) : "all keys");
 
 const withPrefix = (items, prefix) => items.find((item) => item.prefix === prefix);
@@ -22,7 +33,7 @@ async function readPolicy(prefix) {
     throw new Problem(status, message, { outcome: "not-applied" });
   });
   const [policy, loss] = [listing.policies, listing.losses_on_removal].map((items) => withPrefix(items, prefix));
-  return { policy, loss, settings: listing.settings };
+  return { policy, loss, settings: listing.settings, listing };
 }
 
 /** Send a change, and ask about any loss of history other than `lossId`. Return null if the user does not accept it. */
@@ -39,8 +50,10 @@ async function sendChange({ method, prefix, body, lossId = NO_LOSS, isWanted }) 
   }
 }
 
-function successCard(verb, prefix, { warnings = [] }) {
-  const card = statusCard([`${verb} the policy of `, prefixName(prefix), ". ", warnings.join(" ")]);
+function successCard(verb, prefix, { warnings = [] }, settings = []) {
+  const withLabel = (text, { name, label }) => text.replaceAll(`setting ${name} `, `setting "${label}" `);
+  const text = settings.reduce(withLabel, warnings.join(" "));
+  const card = statusCard([`${verb} the policy of `, prefixName(prefix), ". ", text]);
   if (warnings.length) card.classList.replace("good", "warn");
   return card;
 }
@@ -60,7 +73,7 @@ function settingField(setting, control) {
   const example = setting.unit === "bytes" && " Give a size such as 64 KiB or 2 MiB.";
   const help = h("small", { className: "quiet", id: `about-${setting.name}` }, setting.description, example);
   control.setAttribute("aria-describedby", help.id);
-  return h("div", { className: "setting" }, field(setting.name, control), help);
+  return h("div", { className: "setting" }, field(setting.label, control), help);
 }
 
 /** Open the form for a policy, or for a new one if `policy` is undefined. `page` is described in policies.js. */
@@ -93,26 +106,29 @@ export function editPolicy(page, settings, policy) {
   };
 
   /** Return a warning if the changes would overwrite something that the user has not seen. */
-  const findConflict = async (prefix, changes) => {
+  const findConflict = (prefix, changes, stored) => {
     const seen = lastSeen?.prefix === prefix ? lastSeen : undefined;
-    const { policy: stored } = await readPolicy(prefix);
     const isUnseen = (name) => ![seen?.[name] ?? null, changes[name]].includes(stored?.[name] ?? null);
     if (!Object.keys(changes).some(isUnseen) && (unknown || !seen === !stored)) return null;
     lastSeen = stored;
     const title = seen ? `The policy was ${stored ? "changed" : "removed"} meanwhile` : "The policy already exists";
     const advice = p("Your changes were not sent. Save again to apply only the settings that you have edited.");
-    return alertCard(title, propertyList(settingTexts(settings, stored)), advice);
+    return alertCard(title, propertyList(labelledTexts(settings, stored)), advice);
   };
 
   const store = async (prefix, changes) => {
     messages.replaceChildren(note("Saving…"));
     try {
-      const conflict = await findConflict(prefix, changes);
+      const { policy: stored, listing } = await readPolicy(prefix);
+      const conflict = findConflict(prefix, changes, stored);
+      const harms = conflict ? [] : await findHarms(page.caller, prefix, changes, listing);
       if (!dialog.open) return;
       if (conflict) return show(conflict);
+      const title = ["Refuse writes to ", prefixName(prefix), "?"];
+      if (harms.length && !(await confirmAction(title, "Save anyway", harms))) return messages.replaceChildren();
       const saved = await sendChange({ method: "PATCH", prefix, body: changes, isWanted: () => dialog.open });
       if (!saved) return messages.replaceChildren();
-      finish(successCard(settings.some(({ name }) => saved[name]) ? "Saved" : "Removed", prefix, saved));
+      finish(successCard(settings.some(({ name }) => saved[name]) ? "Saved" : "Removed", prefix, saved, settings));
     } catch (problem) {
       if (problem.isUnknown) [unknown, maybeStored, prefixInput.readOnly] = [problem, changes, true];
       show(describeFailure("The policy was not saved", problem, unknown));
@@ -138,12 +154,13 @@ export function editPolicy(page, settings, policy) {
     return reject(inputs.get(settings[0]), "Fill in at least one setting.");
   });
 
-  const prefixHelp = { name: "Prefix", description: "An empty prefix covers all keys." };
+  const prefixHelp = { name: "prefix", label: "Prefix", description: "An empty prefix covers all keys." };
   const editor = form(
     save,
     !policy && settingField(prefixHelp, prefixInput),
     [...inputs].map(([setting, control]) => settingField(setting, control)),
     note("Leave a field empty to set no value here. The policy of a shorter prefix may still apply."),
+    note("Keys with history accept only strong writes."),
     messages,
     row(h("button", { className: "primary" }, "Save"), button("Cancel", () => dialog.close())),
   );
@@ -156,11 +173,13 @@ export async function removePolicy(page, prefix, unknown = null) {
   try {
     let confirmed = null;
     for (;;) {
-      const { policy, settings, loss } = await readPolicy(prefix);
-      const texts = settingTexts(settings, policy);
+      const { policy, settings, loss, listing } = await readPolicy(prefix);
+      const texts = labelledTexts(settings, policy);
       if (!policy || JSON.stringify(texts) === JSON.stringify(confirmed?.texts)) break;
       const title = ["Remove the policy of ", prefixName(prefix), "?"];
       const body = [confirmed && p("The policy was changed meanwhile."), propertyList(texts), loss && p(loss.warning)];
+      const unset = Object.fromEntries(settings.map(({ name }) => [name, null]));
+      body.push(await findHarms(page.caller, prefix, unset, listing));
       if (!page.isOpen() || !(await confirmAction(title, "Remove the policy", body))) return;
       confirmed = { texts, lossId: loss?.loss_id };
     }

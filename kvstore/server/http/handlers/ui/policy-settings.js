@@ -33,9 +33,13 @@ export function parseSetting(setting, text) {
 
 export function describeValidInput(setting) {
   const range = `from ${settingText(setting, setting.minimum)} to ${settingText(setting, setting.maximum)}`;
-  return `${setting.name} must be ${KINDS[setting.unit] ?? "a whole number"} ${range}.`;
+  return `${setting.label} must be ${KINDS[setting.unit] ?? "a whole number"} ${range}.`;
 }
 
 /** Return the text of each setting of a policy by name. */
 export const settingTexts = (settings, policy) =>
   Object.fromEntries(settings.map((setting) => [setting.name, settingText(setting, policy?.[setting.name])]));
+
+/** Return the text of each setting of a policy by label. */
+export const labelledTexts = (settings, policy) =>
+  Object.fromEntries(settings.map((setting) => [setting.label, settingText(setting, policy?.[setting.name])]));

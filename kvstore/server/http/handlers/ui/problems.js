@@ -1,53 +1,102 @@
-// Shows the node's list of problems, which `kvstore status` prints too, with one card for each kind.
+// Shows the node's list of problems, which `kvstore status` prints too. The node judges them, and says which belong
+// together. A node of release 0.5.0 sends only the kind, severity, title, cause, action and subject of each.
 
-import { administersAny, get, may } from "./api.js";
-import { badge, card, code, h, link, note, p } from "./dom.js";
+import { get, shared } from "./api.js";
+import { badge, card, code, h, keyed, link, note, p } from "./dom.js";
+import { duration, wholeSeconds } from "./format.js";
+import { mayAll, maySome } from "./permissions.js";
+import { managesItself } from "./token-api.js";
 
 const TONES = { critical: "bad", warning: "warn" };
-/** A card with more problems than this scrolls, so that it does not hide the other cards. */
+/** More cards of one kind than this go into a list that scrolls, so that they do not hide the other kinds. */
 const UNSCROLLED_MAX = 3;
 const OLDER_NODE = {
-  kind: "list-incomplete",
   severity: "warning",
   title: "Problems may be missing",
   cause: "The node that answered runs an older release, which does not list problems.",
   action: "Run `kvstore status`, or open the console of an upgraded node.",
 };
 
-let pendingFetch = null;
+/** For each `page` of a problem, a function that returns the link to it, unless the caller cannot use that page. */
+const LINKS = {
+  node({ member }, _, members) {
+    const address = members.find(({ name }) => name === member)?.http;
+    return address && h("a", { href: `//${address}/` }, `Open the page of ${member}`);
+  },
+  placement: () => link("placement", {}, "Show the placement"),
+  policies: ({ prefix }, caller) =>
+    prefix != null && mayAll(caller, "admin", prefix) && link("policies", { prefix }, "Show the policy"),
+  requests: () => link("requests", {}, "Show the requests"),
+  tokens: ({ token }, caller) =>
+    maySome(caller, "admin") &&
+    (token !== caller.name || managesItself(caller)) &&
+    link("tokens", token ? { name: token } : {}, token ? "Show the token" : "Show the tokens"),
+  usage: (_, caller) => maySome(caller, "read") && link("usage", {}, "Show what takes the space"),
+};
 
-/** Fetch the list of problems. Concurrent calls share one fetch. */
-export function fetchProblems() {
-  pendingFetch ??= get("/v1/cluster", { problems: true })
+export const fetchProblems = shared(() =>
+  get("/v1/cluster", { problems: true })
     .catch((error) => (error.status === 400 ? {} : Promise.reject(error)))
-    .then(({ problems }) => problems ?? [OLDER_NODE])
-    .finally(() => (pendingFetch = null));
-  return pendingFetch;
+    .then(({ problems }) => (problems ?? [OLDER_NODE]).map(withDefaults)),
+);
+
+/** Fill in what an older node leaves out. Without its judgement, no quorum may rely on a member that has a problem. */
+function withDefaults(problem) {
+  const { kind, member, prefix, token, cause } = problem;
+  const page = prefix != null ? "policies" : token && "tokens";
+  const id = [kind, member, prefix, token].join(":");
+  return { id, detail: cause, affects_replica: member != null, page, ...problem };
 }
 
-export async function problemCards(caller) {
-  const problems = await fetchProblems();
-  const kinds = [...new Set(problems.map(({ kind }) => kind))];
-  return kinds.map((kind) => kindCard(problems.filter((problem) => problem.kind === kind), caller));
+export const toneOf = ({ severity }) => TONES[severity] ?? "";
+
+/** Draw a card for each main problem. `consequence` goes on the first card that concerns a replica. */
+export function problemCards(problems, caller, members, consequence) {
+  const groups = [...groupBy(problems, ({ id, part_of }) => part_of ?? id)].map(([id, entries]) => ({
+    own: entries.filter((entry) => entry.id === id),
+    effects: entries.filter((entry) => entry.id !== id),
+  }));
+  const first = groups.find(({ own, effects }) => [...own, ...effects].some((entry) => entry.affects_replica));
+  const draw = (group) => problemCard(group, caller, members, group === first && consequence);
+  return [...groupBy(groups, ({ own }) => own[0].kind)].map(([kind, similar]) => {
+    if (similar.length <= UNSCROLLED_MAX) return similar.map(draw);
+    const ariaLabel = `${similar[0].own[0].title}: ${similar.length} problems`;
+    const list = h("div", { className: "problems", role: "group", ariaLabel, tabIndex: 0 }, similar.map(draw));
+    return keyed(`all ${kind}`, h("div", {}, note(ariaLabel), list));
+  });
 }
 
-function kindCard(problems, caller) {
-  const { kind, severity, title } = problems[0];
-  const tone = TONES[severity] ?? "";
-  const list = h("ul", { className: "problems", tabIndex: 0 }, problems.map((each) => item(each, caller)));
-  if (problems.length > UNSCROLLED_MAX) list.classList.add("long");
-  const element = card(tone, [title, problems.length > 1 && ` (${problems.length})`, " ", badge(tone, severity)], list);
-  element.dataset.key = kind;
-  return element;
+function groupBy(items, keyOf) {
+  const groups = new Map();
+  for (const item of items) groups.set(keyOf(item), [...(groups.get(keyOf(item)) ?? []), item]);
+  return groups;
 }
 
-function item({ cause, action, prefix, token }, caller) {
-  const policyLink = prefix != null && may(caller, "admin", prefix) && link("policies", { prefix }, "Show the policy");
-  const tokenLink = token != null && administersAny(caller) && link("tokens", { name: token }, "Show the token");
-  const format = (text) => (prefix?.includes("`") ? text : withCommands(text));
-  const element = h("li", {}, p(cause.replace(/\.?$/, ".")), note(format(action), " ", policyLink, tokenLink));
-  if (policyLink || tokenLink) element.dataset.key = `${prefix} ${action}`; // Unlike the cause, these do not change.
-  return element;
+function problemCard({ own, effects }, caller, members, consequence) {
+  const [main] = own;
+  const target = Object.hasOwn(LINKS, main.page) && LINKS[main.page](main, caller, members);
+  const effect = (each) => h("li", {}, h("b", {}, nameOf(each)), ". ", each.detail, " ", since(each, "span"));
+  const element = card(
+    toneOf(main),
+    [nameOf(main), " ", badge(toneOf(main), main.severity)],
+    h("div", {}, since(main, "p"), own.map(({ detail }) => p(detail)), consequence),
+    h("div", {}, effects.length > 0 && [note("Related:"), h("ul", {}, effects.map(effect))]),
+    h("div", {}, [...new Set(own.map(({ action }) => action))].map((action) => p(nextStep({ ...main, action })))),
+    main.manual && note("In the manual: ", code(main.manual)),
+    target ? p(target) : null,
+  );
+  element.classList.add("problem");
+  return keyed(main.id, element);
 }
 
-const withCommands = (text) => text.split("`").map((part, index) => (index % 2 ? code(part) : part));
+const nameOf = ({ title, member }) => (member ? `${title}: ${member}` : title);
+
+function since({ since: start, since_is_exact: isExact, lasted_s: seconds }, tag) {
+  if (!start) return null;
+  const time = h("time", { dateTime: start }, wholeSeconds(start));
+  return h(tag, { className: "quiet" }, isExact ? "Since " : "At least since ", time, ` (${duration(seconds)})`);
+}
+
+/** Return a problem's action with its commands as code. A backtick in a prefix would be taken for a delimiter. */
+export const nextStep = ({ action, prefix }) =>
+  prefix?.includes("`") ? action : action.split("`").map((part, index) => (index % 2 ? code(part) : part));

@@ -1,12 +1,13 @@
 // The requests page. It shows request rates and latencies by consistency level, and round trips between members.
 
-import { get, isAdmin } from "./api.js";
+import { get } from "./api.js";
 import { outageCard } from "./availability.js";
 import { trafficCharts } from "./charts.js";
-import { badge, card, cards, heading, link, literal, note, p, propertyList, table } from "./dom.js";
+import { badge, card, cards, heading, literal, note, p, propertyList, table } from "./dom.js";
 import { millis, number } from "./format.js";
 import { live } from "./live.js";
 import { timeBars } from "./members.js";
+import { isAdmin } from "./permissions.js";
 
 const LEVELS = ["strong", "weak", "eventual"];
 /** Why a member has no statistics, for each `state` in /v1/stats. */
@@ -20,9 +21,9 @@ const STATES = {
 export const requestsPage = (_, caller) => [
   live("Nodes", outageCard),
   heading("Last 15 minutes"),
-  live("History", trafficCharts),
+  live("History", trafficCharts, { isMinor: true }),
   heading("Now"),
-  live("Requests", draw),
+  live("Requests", draw, { isMinor: true }),
   isAdmin(caller) && [heading("By token"), live("Tokens", byToken)],
 ];
 
@@ -50,10 +51,10 @@ async function draw() {
     note(`Requests of the last ${Math.floor(seconds)} s, as measured by the node that received each request.`),
     cards(LEVELS.map((level) => summary(level, traffic.filter((entry) => entry.level === level)))),
     heading("By consistency level, operation and node"),
-    traffic.length ? byLevel(traffic) : p("No recent requests. ", link("levels", {}, "Send some.")),
+    traffic.length ? byLevel(traffic) : p("No recent requests."),
     heading("Round trips between members"),
     roundTrips(members, reporting),
-    slow.map((finding) => card("bad", finding.detail, note(finding.advice))),
+    slow.filter(({ cause }) => cause !== "silent").map((finding) => card("bad", finding.detail, note(finding.advice))),
     members
       .filter(({ figures }) => !figures)
       .map(({ name, state }) => note(`No statistics: ${name} ${STATES[state]}.`)),

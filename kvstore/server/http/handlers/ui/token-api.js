@@ -1,7 +1,8 @@
 // Reads and changes access tokens.
 
-import { Problem, get, isAdmin, readJson, send, timeout, write } from "./api.js";
+import { Problem, get, readJson, send, timeout, write } from "./api.js";
 import { parseSeconds } from "./format.js";
+import { isAdmin, may } from "./permissions.js";
 
 const TOKENS = "/v1/tokens";
 
@@ -11,8 +12,14 @@ export const expiryMs = ({ expires_at }) => (expires_at ? Date.parse(expires_at)
 export async function fetchTokens() {
   const response = await send("GET", TOKENS, { timeout });
   const { tokens } = await readJson(response);
-  const nowMs = Date.parse(response.headers.get("Date"));
-  return tokens.map((token) => ({ ...token, secondsLeft: Math.max(0, (expiryMs(token) - nowMs) / 1000) }));
+  const listedMs = Date.parse(response.headers.get("Date"));
+  return tokens.map((token) => ({ ...token, listedMs, secondsLeft: Math.max(0, (expiryMs(token) - listedMs) / 1000) }));
+}
+
+/** Return true if the caller's own token is in its list, which needs `admin` for the prefix of each permission. */
+export function managesItself(caller) {
+  const prefixes = caller.allow.map((grant) => grant.slice(grant.indexOf(":") + 1));
+  return prefixes.length > 0 && prefixes.every((prefix) => may(caller, "admin", prefix));
 }
 
 /** Return true if the caller may extend and rotate a token, which must be at least as restricted as its own. */
@@ -35,6 +42,14 @@ export async function changeToken({ name, created_at }, method, body) {
   return sendChange(name, before, method, `${TOKENS}/${encodeURIComponent(name)}`, body);
 }
 
+/** The node's own message advises a token for all keys, which the administrator of a prefix does not have. */
+const beyondOwnToken = () =>
+  new Problem(
+    403,
+    "Not allowed: a token can grant only permissions within the prefixes that it administers, and no later expiry, " +
+      "longer offline time or higher rate limit than its own. Nothing was changed.",
+  );
+
 const readToken = async (name) => (await get(TOKENS, { timeout })).tokens.find((token) => token.name === name);
 
 const readBeforeChange = (name) =>
@@ -52,7 +67,7 @@ async function sendChange(name, before, method, path, body) {
   } catch (problem) {
     if (problem.isUnknown || problem.status === 400) throw problem;
     const isSame = (after) => JSON.stringify(after) === JSON.stringify(before);
-    if (await readToken(name).then(isSame, () => false)) throw problem;
+    if (await readToken(name).then(isSame, () => false)) throw problem.status === 403 ? beyondOwnToken() : problem;
     const detail =
       `The node refused the request with status ${problem.status}, but the browser may have sent it twice. ` +
       "The token has changed, or cannot be read.";

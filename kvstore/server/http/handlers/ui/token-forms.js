@@ -1,10 +1,11 @@
 // The dialogs that create, extend, rotate and revoke an access token. Each resolves to a message if it made a change.
 
-import { isAdmin, permittedPrefixes } from "./api.js";
 import { changeDialog } from "./change-dialog.js";
 import { card, field, h, input, literal, note, p } from "./dom.js";
 import { wholeSeconds } from "./format.js";
+import { isAdmin, permittedPrefixes } from "./permissions.js";
 import { addToken, changeToken, expiryMs } from "./token-api.js";
+import { findHarms } from "./token-harms.js";
 import { showSecret } from "./token-secret.js";
 
 const textInput = (name, properties) => input({ name, autocomplete: "off", ...properties });
@@ -96,6 +97,8 @@ export function extendToken(caller, token) {
       hasOldSecrets && hintedField("Grace period", textInput("grace"), graceHint),
     ],
     ifUnknown: "The token may have been extended. It is safe to extend it again.",
+    question: ["Shorten the access of ", literal(token.name), "?"],
+    findHarms: (fields) => findHarms(caller, token, renewalBody(fields), false),
     send: (fields) => changeToken(token, "PATCH", renewalBody(fields)),
     report: (extended) => describeRenewal("Saved", token, extended),
   });
@@ -117,6 +120,8 @@ export function rotateToken(caller, token) {
     ifUnknown:
       "The token may have been rotated, which starts the grace period of its old secret. The new secret is lost. " +
       (isOwn ? "Ask another administrator to rotate it again." : "Rotate it again."),
+    question: ["Lock out the users of ", literal(token.name), "?"],
+    findHarms: (fields) => findHarms(caller, token, renewalBody(fields), true),
     send: (fields) => changeToken(token, "POST", renewalBody(fields)),
     async report(rotated) {
       await showSecret(rotated, isOwn && p("This tab still has the old secret. Sign in again with the new one."));

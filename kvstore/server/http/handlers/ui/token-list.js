@@ -1,24 +1,31 @@
 // The tokens page, which lists the access tokens that the caller manages.
 
-import { administersAny, get } from "./api.js";
-import { badge, button, card, field, form, h, input, literal, note, p, row, statusCard, table } from "./dom.js";
-import { count, duration, number, wholeSeconds } from "./format.js";
+import { get } from "./api.js";
+import { badge, button, card, field, form, h, input, literal, note, p, row, statusCard } from "./dom.js";
+import { destructiveButton } from "./dom.js";
+import { count, duration, number, parseSeconds, wholeSeconds } from "./format.js";
 import { live } from "./live.js";
-import { fetchTokens, mayRenew } from "./token-api.js";
+import { isSorted, sortableTable, sorted } from "./sorting.js";
+import { expiryMs, fetchTokens, mayRenew } from "./token-api.js";
 import { createToken, extendToken, revokeToken, rotateToken } from "./token-forms.js";
 
 const PAGE_SIZE = 50;
 /** Nodes do not ask to renew a token whose lifetime is shorter than a day, but it does expire soon. */
 const SOON_S = 86_400;
+const COLUMNS = [
+  { label: "Name", value: ({ name }) => name },
+  { label: "Permissions", value: ({ allow }) => allow.join(" ") },
+  { label: "Expires", value: expiryMs },
+  { label: "Rate limit", value: ({ rate }) => (rate ? parseInt(rate, 10) : Infinity) },
+  { label: "Offline time", value: ({ offline }) => (offline ? parseSeconds(offline) : 0) },
+  { label: "Actions" },
+];
 
 const expiresSoon = (token) => !token.expired && (token.needs_renewal || token.secondsLeft < SOON_S);
 const urgency = (token) => (expiresSoon(token) ? 2 : Number(token.expired));
 const byUrgency = (a, b) => urgency(b) - urgency(a) || (expiresSoon(a) ? a.secondsLeft - b.secondsLeft : 0);
 
 export function tokensPage({ name = "" }, signedIn) {
-  if (!administersAny(signedIn)) {
-    return card("", "Tokens: permission denied", note("Managing tokens needs the admin permission."));
-  }
   // The search text stays out of the URL, because it could be a pasted secret.
   const searchInput = input({ type: "search", value: name, autocomplete: "off" });
   const result = h("div", {});
@@ -36,31 +43,34 @@ export function tokensPage({ name = "" }, signedIn) {
   };
   const turnTo = (index) => {
     pageIndex = index;
-    list.refresh();
+    list.redraw();
   };
   const search = () => {
     searchText = searchInput.value.trim();
-    turnTo(0);
+    pageIndex = 0;
+    list.refresh();
   };
-  const draw = async () => {
+  const read = async () => {
     if (!isCallerCurrent) caller = await get("/v1/whoami");
     isCallerCurrent = true;
-    const tokens = await fetchTokens();
+    return fetchTokens();
+  };
+  const draw = (tokens) => {
     const matches = (text) => text.toLowerCase().includes(searchText.toLowerCase());
     const found = tokens.filter((token) => [token.name, ...token.allow].some(matches));
     found.sort((a, b) => (b.name === searchText) - (a.name === searchText) || byUrgency(a, b));
     const pages = Math.ceil(found.length / PAGE_SIZE);
     const index = Math.max(0, Math.min(pageIndex, pages - 1));
-    const shown = found.slice(index * PAGE_SIZE, (index + 1) * PAGE_SIZE);
-    const columns = ["Name", "Permissions", "Expires", "Limits", "Actions"];
+    const shown = sorted("tokens", COLUMNS, found).slice(index * PAGE_SIZE, (index + 1) * PAGE_SIZE);
     const rows = shown.map((token) => tokenRow(token, caller, run));
+    const scope = pages > 1 && isSorted("tokens") && " The order covers all pages.";
     return [
-      note(summary(tokens), searchText && ` The search found ${number(found.length)}.`),
+      note(summary(tokens), searchText && ` The search found ${number(found.length)}.`, scope),
       h("div", {}, caller.old_secret && oldSecretWarning(caller), pages > 1 && pager(index, pages, turnTo)),
-      rows.length > 0 && table(columns, rows, "tokens", shown.map((token) => token.name)),
+      rows.length > 0 && sortableTable("tokens", COLUMNS, rows, shown.map(({ name }) => name), () => turnTo(0)),
     ];
   };
-  const list = live("Tokens", draw);
+  const list = live("Tokens", read, { draw });
   return [
     !caller.name && card("warn", "Access control is off", p("Tokens take effect once the nodes have a root token.")),
     form(
@@ -97,7 +107,8 @@ function pager(index, pages, turnTo) {
 
 function tokenRow(token, caller, run) {
   const { name, allow, created_by, offline, rate } = token;
-  const action = (label, open) => Object.assign(button(label, run(open, token)), { ariaLabel: `${label} ${name}` });
+  const action = (label, open, create = button) =>
+    Object.assign(create(label, run(open, token)), { ariaLabel: `${label} ${name}` });
   const renewal = mayRenew(caller, token) && [action("Extend", extendToken), action("Rotate", rotateToken)];
   return [
     [
@@ -106,8 +117,9 @@ function tokenRow(token, caller, run) {
     ],
     allow.length ? allow.map((grant) => p(literal(grant.replace(/^(\w+):$/, "$1")))) : "none",
     expiryCell(token),
-    rate || offline ? [rate && p(`rate ${rate}`), offline && p(`offline ${offline}`)] : "none",
-    row(renewal, action("Revoke", revokeToken)),
+    rate ?? "none",
+    offline ?? "none",
+    row(renewal, action("Revoke", revokeToken, destructiveButton)),
   ];
 }
 

@@ -4,6 +4,7 @@ import { get, timeout } from "./api.js";
 import { alertCard, button, card, code, h, heading, keyName, link, note, p, row, table } from "./dom.js";
 import { breadcrumbs } from "./folders.js";
 import { count, number, size } from "./format.js";
+import { maySome, outsideNote } from "./permissions.js";
 
 const SHOWN_MAX = 100;
 const KINDS = {
@@ -40,7 +41,8 @@ function addPage(report, page) {
   report.isRestricted = page.is_restricted;
 }
 
-export function usagePage({ prefix = "" }) {
+export function usagePage({ prefix = "" }, caller) {
+  if (!maySome(caller, "read", prefix)) return outsideNote(caller, "read", "usage");
   const content = h("div", {});
   const measure = async () => {
     const report = { kinds: {}, folders: [], folderCount: 0 };

@@ -85,3 +85,15 @@ async def test_advice_for_a_quota_names_the_history_only_if_that_counts(node: Ht
     for_keys, for_bytes = (each["action"] for each in problems if each["kind"].startswith("quota"))
     assert "history" not in for_keys
     assert "history" in for_bytes
+
+
+async def test_token_problems_start_at_times_that_follow_from_the_expiry(node: HttpNode) -> None:
+    token = (await call(node, ROOT_TOKEN, "POST", "/v1/tokens", name="shop", expires="9d")).json
+    for day, kind, days_lasted in ((8, "token-expiring", 2), (10, "token-expired", 1)):
+        await go_to_day(node, day)
+        problems = (await call(node, ROOT_TOKEN, "GET", "/v1/cluster?problems=true")).json["problems"]
+        (problem,) = (each for each in problems if each["kind"] == kind)
+        assert (round(problem["lasted_s"] / 86_400), problem["since_is_exact"]) == (days_lasted, True)
+        assert (problem["page"], problem["affects_replica"]) == ("tokens", False)
+        assert problem["detail"].startswith("shop expire")
+    assert problem["since"] == token["expires_at"]
