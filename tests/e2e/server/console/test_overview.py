@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
+from datetime import UTC, datetime, timedelta
 from functools import partial
 
 import pytest
@@ -64,6 +66,22 @@ def test_overview_shows_the_problems_of_status_until_they_are_mended(
     assert cli("delete", f"{PREFIX}a").code == 0
     expect(card(page, "Quota full").filter(has_text=PREFIX)).to_have_count(0)
     expect(link).to_be_focused()
+
+
+def test_stopped_node_takes_one_card_whose_start_survives_a_reload(page: Page) -> None:
+    sign_in(page)
+    down = card(page, "Member down: n3")
+    expect(down).to_contain_text(re.compile("Since .*The cluster still serves all keys.*docs/guides/"))
+    expect(page.get_by_text("loading…")).to_have_count(0)
+    expect(page.locator("section", has_text="n3")).to_have_count(1)
+    start = down.locator("time").first.get_attribute("datetime") or ""
+    page.reload()
+    expect(down.locator("time").first).to_have_attribute("datetime", start)
+
+    ticks = card(page, "Latency").locator(".axis time")
+    expect(ticks).to_have_text([re.compile(r"^\d\d:\d[05]$")] * 3)
+    recent = [f"{datetime.now(UTC) - timedelta(minutes=minutes):%H:%M}" for minutes in range(7)]
+    assert ticks.last.inner_text() in recent
 
 
 def test_failure_tolerance_counts_only_the_members_that_a_quorum_can_rely_on(page: Page) -> None:

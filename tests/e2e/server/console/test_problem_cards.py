@@ -1,9 +1,8 @@
-"""A problem takes one card, which says since when it has lasted. n3 is down in these tests."""
+"""The cards of problems after a restart, without a quorum and during an upgrade. n3 is down in these tests."""
 
 from __future__ import annotations
 
 import re
-from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 import pytest
@@ -13,22 +12,6 @@ from tests.e2e.cluster.mixed_cluster import MixedCluster, unpack_release
 from tests.support.cluster_harness import ClusterHarness, wait_until
 from tests.support.console import call_as_root, card, follow, open_console, sign_in
 from tests.support.http_client import kv_path, until_ok
-
-
-def test_stopped_node_takes_one_card_whose_start_survives_a_reload(page: Page) -> None:
-    sign_in(page)
-    down = card(page, "Member down: n3")
-    expect(down).to_contain_text(re.compile("Since .*The cluster still serves all keys.*docs/guides/"))
-    expect(page.get_by_text("loading…")).to_have_count(0)
-    expect(page.locator("section", has_text="n3")).to_have_count(1)
-    start = down.locator("time").first.get_attribute("datetime") or ""
-    page.reload()
-    expect(down.locator("time").first).to_have_attribute("datetime", start)
-
-    ticks = card(page, "Latency").locator(".axis time")
-    expect(ticks).to_have_text([re.compile(r"^\d\d:\d[05]$")] * 3)
-    recent = [f"{datetime.now(UTC) - timedelta(minutes=minutes):%H:%M}" for minutes in range(7)]
-    assert ticks.last.inner_text() in recent
 
 
 @pytest.mark.extended

@@ -18,6 +18,7 @@ def expect_order(page: Page, *names: str) -> None:
     expect(page.locator("td:first-child bdi:first-child:not(.quiet *)")).to_have_text(list(names))
 
 
+@pytest.mark.extended
 def test_tokens_are_sorted_by_value_and_stay_so(page: Page, cluster: ClusterHarness) -> None:
     for name, rate in (("a", "1000/s"), ("b", "90/s"), ("c", "200/s")):
         create_token(cluster, name, rate=rate)
