@@ -76,7 +76,8 @@ def read_verdict(path: Path) -> LoadTestVerdict:
 
 def print_verdict(verdict: LoadTestVerdict) -> None:
     """Print a table of the measurements and their limits, then the consistency check, any problems and a summary."""
-    table = Table(title=f"thresholds, profile {verdict.profile or 'none'}: measured / limit", title_justify="left")
+    title = f"thresholds, profile {verdict.profile or 'none'}: measured / limit, which is a minimum for requests"
+    table = Table(title=title, title_justify="left")
     table.add_column("request", overflow="fold")
     for column in ("requests", "failed %", "p95 ms", "p99 ms"):
         table.add_column(column, justify="right", no_wrap=True)

@@ -80,7 +80,8 @@ def loadtest_command(options: CliOptions, /, **given: Any) -> int:
     if missing := [name for name in LIBRARIES if importlib.util.find_spec(name) is None]:
         raise CommandFailed(
             f"Missing package: load tests need {' and '.join(missing)}. "
-            "In kvstore's source directory, run: pip install '.[loadtest]'",
+            "In kvstore's source directory, run: pip install '.[loadtest]'. "
+            "If you have a wheel, put its path in place of the dot.",
             ExitCode.USAGE,
         )
     from kvstore.cli.commands.loadtest.run import run_load_test  # noqa: PLC0415 - slow to import
