@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 
 import pytest
@@ -57,6 +58,30 @@ def test_quota_is_questioned_only_if_it_is_lowered_to_the_usage(page: Page, clus
     action(page, "quota/", "Edit").press("Enter")
     save(page, keys_max="3")
     expect_success(page)
+
+
+@pytest.mark.parametrize(
+    ("name", "label", "answer"),
+    [("keys_max", "Maximum keys", "Save anyway"), ("keep_versions", "Versions to keep", "Keep less history")],
+)
+def test_policy_that_changes_during_a_question_is_not_overwritten(
+    page: Page, cluster: ClusterHarness, name: str, label: str, answer: str
+) -> None:
+    prefix = f"race-{name}/"
+    put(cluster, f"{prefix}a", w="all")
+    put(cluster, f"{prefix}b", w="all")
+    change(cluster, prefix, **{name: 10})
+    open_policies(page)
+    if name == "keys_max":
+        expect(page.get_by_text("2 of 10 keys")).to_be_visible()
+    action(page, prefix, "Edit").press("Enter")
+    save(page, **{name: "2"})
+    expect(page.get_by_role("alertdialog")).to_be_visible()
+    change(cluster, prefix, **{name: 70})
+    click(page, answer)
+    expect(page.get_by_role("alert")).to_contain_text(re.compile(f"changed meanwhile.*{label}.*70"))
+    assert stored(cluster)[prefix] == {name: 70}
+    change(cluster, prefix, "DELETE")
 
 
 def test_size_limit_is_questioned_only_if_a_value_exceeds_it(page: Page, cluster: ClusterHarness) -> None:

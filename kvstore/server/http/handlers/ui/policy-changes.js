@@ -36,15 +36,18 @@ async function readPolicy(prefix) {
   return { policy, loss, settings: listing.settings, listing };
 }
 
-/** Send a change, and ask about any loss of history other than `lossId`. Return null if the user does not accept it. */
-async function sendChange({ method, prefix, body, lossId = NO_LOSS, isWanted }) {
+/**
+ * Send a change, and ask about any loss of history other than `lossId`. Return null if the user does not accept it.
+ * `ask` takes the arguments of confirmAction.
+ */
+async function sendChange({ method, prefix, body, lossId = NO_LOSS, isWanted, ask = confirmAction }) {
   for (;;) {
     try {
       return await write(method, PATH, { prefix, accept_loss: lossId, timeout }, body);
     } catch (problem) {
       if (problem.fields?.code !== "history-loss") throw problem;
       const title = ["Keep less history for ", prefixName(prefix), "?"];
-      if (!isWanted() || !(await confirmAction(title, "Keep less history", p(problem.fields.warning)))) return null;
+      if (!isWanted() || !(await ask(title, "Keep less history", p(problem.fields.warning)))) return null;
       lossId = problem.fields.loss_id;
     }
   }
@@ -117,7 +120,15 @@ export function editPolicy(page, settings, policy) {
   };
 
   const store = async (prefix, changes) => {
-    messages.replaceChildren(note("Saving…"));
+    const progress = note("Saving…");
+    messages.replaceChildren(progress);
+    /** Ask a question, and then look again for a conflict, because it can stay open for a long time. */
+    const ask = async (...question) => {
+      if (!(await confirmAction(...question))) return false;
+      const conflict = findConflict(prefix, changes, (await readPolicy(prefix)).policy);
+      if (conflict && dialog.open) show(conflict);
+      return !conflict && dialog.open;
+    };
     try {
       const { policy: stored, listing } = await readPolicy(prefix);
       const conflict = findConflict(prefix, changes, stored);
@@ -125,9 +136,9 @@ export function editPolicy(page, settings, policy) {
       if (!dialog.open) return;
       if (conflict) return show(conflict);
       const title = ["Refuse writes to ", prefixName(prefix), "?"];
-      if (harms.length && !(await confirmAction(title, "Save anyway", harms))) return messages.replaceChildren();
-      const saved = await sendChange({ method: "PATCH", prefix, body: changes, isWanted: () => dialog.open });
-      if (!saved) return messages.replaceChildren();
+      if (harms.length && !(await ask(title, "Save anyway", harms))) return progress.remove();
+      const saved = await sendChange({ method: "PATCH", prefix, body: changes, isWanted: () => dialog.open, ask });
+      if (!saved) return progress.remove();
       finish(successCard(settings.some(({ name }) => saved[name]) ? "Saved" : "Removed", prefix, saved, settings));
     } catch (problem) {
       if (problem.isUnknown) [unknown, maybeStored, prefixInput.readOnly] = [problem, changes, true];
