@@ -43,6 +43,7 @@ class Kind(Enum):
         "No quorum",
         "Start the members that are down, and repair the network or the unhealthy ones.",
         affects_replica=True,
+        page="placement",
         manual="docs/guides/troubleshooting.md#requests-fail-with-quorum-unavailable",
         opening="{member} is not ready: quorum unavailable: ",
     )
@@ -51,6 +52,7 @@ class Kind(Enum):
         "Member down",
         "Start it, or check its process and the network to its peer port.",
         affects_replica=True,
+        page="placement",
         manual="docs/guides/troubleshooting.md#nodes-cannot-connect-to-each-other",
         opening="{member} is down: ",
     )

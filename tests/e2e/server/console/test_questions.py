@@ -121,10 +121,10 @@ def test_renewal_is_questioned_only_if_a_secret_ends_sooner(page: Page, cluster:
     create_token(cluster, "app", "read:app/")
     open_tokens(page)
     submit(page, "Extend app", lifetime="30d")
-    decline(page, "The token now never expires. It will expire in 30 d")
+    decline(page, "At present, the token never expires. It will expire in 30 d")
     assert stored_tokens(cluster)["app"]["expires_at"] is None
     click(page, "Extend token")
-    click(page, "Extend token anyway")
+    click(page, "Shorten access")
     expect(page.get_by_role("status")).to_contain_text("Lifetime shortened")
     submit(page, "Extend app", lifetime="30d")
     expect(page.get_by_role("status")).to_contain_text("Saved")

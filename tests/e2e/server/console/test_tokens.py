@@ -103,7 +103,7 @@ def test_token_is_created_extended_rotated_and_revoked(
     expect(page.get_by_role("alertdialog")).to_contain_text(
         re.compile("expire in 30 d.*old secrets stop working at once")
     )
-    click(page, "Extend token anyway")
+    click(page, "Shorten access")
     expect(page.get_by_role("status")).to_contain_text("Lifetime shortened")
     assert (works(cluster, first), works(cluster, second)) == (False, True)
 

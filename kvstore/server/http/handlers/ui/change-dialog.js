@@ -7,10 +7,11 @@ import { button, form, h, note, p, row } from "./dom.js";
 /**
  * Resolve to the result of `report`, or to undefined if the dialog is closed without a successful change.
  * `send` gets the form's non-empty fields by name, and `report` gets its result after the dialog has closed.
- * `findHarms` gets the same fields, and returns paragraphs. If there are any, they are shown below `question` first.
+ * `findHarms` gets the same fields, and returns paragraphs. If there are any, they are shown below `question` first,
+ * with a button that says `answer`.
  */
 export async function changeDialog(options) {
-  const { title, body, action, isDestructive = false, ifUnknown, question, findHarms, send, report } = options;
+  const { title, body, action, isDestructive = false, ifUnknown, question, answer, findHarms, send, report } = options;
   const session = token.get();
   const content = h("div", {}, body);
   const progress = h("div", {});
@@ -58,7 +59,7 @@ export async function changeDialog(options) {
     const harms = await findHarms(values);
     progress.replaceChildren();
     if (!harms.length) return session === token.get();
-    return dialog.open && confirmAction(question, `${action} anyway`, harms);
+    return dialog.open && confirmAction(question, answer, harms);
   }
 
   /** Return the node's message, with the label of a rejected field in place of its name in the API. */

@@ -157,7 +157,7 @@ function expiryField(entry) {
     const seconds = entry && mode.value === "after" ? parseSeconds(fields(entry).ttl) : NaN;
     if (!(seconds > 0 && seconds < (entry.expires_in ?? Infinity))) return null;
     const before = "expires_in" in entry ? `expires ${expiry(entry.expires_in)}` : "never expires";
-    return `The key now ${before}. After this change it is deleted in ${duration(seconds)}.`;
+    return `At present, the key ${before}. After this change it is deleted in ${duration(seconds)}.`;
   };
   return { element: [field("Expiry", mode), timeField], isChanged: () => mode.value !== "keep", fields, describeHarm };
 }

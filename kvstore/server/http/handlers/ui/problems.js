@@ -5,6 +5,7 @@ import { get, shared } from "./api.js";
 import { badge, card, code, h, keyed, link, note, p } from "./dom.js";
 import { duration, wholeSeconds } from "./format.js";
 import { mayAll, maySome } from "./permissions.js";
+import { withSteadyStarts } from "./problem-starts.js";
 import { managesItself } from "./token-api.js";
 
 const TONES = { critical: "bad", warning: "warn" };
@@ -37,7 +38,7 @@ const LINKS = {
 export const fetchProblems = shared(() =>
   get("/v1/cluster", { problems: true })
     .catch((error) => (error.status === 400 ? {} : Promise.reject(error)))
-    .then(({ problems }) => (problems ?? [OLDER_NODE]).map(withDefaults)),
+    .then(({ problems }) => withSteadyStarts((problems ?? [OLDER_NODE]).map(withDefaults))),
 );
 
 /** Fill in what an older node leaves out. Without its judgement, no quorum may rely on a member that has a problem. */

@@ -98,6 +98,7 @@ export function extendToken(caller, token) {
     ],
     ifUnknown: "The token may have been extended. It is safe to extend it again.",
     question: ["Shorten the access of ", literal(token.name), "?"],
+    answer: "Shorten access",
     findHarms: (fields) => findHarms(caller, token, renewalBody(fields), false),
     send: (fields) => changeToken(token, "PATCH", renewalBody(fields)),
     report: (extended) => describeRenewal("Saved", token, extended),
@@ -121,6 +122,7 @@ export function rotateToken(caller, token) {
       "The token may have been rotated, which starts the grace period of its old secret. The new secret is lost. " +
       (isOwn ? "Ask another administrator to rotate it again." : "Rotate it again."),
     question: ["Lock out the users of ", literal(token.name), "?"],
+    answer: "Rotate token anyway",
     findHarms: (fields) => findHarms(caller, token, renewalBody(fields), true),
     send: (fields) => changeToken(token, "POST", renewalBody(fields)),
     async report(rotated) {

@@ -20,7 +20,7 @@ export async function findHarms(caller, listed, { expires = "", grace = "" }, is
   const harms = [];
   if (isShortened) {
     const before = token.expires_at ? `expires in ${duration(token.secondsLeft)}` : "never expires";
-    harms.push(`The token now ${before}. It will expire ${when(lifetimeS)}, and its clients are then rejected.`);
+    harms.push(`At present, the token ${before}. It will expire ${when(lifetimeS)}, and then its clients fail.`);
     if (isOwn) harms.push("You are signed in with this token, which cannot give itself a longer lifetime again.");
   }
   if (isRotation && !token.expired && graceS < GRACE_S_MIN) {
