@@ -300,7 +300,7 @@ groups:
         annotations:
           summary: "Old secret in use: a client still sends a replaced secret of the access token {{ $labels.token }}"
           description: After the grace period, which `kvstore token list` shows, its requests fail with status 401.
-          action: Give the new secret to every client. If you need more time, run `kvstore token extend NAME --grace 1d`.
+          action: Give the new secret to every client. For more time, run `kvstore token extend NAME --grace DURATION`, which counts from now.
 
       # A restarted node reports 0, so the rule uses the highest value of the last 26 hours. A cluster that has never
       # had a backup gets 26 hours for its first.

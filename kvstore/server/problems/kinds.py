@@ -9,7 +9,7 @@ from typing import Literal, NamedTuple
 from kvstore.cluster.model.problems import StoreProblem
 
 SEVERITIES = CRITICAL, WARNING, INFO = "critical", "warning", "info"
-Page = Literal["node", "placement", "policies", "requests", "tokens", "usage"]
+Page = Literal["placement", "policies", "requests", "tokens", "usage"]
 
 
 class _Traits(NamedTuple):
@@ -20,7 +20,7 @@ class _Traits(NamedTuple):
     affects_replica: bool = False
     """Whether the member may be unable to serve some keys, even if its last heartbeat was healthy."""
     page: Page | None = None
-    """The console's page that mends or explains the problem. `node` is the home page of the member."""
+    """The console's page that mends or explains the problem."""
     manual: str | None = None
     """The section of the manual, for a problem whose next step names none."""
     opening: str = "{title}: "
@@ -61,14 +61,14 @@ class Kind(Enum):
         "Member not ready",
         "If this lasts, read its log and look up the reason in docs/guides/troubleshooting.md.",
         affects_replica=True,
-        page="node",
+        page="placement",
         opening="{member} is not ready: ",
     )
     MEMBER_SICK = _Traits(
         WARNING,
         "Sick member",
         "Check its disk and its kernel log, and look for a CPU limit or swapping.",
-        page="node",
+        page="requests",
         manual="docs/guides/troubleshooting.md#a-member-is-sick",
         opening="{member} is sick and has ",
         has_own_line=True,
@@ -129,14 +129,14 @@ class Kind(Enum):
         "Commits may be lost",
         "Start the members that it waits for, and test its disk.",
         affects_replica=True,
-        page="node",
+        page="placement",
     )
     DATA_LOST = _Traits(
         CRITICAL,
         "Data lost",
         "Keep all other members running until it has recovered, and test its disk.",
         affects_replica=True,
-        page="node",
+        page="placement",
         manual="docs/guides/troubleshooting.md#a-node-has-lost-its-data",
     )
     CORRUPT_RECORDS = _Traits(
@@ -162,6 +162,7 @@ class Kind(Enum):
         WARNING,
         "Tombstones not purged",
         "Bring back or remove absent members, and run `kvstore repair`.",
+        opening="{member} cannot purge old tombstones: ",
         has_own_line=True,
     )
     BACKUP_OVERDUE = _Traits(
@@ -205,7 +206,7 @@ class Kind(Enum):
     )
     PROMOTED = _Traits(INFO, "Store promoted", "To make it a standby again, run `kvstore demote STORE`.")
     LIST_INCOMPLETE = _Traits(
-        WARNING, "Problems may be missing", "Try again, or ask another node.", affects_replica=True, page="node"
+        WARNING, "Problems may be missing", "Try again, or ask another node.", affects_replica=True
     )
 
     def __init__(self, *_: object) -> None:

@@ -148,6 +148,6 @@ def _store_problems(facts: ClusterFacts, now_ms: int) -> Iterator[StoreProblem]:
         yield STORE_PROMOTED
     if facts.is_promoted is None or not facts.are_tokens_current:
         yield Kind.LIST_INCOMPLETE.problem(
-            f"{facts.stats.node} could not read the promotion or the tokens from a majority, and its figures for "
-            "quotas may be out of date."
+            f"{facts.stats.node} could not reach a majority, so what it knows of tokens, quotas and standby "
+            "copies may be out of date."
         )

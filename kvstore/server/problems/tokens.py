@@ -33,7 +33,8 @@ def old_secret_problem(name: str, member: str, age_s: int, ends_at: str) -> Stor
     return Kind.OLD_SECRET_IN_USE.problem(
         f"Old secret in use: {age_s} s ago, a client sent a replaced secret of the token {name} to {member}. "
         f"Its grace period ends by {in_whole_seconds(ends_at)}.",
-        f"Give the new secret to every client. For more time, run `kvstore token extend {name} --grace 1d`.",
+        "Give the new secret to every client. For more time, run "
+        f"`kvstore token extend {name} --grace DURATION`, which counts from now.",
         token=name,
     )
 

@@ -105,6 +105,18 @@ def test_administrator_who_cannot_read_is_told_that_the_usage_is_unknown(page: P
     decline(page, "The usage is unknown, because your token may not read these keys")
 
 
+def test_administrator_of_a_prefix_is_asked_before_a_hidden_size_limit_applies(
+    page: Page, cluster: ClusterHarness
+) -> None:
+    change(cluster, "outer/", value_bytes_max=1_024)
+    change(cluster, "outer/team/", value_bytes_max=4_096)
+    open_policies(page, create_token(cluster, "team", "admin:outer/team/"))
+    action(page, "outer/team/", "Edit").press("Enter")
+    save(page, value_bytes_max="")
+    decline(page, "the size limit of any enclosing policy")
+    assert stored(cluster)["outer/team/"] == {"value_bytes_max": 4_096}
+
+
 def test_history_is_questioned_while_the_cluster_receives_weak_writes(page: Page, cluster: ClusterHarness) -> None:
     def is_counted() -> bool:
         put(cluster, "weak/a", consistency="weak")

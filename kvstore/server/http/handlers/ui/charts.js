@@ -27,7 +27,7 @@ export async function trafficCharts() {
       card("", "Latency", note(latency), chart(history, ["p99_ms", "p50_ms"], millis)),
       card("", `Errors per ${intervalS} s`, note(count(errors, "failed request")), chart(history, ["errors"], number)),
     ),
-    missing.length > 0 && note(`The charts do not include ${missing.join(", ")}, which reported no history.`),
+    missing.length > 0 && note(`The charts do not include ${missing.join(", ")}, which reported no figures.`),
   ];
 }
 

@@ -29,7 +29,7 @@ export function overviewPage(_, caller) {
     ),
     isAdmin(caller) && part("Membership change", changeInProgress),
     heading("Last 15 minutes"),
-    part("History", trafficCharts),
+    part("Traffic", trafficCharts),
     heading("Members"),
     part("Members", memberTable),
   ];
@@ -40,7 +40,7 @@ const concernsReplica = (listed) => listed.some((problem) => problem.affects_rep
 async function problems(caller) {
   const [cluster, listed] = await Promise.all([fetchCluster(), fetchProblems()]);
   const consequence = concernsReplica(listed) && (await availability(cluster, listed)).text;
-  return problemCards(listed, caller, cluster.members, consequence);
+  return problemCards(listed, caller, consequence);
 }
 
 /** Say how many nodes may fail, unless the card of a problem says it. */

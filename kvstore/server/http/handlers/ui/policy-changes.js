@@ -124,7 +124,9 @@ export function editPolicy(page, settings, policy) {
     messages.replaceChildren(progress);
     /** Ask a question, and then look again for a conflict, because it can stay open for a long time. */
     const ask = async (...question) => {
+      progress.hidden = true;
       if (!(await confirmAction(...question))) return false;
+      progress.hidden = false;
       const conflict = findConflict(prefix, changes, (await readPolicy(prefix)).policy);
       if (conflict && dialog.open) show(conflict);
       return !conflict && dialog.open;

@@ -3,7 +3,7 @@
 import { get, timeout } from "./api.js";
 import { keyName, p } from "./dom.js";
 import { count, size } from "./format.js";
-import { mayAll } from "./permissions.js";
+import { isAdmin, mayAll } from "./permissions.js";
 import { settingText } from "./policy-settings.js";
 
 /** How long the keys of a prefix are examined. After that, the user is told that the effect is unknown. */
@@ -75,17 +75,20 @@ async function quotaHarms(change) {
 }
 
 async function sizeHarm(change) {
-  const { prefix, policies, after, settings } = change;
+  const { caller, prefix, before, policies, after, settings } = change;
   const setting = settings.find(({ name }) => name === "value_bytes_max");
   const limitIn = (table, key) => inherited(table, key, setting.name) ?? Infinity;
   const bytes = limitIn(after, prefix);
+  const effect = "Larger values stay, but writing one fails at once.";
+  if (bytes === Infinity && before[setting.name] && !isAdmin(caller)) {
+    return p(`These keys then get the size limit of any enclosing policy, which your token cannot see. ${effect}`);
+  }
   if (bytes >= limitIn(policies, prefix)) return null;
   let found;
   const isRefused = ({ key, size }) => size > limitIn(after, key) && size <= limitIn(policies, key);
   const find = ({ keys }) => (found = keys.find(isRefused));
   const gap = await search(change, "/v1/kv", { limit: PAGE_SIZE }, "after", find);
   const limit = `${setting.label} will be ${settingText(setting, bytes)}`;
-  const effect = "Larger values stay, but writing one fails at once.";
   if (found) return p(`${limit}, but `, keyName(found.key), ` already has ${size(found.size)}. ${effect}`);
   return gap && p(`${limit}. The present sizes are unknown, because ${gap}. ${effect}`);
 }

@@ -20,10 +20,6 @@ const OLDER_NODE = {
 
 /** For each `page` of a problem, a function that returns the link to it, unless the caller cannot use that page. */
 const LINKS = {
-  node({ member }, _, members) {
-    const address = members.find(({ name }) => name === member)?.http;
-    return address && h("a", { href: `//${address}/` }, `Open the page of ${member}`);
-  },
   placement: () => link("placement", {}, "Show the placement"),
   policies: ({ prefix }, caller) =>
     prefix != null && mayAll(caller, "admin", prefix) && link("policies", { prefix }, "Show the policy"),
@@ -52,13 +48,13 @@ function withDefaults(problem) {
 export const toneOf = ({ severity }) => TONES[severity] ?? "";
 
 /** Draw a card for each main problem. `consequence` goes on the first card that concerns a replica. */
-export function problemCards(problems, caller, members, consequence) {
+export function problemCards(problems, caller, consequence) {
   const groups = [...groupBy(problems, ({ id, part_of }) => part_of ?? id)].map(([id, entries]) => ({
     own: entries.filter((entry) => entry.id === id),
     effects: entries.filter((entry) => entry.id !== id),
   }));
   const first = groups.find(({ own, effects }) => [...own, ...effects].some((entry) => entry.affects_replica));
-  const draw = (group) => problemCard(group, caller, members, group === first && consequence);
+  const draw = (group) => problemCard(group, caller, group === first && consequence);
   return [...groupBy(groups, ({ own }) => own[0].kind)].map(([kind, similar]) => {
     if (similar.length <= UNSCROLLED_MAX) return similar.map(draw);
     const ariaLabel = `${similar[0].own[0].title}: ${similar.length} problems`;
@@ -73,9 +69,9 @@ function groupBy(items, keyOf) {
   return groups;
 }
 
-function problemCard({ own, effects }, caller, members, consequence) {
+function problemCard({ own, effects }, caller, consequence) {
   const [main] = own;
-  const target = Object.hasOwn(LINKS, main.page) && LINKS[main.page](main, caller, members);
+  const target = Object.hasOwn(LINKS, main.page) && LINKS[main.page](main, caller);
   const effect = (each) => h("li", {}, h("b", {}, nameOf(each)), ". ", each.detail, " ", since(each, "span"));
   const element = card(
     toneOf(main),
