@@ -115,6 +115,8 @@ class SicknessJudge:
         self.running_commit_s = 0.0
         """How long the current commit has been running."""
         self._last_commit_s = 0.0
+        self._ended_stall_s = 0.0
+        """A long commit that has ended before its verdict, which also waits for a round trip to the farthest peer."""
         self.sickness = Sickness.NONE
         self._suspected_since_s = inf
         self._last_sick_s = -inf
@@ -123,6 +125,8 @@ class SicknessJudge:
     def end_commit(self, now_s: float) -> None:
         self._disk.add(now_s, self.running_commit_s)
         self._last_commit_s = self.running_commit_s
+        if self.running_commit_s >= STALLED_COMMIT_S + CONFIRM_S:
+            self._ended_stall_s = self.running_commit_s
         self.running_commit_s = 0.0
 
     def disk_delay_s(self, now_s: float) -> float:
@@ -153,6 +157,8 @@ class SicknessJudge:
             is_relapse = now_s - self._last_sick_s < self._probation_s + RELAPSE_S
             self._probation_s = min(2 * self._probation_s, PROBATION_S_MAX) if is_relapse else PROBATION_S
             self.sickness, self._last_sick_s = symptom, now_s
+        if self.sickness or not symptom:
+            self._ended_stall_s = 0.0
 
     def _symptom(self, now_s: float, others: Collection[Delays | None], is_needed: Callable[[], bool]) -> Sickness:
         disks_ms = [0 if delays is None else delays.disk_ms for delays in others]
@@ -164,6 +170,6 @@ class SicknessJudge:
             return Sickness.NONE
         if is_much_slower(self.process.low_estimate_s(now_s), processes_ms):
             return Sickness.STARVED
-        stalled_s = self.running_commit_s if self.running_commit_s >= STALLED_COMMIT_S else 0.0
+        stalled_s = self.running_commit_s if self.running_commit_s >= STALLED_COMMIT_S else self._ended_stall_s
         is_slow = is_much_slower(max(self._disk.low_estimate_s(now_s), stalled_s), disks_ms)
         return Sickness.SLOW_DISK if is_slow else Sickness.NONE

@@ -1011,6 +1011,17 @@ MUTANTS = (
         draw_liveness_options(22, "hung disk"),
     ),
     Mutant(
+        "sick-ended-stall-forgotten",
+        "a long commit counts until its verdict, even if it has ended",
+        "between distant members, a primary whose disk stalls for a second at a time stays the primary",
+        lambda: [
+            patch.object(
+                sickness.SicknessJudge, "_ended_stall_s", property(lambda _: 0.0, lambda *_: None), create=True
+            )
+        ],
+        draw_liveness_options(1158, "stalling disk"),
+    ),
+    Mutant(
         "sick-process-not-noticed",
         "a member measures how long it waits for a CPU",
         "requests wait for a starved primary",

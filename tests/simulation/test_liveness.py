@@ -39,6 +39,7 @@ PASSING = (
     ("one-way links", 1764),  # A member that receives nothing still sends late replies.
     (EQUALLY_SLOW, 1063),  # A commit reaches a distant primary whose own copy of an intent is not on disk yet.
     ("starved process", 1340),  # A starved member always reports too late that its lock waiter has left.
+    ("stalling disk", 1158),  # Each stall ends before a round trip to the farthest member can confirm it.
 )
 
 

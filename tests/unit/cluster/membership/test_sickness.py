@@ -17,7 +17,8 @@ STEP_S = 0.1
 class Member:
     """A judge in virtual time."""
 
-    def __init__(self, others=(WELL, WELL), is_needed=False):
+    def __init__(self, others=(WELL, WELL), is_needed=False, round_trip_s=0.0):
+        self.round_trip_s = round_trip_s
         self.judge, self.others, self.is_needed, self.now_s = SicknessJudge(), others, is_needed, 0.0
 
     def run(self, seconds, commit_s=0.0, stall_s=0.0):
@@ -29,7 +30,7 @@ class Member:
                 self.judge.end_commit(self.now_s)
             else:
                 self.judge.running_commit_s += STEP_S
-            self.judge.judge(self.now_s, self.others, 0.0, lambda: self.is_needed)
+            self.judge.judge(self.now_s, self.others, self.round_trip_s, lambda: self.is_needed)
         return self.judge.sickness
 
     def time_to_recover(self):
@@ -63,6 +64,19 @@ def test_single_pause_makes_nobody_sick():
     member = Member()
     member.judge.process.add(0.0, 5.0)
     assert member.run(1) is Sickness.NONE
+
+
+@pytest.mark.parametrize("round_trip_s", [0.0, 0.06, 0.3, 1.0])
+@pytest.mark.parametrize(
+    ("others", "commit_s", "verdict"),
+    [((WELL, WELL), 0.9, Sickness.SLOW_DISK), ((WELL, WELL), 0.7, Sickness.NONE), ((SLOW, SLOW), 0.9, Sickness.NONE)],
+)
+def test_single_long_commit_is_judged_alike_at_any_distance(round_trip_s, others, commit_s, verdict):
+    member = Member(others, round_trip_s=round_trip_s)
+    member.run(commit_s, commit_s=999)
+    assert member.run(2) is verdict
+    member.others = (WELL, WELL)
+    assert member.run(PROBATION_S + 1) is Sickness.NONE
 
 
 def test_disk_that_a_majority_needs_counts_as_hung_only_when_all_writes_have_timed_out():
