@@ -113,7 +113,7 @@ def _general_rules(document: JsonObject) -> Iterator[Block]:
         "status of each code."
     )
     errors = [(f"`{code}`", str(error["status"]), error["title"], error["advice"]) for code, error in problems.items()]
-    yield from _table(("Code", "Status", "Meaning", "What to do"), errors)
+    yield from _table(("Code", "Status", "Meaning", "What to do"), errors, level=3)
 
 
 def _paragraphs(text: str) -> list[str]:
@@ -125,15 +125,15 @@ def _series(names: Sequence[str]) -> str:
     return f"{', '.join(names[:-1])} and {names[-1]}" if len(names) > 1 else "".join(names)
 
 
-def _table(columns: Sequence[str], rows: Sequence[Sequence[str]]) -> Iterator[Block]:
-    """Yield a table. If a row's last cell has several paragraphs, all but the first follow it under a heading."""
+def _table(columns: Sequence[str], rows: Sequence[Sequence[str]], level: int = 4) -> Iterator[Block]:
+    """Yield a table. Any further paragraphs of a row's last cell follow it, under a heading of this level."""
     cells = []
     details: list[Block] = []
     for *start, text in rows:
         first, *rest = _paragraphs(text)
         cells.append((*start, f"{first} See below." if rest else first))
         if rest:
-            details += [Heading(4, f"More about {start[0].strip('`')}"), *rest]
+            details += [Heading(level, f"More about {start[0].strip('`')}"), *rest]
     yield Table(columns, cells)
     yield from details
 
