@@ -1254,7 +1254,7 @@ MUTANTS = (
         "A listing reads a key separately unless R replicas hold the same record.",
         "A listing of all replicas misses a write that one replica has accepted.",
         lambda: [patch("kvstore.cluster.coordination.reading.range_reader.merge_by_key", mutant_patches.merge_any)],
-        _LOSSY_QUORUMS,
+        replace(_LOSSY_QUORUMS, quorum_clients=8, loss=0.05, tail=0.25, tail_s=0.2, reordering=True, timeout_s=1.0),
     ),
     Mutant(
         "quorum-no-handover",

@@ -118,7 +118,8 @@ def test_new_nodes_in_a_longer_member_list_wait_and_can_join(
         nodes.wait_unready(JOIN_ADVICE, *added)
         assert {nodes.get(name).status for name in added} == {503}
 
-        nodes.kill(*added)
+        for name in added:  # A kill could come before the node has stored what it has learned.
+            nodes.terminate(name)
         nodes.launch(*added, join="n1")
         run_cluster_commands(nodes.cli("n1"), *(f"join {name}" for name in added), "commit")
         nodes.wait_ready()
