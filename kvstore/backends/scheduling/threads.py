@@ -16,6 +16,7 @@ import sys
 import threading
 import time
 import weakref
+from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
@@ -134,7 +135,7 @@ class Event:
         """Return a function that blocks for up to some seconds, and returns sooner once the event is set."""
         if is_patched_by_gevent():
             event = import_module("gevent.event").Event()
-            self._wakers.append(partial(import_module("gevent").get_hub().loop.run_callback_threadsafe, event.set))
+            self._wakers.append(partial(_HubCalls.of_this_thread().add, event.set))
             return cast("Callable[[float], object]", event.wait)
         if is_patched():  # eventlet has no way for another thread to wake a greenlet.
             return lambda seconds: time.sleep(min(seconds, POLL_S + (monotonic() - began_s) / 10, POLL_S_MAX))
@@ -142,6 +143,35 @@ class Event:
         lock.acquire()
         self._wakers.append(lock.release)
         return partial(lock.acquire, True)
+
+
+class _HubCalls:
+    """Lets any thread run a function in a gevent hub.
+
+    gevent's `run_callback_threadsafe` changes the loop's count of active watchers while the hub's thread may be doing
+    the same. After one lost update, every wait in the program can raise LoopExit. An async watcher is safe.
+    """
+
+    def __init__(self, loop: Any) -> None:
+        self._functions: deque[Callable[[], object]] = deque()
+        self._watcher = loop.async_(ref=False)
+        self._watcher.start(self._run)
+
+    @classmethod
+    def of_this_thread(cls) -> _HubCalls:
+        """Return the instance for the calling thread's hub, which keeps it for as long as it exists."""
+        hub = import_module("gevent").get_hub()
+        if not hasattr(hub, "kvstore_calls"):
+            hub.kvstore_calls = cls(hub.loop)
+        return cast("_HubCalls", hub.kvstore_calls)
+
+    def add(self, function: Callable[[], object]) -> None:
+        self._functions.append(function)
+        self._watcher.send()
+
+    def _run(self) -> None:
+        while self._functions:
+            self._functions.popleft()()
 
 
 class ThreadQueue(Protocol[T]):

@@ -157,3 +157,27 @@ def test_program_without_leases_starts_no_thread_even_to_fail_over(cluster3: Clu
     finally:
         cluster3.resume("n1")
         cluster3.wait_ready()
+
+
+WAKE_GREENLET = """
+from gevent import monkey; monkey.patch_all()
+import gevent
+from kvstore.backends.scheduling import threads
+
+threads.WAIT_SLICE_S = 3600  # Only the other thread can end the wait.
+event, loop = threads.Event(), gevent.get_hub().loop
+waiter = gevent.spawn(event.wait)
+gevent.idle()
+active = loop.activecnt
+is_set = monkey.get_original("_thread", "allocate_lock")()
+is_set.acquire()
+threads.start_thread("waker", lambda: (event.set(), is_set.release()))
+is_set.acquire()  # This blocks the hub too.
+assert loop.activecnt == active
+waiter.get()
+"""
+
+
+def test_thread_wakes_a_greenlet_without_changing_the_count_of_active_watchers() -> None:
+    """The hub changes that count without a lock, and raises LoopExit if it is too low."""
+    subprocess.run([sys.executable, "-c", WAKE_GREENLET], env=clean_environment(), check=True, timeout=60)
