@@ -74,6 +74,7 @@ def test_stopped_node_takes_one_card_whose_start_survives_a_reload(page: Page) -
     expect(down).to_contain_text(re.compile("Since .*The cluster still serves all keys.*docs/guides/"))
     expect(page.get_by_text("loading…")).to_have_count(0)
     expect(page.locator("section", has_text="n3")).to_have_count(1)
+    expect(card(page, "Replicas not fully compared")).to_be_visible()
     start = down.locator("time").first.get_attribute("datetime") or ""
     page.reload()
     expect(down.locator("time").first).to_have_attribute("datetime", start)

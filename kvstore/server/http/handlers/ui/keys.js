@@ -58,7 +58,7 @@ export async function replicaFindings(scan) {
   const more = p(link("keys", { different: true }, "Compare all keys"));
   // The list of problems already has a card for each member that does not respond.
   if (pass.isComplete && !pass.different && pass.unresponsive.size) {
-    return card("", "No differences found", note(`${count(pass.compared, "key")} compared on the nodes that respond.`));
+    return card("", "Replicas not fully compared", note("Some nodes do not respond. No difference is known."));
   }
   return resultCard(pass, pass.keys.slice(0, FINDINGS_MAX).map(finding), more);
 }
