@@ -181,3 +181,27 @@ waiter.get()
 def test_thread_wakes_a_greenlet_without_changing_the_count_of_active_watchers() -> None:
     """The hub changes that count without a lock, and raises LoopExit if it is too low."""
     subprocess.run([sys.executable, "-c", WAKE_GREENLET], env=clean_environment(), check=True, timeout=60)
+
+
+FORK_DURING_A_CALL = """
+from gevent import monkey; monkey.patch_all()
+import os, sys
+import gevent, gevent.socket, kvstore
+
+listener = gevent.socket.create_server(("127.0.0.1", 0))
+client = kvstore.connect(f"127.0.0.1:{listener.getsockname()[1]}", timeout=30)
+call = gevent.spawn(client.get, "key")
+connection, _ = listener.accept()
+assert connection.recv(65536).startswith(b"GET ")
+listener.close()
+if (child := os.fork()) == 0:
+    gevent.idle()  # The child's hub now polls the socket that the call waits for.
+    call.kill()
+    os._exit(0)
+sys.exit(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]))
+"""
+
+
+def test_child_survives_a_fork_during_the_call_of_another_greenlet() -> None:
+    """gevent aborts the process if a descriptor is closed while a greenlet waits for it."""
+    subprocess.run([sys.executable, "-c", FORK_DURING_A_CALL], env=clean_environment(), check=True, timeout=60)

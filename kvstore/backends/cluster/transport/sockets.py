@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import _socket
 import os
 import select
 import socket
@@ -12,7 +13,7 @@ from ipaddress import ip_address
 from typing import TYPE_CHECKING, Any, cast
 from urllib.parse import urlsplit
 
-from kvstore.process.unpatched import unpatched
+from kvstore.process.unpatched import NativeSocket, is_patched, unpatched
 
 if TYPE_CHECKING:
     import aiohttp
@@ -98,7 +99,21 @@ def _close_inherited_sockets() -> None:
     While the child has a copy of a socket open, the node would not notice that the parent has closed the connection.
     """
     for sock in list(_sockets):
-        sock.close()
+        if is_patched() and isinstance(sock, NativeSocket) and sock.fileno() >= 0:
+            _disconnect_in_place(sock)
+        else:
+            sock.close()
+
+
+def _disconnect_in_place(sock: NativeSocket) -> None:
+    """Replace a connection with one that the other end has closed, and keep its descriptor valid.
+
+    Greenlets survive a fork, and gevent aborts the process if one of them waits for a closed descriptor.
+    """
+    replacement, other_end = _socket.socketpair()
+    other_end.close()
+    os.dup2(replacement.fileno(), sock.fileno(), inheritable=False)
+    replacement.close()
 
 
 if hasattr(os, "register_at_fork"):
