@@ -123,6 +123,7 @@ def test_own_token_is_rotated_without_losing_the_secret_and_revoked_after_a_warn
     page: Page, cluster: ClusterHarness, name: str
 ) -> None:
     open_tokens(page, create_token(cluster, name, "admin:own/"))
+    expect(page.get_by_label("Pause")).to_be_visible()
     with page.expect_response(lambda response: response.status == 401):
         submit(page, f"Rotate {name}", grace="0")
         click(page, "Rotate token anyway")
@@ -134,6 +135,7 @@ def test_own_token_is_rotated_without_losing_the_secret_and_revoked_after_a_warn
     expect(page.get_by_role("alertdialog")).to_contain_text("You are signed in with this token")
     click(page, "Revoke token")
     expect(page.get_by_role("heading", name="Sign in")).to_be_visible()
+    expect(page.get_by_label("Pause")).to_be_hidden()
     assert_gone(page, secret)
 
 

@@ -50,6 +50,7 @@ const main = document.querySelector("main");
 const tabs = document.querySelectorAll("nav a");
 const connectionInfo = document.getElementById("where");
 const signOut = document.getElementById("sign-out");
+const pause = document.getElementById("paused").closest("label");
 let caller = null;
 
 /** Replace the page's content. Focus moves to the title, or stays on the same form control after a search. */
@@ -60,6 +61,7 @@ function show(title, ...content) {
   closeDialogs();
   document.title = `${title} · kvstore console`;
   signOut.hidden = !token.get();
+  pause.hidden = !caller;
   main.replaceChildren(h("h1", { tabIndex: -1 }, title), h("div", {}, content));
   if (before) (controls()[focusIndex] ?? main.querySelector("h1")).focus();
 }
