@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import traceback
 from collections import Counter
 from collections.abc import Callable, Iterator
@@ -21,7 +22,8 @@ BLACKOUTS = ("blackout-drops", "blackout-tears")
 """These power cuts hit all nodes at once."""
 SWAPS = ("removed", "replaced")
 """A replaced file gives way to a copy of its content at the first sync."""
-STATISTICS_ROW = b"recordsrecords_by_place1000000"
+STATISTICS_TABLE = re.compile(rb"table(?:sqlite_stat[14]){2}(.{1,2})CREATE TABLE", re.DOTALL)
+"""The schema row of a table of planner statistics, with its page number. Only some SQLite builds have sqlite_stat4."""
 SWAP_MOMENTS = 4
 """Each file is removed and replaced at this many syncs, spread over the workload."""
 
@@ -98,7 +100,8 @@ class Injector:
             return not _is_inside(sync_directory)
         if call != ("read", DATABASE_NAME):
             return False
-        return STATISTICS_ROW in (self._disk.path / call.file).read_bytes()[offset : offset + PAGE_BYTES]
+        pages = STATISTICS_TABLE.findall((self._disk.path / call.file).read_bytes())
+        return offset // PAGE_BYTES + 1 in map(int.from_bytes, pages)
 
     def _strike(self, fault: Fault) -> None:
         self.has_struck = True
