@@ -196,3 +196,11 @@ def test_steps_share_a_name_only_if_they_have_the_same_command():
     steps = {*short, *full}
 
     assert len({step.name for step in steps}) == len(steps)
+
+
+def test_simulator_campaign_fails_instead_of_hanging_if_a_worker_dies():
+    program = "import os; from tests.simulation.campaign import run_campaign; run_campaign([0], 1, os._exit)"
+    root = Path(__file__).parents[2]
+    result = subprocess.run([sys.executable, "-c", program], cwd=root, capture_output=True, timeout=60, check=False)
+    assert result.returncode == 1
+    assert b"BrokenProcessPool" in result.stderr

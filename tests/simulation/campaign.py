@@ -11,6 +11,7 @@ import sys
 import traceback
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import ProcessPoolExecutor
 from dataclasses import dataclass, field
 from functools import partial
 from multiprocessing import get_context
@@ -25,6 +26,8 @@ from tests.simulation.runner import SeedReport, run_seed
 VIOLATION_EXIT_CODE = 9
 BAR_WIDTH = 30
 SHOWN_MAX = 20
+SEEDS_PER_PROCESS = 100
+"""The processes are replaced regularly, because some runs leak megabytes."""
 DrawOptions = Callable[[int], SimulationOptions]
 
 
@@ -129,9 +132,11 @@ def features(options: SimulationOptions) -> list[str]:
 
 
 def run_seeds(seeds: Sequence[int], jobs: int, draw: DrawOptions = draw_options) -> Iterator[SeedResult]:
-    """Run the seeds in `jobs` processes. The processes are replaced regularly, because some runs leak megabytes."""
-    with get_context("spawn").Pool(jobs, maxtasksperchild=25) as pool:
-        yield from pool.imap_unordered(partial(try_seed, draw=draw), seeds, chunksize=4)
+    """Run the seeds in `jobs` processes. Raise BrokenProcessPool if one of them dies."""
+    size = SEEDS_PER_PROCESS * jobs
+    for first in range(0, len(seeds), size):
+        with ProcessPoolExecutor(jobs, get_context("spawn")) as pool:
+            yield from pool.map(partial(try_seed, draw=draw), seeds[first : first + size])
 
 
 def run_campaign(numbers: Sequence[int], jobs: int, draw: DrawOptions) -> Totals:
