@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from dataclasses import dataclass
 from random import Random
@@ -13,6 +14,7 @@ BLOCK_BYTES = 4096
 LOG_HEADER_BYTES = 32
 FRAME_BYTES = 24 + BLOCK_BYTES
 """See https://sqlite.org/fileformat2.html for the layout of the write-ahead log and of the free list."""
+KEY_COLUMN = re.compile(rb"\bkey +BLOB")
 
 
 @dataclass(frozen=True)
@@ -63,11 +65,15 @@ def damage_to(snapshot: Snapshot) -> Iterator[Damage]:
 
 
 def _bytes_to_change(name: str, content: bytes, start: int) -> list[int]:
-    """Choose a byte that holds data. A database page has no checksum, so also choose its count of cells."""
+    """Choose a byte that holds data. A database page has no checksum, so also choose its count of cells.
+
+    In the schema, also choose the name of a column, because SQLite accepts a table whose column has another name.
+    """
     if not name.endswith(".db"):
         return [min(start + 16, len(content) - 1)]
     used = [at for at in range(start, start + BLOCK_BYTES) if content[at]] or [start]
-    return sorted({start + 4, Random(start).choice(used)})
+    columns = [match.start() for match in KEY_COLUMN.finditer(content, start, start + BLOCK_BYTES)]
+    return sorted({start + 4, Random(start).choice(used), *columns})
 
 
 def _blocks_in_use(image: Image, name: str) -> list[int]:
