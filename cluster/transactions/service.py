@@ -286,13 +286,14 @@ class TransactionService:
     ) -> TransactionOutcome:
         """Run one attempt of a transaction with the given lock strategy. Return BUSY if the attempt hit a conflict."""
         request = pending.request
+        txn.majority = self._services.topology().majority
         self._running.add(txn.attempt.number)
         try:
             if txn.attempt.has_priority:
                 with self._strategies.mark_contested(dict(request.operations).keys() - unlocked_keys):
                     return await self._run_with_priority(txn, _lock_deadline_s(pending), unlocked_keys)
             # A weak read at an older node does not look up outcomes, and would miss an acknowledged transaction.
-            is_majority = request.needed <= self._services.topology().majority
+            is_majority = request.needed <= txn.majority
             return await txn.run(
                 in_order=strategy is LockStrategy.IN_ORDER,
                 unlocked_keys=unlocked_keys,

@@ -137,6 +137,8 @@ class Transaction:
         The value is None if it is unknown whether locking the key succeeded.
         """
         self._replicas: tuple[str, ...] = ()
+        self.majority = request.needed
+        """The number of replicas that a lock or a commit reaches. The caller sets it if the request needs more."""
         self.may_expire_record = False
         """True once the transaction has committed and unlocked all its keys, so that its stored outcome may expire."""
 
@@ -344,9 +346,11 @@ class Transaction:
             return BUSY
         if txn_outcome.fingerprint != proposed.fingerprint:
             return TxnKeyReused(txn_outcome, self._replicas)
-        if versions and not is_unlocked and len(self._replicas) < needed:
-            # The client asked for more replicas than a majority, and too few have confirmed the write.
-            return Unknown(needed, len(self._replicas), self._replicas, version if is_ours else None)
+        if versions and not is_unlocked and needed > self.majority:
+            # Only the unlocks wait for more replicas than a majority. The replicas that took a lock prove no more, even
+            # if they are as many as needed: during a membership change they can belong to different replica sets.
+            replicas = self._replicas[: self.majority]
+            return Unknown(needed, len(replicas), replicas, version if is_ours else None)
         return TxnCompleted(result if is_ours else txn_outcome.result, self._replicas, is_replay=not is_ours)
 
     async def unlock(self, txn_outcome: TxnOutcome | None) -> bool:
