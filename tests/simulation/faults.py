@@ -72,6 +72,7 @@ from kvstore.cluster.runtime.ballot_clock import BallotClock
 from kvstore.cluster.snapshots.marks import RangeMarks
 from kvstore.cluster.snapshots.open_snapshots import ReplicaSnapshot
 from kvstore.cluster.transactions.service import TransactionService
+from kvstore.cluster.transactions.transaction import Transaction
 from kvstore.cluster.watching.change_log import ChangeLog
 from kvstore.cluster.watching.coverage import PrefixCoverage
 from kvstore.cluster.watching.events import purged_tombstone
@@ -1270,6 +1271,14 @@ MUTANTS = (
         lambda: [patch.object(DisplacedWrites, "_finish_if_shown", mutant_patches.finish_at_once)],
         quorum_scenarios.OPTIONS,
         quorum_scenarios.read_around_a_merge,
+    ),
+    Mutant(
+        "quorum-transaction-counts-its-locks",
+        "A transaction with W above a majority succeeds only if its unlocks have reached W replicas.",
+        "A read with r=1 misses a transaction with w=all.",
+        lambda: [patch.object(Transaction, "_decide", mutant_patches.decide_by_locked_replicas)],
+        quorum_scenarios.SLOW_REPLACEMENT,
+        quorum_scenarios.transact_in_two_replica_sets,
     ),
     Mutant(
         "quorum-intent-taken-for-aborted",

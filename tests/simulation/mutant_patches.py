@@ -387,6 +387,14 @@ def finish_at_once(self: DisplacedWrites, key: bytes, version: int, *_: Any) -> 
     self._finish(key, version)
 
 
+_decide = Transaction._decide
+
+
+async def decide_by_locked_replicas(self: Transaction, *arguments: Any) -> Any:
+    self.majority = len(self._replicas)
+    return await _decide(self, *arguments)
+
+
 _begin_read = KeyReader.begin_read
 
 

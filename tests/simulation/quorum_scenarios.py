@@ -1,20 +1,28 @@
-"""A scripted race between a read of all replicas and the merge of a deferred write. Random faults rarely produce it."""
+"""Scripted races that could break the rule R + W > N. Random faults rarely produce them."""
 
 from __future__ import annotations
 
 import asyncio
 from typing import TYPE_CHECKING
 
+from kvstore.cluster.membership.steps import Replace
+from kvstore.cluster.membership.topology import ChangePhase
 from kvstore.cluster.model.consistency import Level
-from kvstore.cluster.model.requests import ReadOk, ReadRequest
+from kvstore.cluster.model.operations import AtomicOperation, SetAction
+from kvstore.cluster.model.requests import ReadOk, ReadRequest, Unknown
+from kvstore.cluster.transactions.outcomes import TransactionRequest
 from tests.simulation.clients import SimulatedClient
 from tests.simulation.history import Violation
+from tests.simulation.operators import Operator
 from tests.simulation.options import SimulationOptions
 
 if TYPE_CHECKING:
     from tests.simulation.world import SimulatedWorld
 
 OPTIONS = SimulationOptions(clients=0, duration_s=600.0, delay_s=0.005, reordering=True)
+SLOW_REPLACEMENT = SimulationOptions(
+    clients=0, duration_s=600.0, partitions=1, spares=1, move_bytes_per_s=20, sweep_every_s=10.0
+)
 
 
 async def read_around_a_merge(world: SimulatedWorld) -> None:
@@ -36,3 +44,23 @@ async def read_around_a_merge(world: SimulatedWorld) -> None:
     found = await read
     if not isinstance(found, ReadOk) or found.record.value != b"new":
         raise Violation(f"A read of all replicas missed a deferred write: {found}")
+
+
+async def transact_in_two_replica_sets(world: SimulatedWorld) -> None:
+    """Cut off a replica that is in both sets, so that a transaction with w=3 locks its keys on the other three."""
+    operator = Operator(world, "operator", 0)
+    primary, staying, leaving = world.topology.replicas_of(b"k0")
+    for number in range(world.options.keys):
+        await operator.write(operator.name, primary, f"k{number}", f"first{number}")
+    await operator.commit(primary, [Replace(f"n{leaving}", "n3")])
+
+    def is_streaming() -> bool:
+        changes = [machine.process.topology.change for machine in world.machines]
+        return all(change is not None and change.phase is ChangePhase.STREAMING for change in changes)
+
+    await world.wait_until(is_streaming, 30.0, "all nodes use both replica sets", poll_s=0.01)
+    world.network.isolate(staying)
+    request = TransactionRequest([(key, AtomicOperation(SetAction(b"new"))) for key in (b"a", b"b")], 3, 2.0)
+    outcome = await operator.call(primary, lambda node: node.router.transact(request), request.timeout_s)
+    if not isinstance(outcome, Unknown):
+        raise Violation(f"A replica has missed a transaction with w=3, but its outcome is {outcome}")
