@@ -161,6 +161,10 @@ class PeerHealth:
         self.protocols[node_id] = protocol
         self._restarted.discard(node_id)
 
+    def knows_protocol(self, node_id: int) -> bool:
+        """Return True if the node's current process has reported its protocol version."""
+        return node_id in self.protocols and node_id not in self._restarted
+
     def supports_protocol(self, node_id: int, protocol: int) -> bool:
         """Return True if the node's current process has reported at least this protocol version."""
         return self.protocols.get(node_id, 0) >= protocol and node_id not in self._restarted

@@ -26,7 +26,7 @@ from kvstore.cluster.coordination.reading.range_comparison import (
     merge_by_key,
     votes_below_quorum,
 )
-from kvstore.cluster.coordination.services import NodeServices
+from kvstore.cluster.coordination.services import PROTOCOL_WAIT_S, NodeServices
 from kvstore.cluster.link.transport import broadcast
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.model.listing_snapshot import ListingSnapshot
@@ -35,6 +35,7 @@ from kvstore.cluster.protocol.messages.ranges import RangeReply, ReadRange
 from kvstore.cluster.protocol.messages.replication import NoReply, PeerRequest, PeerResult, ScanReply
 from kvstore.cluster.protocol.messages.snapshots import MarkRefusal, MarkRefused, ReadMarkedRange
 from kvstore.cluster.protocol.versions import LISTING_SNAPSHOT_PROTOCOL, RANGE_PROTOCOL
+from kvstore.cluster.runtime.tasks import poll_until
 from kvstore.storage.ballot import NONE
 from kvstore.storage.ranges import UNLIMITED, RangeBlock, RangeQuery
 
@@ -160,6 +161,8 @@ class RangeReader:
         if (fewest_votes := votes_below_quorum(topology, alive, needed)) is not None:
             merged = None if is_strong or needed > 1 else await self._read_unverified(read, query)
             return merged or ReplicasUnavailable(needed, fewest_votes, topology.names(alive))
+        if not all(map(self._context.peer_health.knows_protocol, alive)):
+            await self._wait_for_protocols(read, alive)
         if self._epoch != topology.epoch:
             self._epoch = topology.epoch
             self._watermarks = self._digest_watermarks = ()
@@ -179,14 +182,27 @@ class RangeReader:
         limit = query.limit or COMPARED_ROWS
         query = replace(query, limit=limit, scan_max=COMPARED_ROWS, wants_rows=True, wants_ballots=True)
         query = replace(query, watermarks=self._watermarks)
-        asked = capable if query.keys.reverse else alive
-        blocks = await self._read_all(read, query, asked)
+        may_ask = self._reads_ranges if query.keys.reverse else self._context.peer_health.knows_protocol
+        blocks = await self._read_all(read, query, list(filter(may_ask, alive)))
         if (fewest_votes := votes_below_quorum(topology, blocks, needed)) is not None:
             failure = TimedOut if self._now_s() >= deadline_s else ReplicasUnavailable
             return failure(needed, fewest_votes, topology.names(sorted(blocks)))
         merged, outvoted = merge_by_key(blocks, topology, query, needed, is_strong=is_strong)
         self._avoid(node_id for node_id, keys in outvoted.items() if keys > OUTVOTED_KEYS_MAX)
         return merged
+
+    async def _wait_for_protocols(self, read: _BlockRead, alive: list[int]) -> None:
+        """Wait briefly until a quorum has reported its protocol versions, which takes one heartbeat after a restart.
+
+        A node whose version is unknown is not asked. The reply to the scan of older releases does not name deferred or
+        displaced writes, so a listing would miss those.
+        """
+
+        def has_quorum() -> bool:
+            known = filter(self._context.peer_health.knows_protocol, alive)
+            return votes_below_quorum(read.topology, known, read.needed) is None
+
+        await poll_until(has_quorum, min(PROTOCOL_WAIT_S, (read.deadline_s - self._now_s()) / 2))
 
     def _readable(self, topology: Topology, snapshot: ListingSnapshot | None) -> list[int]:
         peer_health = self._context.peer_health
