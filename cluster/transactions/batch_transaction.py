@@ -70,9 +70,15 @@ class BatchTransaction(HistoryTransaction):
     """Runs one attempt for a batch, and leaves the results in it. `request` is the batch's as_request()."""
 
     def __init__(
-        self, batch: Batch, request: TransactionRequest, attempt: TxnAttempt, propose: Propose, check: Check
+        self,
+        batch: Batch,
+        request: TransactionRequest,
+        attempt: TxnAttempt,
+        propose: Propose,
+        check: Check,
+        majority: int,
     ) -> None:
-        super().__init__(request, attempt, propose, check)
+        super().__init__(request, attempt, propose, check, majority)
         self._batch = batch
         self._before: dict[bytes, Record | None] = {}
 

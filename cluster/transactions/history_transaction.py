@@ -35,10 +35,12 @@ class KeyChange(Struct, frozen=True):
 
 
 class HistoryTransaction(Transaction):
-    def __init__(self, request: TransactionRequest, attempt: TxnAttempt, propose: Propose, check: Check) -> None:
+    def __init__(
+        self, request: TransactionRequest, attempt: TxnAttempt, propose: Propose, check: Check, majority: int
+    ) -> None:
         covered = request.history.coverage if request.history else ()
         self._sizes = defaultdict(int, dict.fromkeys(covered, 0) | dict(request.stored_sizes))
-        super().__init__(replace(request, stored_sizes=self._sizes), attempt, propose, check)
+        super().__init__(replace(request, stored_sizes=self._sizes), attempt, propose, check, majority)
         self._changes: dict[bytes, list[KeyChange]] = {}
         """The changes of each locked key whose history has not been read yet. Only a batch has several for a key."""
         self._prepared: list[tuple[PreparedChange, Recording, list[KeyChange]]] = []

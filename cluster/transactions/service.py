@@ -216,13 +216,14 @@ class TransactionService:
             if (unavailable := self._check_replicas(request, pending.record_key)) is not None:
                 return unavailable
             attempt, runner = self._new_attempt(pending, strategy, is_first=not conflicts)
+            majority = self._services.topology().majority
             txn: transaction.Transaction
             if batch is None:
                 kind = HistoryTransaction if request.history else transaction.Transaction
-                txn = kind(request, attempt, runner.propose, runner.check)
+                txn = kind(request, attempt, runner.propose, runner.check, majority)
             else:
                 runner.claim_first_ballot = partial(self._claim_first_ballot, batch.created_ms)
-                txn = BatchTransaction(batch, request, attempt, runner.propose, runner.check)
+                txn = BatchTransaction(batch, request, attempt, runner.propose, runner.check, majority)
             check_locally = None if conflicts else partial(runner.check_locally, pending.record_key)
             outcome = await self._run_attempt(txn, runner, pending, strategy, unlocked_keys, check_locally)
             if txn.late_unlocks:
@@ -286,7 +287,6 @@ class TransactionService:
     ) -> TransactionOutcome:
         """Run one attempt of a transaction with the given lock strategy. Return BUSY if the attempt hit a conflict."""
         request = pending.request
-        txn.majority = self._services.topology().majority
         self._running.add(txn.attempt.number)
         try:
             if txn.attempt.has_priority:

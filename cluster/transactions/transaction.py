@@ -105,7 +105,9 @@ class Transaction:
     Each instance is used only once.
     """
 
-    def __init__(self, request: TransactionRequest, attempt: TxnAttempt, propose: Propose, check: Check) -> None:
+    def __init__(
+        self, request: TransactionRequest, attempt: TxnAttempt, propose: Propose, check: Check, majority: int
+    ) -> None:
         self._request = request
         self.attempt = attempt
         self._propose = propose
@@ -137,8 +139,8 @@ class Transaction:
         The value is None if it is unknown whether locking the key succeeded.
         """
         self._replicas: tuple[str, ...] = ()
-        self.majority = request.needed
-        """The number of replicas that a lock or a commit reaches. The caller sets it if the request needs more."""
+        self.majority = majority
+        """The number of replicas that a lock or a commit reaches. The request may need more."""
         self.may_expire_record = False
         """True once the transaction has committed and unlocked all its keys, so that its stored outcome may expire."""
 

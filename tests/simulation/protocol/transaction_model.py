@@ -43,6 +43,7 @@ from kvstore.storage.ballot import EPOCH_MS, ballot_of
 from kvstore.storage.record import Record, is_intent
 
 KEYS = (b"x", b"y")
+MAJORITY = 2
 MINUTE_MS = 60_000
 
 
@@ -136,7 +137,7 @@ class TransactionModel:
             attempt = TxnAttempt(label, self.next_tick(), 0, self.now_ms)
             sizes = {key: self.random.choice([0, 0, transaction.GROUP_BYTES_MAX]) for key in KEYS}
             request = TransactionRequest(operations, 0, 1.0, TxnIdempotencyKey(label, b""), stored_sizes=sizes)
-            txn = transaction.Transaction(request, attempt, propose, self.check)
+            txn = transaction.Transaction(request, attempt, propose, self.check, MAJORITY)
             self.advance(
                 self.coordinate([call], txn, request.read_only_keys() if self.random.random() < 0.7 else set())
             )
@@ -178,12 +179,14 @@ class TransactionModel:
             members.append(PendingTransaction(request, label, 0))
             if random.random() < 0.3:
                 attempt = TxnAttempt(label, self.next_tick(), 0, self.now_ms)
-                self.advance(self.coordinate([call], transaction.Transaction(request, attempt, propose, self.check)))
+                self.advance(
+                    self.coordinate([call], transaction.Transaction(request, attempt, propose, self.check, MAJORITY))
+                )
         self.calls += calls
         batch = Batch(members, 0)
         request = batch.as_request(1.0)
         attempt = TxnAttempt(b"group", self.next_tick(), 0, self.now_ms)
-        txn = BatchTransaction(batch, request, attempt, propose, self.check)
+        txn = BatchTransaction(batch, request, attempt, propose, self.check, MAJORITY)
         self.advance(self.coordinate(calls, txn, request.read_only_keys() if random.random() < 0.7 else set(), batch))
 
     async def coordinate(
