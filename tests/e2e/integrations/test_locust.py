@@ -141,6 +141,14 @@ class Holder(KvstoreUser):
             with urllib.request.urlopen(url, None if form is None else urlencode(form).encode()) as response:
                 return response.read().decode()
 
+        def have_all_acquired():
+            """Ask Locust, which resets its counts at each start. A node shows a lock before its user has the response.
+
+            A user that is stopped in between has only a short time for the release, and then lets the lease expire.
+            """
+            rows = csv.DictReader(call("stats/requests/csv").splitlines())
+            return sum(int(row["Request Count"]) for row in rows if row["Type"] == "lock.acquire") == users
+
         arguments = ["--web-host", "127.0.0.1", "--web-port", str(port)]
         with (
             locust(tmp_path, variables | {"KVSTORE_ENDPOINTS": "not an address"}, scenario, *arguments) as process,
@@ -152,6 +160,7 @@ class Holder(KvstoreUser):
             for _ in range(3):
                 call("swarm", {"user_count": users, "spawn_rate": 100})
                 wait_until(lambda: len(admin.locks("app/web/")) == users, "all locks", WAIT_S, 0.2)
+                wait_until(have_all_acquired, "the responses to all users", WAIT_S, 0.2)
                 call("stop", {})
                 wait_until(lambda: not admin.locks("app/web/"), "the release of the locks", WAIT_S)
                 wait_until(
