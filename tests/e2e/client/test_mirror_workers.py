@@ -15,6 +15,7 @@ import psutil
 import pytest
 
 import kvstore
+from kvstore.client.mirrors.saved.state_log import MAGIC
 from tests.e2e.client.test_host_programs import HOSTED, process_tree
 from tests.support.cluster_harness import ClusterHarness, clean_environment, wait_until
 from tests.support.ports import PortBlock
@@ -70,9 +71,15 @@ def running(command: str, address: str, directory: Path) -> Iterator[psutil.Proc
 
 
 def has_shared(pid: int, value: bytes) -> bool:
-    """Return whether each mirror of a worker has saved a value for its successors. Only Linux shows those logs."""
-    logs = [link for link in Path(f"/proc/{pid}/fd").glob("*") if "memfd:kvstore mirror" in os.path.realpath(link)]
-    return all(value in log.read_bytes() for log in logs)
+    """Return whether both mirrors of a worker have saved a value for its successors. Only Linux shows those logs.
+
+    They are recognised by their contents, because some builds of Python lack memfd_create() and use a temporary file.
+    """
+    files = []
+    for link in Path(f"/proc/{pid}/fd").glob("*"):
+        with suppress(OSError):  # The worker may have closed the descriptor.
+            files += [link.read_bytes()] if link.is_file() else []
+    return sys.platform != "linux" or sum(each.startswith(MAGIC) and value in each for each in files) == 2
 
 
 @pytest.mark.extended
