@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterable
 from typing import Any
 
@@ -21,3 +22,9 @@ def quick_first(count: int, values: Iterable[object]) -> list[Any]:
 def with_seeds(quick: int, total: int) -> pytest.MarkDecorator:
     """Pass a test a range `seeds`. `make test` covers `quick` seeds, and `make test-all` covers `total`."""
     return pytest.mark.parametrize("seeds", [range(quick), extended(range(quick, total))], ids=["quick", "rest"])
+
+
+def fork_without_hooks(value: object) -> Any:
+    """Return a case that forks without Python's hooks outside uWSGI, which docs/known-problems.md limits."""
+    reason = "since Python 3.13, only uWSGI may fork without hooks"
+    return pytest.param(value, marks=pytest.mark.skipif(sys.version_info >= (3, 13), reason=reason))
