@@ -24,7 +24,7 @@ def with_seeds(quick: int, total: int) -> pytest.MarkDecorator:
     return pytest.mark.parametrize("seeds", [range(quick), extended(range(quick, total))], ids=["quick", "rest"])
 
 
-def fork_without_hooks(value: object) -> Any:
-    """Return a case that forks without Python's hooks outside uWSGI, which docs/known-problems.md limits."""
+def before_python_313(value: object) -> Any:
+    """Return a case that is skipped on later versions, because it forks without hooks. See docs/known-problems.md."""
     reason = "since Python 3.13, only uWSGI may fork without hooks"
     return pytest.param(value, marks=pytest.mark.skipif(sys.version_info >= (3, 13), reason=reason))

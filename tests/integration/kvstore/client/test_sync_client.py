@@ -32,7 +32,7 @@ from tests.support.scripted_node import (
     problem,
     reserve_unreachable_url,
 )
-from tests.support.tiers import fork_without_hooks, quick_first
+from tests.support.tiers import before_python_313, quick_first
 
 THREADS = 16
 
@@ -231,7 +231,7 @@ assert works(client)
 
 FORKS = pytest.mark.parametrize(
     "fork",
-    ["os.fork", fork_without_hooks("(lambda: let_threads_fall_asleep() or ctypes.PyDLL(None).fork())")],
+    ["os.fork", before_python_313("(lambda: let_threads_fall_asleep() or ctypes.PyDLL(None).fork())")],
     ids=["with Python's hooks", "without them, as in uWSGI"],
 )
 
