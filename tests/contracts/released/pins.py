@@ -21,6 +21,7 @@ RELEASED_VERSIONS = {
     "f5cd2a7": "0.3.0",
     "d637f23": "0.4.0",
     "ac93259": "0.5.0",
+    "5c0f149": "0.6.0",
 }
 """The version that each pinned commit reports."""
 Facts = dict[str, list[str]]

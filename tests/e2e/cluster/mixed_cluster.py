@@ -78,7 +78,8 @@ def _compiled_release(release: str) -> Path:
         cannot_run(f"this clone does not have commit {release} (run `git fetch --unshallow`)")
     source = Path(tempfile.mkdtemp(prefix="kvstore-release-"))
     atexit.register(shutil.rmtree, source)
-    archive = subprocess.check_output([*git, "archive", release, "cli", "cluster", "kvstore", "storage"])
+    packages = ["cli", "cluster", "kvstore", "loadtests", "storage"]
+    archive = subprocess.check_output([*git, "archive", release, *packages])
     subprocess.run(["tar", "-x", "-C", str(source)], input=archive, check=True)
     compileall.compile_dir(source, quiet=1)
     return source

@@ -114,7 +114,7 @@ def test_old_and_new_clients_see_no_error_during_an_upgrade_to_request_ids(tmp_p
 
 @pytest.mark.extended
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize("release", ["c600f83", "32bb0d1", "f5cd2a7", "d637f23", "ac93259"])
+@pytest.mark.parametrize("release", ["c600f83", "32bb0d1", "f5cd2a7", "d637f23", "ac93259", "5c0f149"])
 def test_old_and_new_clients_see_no_error_during_an_upgrade_and_its_rollback(tmp_path: Path, release: str) -> None:
     source = unpack_release(release, tmp_path)
     with (
