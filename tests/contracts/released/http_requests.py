@@ -90,6 +90,7 @@ def _locks_and_votes(send: Recorder) -> None:
         send(f"POST {path}", {holder: "two"}, case="held")
         send(f"GET {path}")
         send(f"PUT {path}", {"token": first["token"]})
+        send(f"PUT {path}", None, {"KV-Lock-Token": first["token"]}, case="token in the header")
         send(f"DELETE {path}", None, {"KV-Lock-Token": first["token"]})
         send(f"PUT {path}", {"token": first["token"]}, case="lost")
         send(f"GET {path}", case="free")

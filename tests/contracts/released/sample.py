@@ -121,6 +121,10 @@ class Sample:
     def start_member(self, name: str, *flags: str, clock_ahead_s: int = 0, port: int = 0) -> Node:
         """Start one member after reserve_ports(), and wait until it serves HTTP. `flags` override the sample's."""
         flags = (*self.expected["cluster"]["flags"][name], *flags)
+        return self.start_node(name, *flags, clock_ahead_s=clock_ahead_s, port=port)
+
+    def start_node(self, name: str, *flags: str, clock_ahead_s: int = 0, port: int = 0) -> Node:
+        """Start a node that has the sample's root token, and wait until it serves HTTP."""
         node = self._serve(name, *flags, token=self.root_token, clock_ahead_s=clock_ahead_s, port=port)
         wait_until(lambda: node.serves("/livez"), "the node to start")
         return node

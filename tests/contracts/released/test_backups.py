@@ -89,7 +89,8 @@ def test_encrypted_backup_is_restored_only_with_its_key(open_sample):
         extended("32bb0d1", "later.kvbackup"),
         extended("f5cd2a7", "full.kvbackup"),
         extended("d637f23", "full.kvbackup"),
-        ("ac93259", "full.kvbackup"),
+        extended("ac93259", "full.kvbackup"),
+        ("5c0f149", "full.kvbackup"),
     ],
 )
 def test_backup_restores_policies_histories_and_rate_limits(open_sample, commit, name):

@@ -70,7 +70,9 @@ def test_cluster_of_the_first_release_keeps_its_data_and_serves_every_released_i
     assert_pinned_facts_hold("api", facts)
 
 
-@pytest.mark.parametrize("commit", quick_first(1, ["ac93259", "d637f23", "f5cd2a7", "32bb0d1", "c600f83", "4ccdb3c"]))
+@pytest.mark.parametrize(
+    "commit", quick_first(1, ["5c0f149", "ac93259", "d637f23", "f5cd2a7", "32bb0d1", "c600f83", "4ccdb3c"])
+)
 def test_cluster_keeps_its_members_keys_locks_tokens_and_idempotency_records(open_sample, commit):
     """In 4ccdb3c, the membership has changed, one node was killed, and one missed the last writes.
 
@@ -85,6 +87,8 @@ def test_cluster_keeps_its_members_keys_locks_tokens_and_idempotency_records(ope
     In d637f23, the cluster also has quotas and rotated tokens, is promoted, and has forgotten a lock.
 
     In ac93259, the nodes have commit counts. One was killed, and another has missed the last writes.
+
+    In 5c0f149, the nodes have stored a policy lease. One was killed while it had waiting weak writes.
     """
     sample = open_sample(commit)
     expected = sample.expected["cluster"]
@@ -200,6 +204,14 @@ def test_node_that_has_lost_a_write_recovers_it(open_sample, trace):
     wait_until(first.is_ready, "the node to recover")
     third.process.kill()
     assert_same_keys(sample.expected["cluster"]["keys"], lambda: list_node(first), operator.eq)
+
+
+def test_new_node_that_has_heard_of_a_cluster_does_not_found_another(open_sample):
+    """n4 and n5 are a majority of their member list. n1, which has told n4 of its cluster, is down."""
+    sample = open_sample("5c0f149")
+    sample.reserve_ports()
+    nodes = [sample.start_node(name, *flags) for name, flags in sample.expected["newcomers"].items()]
+    assert [node.call("PUT", "/v1/kv/a?timeout=2s", b"").status for node in nodes] == [503, 503]
 
 
 def test_stored_agreed_time_keeps_a_key_expired_while_a_clock_is_behind(open_sample):

@@ -48,7 +48,7 @@ def test_file_keeps_its_keys_events_votes_locks_and_idempotency_records(open_sam
         assert db.txn([kvstore.Incr("paid", 1)], idempotency_key="order 7") == [seen["repeated"][1]]
 
 
-@pytest.mark.parametrize("commit", [extended("32bb0d1"), extended("f5cd2a7"), extended("d637f23"), "ac93259"])
+@pytest.mark.parametrize("commit", [*map(extended, ["32bb0d1", "f5cd2a7", "d637f23", "ac93259"]), "5c0f149"])
 def test_file_keeps_its_policies_and_histories(open_sample, commit):
     expected = open_sample(commit).expected["embedded"]
     assert_same_keys(expected["keys"], lambda: list_file(FILE), operator.eq)

@@ -28,6 +28,7 @@ OPTIONAL_SETTINGS = {
     "move_bytes_per_s": "64MB", "slow_request_s": "off", "disable_http_fast_path": True,
     "tls_cert": "certs/n1.pem", "tls_key": "certs/n1-key.pem", "tls_client_ca": "certs/ca.pem",
     "peer_tls_cert": "certs/n1.pem", "peer_tls_key": "certs/n1-key.pem", "peer_tls_ca": "certs/ca.pem",
+    "second_secret_file": "second-secret", "cors_origins": ["https://app.example.org"],
 }  # fmt: skip
 
 
@@ -39,6 +40,7 @@ def address() -> Iterator[str]:
 
 def test_settings_are_read_from_variables_and_from_a_file(address):
     Path("secret").write_text("a made-up secret for tests only")
+    Path("second-secret").write_text("another made-up secret for tests only")
     Path("token").write_text("a-made-up-token-for-tests-only-0000")
     run_ok("certs", "n1=127.0.0.1")
     required = {"name": "n1", "data": "folder", "http": "127.0.0.1:0", "peer": address, "members": [f"n1={address}"]}
