@@ -34,7 +34,7 @@ class Snapshot(Struct, frozen=True):
     """The estimated number of values in the snapshot, including those of the cluster's internal keys."""
 
 
-class RestorePart(Struct, frozen=True, forbid_unknown_fields=True):
+class RestorePart(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
     """One request of a restore, with some of the backup's entries. The first and the last part have no entries."""
 
     backup: Annotated[str, Meta(min_length=1, max_length=64, description="The name of the backup.")]
@@ -55,6 +55,13 @@ class RestorePart(Struct, frozen=True, forbid_unknown_fields=True):
     is_last: Annotated[bool, Meta(description="True for the last part, sent after all others were acknowledged.")] = (
         False
     )
+    keep_tokens: Annotated[
+        bool,
+        Meta(
+            description="True to let the access tokens in this part work, even those that were revoked or rotated "
+            "after the backup. By default they are restored as expired, and `PATCH /v1/tokens/{name}` renews each."
+        ),
+    ] = False
 
     def lead_ms(self, clock_ms: int) -> int:
         """Return how far the backup's versions and fencing tokens are ahead of a clock, or 0 if they are not."""

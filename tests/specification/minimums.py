@@ -78,6 +78,7 @@ ONLY_ON_NODES = {
     "rotate_during_lock_wait",
     "abandon_token",
     "follow_across_restore",
+    "restore_revoked_token",
     "operation_on_all_replicas",
     "restore_over_keys",
     "whoami_command",

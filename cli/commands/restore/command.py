@@ -17,11 +17,21 @@ from kvstore.cli.common.options import common_options, encryption_key_option
     is_flag=True,
     help="Instead of restoring FILE, give up on an interrupted restore and serve the data that it has written.",
 )
+@click.option(  # This has no environment variable either, because it can undo a revocation.
+    "--keep-tokens",
+    is_flag=True,
+    help="Let the backup's access tokens work, even those that were revoked or rotated after it was taken. "
+    "By default they are restored as expired, and `kvstore token extend` renews each.",
+)
 @encryption_key_option
 @common_options
 @click.pass_obj
 def restore_command(
-    options: CliOptions, files: tuple[Path, ...], accept_partial: bool, encryption_key_file: str | None
+    options: CliOptions,
+    files: tuple[Path, ...],
+    accept_partial: bool,
+    keep_tokens: bool,
+    encryption_key_file: str | None,
 ) -> None:
     """Load a backup into a new, empty cluster of any size.
 
@@ -44,9 +54,11 @@ def restore_command(
         raise click.UsageError(
             "Give either FILE or --accept-partial, because --accept-partial does not restore a file."
         )
+    if accept_partial and keep_tokens:
+        raise click.UsageError("--keep-tokens needs FILE, because --accept-partial restores no tokens.")
     if accept_partial:
         run.accept_partial_restore(options)
     elif files:
-        run.restore_from(options, files, encryption_key_file)
+        run.restore_from(options, files, encryption_key_file, keep_tokens=keep_tokens)
     else:
         raise click.UsageError("Missing argument 'FILE...'.")

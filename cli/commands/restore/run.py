@@ -28,14 +28,19 @@ UNFINISHED_STATUS = (
     "run the same command again, or keep the partial data with `kvstore restore --accept-partial`"
 )
 """The text that tells the user the cluster's state if a restore is interrupted after it has begun to write."""
-TOKENS_NOTICE = (
+EXPIRED_TOKENS_NOTICE = (
+    "kvstore: the backup's access tokens were restored as expired, because they may have been revoked or rotated; "
+    "see `kvstore token list`, and within six days run `kvstore token extend NAME --expires 90d` for each that should "
+    "work with the secret that it had at the backup (a restore with --keep-tokens lets all of them work)"
+)
+KEPT_TOKENS_NOTICE = (
     "kvstore: restored access tokens are as they were at the backup, so secrets that were rotated or revoked since "
     "then work again, and newer secrets do not; check `kvstore token list`, and rotate or revoke those tokens again "
     "(after a leak, rotate with --grace 0)"
 )
 
 
-def restore_from(options: CliOptions, files: Sequence[Path], key_file: str | None) -> None:
+def restore_from(options: CliOptions, files: Sequence[Path], key_file: str | None, *, keep_tokens: bool) -> None:
     """Verify the backup files, restore them into the cluster, and print a summary.
 
     Raises CommandFailed or KvstoreError on failure.
@@ -54,7 +59,7 @@ def restore_from(options: CliOptions, files: Sequence[Path], key_file: str | Non
 
     async def send() -> list[str]:
         async with BulkNodes(endpoints, options.credentials) as nodes:
-            await restore(nodes, chain, on_written)
+            await restore(nodes, chain, on_written, keep_tokens=keep_tokens)
             signals.state.change_status = "the backup is restored"
             return await _down_members(nodes)
 
@@ -78,7 +83,7 @@ def restore_from(options: CliOptions, files: Sequence[Path], key_file: str | Non
     if not restored_keys:
         note(f"kvstore: {chain[-1].path} has no keys; if it was taken after the data was lost, restore an older backup")
     if has_tokens:
-        note(TOKENS_NOTICE)
+        note(KEPT_TOKENS_NOTICE if keep_tokens else EXPIRED_TOKENS_NOTICE)
     moment = summarize_backup(chain[-1])["moment"]
     paths = [str(backup.path) for backup in chain]
     show_fields({"files": paths, "moment": moment, "keys": restored_keys}, options.output)
@@ -101,7 +106,7 @@ def accept_partial_restore(options: CliOptions) -> None:
 
     if accepted := signals.run(send()):
         note("kvstore: the cluster now serves the partial data; keys, votes and tokens of the backup may be missing")
-        note(TOKENS_NOTICE)
+        note("kvstore: check `kvstore token list`; without --keep-tokens, a restore adds its tokens as expired")
     else:
         note("kvstore: the cluster has no unfinished restore, so nothing was changed")
     show_fields({"accepted": accepted}, options.output)

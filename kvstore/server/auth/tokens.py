@@ -189,18 +189,6 @@ async def add(register: Register, token: TokenRecord, majority_ms: int, timeout_
     raise _table_full("No token was created")
 
 
-async def add_missing(register: Register, incoming: list[TokenRecord], timeout_s: float) -> None:
-    """Add each of the given access tokens unless the token table already has one with its name.
-
-    Raises RegisterError if the update fails.
-    """
-
-    def merged(table: bytes | None, _now_ms: int) -> bytes:
-        return encode((by_name(incoming) | by_name(decode(table))).values())
-
-    await register.change(merged, timeout_s)
-
-
 async def update(
     register: Register, name: str, change: Callable[[Token | None], Token], majority_ms: int, timeout_s: float
 ) -> Token:

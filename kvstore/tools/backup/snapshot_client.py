@@ -16,12 +16,15 @@ from kvstore.backends.cluster.encoding.responses import decode_response
 from kvstore.backends.cluster.nodes import Nodes, Request
 from kvstore.backends.cluster.older_nodes import send_skipping_older_nodes
 from kvstore.backends.cluster.transport.messages import NodeResponse
+from kvstore.cluster.model.keys import TOKENS_KEY
 from kvstore.cluster.model.locks.forgetting import RETENTION_MS
 from kvstore.cluster.model.snapshot_bodies import USUAL_LEAD_MS_MAX, RestorePart, Snapshot
 from kvstore.cluster.model.snapshot_entries import SnapshotEntry
 from kvstore.cluster.runtime.clock import SystemClock
 from kvstore.cluster.runtime.workers import for_each_concurrently
 from kvstore.errors import KvstoreError
+from kvstore.server.auth import tokens
+from kvstore.server.auth.restored_tokens import as_expired
 from kvstore.storage.ballot import EPOCH_MS, ballot_of
 from kvstore.tools.backup.chain import chain_entries, in_blocks
 from kvstore.tools.backup.file import Backup, OnProgress
@@ -89,7 +92,13 @@ class SnapshotDownload:
         return await _post(self._nodes, self._path, {"after": after}, SnapshotPage, STEP_TIMEOUT_S, Accept=accept)
 
 
-async def restore(nodes: Nodes, chain: Sequence[Backup], on_written: Callable[[Sequence[SnapshotEntry]], None]) -> None:
+async def restore(
+    nodes: Nodes,
+    chain: Sequence[Backup],
+    on_written: Callable[[Sequence[SnapshotEntry]], None],
+    *,
+    keep_tokens: bool = False,
+) -> None:
     """Write the keys of a full backup and its incremental backups into a cluster.
 
     Backup.check() must have been called on each backup. `on_written` is called once with an empty list when the cluster
@@ -102,19 +111,27 @@ async def restore(nodes: Nodes, chain: Sequence[Backup], on_written: Callable[[S
     # The backup lacks the locks that were forgotten. Their tokens are older than this, and new ones exceed `version`.
     forgotten_ms = max(moment_ms - RETENTION_MS, EPOCH_MS) + 1
     version, fence = max(version, ballot_of(forgotten_ms, 0, 0)), max(fence, forgotten_ms)
-    part = RestorePart(chain[-1].header.name, version, fence, value_bytes)
+    part = RestorePart(chain[-1].header.name, version, fence, value_bytes, keep_tokens=keep_tokens)
     if (lead_ms := part.lead_ms(moment_ms)) > USUAL_LEAD_MS_MAX:
         part = part.with_margin(moment_ms, age_ms=SystemClock().wall_ms() - moment_ms)
     else:
         await asyncio.sleep(lead_ms / 1000)  # The old cluster may have kept this lead until it stopped.
 
     async def send(entries: Sequence[SnapshotEntry], timeout_s: float = STEP_TIMEOUT_S) -> None:
-        await _post(nodes, RESTORE, replace(part, entries=tuple(entries)), dict, timeout_s)
+        sent = tuple(entries if keep_tokens else map(_with_expired_tokens, entries))
+        await _post(nodes, RESTORE, replace(part, entries=sent), dict, timeout_s)
         on_written(entries)
 
     await send((), BEGIN_TIMEOUT_S)
     await for_each_concurrently(in_blocks(chain_entries(chain)), send, CONCURRENT_PARTS)
     await _post(nodes, RESTORE, replace(part, is_last=True), dict, STEP_TIMEOUT_S)
+
+
+def _with_expired_tokens(entry: SnapshotEntry) -> SnapshotEntry:
+    """Expire the tokens if the entry is the token table, because a node before 0.7.0 restores them as they are."""
+    if entry.key != TOKENS_KEY:
+        return entry
+    return replace(entry, value=tokens.encode(as_expired(tokens.decode(entry.value), SystemClock().wall_ms())))
 
 
 async def accept_partial(nodes: Nodes) -> bool:

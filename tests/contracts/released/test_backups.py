@@ -46,7 +46,7 @@ def test_backup_is_restored_into_a_node_with_tls_and_tokens(open_sample, name):
     cli = Cli([node.url], CLIENT_VARIABLES)
 
     facts["kvstore backup check"] = command_facts(run_ok("backup", "check", f"data/{name}"))
-    restored = cli("restore", f"data/{name}", KVSTORE_TOKEN_FILE="data/root.token")
+    restored = cli("restore", f"data/{name}", "--keep-tokens", KVSTORE_TOKEN_FILE="data/root.token")
     assert restored.code == 0, restored.err
     facts["kvstore restore"] = command_facts(restored)
     assert_same_keys(sample.expected["backups"][name], lambda: list_node(node), operator.gt)
@@ -76,7 +76,9 @@ def test_encrypted_backup_is_restored_only_with_its_key(open_sample):
         for case, flags in cases.items()
     }
     node = sample.start_empty_node()
-    restored = run_ok("restore", f"data/{name}", key_flag, KVSTORE_ENDPOINTS=node.url, KVSTORE_TOKEN=node.token)
+    restored = run_ok(
+        "restore", f"data/{name}", "--keep-tokens", key_flag, KVSTORE_ENDPOINTS=node.url, KVSTORE_TOKEN=node.token
+    )
     assert_same_keys(sample.expected["backups"][name], lambda: list_node(node), operator.gt)
     assert_same_votes_fences_and_tokens(node, sample.expected)
     assert_pinned_facts_hold(name, facts | {"kvstore restore": command_facts(restored)})
@@ -99,7 +101,7 @@ def test_backup_restores_policies_histories_and_rate_limits(open_sample, commit,
     expected = sample.expected["backups"][name]
     run_ok("backup", "check", f"data/{name}")
     node = sample.start_empty_node()
-    run_ok("restore", f"data/{name}", KVSTORE_ENDPOINTS=node.url, KVSTORE_TOKEN=node.token)
+    run_ok("restore", f"data/{name}", "--keep-tokens", KVSTORE_ENDPOINTS=node.url, KVSTORE_TOKEN=node.token)
     assert_same_keys(expected["keys"], lambda: list_node(node), operator.gt)
     assert_same_votes_fences_and_tokens(node, sample.expected)
     assert_same_policies_and_histories(node, expected["recorded"])

@@ -168,7 +168,7 @@ class BackupRules(WriteRules):
         self.model.registrations, self.model.version_lag_s = [], self.store.version_lag_s
         self.settle(quiet_s=2 * COMMAND_S)
         if self.store.is_cluster:
-            self.command("restore", backup.path, *backup.options, "-o", "json")
+            self.command("restore", backup.path, "--keep-tokens", *backup.options, "-o", "json")
         else:
             self.command("copy", backup.path, self.store.address, *backup.options, "-o", "json")
         self.model.restore(self.environment.now())

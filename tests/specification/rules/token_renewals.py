@@ -63,7 +63,7 @@ class TokenRenewalRules(TokenRules):
         store.restart(loses_data=True)
         self.command(*create, "other", **at_store)
         self.compare("a watch before the restore", None, self.call(watch.next, REVOCATION_S))
-        self.command("restore", backup, "-o", "json", **at_store)
+        self.command("restore", backup, "--keep-tokens", "-o", "json", **at_store)
         self.succeed(store.connect().put, "a", b"1")
         self.compare("a watch after the restore", {"key": "a"}, self.call(watch.next, RECONNECT_S))
         self.compare("an observer after the restore", None, self._end_of(observer))
@@ -72,6 +72,25 @@ class TokenRenewalRules(TokenRules):
             store.restart()
         for stream in (watch, observer):
             self.compare("the end of a stream with a revoked token", Refused("NotAllowed"), self._end_of(stream))
+        store.close()
+
+    @step(when=lambda self: has_tokens(self) and self.environment.is_virtual, weight=0.2, has_caller=False)
+    def restore_revoked_token(self) -> None:
+        """A restored token works only once the operator has extended it."""
+        store, backup = (
+            self.new_subject(type(self.store)(self.environment)).store,
+            self.environment.new_path(".kvbackup"),
+        )
+        at_store = {"KVSTORE_ENDPOINTS": store.address, "KVSTORE_TOKEN": store.token}
+        secret = self.command("token", "create", "app", "-o", "json", **at_store).json["token"]
+        as_app = at_store | {"KVSTORE_TOKEN": secret}
+        self.command("backup", backup, "-o", "json", **at_store)
+        self.command("token", "revoke", "app", "-o", "json", **at_store)
+        store.restart(loses_data=True)
+        self.command("restore", backup, "-o", "json", **at_store)
+        self.command("token", "whoami", "-o", "json", code=Refused("NotAllowed"), **as_app)
+        self.command("token", "extend", "app", "--expires=1h", "-o", "json", **at_store)
+        self.command("token", "whoami", "-o", "json", **as_app)
         store.close()
 
     def _end_of(self, stream: Any) -> Exception | None:

@@ -25,7 +25,7 @@ from kvstore.cluster.model.snapshot_entries import RESTORE_KEY, RestoreMarker, S
 from kvstore.cluster.snapshots.errors import SnapshotError, SnapshotGone, TooFewReplicas
 from kvstore.cluster.snapshots.restore import STEP_TIMEOUT_S
 from kvstore.cluster.snapshots.service import PAGE_KEYS
-from kvstore.server.auth import tokens
+from kvstore.server.auth import restored_tokens, tokens
 from kvstore.server.auth.permissions import Permission
 from kvstore.server.http.admission.bulk_pacing import BUSY_PAGE_KEYS
 from kvstore.server.http.parsing.json_bodies import decode_json, decode_strictly
@@ -128,12 +128,13 @@ async def restore(context: RequestContext) -> Response:
     limit = context.service.value_bytes_max
     part = await context.read_json(BATCH_BYTES_MAX + limit, lambda body: decode_json(body, RestorePart))
     rows = _validate_part(part, limit)
-    context.audit_entries = [{"restored": len(part.entries)}]
+    context.audit_entries = [{"restored": len(part.entries), **({"keep_tokens": True} if part.keep_tokens else {})}]
     context.exclude_from_latency()
     try:
         await cluster.for_snapshots().restorer.restore_part(part)
         if rows:
-            await tokens.add_missing(cluster.register(TOKENS_KEY), rows, STEP_TIMEOUT_S)
+            register, now_ms = cluster.register(TOKENS_KEY), context.service.wall_ms()
+            await restored_tokens.add(register, rows, now_ms, STEP_TIMEOUT_S, keep=part.keep_tokens)
         if any(entry.key == POLICIES_KEY for entry in part.entries):
             with suppress(NotInForce):  # A member that is down reads the policies when it returns.
                 await cluster.policies.announce(STEP_TIMEOUT_S / 2)

@@ -11,7 +11,7 @@ import pytest
 from kvstore.api.bodies.copy_state import records_key, token_marks_key
 from kvstore.cluster.model.keys import REGISTER_PREFIX, TOKENS_KEY
 from kvstore.cluster.runtime.skewed_clock import TEST_CLOCK
-from kvstore.server.auth import tokens
+from kvstore.server.auth import restored_tokens, tokens
 from kvstore.server.auth.expiry import DAY_MS
 from kvstore.server.member.token_store import OFFLINE_TOKENS
 from tests.integration.kvstore.server.http.in_process_node import HttpNode, StartNode
@@ -76,7 +76,7 @@ async def test_expired_tokens_make_room_in_a_full_table_and_valid_ones_do_not(no
     padding = {"valid": (half, DAY_MS), "later": ("x" * 3_000, -1_000), "earlier": ("x" * 3_000, -2_000)}
     padding["also-valid"] = padding["valid"]
     rows = [tokens.TokenRecord(name, name.encode(), (), 0, by, now_ms + ms) for name, (by, ms) in padding.items()]
-    await tokens.add_missing(node.operations.register(TOKENS_KEY), rows, WAIT_S)
+    await restored_tokens.add(node.operations.register(TOKENS_KEY), rows, now_ms, WAIT_S, keep=True)
 
     async def add(name: str, prefixes: int) -> tuple[int, set[str]]:
         allow = [f"read:{number}{'p' * 1_000}" for number in range(prefixes)]
