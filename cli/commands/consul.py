@@ -56,7 +56,7 @@ def _gateway_option(flag: str, *names: str, **settings: Any) -> Callable[[Decora
     "--listen",
     type=ParsedType("HOST:PORT", lambda text: parse_address(text, port_min=0)),
     default="127.0.0.1:8500",
-    help="Address to serve on. Any address other than loopback requires --caller-token-file.",
+    help="Address to serve on. Any address other than loopback requires --caller-token-file and --tls-cert.",
 )
 @_gateway_option(
     "--caller-token-file",
@@ -72,6 +72,7 @@ def _gateway_option(flag: str, *names: str, **settings: Any) -> Callable[[Decora
 )
 @_gateway_option("--tls-cert", metavar="FILE", help="PEM certificate with which to serve HTTPS.")
 @_gateway_option("--tls-key", metavar="FILE", help="Private key of --tls-cert.")
+@_gateway_option("--allow-insecure", is_flag=True, help="Allow an address other than loopback without --tls-cert.")
 @_gateway_option(
     "--state-prefix",
     type=ParsedType("prefix", _parse_state_prefix),
@@ -103,6 +104,7 @@ def consul_command(
     caller_token: str | None,
     tls_cert: str | None,
     tls_key: str | None,
+    allow_insecure: bool,
     node_name: str | None,
     session_ttl_min: float,
     clock_allowance: float | None,
@@ -126,6 +128,11 @@ def consul_command(
         raise click.UsageError(
             f"--listen {listen} is not a loopback address, so other hosts could use the gateway's access to kvstore. "
             "Add --caller-token-file to require a token from callers."
+        )
+    if not listen.is_loopback and tls_cert is None and not allow_insecure:
+        raise click.UsageError(
+            f"--listen {listen} is not a loopback address, so tokens and values would cross the network in plain text. "
+            "Add --tls-cert, or --allow-insecure if the network is trusted."
         )
     if session_ttl_min < 0.1:
         raise click.UsageError("--session-ttl-min must be at least 100ms")

@@ -64,7 +64,7 @@ class CliOptions:
         try:
             credentials = Credentials.resolve(os.environ, **self.credential_files)
             if self.kind == "cluster":
-                credentials.check(self._endpoints(credentials.scheme))
+                credentials.check(self._endpoints(credentials))
         except ValueError as error:
             raise click.UsageError(str(error)) from None
         return credentials
@@ -96,11 +96,11 @@ class CliOptions:
         """
         if self.kind != "cluster":
             raise _cluster_only_error(self._address_origin, self.members[0].partition(":")[0])
-        return self._endpoints(self.credentials.scheme)
+        return self._endpoints(self.credentials)
 
-    def _endpoints(self, scheme: str) -> tuple[str, ...]:
+    def _endpoints(self, credentials: Credentials) -> tuple[str, ...]:
         with self.address_errors_as_usage():
-            return parse_endpoints(self.address, scheme)
+            return parse_endpoints(self.address, credentials.default_scheme)
 
     @property
     def _address_origin(self) -> str:

@@ -89,7 +89,7 @@ class CopyLocation:
 
     def nodes(self) -> BulkNodes:
         """Return an unopened HTTP client for a cluster."""
-        return BulkNodes(parse_endpoints(self.address, self.credentials.scheme), self.credentials)
+        return BulkNodes(parse_endpoints(self.address, self.credentials.default_scheme), self.credentials)
 
 
 def parse_location(role: str, text: str, credential_files: Mapping[str, str], *, must_exist: bool) -> CopyLocation:

@@ -17,6 +17,7 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any, Generic, TypeVar
 
+from kvstore.api.settings.addresses import is_remote
 from kvstore.process.interruptions import raise_if_interruption
 
 File = str | os.PathLike[str]
@@ -78,12 +79,13 @@ class Credentials:
         """Pickle only the settings, without the cached token and SSL context."""
         return type(self), astuple(self)
 
-    @property
-    def scheme(self) -> str:
-        """Return the URL scheme for addresses that have none: https if a CA or a certificate is set, and otherwise
-        http.
+    def default_scheme(self, host: str, has_login: bool = False) -> str:
+        """Return the URL scheme for an address that has none.
+
+        It is https if a CA or a certificate is set, or if a token or the address's login would leave this machine.
         """
-        return "https" if self.ca or self.cert else "http"
+        has_secret = has_login or self.token or self.token_file
+        return "https" if self.ca or self.cert or (has_secret and is_remote(host)) else "http"
 
     def as_environment(self) -> dict[str, str]:
         """Return the credentials as environment variables for a child process."""

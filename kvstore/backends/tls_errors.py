@@ -50,7 +50,7 @@ _CLIENT_CERTIFICATE_ERRORS = {
 
 In TLS 1.3 the alert arrives after the client has sent its request, but the server has not read that request.
 """
-NO_TLS = "the server does not use TLS; use http:// instead of https://, or start the node with --tls-cert"
+NO_TLS = "the server does not use TLS; write http:// before its address to use plain text, or give it --tls-cert"
 
 
 def certificate_failure(error: BaseException | None) -> str | None:

@@ -101,4 +101,4 @@ def member_addresses(address: str | Iterable[str], credentials: Credentials = NO
         from kvstore.backends.engines.address import resolve_engine  # noqa: PLC0415
 
         return resolve_engine(texts, credentials)[1].of_each_member()
-    return parse_endpoints(texts, credentials.scheme)
+    return parse_endpoints(texts, credentials.default_scheme)

@@ -6,8 +6,7 @@ import time
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from urllib.parse import parse_qsl
-from urllib.request import Request, urlopen
+from urllib.parse import parse_qsl, urlsplit
 
 import gevent
 import msgspec
@@ -15,7 +14,9 @@ import msgspec
 from kvstore.api.paths import CLUSTER
 from kvstore.backends.cluster.routing.route import route_of
 from kvstore.backends.cluster.routing.table import RoutingOverview, RoutingTable, decode_overview
+from kvstore.backends.cluster.transport.sockets import port_of
 from kvstore.backends.credentials import NO_CREDENTIALS, Credentials
+from kvstore.tools.local.readiness import http_get
 
 REFRESH_INTERVAL_S = 2.0
 """How often to refresh the routing table. Tests kill nodes often, and one refresh serves all users of a process."""
@@ -103,12 +104,9 @@ class NodeSelector:
 
 
 def fetch_cluster_overview(credentials: Credentials, node: str) -> bytes | None:
-    tls = credentials.context() if node.startswith("https:") else None
-    try:
-        with urlopen(
-            Request(node + CLUSTER, headers=credentials.headers()), timeout=REFRESH_TIMEOUT_S, context=tls
-        ) as page:
-            body: bytes = page.read()
-            return body
-    except OSError:
-        return None
+    """Return the body of GET /v1/cluster, or None on failure. The token follows no redirect and no HTTP_PROXY."""
+    url = urlsplit(node)
+    tls = credentials.context() if url.scheme == "https" else None
+    path = url.path + CLUSTER
+    status, body = http_get(url.hostname or "", port_of(node), path, REFRESH_TIMEOUT_S, tls, credentials.headers())
+    return body if status == 200 else None

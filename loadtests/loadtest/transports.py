@@ -121,7 +121,13 @@ class HttpTransport:
         all_headers = {**self._load_test.credentials.headers(), **(headers or {})}
         node = self._load_test.nodes.select(self._user, method, target, all_headers, waits)
         with self._session.request(
-            method, node + target, name=report_name, data=data, headers=all_headers, catch_response=True
+            method,
+            node + target,
+            name=report_name,
+            data=data,
+            headers=all_headers,
+            catch_response=True,
+            allow_redirects=False,  # A redirect could send the token to another host, or in plain text.
         ) as response:
             result = LoadResponse(
                 response.status_code or 0,

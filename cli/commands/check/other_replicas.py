@@ -84,8 +84,7 @@ async def query_other_replicas(diagnosis: Diagnosis, options: CliOptions) -> Oth
         return others
     endpoints = list(others.endpoints)
     if not endpoints and topology is not None:
-        scheme = options.credentials.scheme
-        lookups = (_find_http_endpoint(member, topology, scheme) for member in diagnosis.shared_partitions())
+        lookups = (_find_http_endpoint(member, topology) for member in diagnosis.shared_partitions())
         endpoints += filter(None, await asyncio.gather(*lookups))
     if endpoints:
         async with Nodes(endpoints, options.credentials, retry=False) as nodes:
@@ -101,8 +100,8 @@ async def query_other_replicas(diagnosis: Diagnosis, options: CliOptions) -> Oth
     return others
 
 
-async def _find_http_endpoint(member: Member, topology: Topology, scheme: str) -> str | None:
-    """Ask a member's peer port for its HTTP endpoint, because a data directory stores only peer addresses.
+async def _find_http_endpoint(member: Member, topology: Topology) -> str | None:
+    """Ask a member's peer port for its HTTP address, because a data directory stores only peer addresses.
 
     Only the port in the reply is used, so that the user's access token is never sent to a host other than the member's.
     """
@@ -111,7 +110,7 @@ async def _find_http_endpoint(member: Member, topology: Topology, scheme: str) -
     reply = await fetch_identity(member.peer_host, member.peer_port, caller)
     if reply is not None and reply.cluster_id == topology.cluster_id:
         with suppress(ValueError):
-            return f"{scheme}://{HostPort(member.peer_host, parse_address(reply.http).port)}"
+            return str(HostPort(member.peer_host, parse_address(reply.http).port))
     return None
 
 

@@ -92,7 +92,7 @@ def copy_command(
     \b
     FROM and TO can each be:
       an embedded store  app.db or file:PATH
-      a cluster          http://a:7001,b:7001 or https://... or HOST:PORT
+      a cluster          https://a:7001,https://b:7001 or http://... or HOST:PORT
       a backup           backup:PATH or NAME.kvbackup (any name works for FROM)
       etcd               etcd://a,b,c
 

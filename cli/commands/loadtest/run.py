@@ -64,6 +64,11 @@ def run_load_test(
             "Not supported: --profile levels needs a kvstore cluster, because a local file and etcd have no R and W "
             "to choose. Give the addresses of nodes, or use --local."
         )
+    if listen and not listen.is_loopback and not options.chosen_file() and "@" in "".join(options.members):
+        raise click.UsageError(
+            "Password in the address: --listen sends the address to the workers in plain text. Remove the login, "
+            "and give each machine its own token or ETCDCTL_USER."
+        )
     prefix += f"{secrets.token_hex(4)}/"
     with _local_target(prefix, base_port) if local else _own_target(options, prefix, profile) as (target, cluster):
         report_dir = _create_report_directory(report, profile or "web")

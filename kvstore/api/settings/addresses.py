@@ -10,7 +10,7 @@ import ipaddress
 import os
 import re
 import sys
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Literal
@@ -204,12 +204,15 @@ def is_bare_path(text: str) -> bool:
     return _PATH.fullmatch(text) is not None
 
 
-def parse_endpoints(addresses: str | Iterable[str], scheme: str = "http") -> tuple[str, ...]:
+def parse_endpoints(
+    addresses: str | Iterable[str], default_scheme: Callable[[str, bool], str] = lambda _host, _has_login: "http"
+) -> tuple[str, ...]:
     """Parse the addresses of a cluster's nodes, and return them as `SCHEME://HOST:PORT[/PATH]` without duplicates.
 
-    `addresses` is one string or several, and each string may list several addresses. `scheme` is the default for an
-    address without one. PATH is the prefix that a reverse proxy strips, and is returned without a final slash. Raise
-    InvalidEndpoint if an address is invalid or none is given, and TypeError if an address is not a string.
+    `addresses` is one string or several, and each string may list several addresses. For an address without a
+    scheme, `default_scheme` gets the host and whether the address has a login. To connect to the result, pass
+    `Credentials.default_scheme`. PATH is the prefix that a reverse proxy strips, and is returned without a final slash.
+    Raise InvalidEndpoint if an address is invalid or none is given, and TypeError if an address is not a string.
     """
     found: dict[str, None] = {}
     for text in as_address_list(addresses):
@@ -218,24 +221,26 @@ def parse_endpoints(addresses: str | Iterable[str], scheme: str = "http") -> tup
         if is_bare_path(path := text.strip(_PADDING)):
             problem = f"Invalid address {path!r}: a node is HOST:PORT, a proxy with a path is https://HOST/PATH"
             raise InvalidEndpoint(f"{problem}, and a local file is file:PATH", f"file:{path}")
-        found |= dict.fromkeys(_parse_endpoint(part, scheme) for part in split_addresses(text))
+        found |= dict.fromkeys(_parse_endpoint(part, default_scheme) for part in split_addresses(text))
     if not found:
         raise InvalidEndpoint("No address was given. Specify at least one HOST:PORT", "http://127.0.0.1:7001")
     return tuple(found)
 
 
-def _parse_endpoint(text: str, scheme: str) -> str:
-    scheme, rest = text.split("://", 1) if "://" in text else (scheme, text)
+def _parse_endpoint(text: str, default_scheme: Callable[[str, bool], str]) -> str:
+    scheme, rest = text.split("://", 1) if "://" in text else (None, text)
     user, at, address = rest.rpartition("@")  # USER:PASSWORD for a proxy. Error messages must not show it.
     authority, slash, path = address.partition("/")
     try:
-        if scheme.lower() not in {"http", "https"}:
+        if scheme is not None and scheme.lower() not in {"http", "https"}:
             raise InvalidSyntax(f"the address must be a URL that starts with https:// or http://, not {scheme}://")
         if any(sign in user for sign in "/?#"):
             raise InvalidSyntax("the characters / ? # in the password of a URL must be written as %2F %3F %23")
         if any(sign in address for sign in "?#%"):
             raise InvalidSyntax("the address must not have a query, a fragment or a percent sign")
-        return f"{scheme.lower()}://{user}{at}{_parse_authority(authority)}{_parse_base_path(slash + path)}"
+        authority = _parse_authority(authority)
+        scheme = scheme or default_scheme(host_of(f"//{authority}"), bool(at))
+        return f"{scheme.lower()}://{user}{at}{authority}{_parse_base_path(slash + path)}"
     except InvalidSyntax as error:
         redacted = re.sub(r"(?<=[?#]).+", "...", text.replace(f"{user}{at}", "", 1))  # A query may contain a token.
         raise InvalidEndpoint(f"Invalid address {redacted!r}: {error.problem}", error.example) from None
@@ -250,6 +255,17 @@ def _parse_base_path(text: str) -> str:
             "each segment of the path must consist of letters, digits and - _ . ~ : + =, and must not be empty, . or .."
         )
     return path
+
+
+def host_of(endpoint: str) -> str:
+    """Return the host of a parsed endpoint. An IPv6 address has no brackets."""
+    return urlsplit(endpoint).hostname or ""
+
+
+def is_remote(host: str) -> bool:
+    """Return whether a connection to this host may leave the machine."""
+    address = HostPort(host, 0)
+    return not (address.is_loopback or address.is_wildcard)
 
 
 def base_path(endpoint: str) -> str:

@@ -97,7 +97,7 @@ class HttpStore:
         Raises:
             ValueError: An endpoint is invalid, or a credentials file is unusable.
         """
-        self._endpoints = parse_endpoints(endpoints, credentials.scheme)
+        self._endpoints = parse_endpoints(endpoints, credentials.default_scheme)
         self._credentials = credentials
         nodes_class = BulkNodes if is_bulk else Nodes
         self._nodes = nodes_class(self._endpoints, credentials, routing=routing, retry=retry)

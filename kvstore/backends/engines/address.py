@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import os
 import re
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from importlib.metadata import EntryPoint, entry_points
 from urllib.parse import quote, unquote, urlsplit
 
@@ -46,7 +47,7 @@ class Address:
         Returns:
             One URL per member. The URLs include the user name and the password, so do not log them.
         """
-        suffix = "s" if self.has_tls else "" if self.credentials.scheme == "http" else "+http"
+        suffix = "s" if self.has_tls else "+http" if _needs_tls_by_default(self) else ""
         login = f"{quote(self.user, safe='')}:{quote(self.password, safe='')}@" if self.user else ""
         hosts = ((f"[{host}]" if ":" in host else host) + (f":{port}" if port else "") for host, port in self.members)
         return tuple(f"{self.name}{suffix}://{login}{host}" for host in hosts)
@@ -62,20 +63,29 @@ def resolve_engine(texts: Sequence[str], credentials: Credentials) -> tuple[Call
     entry, transport = _find_entry_point(scheme)
     if others:
         raise ValueError(f"Invalid address: it mixes {scheme}:// and {others[0]}://. List the members of one store.")
-    transport = transport or credentials.scheme
     try:
         urls = [*map(urlsplit, parse_endpoints(_SCHEME.sub(",", text)))]
         if path := next((url.path for url in urls if url.path), None):
             raise ValueError(f"the address of an engine must not have a path, but it has {path}")
     except ValueError as error:
         raise ValueError(_invalid_address_message(scheme, text, error)) from None
-    if transport == "https":
-        credentials.context()
     login = next((url for url in urls if url.username), urls[0])
     members = tuple((url.hostname or "", url.port) for url in urls)
     user = unquote(login.username or "")
     password = unquote(login.password or "")
-    return entry.load(), Address(entry.name, members, transport == "https", credentials, user, password)
+    address = Address(entry.name, members, transport == "https", credentials, user, password)
+    if transport is None:
+        address = replace(address, has_tls=_needs_tls_by_default(address))
+    if address.has_tls:
+        credentials.context()
+    return entry.load(), address
+
+
+def _needs_tls_by_default(address: Address) -> bool:
+    """Return whether an address uses TLS if its scheme has no suffix. An engine's only secret is its login."""
+    has_login = bool(address.user or address.password or (address.name == _ETCD.name and os.getenv("ETCDCTL_USER")))
+    credentials = replace(address.credentials, token="", token_file="")
+    return any(credentials.default_scheme(host, has_login) == "https" for host, _ in address.members)
 
 
 def _find_entry_point(scheme: str) -> tuple[EntryPoint, str | None]:

@@ -242,7 +242,9 @@ class NodeConfig:
         is_secret=True,
     )
     allow_insecure: bool = _setting(
-        _SWITCH, "Allow serving HTTP on a non-loopback address without TLS or without authentication."
+        _SWITCH,
+        "Allow a non-loopback HTTP address without TLS or without authentication, and a non-loopback peer address "
+        "without TLS.",
     )
     tls_cert: Path | None = _setting(_FILE, "This node's certificate, in PEM format. Setting it turns on HTTPS.")
     tls_key: Path | None = _setting(_FILE, "The private key for --tls-cert, in PEM format.", is_secret=True)

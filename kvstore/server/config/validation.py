@@ -129,8 +129,16 @@ def _check_exposure(values: Mapping[str, Any]) -> list[str]:
             f"Insecure peer port: {flag} {peer} is reachable from other machines, but the empty --second-secret-file "
             "lets anyone connect. Put a secret into that file, or use --peer-tls-ca without --allow-plaintext"
         )
-    is_http_exposed = http and not http.is_loopback and values.get("allow_insecure") is False
-    if is_http_exposed and (weaknesses := _http_weaknesses(values)):
+    must_be_secure = values.get("allow_insecure") is False
+    # A node that listens on loopback behind a proxy still connects to its peers over the network.
+    exposed = [address for address in (values.get("peer"), peer) if address and not address.is_loopback]
+    if must_be_secure and exposed and not values.get("peer_tls_ca", True):  # An invalid setting counts as given.
+        problems.append(
+            f"Unencrypted peer traffic: the peer address {exposed[0]} is reachable from other machines, so values "
+            "would cross the network in plain text. Set --peer-tls-ca (for a running cluster, see "
+            "docs/guides/encryption.md), or pass --allow-insecure if the network is trusted"
+        )
+    if must_be_secure and http and not http.is_loopback and (weaknesses := _http_weaknesses(values)):
         problems.append(
             f"Insecure HTTP port: --http {http} is reachable from other machines, but it {weaknesses}. "
             "Fix that, listen on 127.0.0.1, or pass --allow-insecure if the network is trusted"

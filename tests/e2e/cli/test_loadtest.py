@@ -16,6 +16,7 @@ from tests.support.cluster_harness import clean_environment
     [
         ("--profile chaos", "--profile chaos needs --local"),
         ("--local --endpoints http://127.0.0.1:9", "--local cannot be combined with --endpoints"),
+        ("--listen 0.0.0.0:9 --endpoints etcd://app:secret@127.0.0.1:9", "to the workers in plain text"),
         ("--profile levels --web", "--profile levels cannot be combined with --web"),
         ("--join 127.0.0.1:9 --users 5", "--join cannot be combined with --users"),
     ],

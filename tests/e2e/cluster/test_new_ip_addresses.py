@@ -35,7 +35,7 @@ class NamedCluster(ClusterHarness):
 
     def __init__(self, directory: Path, *, old: Collection[str] = (), has_tls: bool = False) -> None:
         (directory / "secret").write_text("a secret that a clone knows, too")
-        super().__init__(directory, flags=["--cluster-secret-file", str(directory / "secret")])
+        super().__init__(directory, flags=["--cluster-secret-file", str(directory / "secret"), "--allow-insecure"])
         self._sources = dict.fromkeys(old, unpack_release("ac93259", directory)) if old else {}
         for name in self.names:
             self.resolve(name, FIRST_ADDRESS, *self.names)

@@ -199,7 +199,7 @@ def test_packets_show_keys_and_values_only_without_tls(shell: Shell) -> None:
     """This must be the last test on these machines, because it turns off TLS between the nodes."""
     assert visible_in_packets(shell) == set()
 
-    on_all(shell, "sed -i /PEER_TLS_CA=/d /etc/kvstore/node.env")
+    on_all(shell, "sed -i s/PEER_TLS_CA=.*/ALLOW_INSECURE=true/ /etc/kvstore/node.env")
     on_all(shell, "systemctl restart kvstore")
     shell(WAIT_UNTIL_HEALTHY)
 

@@ -60,7 +60,7 @@ def named(tmp_path: Path) -> Iterator[NamedCluster]:
     subprocess.run(["cc", "-shared", "-fPIC", "-xc", "-", "-o", library], input=RESOLVER, text=True, check=True)
     (tmp_path / "secret").write_text("the secret of this test")
     environment = {"LD_PRELOAD": library, "RECORDS_EXIST": str(tmp_path / "records")}
-    flags = [f"--cluster-secret-file={tmp_path}/secret"]
+    flags = [f"--cluster-secret-file={tmp_path}/secret", "--allow-insecure"]
     with closing(NamedCluster(tmp_path, flags=flags, environment=environment)) as cluster:
         yield cluster
 

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING
 from kvstore.api.headers.node_identity import IDENTIFY
 from kvstore.api.headers.sickness import SICK
 from kvstore.api.paths import CLUSTER, LIVE
+from kvstore.api.settings.addresses import host_name, host_of, is_remote
 from kvstore.backends.cluster.node_request import Request
 from kvstore.backends.cluster.pool.append_node import AppendNode
 from kvstore.backends.cluster.pool.liveness_probe import LivenessProbe
@@ -208,9 +209,17 @@ class NodePool:
         await self.pipeline.stop_unused_connecting()
 
     def endpoint_at(self, address: str) -> str:
-        """Return the URL for a HOST:PORT that a node advertised. The URL uses TLS if any configured endpoint does."""
-        uses_tls = any(endpoint.startswith("https:") for endpoint in self._configured)
-        return f"{'https' if uses_tls else 'http'}://{address}"
+        """Return the URL for a HOST:PORT that a node advertised. The URL uses TLS if any configured endpoint does.
+
+        Endpoints on this machine do not show that the user accepts plain text on a network. If there are no others,
+        a remote address therefore gets the default scheme.
+        """
+        if any(endpoint.startswith("https:") for endpoint in self._configured):
+            return f"https://{address}"
+        host = host_name(address) or address
+        if is_remote(host) and not any(is_remote(host_of(endpoint)) for endpoint in self._configured):
+            return f"{self.connections.credentials.default_scheme(host)}://{address}"
+        return f"http://{address}"
 
     def is_contended(self, lock_path: str) -> bool:
         """Return True if another client recently held this lock, so a request should join its queue at once."""

@@ -26,7 +26,7 @@ NOT_HTTP = (
     "invalid HTTP response; the endpoint may require https://, may be a node's peer port instead of its HTTP port, "
     "or may belong to another program"
 )
-IF_NO_TLS = "if the node does not use TLS, use http:// instead of https://"
+IF_NO_TLS = "if the node does not use TLS, write http:// before its address"
 CLOSED_BEFORE_REQUEST = "the server closed the connection before the request was sent"
 
 

@@ -50,7 +50,7 @@ class Connections:
         """Check the endpoints and credentials. Raise ValueError for an invalid endpoint or an unusable credentials
         file.
         """
-        urls = {without_user(url): url for url in parse_endpoints(endpoints, credentials.scheme)}
+        urls = {without_user(url): url for url in parse_endpoints(endpoints, credentials.default_scheme)}
         self.endpoints = tuple(urls)
         self._proxy_logins = {endpoint: _basic_authorization(url) for endpoint, url in urls.items() if url != endpoint}
         """The Authorization header of each endpoint whose URL has a user name. It replaces the access token."""

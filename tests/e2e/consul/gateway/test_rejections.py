@@ -186,6 +186,13 @@ def test_unsafe_or_invalid_settings_are_refused(endpoints, flags, reason):
     assert (result.code, reason in result.err) == (2, True), result.err
 
 
+def test_reachable_port_without_tls_needs_allow_insecure(endpoints, tmp_path):
+    (tmp_path / "token").write_text("0123456789abcdef")
+    flags = ("consul", "--listen", "0.0.0.0:0", "--caller-token-file", str(tmp_path / "token"), "--timeout", "1ms")
+    assert "in plain text" in Cli(endpoints)(*flags).err
+    assert "--timeout must be" in Cli(endpoints)(*flags, "--allow-insecure").err  # The next check is reached.
+
+
 def test_a_busy_port_is_reported(endpoints, gateway):
     result = Cli(endpoints)("consul", "--listen", f"127.0.0.1:{gateway.port}")
     assert (result.code, "Cannot listen on" in result.err) == (1, True), result.err

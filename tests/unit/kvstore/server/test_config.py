@@ -229,7 +229,7 @@ def test_examples_in_error_messages_are_valid_values(setting: Setting) -> None:
 
 @pytest.mark.parametrize("peer", ["10.0.0.1:7101", "db.example:7101", "[2001:db8::1]:7101"])
 def test_non_loopback_peer_address_needs_a_cluster_secret(tmp_path: Path, peer: str) -> None:
-    flags = {"peer": peer, "members": f"n1={peer}"}
+    flags = {"peer": peer, "members": f"n1={peer}", "allow_insecure": "true"}
     assert any("--cluster-secret-file" in error for error in config_errors(**flags))
     secret = tmp_path / "secret"
     secret.write_bytes(b"0123456789abcdef\n")
@@ -271,7 +271,7 @@ def test_empty_variable_sets_no_second_secret() -> None:
 def test_second_secret_cannot_weaken_a_reachable_peer_port(
     tmp_path: Path, first: str | None, second: str, words: str
 ) -> None:
-    flags = {"peer_listen": "0.0.0.0:7101"}
+    flags = {"peer_listen": "0.0.0.0:7101", "allow_insecure": "true"}
     for name, content in (("cluster_secret_file", first), ("second_secret_file", second)):
         if content is not None:
             (tmp_path / name).write_text(content)

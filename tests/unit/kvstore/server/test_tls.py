@@ -122,3 +122,17 @@ def test_non_loopback_addresses_need_tls_and_authentication(ca: Authority) -> No
     assert "no authentication" in config_errors(**public_flags)[0]
     assert "no TLS" in config_errors(http="0.0.0.0:7001", root_token_file="root")[0]
     assert len(config_errors(**public_flags, root_token_file="root", allow_plaintext="true")) == 2
+
+
+@pytest.mark.parametrize(
+    ("peer", "listen"), [("db1:7101", None), ("127.0.0.1:7101", "0.0.0.0:7101"), ("db1:7101", "127.0.0.1:7201")]
+)
+def test_peer_traffic_on_a_network_needs_tls_or_consent(ca: Authority, peer: str, listen: str | None) -> None:
+    Path("secret").write_text("0123456789abcdef")
+    flags = cert_flags("n1") | {"peer": peer, "members": f"n1={peer}", "cluster_secret_file": "secret"}
+    flags |= {"peer_listen": listen} if listen else {}
+    for extra in ({}, {"allow_plaintext": "true"}):
+        (error,) = config_errors(**flags | extra)
+        assert all(words in error for words in ("plain text", "--peer-tls-ca", "--allow-insecure"))
+    for extra in ({"allow_insecure": "true"}, TLS_FLAGS, TLS_FLAGS | {"allow_plaintext": "true"}):
+        load_config(VALID_FLAGS | flags | extra, {})

@@ -284,7 +284,7 @@ async def test_endpoint_may_be_an_ipv6_address_without_brackets() -> None:
 
 async def test_https_to_a_node_without_tls_suggests_http() -> None:
     async with raw_node(OK) as node, NodesWithoutRetries([node.url.replace("http:", "https:")]) as client:
-        with pytest.raises(NoNodeReachable, match="use http:// instead of https://"):
+        with pytest.raises(NoNodeReachable, match="write http:// before its address"):
             await client.request("PUT", "/v1/kv/k", body=b"v", timeout_s=0.5)
 
 

@@ -6,6 +6,7 @@ import asyncio
 from typing import Any
 
 from kvstore.backends.cluster.nodes import Nodes
+from kvstore.backends.cluster.transport.connections import Connections
 from kvstore.cli.common.admin.client import AdminClient
 from kvstore.errors import NoNodeReachable
 from tests.unit.cli.overviews import overview_json
@@ -18,6 +19,7 @@ class FakeNodes:
 
     def __init__(self, endpoints: tuple[str, ...], nodes: dict[str, str]) -> None:
         self.endpoints = self._configured = endpoints
+        self.connections = Connections(endpoints)
         self.nodes = nodes
         self.requested: list[str] = []
 
