@@ -21,7 +21,7 @@ def replicas_command(options: CliOptions, *, key: str) -> None:
     """
     query = {"key": key, "versions": "true"}
     placement: Mapping[str, Any] = with_nodes(options, lambda nodes: nodes.get_json(PLACEMENT, query))
-    summary = {name: placement.get(name) for name in ("key", "partition", "epoch", "n", "primary")}
+    summary = {name: placement.get(name) for name in ("key", "logged_as", "partition", "epoch", "n", "primary")}
     columns = ("partition", "name", "role", "zone", "state", "version")
     rows = [
         {

@@ -1,4 +1,4 @@
-"""The size limit for keys, their form in logs, and the key prefix that the cluster reserves for its own data."""
+"""The size limit for keys, and the key prefix that the cluster reserves for its own data."""
 
 from __future__ import annotations
 
@@ -18,19 +18,8 @@ AFTER_INTERNAL_KEYS = REGISTER_PREFIX + b"\xff"
 """A key that sorts after all internal keys and before all application keys. Keys are UTF-8, so none contains 0xFF."""
 TOKENS_KEY = REGISTER_PREFIX + b"tokens"
 """The internal key that stores the access tokens. Every node that requires authentication polls this key."""
-KEY_CHARACTERS_MAX = 200
-"""A longer key is truncated in logs. This many characters are enough to recognize a key."""
 
 
 def common_prefix_length(one: bytes, other: bytes) -> int:
     differing = (index for index, (first, second) in enumerate(zip(one, other, strict=False)) if first != second)
     return next(differing, min(len(one), len(other)))
-
-
-def escape_key(key: bytes) -> str:
-    """Make a key safe for a log or terminal: escape control characters and invalid UTF-8, and truncate a long key."""
-    text = key.decode("utf-8", "backslashreplace")
-    escaped = "".join(
-        character if character.isprintable() else character.encode("unicode_escape").decode() for character in text
-    )
-    return escaped if len(escaped) <= KEY_CHARACTERS_MAX else f"{escaped[:KEY_CHARACTERS_MAX]}… ({len(key)} bytes)"

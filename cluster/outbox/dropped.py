@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import structlog
 
-from kvstore.cluster.model.keys import escape_key
 from kvstore.cluster.model.outbox import WaitingChange
 from kvstore.cluster.model.problems import DroppedKey
+from kvstore.process.redaction import redact_key
 
 TOO_LATE = "ttl-expired"
 SHORT_LIVED_MS = 2_000
@@ -58,7 +58,7 @@ class DroppedChanges:
             return
         (log.debug if is_short_lived else log.warning)(
             "Dropped a weak increment or append that came too late or does not fit the key's value",
-            key=escape_key(change.key),
+            key=redact_key(change.key),
             reason=reason,
             requests=change.requests,
             dropped_in_total=self.count,

@@ -15,11 +15,12 @@ from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.model.coverage import FOREVER
 from kvstore.cluster.model.history import HISTORY_PREFIX, History, history_prefix
 from kvstore.cluster.model.intents import intent_of
-from kvstore.cluster.model.keys import AFTER_INTERNAL_KEYS, REGISTER_PREFIX, escape_key
+from kvstore.cluster.model.keys import AFTER_INTERNAL_KEYS, REGISTER_PREFIX
 from kvstore.cluster.model.policies import PolicyTable
 from kvstore.cluster.model.quotas import NOTHING, Usage, history_parts, usage_of
 from kvstore.cluster.protocol.messages.policies import QuotaUsage
 from kvstore.cluster.write_path.hooks import RecordChanges
+from kvstore.process.redaction import redact_key
 from kvstore.storage.engine import StorageError
 from kvstore.storage.record import Record, ReplicaState, is_intent
 
@@ -201,7 +202,7 @@ class Tallies:
                 await tally.count(RECOUNT_PAUSE_S if earlier else 0)
         except StorageError as error:
             del self._counting[prefix]
-            log.warning("Cannot count the usage of a quota; retrying", prefix=escape_key(prefix), error=str(error))
+            log.warning("Cannot count the usage of a quota; retrying", prefix=redact_key(prefix), error=str(error))
             await asyncio.sleep(RETRY_S)
             return
         tally.written = self.written(prefix)

@@ -37,6 +37,7 @@ from kvstore.cluster.recovery.startup_check import RECOVERY, UNVERIFIED_FROM
 from kvstore.cluster.replica.hash_trees import RowPosition, position_of
 from kvstore.cluster.runtime.ballot_clock import RESERVE_MS
 from kvstore.cluster.runtime.workers import batched, for_each_concurrently
+from kvstore.process.redaction import redact_key
 from kvstore.storage.ballot import NONE
 from kvstore.storage.engine import LOG_TRUNCATED_METADATA, RowSummary
 from kvstore.storage.record import Record
@@ -304,7 +305,7 @@ class PartitionRecovery:
             resolved = await asyncio.gather(*(self._resolve(partition, key, ballot) for key in batch))
             if not all(resolved):
                 key = batch[resolved.index(False)]
-                raise _RecoveryBlocked(f"Waiting for enough other replicas to agree on key {key!r}")
+                raise _RecoveryBlocked(f"Waiting for enough other replicas to agree on key {redact_key(key)}")
         self.progress.keys_kept += len(plan.to_keep)
         return end
 

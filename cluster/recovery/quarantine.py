@@ -22,6 +22,7 @@ from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.membership.health import HealthFlag
 from kvstore.cluster.recovery.partition_recovery import PartitionRecovery
 from kvstore.cluster.recovery.rounds import RecoveryRounds
+from kvstore.process.redaction import redact_key
 from kvstore.storage.engine import CorruptRow, RepairFailed, RepairHitCorruption, StorageEngine
 
 QUARANTINE = "quarantine"
@@ -91,7 +92,7 @@ class Quarantine:
         for key, found in keys.items():
             if key not in self._states.corrupt:
                 log.error("Found a corrupt record. This replica does not serve the key until it is restored from peers",
-                          key=repr(key), reason=found.reason)  # fmt: skip
+                          key=redact_key(key), reason=found.reason)  # fmt: skip
             self._states.mark_corrupt(key, found.reason)
             self._stored_keys[key] = found.reason
         self._store_keys()
@@ -160,7 +161,7 @@ class Quarantine:
             if resolved is None:
                 await asyncio.sleep(RETRY_S)
                 return
-            log.warning("Corrupt record restored from the other replicas", key=repr(key),
+            log.warning("Corrupt record restored from the other replicas", key=redact_key(key),
                         found="nothing" if resolved.record is None else "a record")  # fmt: skip
         finally:
             self._in_progress.discard(key)

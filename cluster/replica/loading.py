@@ -22,6 +22,7 @@ from kvstore.cluster.replica.leaf_trust import LeafTrust
 from kvstore.cluster.replica.record_cache import CacheEntry
 from kvstore.cluster.replica.states import KeyStates
 from kvstore.cluster.runtime.tasks import Tasks, call_safely
+from kvstore.process.redaction import redact_key
 from kvstore.storage.engine import INLINE_KEYS_MAX, CorruptState, StorageEngine, StorageError
 from kvstore.storage.record import ReplicaState
 
@@ -195,7 +196,7 @@ class RecordLoader:
             else:
                 if isinstance(found, CorruptState):
                     corrupt[key] = found.reason
-                    log.error("corrupt record; this replica rejects requests for its key", key=repr(key),
+                    log.error("corrupt record; this replica rejects requests for its key", key=redact_key(key),
                               reason=found.reason)  # fmt: skip
                 load.errors.setdefault(key, corrupt.get(key, "Disk error: the record could not be read"))
         self._states.cache_loaded(intact)

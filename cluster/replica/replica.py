@@ -52,6 +52,7 @@ from kvstore.cluster.replica.state_restorer import StateRestorer
 from kvstore.cluster.replica.states import KeyStates, StateChange
 from kvstore.cluster.runtime.ballot_clock import BallotClock
 from kvstore.cluster.runtime.tasks import Tasks
+from kvstore.process.redaction import redact_key
 from kvstore.storage.ballot import NONE
 from kvstore.storage.engine import StorageEngine, StorageError
 from kvstore.storage.ranges import RangeQuery
@@ -389,7 +390,7 @@ class Replica:
             bounds = request.prefix, request.after, request.limit, request.values, SCAN_VALUE_BYTES_MAX
             page = await self.restorer.read_between_repairs(lambda: self._engine.scan(*bounds, as_of_commit))
         except StorageError as error:
-            log.error("corrupt record found while listing keys", prefix=repr(request.prefix), error=str(error))
+            log.error("corrupt record found while listing keys", prefix=redact_key(request.prefix), error=str(error))
             return Unhealthy(str(error))
         last_key = None if page.complete or not page.entries else page.entries[-1].key
         for key, reason in self.states.corrupt.items():
@@ -416,7 +417,7 @@ class Replica:
                 await self._commits.wait(self._commits.ticket)
             block = await self.restorer.read_between_repairs(lambda: self._engine.read_range(query, as_of_commit))
         except StorageError as error:
-            log.error("corrupt record found while listing keys", prefix=repr(query.keys.start), error=str(error))
+            log.error("corrupt record found while listing keys", prefix=redact_key(query.keys.start), error=str(error))
             return Unhealthy(str(error))
         covered = query.keys if block.last is None else query.keys.through(block.last)
         for key, reason in self.states.corrupt.items():

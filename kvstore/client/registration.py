@@ -25,6 +25,7 @@ from kvstore.client.locks.lease_renewer import RENEW_AFTER, RETRY_AFTER
 from kvstore.client.registered_key import RegisteredKey
 from kvstore.errors import BadRequest, KvstoreError
 from kvstore.process.forks import this_process
+from kvstore.process.redaction import redact_key, redact_message
 from kvstore.process.unpatched import monotonic
 from kvstore.values import Put
 
@@ -85,7 +86,7 @@ class AsyncRegistration:
         self._task = None
         self._key = RegisteredKey(self._put)
         # A cancelled request may still be applied, so the write must end before the key can be deleted reliably.
-        first_write = self._first_write = start_background_task(self._write_first(self._key), f"register {self.key}")
+        first_write = self._first_write = start_background_task(self._write_first(self._key), "register a key")
         first_write.add_done_callback(ignore_error)
         try:
             store = await asyncio.shield(first_write)
@@ -96,7 +97,7 @@ class AsyncRegistration:
             self._started.discard(self)
             raise
         if self in self._started:  # It may have been closed meanwhile.
-            self._task = start_background_task(self._keep_alive(store), f"renew {self.key}")
+            self._task = start_background_task(self._keep_alive(store), "renew a registration")
 
     async def close(self) -> None:
         """Stop renewing the key, and delete it unless another client has overwritten it.
@@ -133,7 +134,7 @@ class AsyncRegistration:
     async def _remove_key(self, removal: Attempt) -> None:
         """Wait for the first attempt to delete the key, which outlives a cancelled caller and its event loop."""
         cleanups = self._client_loop.cleanups
-        await wait_until_ended(cleanups.start(partial(cleanups.try_or_retry, removal), f"removal of {self.key}"))
+        await wait_until_ended(cleanups.start(partial(cleanups.try_or_retry, removal), "remove a registration"))
 
     def _removal(self, timeout_s: float | None = None) -> Attempt:
         """Return a function that tries to delete the key of the latest start(), until that key must have expired."""
@@ -151,7 +152,12 @@ class AsyncRegistration:
                     await wait_until_ended(first_write)
                     return await key.delete(await self._open_store(), self._has_successor)
             except KvstoreError as error:
-                log.log(level, "the registered key %r could not be deleted, and will expire: %s", self.key, error)
+                log.log(
+                    level,
+                    "the registered key %s could not be deleted, and will expire: %s",
+                    redact_key(self.key),
+                    redact_message(error),
+                )
                 level = logging.INFO
                 return not isinstance(error, OUTAGES)
             except TimeoutError:
@@ -159,7 +165,7 @@ class AsyncRegistration:
                     cancel_from_anywhere(first_write)
                 return False
             except RuntimeError as error:  # The client is closed, or the program is exiting and cannot start a thread.
-                log.info("the registered key %r will expire: %s", self.key, error)
+                log.info("the registered key %s will expire: %s", redact_key(self.key), redact_message(error))
                 return True
 
         return attempt
@@ -189,9 +195,11 @@ class AsyncRegistration:
                 problem = "another client has overwritten it"
                 pause_s = began_s + interval_s - monotonic()
             if self.is_registered and not was_registered:
-                log.warning("the key %r is registered again", self.key)
+                log.warning("the key %s is registered again", redact_key(self.key))
             elif was_registered and not self.is_registered:
-                log.warning("the key %r is no longer registered, because %s", self.key, problem)
+                log.warning(
+                    "the key %s is no longer registered, because %s", redact_key(self.key), redact_message(problem)
+                )
             was_registered = self.is_registered
 
 

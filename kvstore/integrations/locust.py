@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from kvstore.process.redaction import redact_message
+
 try:  # Locust comes first, because it monkey-patches the standard library.
     from locust import User
     from locust.env import Environment
@@ -85,7 +87,7 @@ class KvstoreUser(User):
             failure.__cause__ = error
             if code not in _logged_codes:
                 _logged_codes.add(code)
-                log.warning("First failure with the code %s, in %s: %s", code, call.operation, error)
+                log.warning("First failure with the code %s, in %s: %s", code, call.operation, redact_message(error))
             if isinstance(error, kvstore.KvstoreError) and not isinstance(error, RescheduleTask):
                 kind: type = type(error)
                 error.__class__ = _ending_the_task(kind)

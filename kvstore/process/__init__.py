@@ -1,1 +1,1 @@
-"""What the client needs to know about its process: forks, signals that interrupt a call, and monkey patching."""
+"""What concerns a whole process: forks, signals that interrupt a call, monkey patching, and keys in its log."""

@@ -1,7 +1,6 @@
 """Configures logging. Each event is one line on stderr, formatted for people on a terminal and as JSON otherwise.
 
-Keys are escaped before they are logged, so that a key cannot forge a log line. Values, tokens and secrets are never
-logged.
+Keys are redacted by the rule in kvstore/process/redaction.py. Values, tokens and secrets are never logged.
 
 Stderr may be a pipe that nobody reads, or a file on a disk that is full or hangs. Logging therefore neither blocks nor
 raises: a thread writes the lines, and those that cannot be written are counted and reported later.
@@ -26,6 +25,7 @@ from typing import Any, TextIO, cast
 import structlog
 from structlog.typing import EventDict
 
+from kvstore.process import redaction
 from kvstore.server.config.node_config import NodeConfig
 from kvstore.server.line_queue import LineQueue
 from kvstore.storage import io_errors
@@ -44,7 +44,7 @@ def configure(config: NodeConfig) -> None:
         structlog.contextvars.merge_contextvars,
         structlog.processors.add_log_level,
         structlog.processors.TimeStamper(fmt="iso", utc=True),
-        structlog.processors.format_exc_info,
+        structlog.processors.ExceptionRenderer(lambda info: redaction.redact_traceback(info[1])),
     ]
     renderer = _renderer(config.log_format)
 
@@ -54,6 +54,8 @@ def configure(config: NodeConfig) -> None:
             event = processor(None, "warning", event)
         return f"{event}\n"
 
+    redaction.configure_node(config.cluster_secret)
+    sys.excepthook = lambda _kind, error, _frames: print(redaction.redact_traceback(error), file=sys.stderr)
     structlog.contextvars.bind_contextvars(node=config.name)
     sys.stderr = cast(TextIO, QueuedStderr(sys.stderr, render_loss))
     atexit.register(flush)
@@ -66,6 +68,7 @@ def configure(config: NodeConfig) -> None:
     )
     handler = logging.StreamHandler(sys.stderr)
     handler.addFilter(repeats.filter_record)
+    handler.addFilter(redaction.redact_record)
     foreign_chain: list[structlog.typing.Processor] = [structlog.stdlib.ExtraAdder(["more"]), *shared]
     handler.setFormatter(structlog.stdlib.ProcessorFormatter(processor=renderer, foreign_pre_chain=foreign_chain))
     logging.basicConfig(handlers=[handler], level=max(level, logging.WARNING), force=True)
@@ -170,7 +173,6 @@ class QueuedStderr(io.TextIOBase):
 
 def _renderer(log_format: str) -> structlog.typing.Processor:
     if log_format == "console" or (log_format == "auto" and sys.stderr.isatty()):
-        # The default traceback formatter prints local variables, which may contain secrets.
-        plain = structlog.dev.plain_traceback
+        plain = structlog.dev.plain_traceback  # The default formatter warns of tracebacks that are text already.
         return structlog.dev.ConsoleRenderer(colors=sys.stderr.isatty(), exception_formatter=plain)
     return structlog.processors.JSONRenderer()

@@ -46,6 +46,7 @@ ValuesByLabel = Mapping[tuple[str, ...], float]
 MetricValue = float | ValuesByLabel
 Read = Callable[[], MetricValue]
 """Returns the current value of a metric."""
+LabelFilter = Callable[[Mapping[str, str]], bool]
 
 
 @dataclass(slots=True)
@@ -134,9 +135,9 @@ class Metrics(Collector):
         """Register a counter whose value `read` returns on each scrape. Give the name without the `_total` suffix."""
         self._register(CounterMetricFamily, name, help, read, labels)
 
-    def exposition(self) -> bytes:
-        """Return all metrics in the Prometheus text format, whose media type is CONTENT_TYPE."""
-        return prometheus_client.generate_latest(self._registry)
+    def exposition(self, is_visible: LabelFilter = lambda _: True) -> bytes:
+        """Return the series whose labels pass the filter, in the Prometheus text format of CONTENT_TYPE."""
+        return prometheus_client.generate_latest(_VisibleSeries(self._registry, is_visible))
 
     def collect(self) -> Iterator[Metric]:
         """Yield the current metric families. The Prometheus registry calls this method once for each scrape."""
@@ -166,6 +167,17 @@ class Metrics(Collector):
             latencies[method, level] += series
         help_text = "The latency of HTTP requests, from receiving the headers to sending the response."
         return _histogram("kvstore_request_seconds", help_text, latencies, ("method", "level"))
+
+
+@dataclass
+class _VisibleSeries(Collector):
+    source: Collector
+    is_visible: LabelFilter
+
+    def collect(self) -> Iterator[Metric]:
+        for family in self.source.collect():
+            family.samples = [sample for sample in family.samples if self.is_visible(sample.labels)]
+            yield family
 
 
 def _histogram(

@@ -14,11 +14,12 @@ from zlib import crc32
 
 from msgspec.structs import replace
 
+from kvstore.process.redaction import key_for_error
 from kvstore.storage.engine import CorruptState
 from kvstore.storage.record import Record, ReplicaState
 from kvstore.storage.shared_file.errors import EntryCorrupt
 from kvstore.storage.sqlite.integrity import ABSENT, header_checksums, matches_checksum
-from kvstore.storage.sqlite.rows import SIZE, SqlRow, find_row_corruption, format_key, record_row, state_of
+from kvstore.storage.sqlite.rows import SIZE, SqlRow, find_row_corruption, record_row, state_of
 
 VERSION = 3
 """The index of the version in a row of the entries table."""
@@ -54,7 +55,7 @@ def decode_entry_row(row: SqlRow) -> Record:
     if isinstance(state, CorruptState):
         raise EntryCorrupt(state.reason)
     if (record := state.record) is None:
-        raise EntryCorrupt(f"the entry of key {format_key(row[0])} is corrupt: it has no version")
+        raise EntryCorrupt(f"the entry of key {key_for_error(row[0])} is corrupt: it has no version")
     if len(row) > SIZE + 1 or row[SIZE] is None:
         return record
     return Record(record.ballot, record.version, False, b"", record.content_type, record.expires_at_ms, record.fences)
@@ -73,7 +74,7 @@ def tombstone_of(row: SqlRow, version: int) -> Record:
 def verified_row(row: SqlRow) -> SqlRow:
     """Return a row of the entries table after verifying its checksums. Raises EntryCorrupt."""
     if (corruption := find_row_corruption(row)) is not None:
-        raise EntryCorrupt(f"the record of key {format_key(row[0])} {corruption}")
+        raise EntryCorrupt(f"the record of key {key_for_error(row[0])} {corruption}")
     return row
 
 
@@ -102,7 +103,7 @@ def decode_register_row(row: SqlRow) -> RegisterRow:
     key, checksum, metadata, value = row
     register = RegisterRow(value, metadata)
     if not matches_checksum(_register_checksum, (key, register, checksum)):
-        raise EntryCorrupt(f"the internal record {format_key(key)} is corrupt: it does not match its checksum")
+        raise EntryCorrupt(f"the internal record {key_for_error(key)} is corrupt: it does not match its checksum")
     return register
 
 

@@ -9,6 +9,7 @@ from contextlib import AbstractAsyncContextManager
 from itertools import compress
 from typing import Any
 
+from kvstore.process.redaction import key_for_error
 from kvstore.storage.engine import LeafComparison, Pause, RecordVersion, ScrubPage, StorageError, SumLeaves
 from kvstore.storage.fences import fences_digest, packed_fences_digest
 from kvstore.storage.keyspace import HASH_BITS, hash_range_of, hashes_of
@@ -17,7 +18,7 @@ from kvstore.storage.sqlite import schema
 from kvstore.storage.sqlite.data_directory import DataDirectory
 from kvstore.storage.sqlite.journals.leaf_sums import LeafSums
 from kvstore.storage.sqlite.open_files import READS_TO_CONFIRM, read_failure
-from kvstore.storage.sqlite.rows import SqlRow, format_key
+from kvstore.storage.sqlite.rows import SqlRow
 from kvstore.storage.sqlite.scrub import Fetch, scrub_step
 
 
@@ -109,7 +110,7 @@ def findable_versions(
     """Return the records in the result of schema.FINDABLE_VERSIONS. Raises StorageError if a row is hidden."""
     for key, _, _, is_findable in rows:
         if not is_findable or type(key) is not bytes:
-            raise StorageError(f"Corrupt database: the record of key {format_key(key)} cannot be found reliably.")
+            raise StorageError(f"Corrupt database: the record of key {key_for_error(key)} cannot be found reliably.")
     return _versions([row[:3] for row in rows if row[1] > 0], journalled([row[0] for row in rows]), hashes)
 
 

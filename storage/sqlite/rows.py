@@ -12,6 +12,7 @@ from zlib import crc32
 
 import msgspec
 
+from kvstore.process.redaction import key_for_error
 from kvstore.storage.ballot import NONE
 from kvstore.storage.engine import CorruptState, RowSummary
 from kvstore.storage.fences import pack_fences, packed_fences_digest, unpack_fences
@@ -166,7 +167,9 @@ def hint_of(row: SqlRow) -> Hint | CorruptState:
         return state
     is_valid = matches_checksum(hint_checksum, (number, targets, is_only_copy, record_part[CHECKSUM], checksum))
     if not is_valid or state.record is None:
-        return CorruptState(f"a hint for key {format_key(record_part[0])} is corrupt: it does not match its checksum")
+        return CorruptState(
+            f"a hint for key {key_for_error(record_part[0])} is corrupt: it does not match its checksum"
+        )
     return Hint(record_part[0], state.record, _unpack_targets(targets), bool(is_only_copy))
 
 
@@ -174,7 +177,7 @@ def state_of(row: SqlRow) -> ReplicaState | CorruptState:
     """Decode a record row, with its value if that was selected. Return CorruptState if a checksum does not match."""
     corruption = find_row_corruption(row)
     if corruption is not None:
-        return CorruptState(f"the record of key {format_key(row[0])} {corruption}")
+        return CorruptState(f"the record of key {key_for_error(row[0])} {corruption}")
     key, promised, ballot, version, weak, content_type, expires_at_ms, fences = row[:8]
     if ballot == NONE:
         return ReplicaState(promised)
@@ -229,8 +232,3 @@ def find_row_corruption(row: SqlRow) -> str | None:
     except (struct.error, TypeError):
         return "is corrupt: a column has the wrong type"
     return None
-
-
-def format_key(key: object) -> str:
-    """Format a key for an error message, truncating it after 64 bytes."""
-    return repr(key[:64]) + "..." if isinstance(key, bytes) and len(key) > 64 else repr(key)

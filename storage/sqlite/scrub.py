@@ -16,6 +16,7 @@ from itertools import pairwise
 from operator import attrgetter
 from typing import Any, NamedTuple
 
+from kvstore.process.redaction import key_for_error
 from kvstore.storage.engine import (
     CorruptRow,
     CorruptState,
@@ -31,7 +32,7 @@ from kvstore.storage.sqlite import schema
 from kvstore.storage.sqlite.errors import is_corruption, is_malformed
 from kvstore.storage.sqlite.indexes import RESET_INVALID_SHARD, has_column
 from kvstore.storage.sqlite.legacy_indexes import for_legacy_indexes, has_legacy_indexes
-from kvstore.storage.sqlite.rows import SIZE, SqlRow, find_row_corruption, format_key, hint_of, state_of
+from kvstore.storage.sqlite.rows import SIZE, SqlRow, find_row_corruption, hint_of, state_of
 
 ROWS_PER_STEP = 16
 """The number of rows that the corruption check fetches with one query. It is small because a row can hold a megabyte.
@@ -90,7 +91,7 @@ class _CheckedRow(NamedTuple):
     def corruption(self) -> str | None:
         """A description of what is corrupt, or None if the row is intact and every index finds it."""
         row_corruption = find_row_corruption(self.row)
-        name = f"the record of key {format_key(self.key)}"
+        name = f"the record of key {key_for_error(self.key)}"
         if row_corruption is not None:
             return f"{name} {row_corruption}"
         if self.rowid_in_key_index != self.rowid:
@@ -176,12 +177,12 @@ async def _check_row(fetch: Fetch, rowid: int, key: bytes | None) -> CorruptRow 
         rows = await _try_fetch(fetch, schema.SCRUB_RECORD_WITHOUT_INDEXES, rowid)
     if isinstance(rows, sqlite3.DatabaseError):
         known = key if key is not None else await _key_in_index(fetch, rowid)
-        return _unrepairable(known, f"the record of key {format_key(known)} in row {rowid} cannot be read ({rows})")
+        return _unrepairable(known, f"the record of key {key_for_error(known)} in row {rowid} cannot be read ({rows})")
     if not rows and key is None:
         return None  # The row has been deleted since it was listed.
     checked = _CheckedRow.from_columns(rows[0]) if rows else None
     if checked is None or (key not in (None, checked.key) and not checked.matches_key(key)):
-        return _unrepairable(key, f"the record of key {format_key(key)} is not in the row that the index points to")
+        return _unrepairable(key, f"the record of key {key_for_error(key)} is not in the row that the index points to")
     return await _corruption_of(fetch, checked)
 
 
@@ -213,7 +214,9 @@ async def _find_lost_rows(fetch: Fetch, pause: Pause) -> list[CorruptRow]:
         if isinstance(rows, sqlite3.DatabaseError):
             break  # The row-by-row check has already reported the unreadable page.
         lost = "is lost: the index points to a row that does not exist"
-        corrupt += [_unrepairable(key, f"the record of key {format_key(key)} {lost}") for key, row in rows if not row]
+        corrupt += [
+            _unrepairable(key, f"the record of key {key_for_error(key)} {lost}") for key, row in rows if not row
+        ]
         if len(rows) < KEYS_PER_STEP or not isinstance(rows[-1][0], bytes) or rows[-1][0] <= after:
             break
         after = rows[-1][0]

@@ -16,6 +16,7 @@ from kvstore.cluster.coordination.weak_writing.superseded_writes import LINES_MA
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.requests import WriteOk
 from kvstore.cluster.recovery.state_loss import ALONE_AFTER_S
+from kvstore.process.redaction import redact_key
 from kvstore.storage.ballot import version_text
 from tests.simulation.runner import run_seed
 from tests.simulation.test_sites import HERE, SETTLED_S, SITES, Site
@@ -192,7 +193,7 @@ def test_log_names_both_writes_without_their_values_and_says_how_many_it_left_ou
         assert lines[0]["event"] == "Weak write superseded by a later write through another node"
         members = site.world.topology.by_node_id
         assert {name: value for name, value in lines[0].items() if name not in ("event", "log_level")} == {
-            "key": "caf\u00e9\\n/0",
+            "key": redact_key("caf\u00e9\n/0"),
             "loser_version": version_text(loser.version),
             "loser_node": members[HERE].name,
             "loser_zone": members[HERE].zone,

@@ -13,6 +13,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from types import MappingProxyType
 
+from kvstore.process.redaction import key_for_error
 from kvstore.storage.ballot import NONE, unix_ms_of
 from kvstore.storage.disk_usage import DiskUsage
 from kvstore.storage.engine import (
@@ -48,7 +49,6 @@ from kvstore.storage.ranges import KeyRange, RangeBlock, RangeQuery, block_of
 from kvstore.storage.record import Hint, Record, ReplicaState
 from kvstore.storage.request_log import request_log_digest
 from kvstore.storage.row_sizes import SizeBlock
-from kvstore.storage.sqlite.rows import format_key
 
 _UNKNOWN_KEY = ReplicaState()
 
@@ -233,7 +233,7 @@ class MemoryEngine:
             if len(entries) >= limit or (values and entries and value_bytes >= value_bytes_max):
                 return ScanPage(entries, complete=False)
             if record is None or reason is not None:
-                raise StorageError(f"Listing failed at key {format_key(key)}: {reason}")
+                raise StorageError(f"Listing failed at key {key_for_error(key)}: {reason}")
             entry = ScanEntry.from_record(key, record, values)
             entries.append(entry)
             value_bytes += entry.size
@@ -247,7 +247,7 @@ class MemoryEngine:
         covered = query.keys if block.last is None else query.keys.through(block.last)
         for key, reason in self.directory.corrupt_rows.items():
             if key in covered and key in states:
-                raise StorageError(f"Listing failed at key {format_key(key)}: {reason}")
+                raise StorageError(f"Listing failed at key {key_for_error(key)}: {reason}")
         return block
 
     async def read_sizes(self, ranges: Sequence[KeyRange], limit: int, *, may_lag: bool = False) -> SizeBlock:

@@ -19,7 +19,7 @@ import structlog
 
 from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.coordination.weak_writing.outages import PeerOutages
-from kvstore.cluster.model.keys import escape_key
+from kvstore.process.redaction import redact_key
 from kvstore.storage.ballot import NONE, node_id_of, version_text
 from kvstore.storage.record import Record
 
@@ -77,7 +77,7 @@ class SupersededWrites:
         if self._count_in_period <= LINES_MAX:
             log.warning(
                 "Weak write superseded by a later write through another node",
-                key=escape_key(key),
+                key=redact_key(key),
                 **self._describe(loser, "loser_"),
                 **self._describe(winner, "winner_"),
             )

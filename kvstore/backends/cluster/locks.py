@@ -33,6 +33,7 @@ from kvstore.backends.scheduling import timers
 from kvstore.backends.scheduling.cleanups import IN_FLIGHT_S, Cleanups
 from kvstore.backends.store import WAIT_S_MAX
 from kvstore.errors import KvstoreError, LockHeld, LockLost
+from kvstore.process.redaction import redact_key, redact_message
 from kvstore.values import LockLease
 
 RETRY_S = 0.2
@@ -97,7 +98,7 @@ class HttpLocks:
                     raise
                 level = logging.INFO if has_warned else logging.WARNING
                 cause = "rate limit exceeded" if is_rate_limited(error) else "cluster unavailable"
-                log.log(level, "%s; still waiting for the lock %r: %s", cause, name, error)
+                log.log(level, "%s; still waiting for the lock %s: %s", cause, redact_key(name), redact_message(error))
                 has_warned = True
                 await timers.sleep(RETRY_S)
             left_s = max(deadline_s - now_s(), 0.001)

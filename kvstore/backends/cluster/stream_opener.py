@@ -26,6 +26,7 @@ from kvstore.backends.cluster.transport.node_endpoints import reasons_by_url, ur
 from kvstore.backends.scheduling import pauses, timers
 from kvstore.backends.scheduling.race import Race
 from kvstore.errors import KvstoreError, NoNodeReachable, NotAllowed, ReadFailed, TooLarge, Unsupported
+from kvstore.process.redaction import redact_message
 
 SILENCE_S = 4.0
 """A stream that is silent for this long is considered broken. A node sends a heartbeat every two seconds."""
@@ -186,7 +187,7 @@ class StreamOpener:
         if isinstance(error, NotAllowed) or (self._is_mirror and isinstance(error, TooLarge)):
             raise error
         self._errors[endpoint] = error
-        log.info("watch failed at %s, trying the next endpoint: %s", url_of(endpoint), error)
+        log.info("watch failed at %s, trying the next endpoint: %s", url_of(endpoint), redact_message(error))
         if self._has_begun:
             report = ReadFailed(f"{url_of(endpoint)}: {error}")
             if isinstance(error.__cause__, NotAllowed):  # A copy does not wait for a restore.

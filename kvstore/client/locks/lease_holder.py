@@ -30,6 +30,7 @@ from kvstore.client.client_loop import ClientLoop, Work
 from kvstore.client.locks.lease_renewer import Clock, LeaseRenewer
 from kvstore.errors import KvstoreError, LockLost
 from kvstore.process.forks import Process, this_process
+from kvstore.process.redaction import redact_key, redact_message
 from kvstore.process.unpatched import monotonic
 from kvstore.values import Fence, LockLease
 from kvstore.values.fences import issued_fence
@@ -366,7 +367,11 @@ class AsyncLeaseHolder:
                 self._releasing = None
 
     def _warn_unreleased(self, error: KvstoreError) -> None:
-        log.warning("could not release the lock %r; it becomes free when its lease expires: %s", self.name, error)
+        log.warning(
+            "could not release the lock %s; it becomes free when its lease expires: %s",
+            redact_key(self.name),
+            redact_message(error),
+        )
 
     async def _release(self) -> None:
         """Release the lock, or wait for the release that an earlier, cancelled call began."""
@@ -389,7 +394,9 @@ class AsyncLeaseHolder:
             elif not renewer.is_refused:  # After an outage, the store would count the lease from its beginning again.
                 await self._discard(renewer.lease)
         except RuntimeError as error:  # The client is closed, or the program is exiting and cannot start a thread.
-            log.info("the lock %r becomes free when its lease expires: %s", self.name, error)
+            log.info(
+                "the lock %s becomes free when its lease expires: %s", redact_key(self.name), redact_message(error)
+            )
         if not was_held:
             raise renewer.lost_error()
 
@@ -398,7 +405,11 @@ class AsyncLeaseHolder:
         try:
             await (await self._open_store()).release(self.name, lease.token, timeout_s=DISCARD_TIMEOUT_S)
         except KvstoreError as error:
-            log.info("could not release an unused grant of the lock %r; its lease will expire: %s", self.name, error)
+            log.info(
+                "could not release an unused grant of the lock %s; its lease will expire: %s",
+                redact_key(self.name),
+                redact_message(error),
+            )
 
     async def _discard_in_background(self, lease: LockLease) -> None:
         with suppress(RuntimeError):  # The client is closed.
@@ -406,7 +417,7 @@ class AsyncLeaseHolder:
 
     async def _in_background(self, release: Work[None]) -> None:
         """Run a release in a task of its own, so that it outlives a cancelled caller and the end of the event loop."""
-        task = self._releasing = self._client_loop.cleanups.start(release, f"release of {self.name}")
+        task = self._releasing = self._client_loop.cleanups.start(release, "release a lock")
         await self._result_of(task)
 
     async def _result_of(self, task: asyncio.Task[None]) -> None:
@@ -485,7 +496,7 @@ class AsyncLeaseHolder:
         """Cancel the task that runs the `async with` block, because the lock was lost."""
         if self._body is not None and not self._is_cancelling:
             self._is_cancelling = True
-            self._body.cancel(f"the lock {self.name!r} is lost")
+            self._body.cancel(f"the lock {redact_key(self.name)} is lost")
 
     def _uncancel_body(self, body: asyncio.Task[object], error: BaseException | None) -> bool:
         """Undo the task cancellation that signalled the loss of the lock.

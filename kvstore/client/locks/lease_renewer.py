@@ -20,6 +20,7 @@ from kvstore.backends.scheduling.tasks import call_on_loop, start_background_tas
 from kvstore.backends.store import Store
 from kvstore.errors import KvstoreError, LockLost, NotAllowed
 from kvstore.process.forks import this_process
+from kvstore.process.redaction import redact_key, redact_message, redact_traceback
 from kvstore.values import LockLease
 
 RENEW_AFTER = 1 / 3
@@ -122,7 +123,7 @@ class LeaseRenewer:
         await wait_until_ended(self._task)
 
     def _start_task(self) -> None:
-        self._task = start_background_task(self._renew_until_lost(), f"lease of {self.lease.name}")
+        self._task = start_background_task(self._renew_until_lost(), "renew a lease")
         self._task.add_done_callback(lambda _: self.has_ended.set())
 
     def _cancel(self) -> None:
@@ -137,7 +138,12 @@ class LeaseRenewer:
             pause_s = await self._try_renewal()
             if not self.is_held and not self._is_stopped:
                 self._lost_because = self._lost_because or "its lease expired before it could be renewed"
-                log.warning("the lock %r is lost: %s.%s", self.lease.name, self._lost_because, self._store_message)
+                log.warning(
+                    "the lock %s is lost: %s.%s",
+                    redact_key(self.lease.name),
+                    self._lost_because,
+                    redact_message(self._store_message),
+                )
                 self._on_lost()
                 return
             await timers.sleep(pause_s)
@@ -154,9 +160,11 @@ class LeaseRenewer:
             self._lost_because = f"its renewal was refused ({error.detail.rstrip('.')})"
             return 0.0
         except KvstoreError as error:
-            log.info("could not renew the lock %r, and will retry: %s", self.lease.name, error)
-        except Exception:
-            log.exception("the lock %r could not be renewed", self.lease.name)
+            log.info(
+                "could not renew the lock %s, and will retry: %s", redact_key(self.lease.name), redact_message(error)
+            )
+        except Exception as error:
+            log.error("the lock %s could not be renewed\n%s", redact_key(self.lease.name), redact_traceback(error))
         else:
             return max(self.due_in_s, 0.0)
         return max(min(self.lease.ttl * RETRY_AFTER, self.left_s), 0.0)

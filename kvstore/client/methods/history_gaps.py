@@ -6,6 +6,7 @@ import logging
 from collections.abc import Callable
 
 from kvstore.api.failures.error_mapping import rfc3339
+from kvstore.process.redaction import redact_key
 from kvstore.values import HistoryChange, HistoryGap
 
 GapHandler = Callable[[HistoryGap], object]
@@ -35,7 +36,8 @@ class GapReporter:
             return item
         if self._on_gap is None:
             if self._is_first(item.reason, ""):
-                log.warning("Incomplete history: %s Pass on_gap to prefix_history() to get all gaps.", gap_text(item))
+                text = gap_text(item, redact_key)
+                log.warning("Incomplete history: %s Pass on_gap to prefix_history() to get all gaps.", text)
         elif not item.is_prefix or self._is_first(item.reason, item.key):  # Each page repeats the gaps of prefixes.
             self._on_gap(item)
         return None
@@ -46,8 +48,8 @@ class GapReporter:
         return is_first
 
 
-def gap_text(gap: HistoryGap) -> str:
-    where = f"under {gap.key!r}" if gap.is_prefix else f"of {gap.key!r}"
+def gap_text(gap: HistoryGap, show_key: Callable[[str], str] = repr) -> str:
+    where = f"under {show_key(gap.key)}" if gap.is_prefix else f"of {show_key(gap.key)}"
     until = "" if gap.until is None else f" up to {rfc3339(round(gap.until.timestamp() * 1000))}"
     is_still_off = gap.reason == "off" and gap.until is None
     cause = "history is off for some or all of these keys" if is_still_off else _CAUSES.get(gap.reason, gap.reason)

@@ -13,6 +13,7 @@ from functools import partial
 from kvstore.backends.scheduling.threads import WorkerThread
 from kvstore.client.mirrors.contents import Change, MirroredValue
 from kvstore.process.forks import PerProcess
+from kvstore.process.redaction import redact_key, redact_traceback
 
 OnChange = Callable[[str, MirroredValue | None, MirroredValue | None], object]
 
@@ -21,7 +22,7 @@ BACKLOG_MAX = 1_000
 FIRST_CALLS_WAIT_S = 1.0
 """How long a start waits for the first calls, so that their effects precede the first request. A call may block."""
 FIRST_CALLS_POLL_S = 0.002
-_FAILED = "the on_change function of a mirror failed for the key %r"
+_FAILED = "the on_change function of a mirror failed for the key %s\n%s"
 log = logging.getLogger("kvstore.client")
 
 
@@ -88,8 +89,8 @@ class ChangeQueue:
         try:
             if (on_change := self._on_change) is not None and inspect.isawaitable(result := on_change(*change)):
                 await result
-        except Exception:
-            log.exception(_FAILED, change[0])
+        except Exception as error:
+            log.error(_FAILED, redact_key(change[0]), redact_traceback(error))
 
 
 class OnOwnThread:
@@ -112,6 +113,6 @@ def _call_and_log(on_change: OnChange, unfinished: list[Change]) -> None:
     (change,) = unfinished
     try:
         on_change(*change)
-    except BaseException:  # An exception such as SystemExit would end the client's event loop.
-        log.exception(_FAILED, change[0])
+    except BaseException as error:  # An exception such as SystemExit would end the client's event loop.
+        log.error(_FAILED, redact_key(change[0]), redact_traceback(error))
     unfinished.clear()

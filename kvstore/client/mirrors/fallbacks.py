@@ -16,6 +16,7 @@ from typing import Any
 import msgspec
 
 from kvstore.client.mirrors.contents import BYTES_PER_KEY, Change, MirroredValue
+from kvstore.process.redaction import redact_key
 from kvstore.values import ANY_JSON, decode_json
 
 EARLIER_VALUES_MAX = 16
@@ -151,9 +152,9 @@ def decode_setting(found: MirroredValue, kind: object) -> Any:
     decoded = cache.setdefault(kind, decoded)
     if cache.setdefault(_LOGGED, this_call := object()) is this_call:
         log.warning(  # The decoder's own message is left out, because it can quote a secret.
-            "Invalid setting: version %s of %r is not JSON of the type %s, so the mirror uses %s. Write a valid value.",
+            "Invalid setting: version %s of %s is not JSON of the type %s, so the mirror uses %s. Write a valid value.",
             found.version,
-            found.key,
+            redact_key(found.key),
             kind.__name__ if isinstance(kind, type) else kind,
             fallback,
         )

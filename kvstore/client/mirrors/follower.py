@@ -41,6 +41,7 @@ from kvstore.client.watches.outage import Outage
 from kvstore.cluster.runtime.backoff import BackoffSchedule
 from kvstore.errors import KvstoreError, ReadFailed, TooLarge, Unavailable
 from kvstore.process.forks import abandon, this_process
+from kvstore.process.redaction import redact_key
 from kvstore.process.unpatched import boot_time
 
 BACKOFF = BackoffSchedule(first_s=0.02, max_s=1.0, jitter=(0.5, 1.0))
@@ -231,7 +232,9 @@ class Follower:
 
     def _use_saved_state(self) -> None:
         if not self.state.is_ready and self.is_running:
-            log.warning("Store unavailable: the mirror of %r starts from its cache file.", self.settings.prefix)
+            log.warning(
+                "Store unavailable: the mirror of %s starts from its cache file.", redact_key(self.settings.prefix)
+            )
             with forks.GUARD:
                 self.state.serve_saved()
                 self._on_ready()

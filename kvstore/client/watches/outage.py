@@ -9,6 +9,7 @@ from typing import TypeVar
 from kvstore.api.headers.rate_limits import RATE_LIMITED, is_rate_limited
 from kvstore.backends.scheduling import timers
 from kvstore.errors import KvstoreError, Overloaded, Unavailable
+from kvstore.process.redaction import redact_key, redact_message
 from kvstore.process.unpatched import monotonic
 
 T = TypeVar("T")
@@ -48,7 +49,7 @@ class Outage:
     def succeeded(self) -> None:
         """Record a response from the store, which ends the outage if there is one."""
         if self._has_warned:
-            log.warning("the watch of %r is connected again after %.0f s", self._prefix, self.duration_s)
+            log.warning("the watch of %s is connected again after %.0f s", redact_key(self._prefix), self.duration_s)
         self.cancel_warning()
         self._began_s = None
         self._error = None
@@ -82,4 +83,9 @@ class Outage:
     def _warn(self) -> None:
         self._has_warned = True
         state = "waits for a rate limit" if is_rate_limited(self._error) else "is disconnected and keeps retrying"
-        log.warning("the watch of %r %s; its data may be stale: %s", self._prefix, state, self._error)
+        log.warning(
+            "the watch of %s %s; its data may be stale: %s",
+            redact_key(self._prefix),
+            state,
+            redact_message(self._error),
+        )

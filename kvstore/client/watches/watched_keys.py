@@ -28,6 +28,7 @@ from kvstore.backends.events import Event, EventBatch, Freshness
 from kvstore.backends.scheduling import pauses, timers
 from kvstore.backends.store import CallOptions, Store, StoreOpener
 from kvstore.client.watches.outage import Outage
+from kvstore.process.redaction import redact_key
 from kvstore.storage.ballot import version_text
 from kvstore.values import Entry
 
@@ -93,7 +94,9 @@ class WatchedKeys:
                 events = [] if initial else await self._filter_new(store, batch.events)
                 if batch.is_reset:
                     self._was_reset = True
-                    log.warning("the watch of %r may have missed changes, and reads the prefix again", self._prefix)
+                    log.warning(
+                        "the watch of %s may have missed changes, and reads the prefix again", redact_key(self._prefix)
+                    )
                 if events or batch.is_reset or batch.intents:
                     yield EventBatch(events, batch.is_reset, intents=batch.intents)
                 if initial and known is not None and known.values:

@@ -55,6 +55,7 @@ from kvstore.integrations.django.session_entries import (
     read_session,
     session_prefixes,
 )
+from kvstore.process.redaction import redact_message
 from kvstore.process.unpatched import monotonic
 
 T = TypeVar("T")
@@ -376,9 +377,13 @@ class KvstoreCache(BaseCache):  # type: ignore[misc]
         """Make a call, or raise Unavailable if the store counts as down."""
 
         def repair_and_call() -> T:
-            if kind != "reads":
-                self._repairer.repair_before_write(keys)
-            return call()
+            try:
+                if kind != "reads":
+                    self._repairer.repair_before_write(keys)
+                return call()
+            except kvstore.KvstoreError as error:
+                _redact(error)
+                raise
 
         if self._breaker is None:
             return repair_and_call()
@@ -461,8 +466,9 @@ class KvstoreCache(BaseCache):  # type: ignore[misc]
     def _report_too_large(self, data: bytes, error: kvstore.NotApplied) -> None:
         if self._raise_too_large:
             raise error
-        # The key is left out, because it can contain a session id.
-        log.warning("Value too large: a value of %d bytes was not cached. The store said: %s", len(data), error)
+        log.warning(
+            "Value too large: a value of %d bytes was not cached. The store said: %s", len(data), redact_message(error)
+        )
 
     def _stored_key(self, key: Any, version: int | None) -> str:
         """Return the key under which the store holds a cache entry."""
@@ -478,6 +484,14 @@ def _write_with_ttl(write: Callable[[float | None], T], ttl: float | None) -> T:
         if error.feature != "ttl":
             raise
         return write(error.fields["limit"])
+
+
+def _redact(error: BaseException | None) -> None:
+    """Remove the keys from an error and its causes, because Django logs the errors that a view does not catch."""
+    while isinstance(error, kvstore.KvstoreError):
+        error.detail = redact_message(error.detail)
+        error.args = (error.detail,)
+        error = error.__cause__
 
 
 def _must_not_skip(keys: Iterable[object]) -> bool:

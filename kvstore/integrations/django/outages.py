@@ -23,6 +23,7 @@ from kvstore.backends.scheduling.threads import is_uwsgi_master
 from kvstore.integrations.connection import Connection
 from kvstore.integrations.django.entries import DIGEST_MARK
 from kvstore.process.forks import Process, this_process
+from kvstore.process.redaction import redact_message
 from kvstore.process.unpatched import monotonic
 from kvstore.values import Consistency
 
@@ -102,7 +103,7 @@ class CircuitBreaker:
             log.warning(
                 "Cache unavailable: until the store is back, reads are misses, deletes fail, and writes are skipped. "
                 "The error was: %s",
-                outage.reason,
+                redact_message(outage.reason),
             )
             for client in self._outages.copy().keys() - {request.client}:
                 with suppress(KeyError):
@@ -153,7 +154,11 @@ class _Outage:
                     return
                 if monotonic() >= warned_s + REMINDER_S:
                     warned_s = monotonic()
-                    log.warning("Cache still unavailable %s. The last error was: %s", self._summary(), self.reason)
+                    log.warning(
+                        "Cache still unavailable %s. The last error was: %s",
+                        self._summary(),
+                        redact_message(self.reason),
+                    )
         finally:
             self.has_ended = True
 

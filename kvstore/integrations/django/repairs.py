@@ -32,6 +32,7 @@ from kvstore.integrations.django.outages import (
 )
 from kvstore.integrations.django.skipped_writes import SkippedWrites
 from kvstore.process.forks import Process, this_process
+from kvstore.process.redaction import redact_message
 from kvstore.process.unpatched import monotonic
 from kvstore.values import Consistency
 
@@ -152,7 +153,10 @@ class Repairer:
     def _warn(self, error: kvstore.KvstoreError) -> None:
         if not is_outage(error) and monotonic() >= self._warned_s + REMINDER_S:
             self._warned_s = monotonic()
-            log.warning("Cache repair failed: other hosts may serve old values until a retry succeeds. %s", error)
+            log.warning(
+                "Cache repair failed: other hosts may serve old values until a retry succeeds. %s",
+                redact_message(error),
+            )
 
     async def _repair(self, records: list[Record]) -> None:
         for _ in range(CONDITIONAL_ATTEMPTS if monotonic() >= self._no_quorum_until_s else 0):

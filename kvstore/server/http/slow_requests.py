@@ -33,7 +33,6 @@ from kvstore.server.config.node_config import ConfigError, NodeConfig
 from kvstore.server.http.admission.token_bucket import TokenBucket
 from kvstore.server.http.parsing.conditions import fence_from_headers
 from kvstore.server.http.pipeline.context import ClientInfo, RequestContext
-from kvstore.server.http.pipeline.errors import loggable_path
 from kvstore.server.http.responses.response import JSON_NO_STORE_HEADERS, Response
 from kvstore.server.tracing.request_trace import HEADER, RequestTrace, describe_time_share
 
@@ -163,7 +162,7 @@ class RequestTracer:
             return None
         context = finished.context
         request = context.request
-        path = loggable_path(request)
+        path = context.logged_path()
         route = re.sub(r"^(/v1/\w+/).+", r"\1{key}" if _key_in_path(context) else r"\1{name}", path)
         attributes = {
             "http.request.method": request.method,
@@ -218,7 +217,7 @@ def _log_slow_request(context: RequestContext, trace: RequestTrace, unlogged_cou
     log.warning(
         "slow request",
         method=context.request.method,
-        path=loggable_path(context.request),
+        path=context.logged_path(),
         consistency=trace.consistency,
         status=trace.status,
         took_ms=round(trace.took_ms, 1),

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any, Literal, TypeVar
 
@@ -157,6 +157,9 @@ class ClusterOperations:
 
     def quotas(self) -> Mapping[bytes, Policy]:
         return self._cluster.quotas.quotas
+
+    def policy_prefixes(self) -> Iterable[bytes]:
+        return self._cluster.policies.table.by_prefix.keys()
 
     def has_history_under(self, prefix: bytes) -> bool:
         return self._cluster.policies.table.has_history_under(prefix)

@@ -10,15 +10,14 @@ from kvstore.api.failures.error_mapping import rfc3339
 from kvstore.cluster.model.problems import StoreProblem
 from kvstore.server.auth.expiry import needs_renewal
 from kvstore.server.auth.keyring import Caller
-from kvstore.server.auth.permissions import NameRange, Permission, PermissionSet
-from kvstore.server.auth.tokens import Token
+from kvstore.server.auth.permissions import PermissionSet
+from kvstore.server.auth.visibility import KEY_PERMISSIONS, may_see_prefix, may_see_token, permitted_ranges
 from kvstore.server.problems import members
 from kvstore.server.problems.collector import ClusterFacts
 from kvstore.server.problems.kinds import STORE_PROMOTED, Kind, by_severity
 from kvstore.server.problems.quotas import ENCLOSING_QUOTA_FULL, quota_problems
 from kvstore.server.problems.tokens import expiry_problems, old_secret_problem
 
-KEY_PERMISSIONS = (Permission.ADMIN, Permission.READ, Permission.WRITE)
 HOUR_MS = 3_600_000
 BACKUP_AGE_MS_MAX = 26 * HOUR_MS
 """The threshold of the alert KvstoreBackupIsOld."""
@@ -27,7 +26,7 @@ ERROR_SHARE_MAX = 0.01
 ERRORS_MIN = 10
 """The statistics cover only ten seconds, in which a few errors show no lasting problem."""
 NAMED_KEYS_MAX = 3
-"""The log names the other keys whose changes were dropped."""
+"""More keys would make the description too long to read."""
 SPLIT_ADVICE = "A member that runs in the other cluster counts as down, so first keep only one of the two."
 _CAUSED_BY_SPLIT = (Kind.MEMBER_DOWN.label, Kind.NO_QUORUM.label)
 
@@ -81,18 +80,12 @@ def _performance_problems(overview: members.Overview, facts: ClusterFacts) -> It
             )
 
 
-def permitted_ranges(permissions: PermissionSet, prefix: str) -> list[NameRange]:
-    """Return the keys under a prefix whose problems the holder of these permissions may see."""
-    return [names for each in KEY_PERMISSIONS for names in permissions.permitted_ranges(each, prefix.encode())]
-
-
 def _quota_problems(facts: ClusterFacts, permissions: PermissionSet) -> Iterator[StoreProblem]:
     covered = []
     for quota in facts.quotas:
-        ranges = permitted_ranges(permissions, quota.prefix)
-        if NameRange(quota.prefix.encode()) in ranges:
+        if may_see_prefix(permissions, quota.prefix):
             covered.append(quota)
-        elif ranges and quota.is_full:
+        elif quota.is_full and permitted_ranges(permissions, quota.prefix):
             yield ENCLOSING_QUOTA_FULL
     yield from quota_problems(covered)
 
@@ -105,18 +98,14 @@ def _dropped_changes(facts: ClusterFacts, permissions: PermissionSet) -> Iterato
             yield Kind.CHANGES_DROPPED.problem(
                 f"Weak changes dropped: {name} did not apply at least {sum(drop.requests for drop in visible):,} of "
                 f"the increments and appends that it had acknowledged, most recently for {keys}.",
-                f'Correct the values if needed. For all keys, search the log of {name} for "Dropped a weak increment".',
+                f'Correct the values if needed. For details, search the log of {name} for "Dropped a weak increment".',
                 member=name,
             )
 
 
-def _may_see(caller: Caller, token: Token) -> bool:
-    return token.current.name == caller.name or caller.permissions.first_unmanaged(token.current.grants) is None
-
-
 def _expiring_tokens(facts: ClusterFacts, caller: Caller, now_ms: int) -> Iterator[StoreProblem]:
     tokens = facts.tokens if facts.are_tokens_current else ()  # A cut-off node may have missed a renewal.
-    due = (token.current for token in tokens if needs_renewal(token.current, now_ms) and _may_see(caller, token))
+    due = (token.current for token in tokens if needs_renewal(token.current, now_ms) and may_see_token(caller, token))
     return expiry_problems(
         {"name": row.name, "needs_renewal": True, "expired": row.is_expired(now_ms), "expires_at": rfc3339(ends_ms)}
         for row in due
@@ -129,7 +118,7 @@ def _old_secrets(facts: ClusterFacts, caller: Caller, now_ms: int) -> Iterator[S
     for token in facts.tokens:
         name, ends_ms = token.current.name, max((row.expires_ms or 0 for row in token.old), default=0)
         uses = [(ages[member][name], member) for member in ages if name in ages[member]] if ends_ms > now_ms else []
-        if uses and _may_see(caller, token):
+        if uses and may_see_token(caller, token):
             age_s, member = min(uses)
             yield old_secret_problem(name, member, age_s, rfc3339(ends_ms))
 

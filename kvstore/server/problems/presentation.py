@@ -14,10 +14,11 @@ from kvstore.api.failures.error_mapping import rfc3339
 from kvstore.cluster.model.problems import StoreProblem
 from kvstore.server.auth.expiry import notice_ms_of
 from kvstore.server.auth.keyring import ROOT, Caller
+from kvstore.server.auth.visibility import permitted_ranges
 from kvstore.server.problems.collector import ClusterFacts
 from kvstore.server.problems.grouping import id_of, main_problems
 from kvstore.server.problems.kinds import Kind, kind_of
-from kvstore.server.problems.listing import BACKUP_AGE_MS_MAX, last_backup_ms, list_problems, permitted_ranges
+from kvstore.server.problems.listing import BACKUP_AGE_MS_MAX, last_backup_ms, list_problems
 from kvstore.server.problems.members import Overview
 from kvstore.server.problems.quotas import ENCLOSING_QUOTA_FULL
 from kvstore.server.problems.starts import Sightings, Start

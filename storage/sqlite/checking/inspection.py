@@ -13,6 +13,7 @@ from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
+from kvstore.process.redaction import key_for_error
 from kvstore.storage.engine import CorruptRow, DataDirectoryUnusable, StorageError
 from kvstore.storage.fences import fences_digest, packed_fences_digest
 from kvstore.storage.record import ReplicaState
@@ -47,7 +48,7 @@ from kvstore.storage.sqlite.journals.replay import read_slots, replay
 from kvstore.storage.sqlite.legacy_indexes import LEGACY_INDEXES, for_legacy_indexes, has_legacy_indexes
 from kvstore.storage.sqlite.open_files import OpenFiles
 from kvstore.storage.sqlite.pragmas import read_pragma
-from kvstore.storage.sqlite.rows import SqlRow, format_key
+from kvstore.storage.sqlite.rows import SqlRow
 from kvstore.storage.sqlite.scrub import NEEDS_NEW_DATABASE, scrub_step
 from kvstore.storage.sqlite.writing.stale_log import reject_stale_log
 
@@ -263,7 +264,9 @@ class Inspection:
 def _finding_of(corrupt_row: CorruptRow) -> CorruptionFinding:
     """Convert a corrupt row into a result for `kvstore check`. Its description omits the key and the advice."""
     key = corrupt_row.key if isinstance(corrupt_row.key, bytes) else None
-    description = corrupt_row.reason.replace(f" of key {format_key(key)}", "").removesuffix(f"; {NEEDS_NEW_DATABASE}")
+    description = corrupt_row.reason.replace(f" of key {key_for_error(key)}", "").removesuffix(
+        f"; {NEEDS_NEW_DATABASE}"
+    )
     if corrupt_row.row <= 0:
         return CorruptionFinding(StoragePart.PAGES if corrupt_row.row else StoragePart.HINT, description, key)
     return CorruptionFinding(StoragePart.INDEX if corrupt_row.is_index_fault else StoragePart.ROW, description, key)

@@ -7,11 +7,11 @@ from io import BytesIO
 from typing import Any
 from zlib import crc32
 
+from kvstore.process.redaction import key_for_error
 from kvstore.storage.engine import StorageError
 from kvstore.storage.live_row import LiveRow
 from kvstore.storage.sqlite.integrity import header_checksums
 from kvstore.storage.sqlite.ranges.columns import SEPARATOR, bytes_of, concatenated, numbers_of
-from kvstore.storage.sqlite.rows import format_key
 
 _HEADER_NUMBERS = ("promised", "ballot", "origin", "weak", "expires_at_ms", "value_checksum", "checksum")
 
@@ -49,6 +49,6 @@ def _check_equal(keys: list[bytes], computed: list[int], stored: list[int], part
     if computed != stored:
         key = next(key for key, *pair in zip(keys, computed, stored, strict=True) if pair[0] != pair[1])
         raise StorageError(
-            f"Listing failed: the record of key {format_key(key)} is corrupt: {part} does not match its checksum. "
+            f"Listing failed: the record of key {key_for_error(key)} is corrupt: {part} does not match its checksum. "
             "Read that key to repair it from its replicas."
         )

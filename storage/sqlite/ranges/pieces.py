@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
+from kvstore.process.redaction import key_for_error
 from kvstore.storage.ballot import BALLOT_MAX, NONE
 from kvstore.storage.engine import StorageError
 from kvstore.storage.keyspace import HASH_BITS
@@ -22,7 +23,7 @@ from kvstore.storage.ranges import DIGEST_PRIMES, UNLIMITED, KeyRange, RangeBloc
 from kvstore.storage.record import INTENT_TYPE
 from kvstore.storage.sqlite.ranges.columns import SEPARATOR, bytes_of, concatenated, numbers_by_key, numbers_of
 from kvstore.storage.sqlite.ranges.live_rows import row_columns, verified_rows
-from kvstore.storage.sqlite.rows import SqlRow, format_key
+from kvstore.storage.sqlite.rows import SqlRow
 
 Fetch = Callable[[str, tuple[Any, ...]], Awaitable[list[SqlRow]]]
 """Runs a query with positional parameters and returns all its rows. Raises StorageError."""
@@ -314,7 +315,7 @@ def _checked_key(key: object, keys: KeyRange) -> bytes:
 
 def _corrupt_range(keys: KeyRange) -> StorageError:
     return StorageError(
-        f"Listing failed: a record after the key {format_key(keys.start)} is corrupt. The background check for "
+        f"Listing failed: a record after the key {key_for_error(keys.start)} is corrupt. The background check for "
         "corruption will find it."
     )
 

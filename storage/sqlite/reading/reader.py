@@ -16,6 +16,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from kvstore.process.redaction import key_for_error
 from kvstore.storage.engine import (
     CorruptPages,
     CorruptState,
@@ -35,7 +36,7 @@ from kvstore.storage.sqlite.legacy_indexes import for_legacy_indexes
 from kvstore.storage.sqlite.ranges.columns import SEPARATOR, bytes_of, concatenated
 from kvstore.storage.sqlite.reading.inline_reader import InlineReader
 from kvstore.storage.sqlite.reading.read_connection import ReadConnection
-from kvstore.storage.sqlite.rows import SIZE, SqlRow, format_key, hint_of, state_of, summarize_row
+from kvstore.storage.sqlite.rows import SIZE, SqlRow, hint_of, state_of, summarize_row
 from kvstore.storage.sqlite.thread import DatabaseThread
 
 KEYS_PER_LOAD = (1, 8, 64)
@@ -137,9 +138,9 @@ class SqliteReader:
             rows = await self._loads.fetch(_SELECTS[1], (key,))
         except sqlite3.DatabaseError as error:
             if not is_corruption(error):
-                raise StorageError(f"Read failed for key {format_key(key)}: {error}.") from error
+                raise StorageError(f"Read failed for key {key_for_error(key)}: {error}.") from error
             return CorruptState(
-                f"the record of key {format_key(key)} cannot be read, because the disk failed or the database is "
+                f"the record of key {key_for_error(key)} cannot be read, because the disk failed or the database is "
                 f"corrupt: {error}",
                 is_unreadable=True,
             )
@@ -147,7 +148,8 @@ class SqliteReader:
             return _UNKNOWN_KEY
         if rows[0][0] != key:
             return CorruptState(
-                f"the record of key {format_key(key)} is corrupt: its row contains the key {format_key(rows[0][0])}"
+                f"the record of key {key_for_error(key)} is corrupt: "
+                f"its row contains the key {key_for_error(rows[0][0])}"
             )
         return state_of(rows[0])
 
@@ -203,7 +205,7 @@ class SqliteReader:
         except sqlite3.Error as error:
             if is_corruption(error):  # Several background tasks just try again later.
                 self._note_failed_read(error)
-            start = format_key(parameters[0]) if parameters else "the first row"
+            start = key_for_error(parameters[0]) if parameters else "the first row"
             error_type = CorruptPages if is_malformed(error) else StorageError
             raise error_type(f"Listing failed for the records starting at {start}: {error}.") from error
 
@@ -232,7 +234,7 @@ class SqliteReader:
         if len(keys) != count or not _are_ascending([after, *keys]):
             keys = [key for (key,) in await self.fetch_step(schema.KEYS, (after, limit + 1))]
             if not all(type(key) is bytes for key in keys) or not _are_ascending([after, *keys]):
-                raise StorageError(f"Corrupt index: the keys after {format_key(after)} are out of order.")
+                raise StorageError(f"Corrupt index: the keys after {key_for_error(after)} are out of order.")
         return keys[:limit]
 
     async def large_keys(self, cursor: int, rows_max: int, bytes_max: int) -> tuple[list[bytes], int | None]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 
 import kvstore
+from kvstore.process.redaction import redact_key
 from tests.support.cluster_harness import clean_environment, kvstore_command
 from tests.support.http_client import Client
 from tests.support.lock_waiters import until
@@ -31,7 +32,7 @@ async def test_standbys_keep_their_order_through_an_outage_longer_than_their_tim
             elected.append(name)
 
     async def has_noticed():
-        return "still waiting for the lock 'job'" in caplog.text
+        return f"still waiting for the lock {redact_key('job')}" in caplog.text
 
     async with kvstore.connect_async(cluster3.endpoints, timeout=30) as client, asyncio.TaskGroup() as tasks:
         async with client.lock("job", ttl=600):

@@ -196,6 +196,7 @@ def test_spans_join_the_trace_of_the_application(cluster3: ProxiedCluster, clien
     assert served.name == "PUT /v1/kv/{key}"
     assert children_of(served.span_id)[0].trace_id == app_span.get_span_context().trace_id.to_bytes(16)
     assert "private" not in str(Collector.spans)
+    assert "cart" not in str(Collector.spans)
 
 
 @pytest.mark.extended
@@ -210,4 +211,4 @@ def test_slow_request_log_is_rate_limited_and_skips_lock_waits_with_an_unrespons
                 assert {client.get("k").status for _ in range(100)} == {404}
             assert cluster.terminate("n1") == 0
     assert 10 <= len(slow_request_logs(cluster)) <= 10 + time.monotonic() - started_s
-    assert {line["path"] for line in slow_request_logs(cluster)} == {"/v1/kv/k"}
+    assert {line["path"].partition("#")[0] for line in slow_request_logs(cluster)} == {"/v1/kv/"}

@@ -11,6 +11,7 @@ from kvstore.backends.cluster.retries.retry_policy import ATTEMPT_S_MIN, RetryPo
 from kvstore.backends.cluster.transport.messages import NodeResponse
 from kvstore.backends.scheduling import waits
 from kvstore.errors import OutcomeUnknown
+from kvstore.process.redaction import redact_message
 
 log = logging.getLogger("kvstore.client")
 
@@ -85,5 +86,5 @@ async def _try_next_nodes(attempts: RequestAttempts, choice: NodeChoice) -> Node
 async def _pause(policy: RetryPolicy, pause_s: float) -> None:
     if pause_s + ATTEMPT_S_MIN > policy.remaining_s():
         raise policy.final_error()
-    log.info("retrying the request after an error: %s", policy.error)
+    log.info("retrying the request after an error: %s", redact_message(policy.error))
     await waits.sleep(pause_s)

@@ -22,6 +22,7 @@ from kvstore.client.mirrors.saved.saved_state import Deletions, SavedState
 from kvstore.client.mirrors.saved.state_log import DamagedLog, ForeignLog, Stamp, StateLog
 from kvstore.client.mirrors.state import MirrorSettings
 from kvstore.errors import BadRequest, Unsupported
+from kvstore.process.redaction import redact_key
 from kvstore.process.unpatched import monotonic, unpatched
 from kvstore.storage import output_files
 
@@ -99,7 +100,9 @@ class CacheFile:
                 reason = "a mirror without atomic=True saved it"
             else:
                 return values.copy()
-        log.warning("Ignoring the cache file %s of the mirror of %r: %s", self._path, self._settings.prefix, reason)
+        log.warning(
+            "Ignoring the cache file %s of the mirror of %s: %s", self._path, redact_key(self._settings.prefix), reason
+        )
         return None
 
     def load_if_newer(self, values: dict[str, MirroredValue], stamp: Stamp) -> dict[str, MirroredValue] | None:

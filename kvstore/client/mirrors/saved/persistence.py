@@ -15,6 +15,7 @@ from kvstore.client.mirrors.saved.saved_state import Deletions
 from kvstore.client.mirrors.saved.shared_state import SharedState
 from kvstore.client.mirrors.saved.state_log import Stamp, clock_id
 from kvstore.client.mirrors.state import MirrorState
+from kvstore.process.redaction import redact_key
 
 SHARE_AFTER_S = 0.01
 """Changes that nobody reads are collected for this long before they go to the shared log."""
@@ -74,7 +75,9 @@ class Persistence:
             try:
                 self._shared = SharedState(*self.stamped_values(), self._mirror.now_s)
             except OSError as error:
-                log.warning("Cannot share the mirror of %r between workers: %s", self._mirror.settings.prefix, error)
+                log.warning(
+                    "Cannot share the mirror of %s between workers: %s", redact_key(self._mirror.settings.prefix), error
+                )
 
     def newest_after_fork(self) -> dict[str, MirroredValue]:
         """Return the newest of the inherited state and the saved ones, which the mirror must then show."""

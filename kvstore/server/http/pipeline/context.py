@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from http import HTTPStatus
 from typing import Any, Protocol, TypeVar, cast
+from urllib.parse import unquote_to_bytes
 
 from aiohttp import web
 from multidict import istr
@@ -19,6 +20,7 @@ from kvstore.cluster.admission.controller import AdmissionController
 from kvstore.cluster.model.history import Author
 from kvstore.cluster.runtime.byte_pool import Reservation
 from kvstore.errors import KvstoreError, QuotaExceeded
+from kvstore.process.redaction import redact_key
 from kvstore.server.auth.keyring import Caller
 from kvstore.server.http.access.authorization import InvalidToken
 from kvstore.server.http.admission.value_budget import release_when_sent
@@ -152,6 +154,22 @@ class RequestContext:
     def author(self) -> Author:
         """The caller, as the history of a key records it."""
         return Author(self.caller.name, REGISTRATION in self.request.headers)
+
+    def logged_path(self) -> str:
+        """Return the path for logs and spans: without the query, and with its key or name redacted.
+
+        The prefixes that an administrator has written into the caller's token or into a policy stay readable. A request
+        that was not admitted has no such path, or anybody could have the hash of a guess logged.
+        """
+        if self.route is None:
+            return ""
+        path = self.request.raw_path.partition("?")[0]
+        if self.route.parse_name is None:
+            return path
+        *route, name = path.split("/", 3)
+        granted = (grant.prefix.encode() for grant in self.caller.permissions.grants)
+        key = unquote_to_bytes(name.encode("utf-8", "surrogateescape"))
+        return "/".join((*route, redact_key(key, (*granted, *self.service.cluster.policy_prefixes()))))
 
     @property
     def idempotency(self) -> IdempotencyState:
@@ -334,7 +352,7 @@ class RequestContext:
             # The traceback holds the request's values in a reference cycle, which would be freed only much later.
             error.__traceback__ = None
         else:
-            problem = unexpected_error_problem(error, request, self.request_id)
+            problem = unexpected_error_problem(error, request.method, self.logged_path(), self.request_id)
         if problem.code == QuotaExceeded.code:  # It has waited for the other members' counts.
             self.exclude_from_latency()
         view = self.service.view

@@ -35,7 +35,7 @@ from kvstore.server.http.parsing.malformed import parse_error_problem, recover_r
 from kvstore.server.http.pipeline import event_source
 from kvstore.server.http.pipeline.audit import audit_lines
 from kvstore.server.http.pipeline.context import ClientInfo, OnResponse, RequestContext
-from kvstore.server.http.pipeline.errors import loggable_path, render_problem
+from kvstore.server.http.pipeline.errors import render_problem
 from kvstore.server.http.pipeline.rejections import RETRY_LATER_STATUSES, RejectionSender
 from kvstore.server.http.pipeline.route import Route
 from kvstore.server.http.pipeline.route_table import RouteTable, no_route_problem
@@ -348,5 +348,5 @@ def _add_cors_headers(cors: CorsPolicy, context: RequestContext, response: Respo
 
 def _log_request(context: RequestContext, response: Response | None) -> None:
     if response is not None:
-        path = loggable_path(context.request)
+        path = context.logged_path()
         log.debug("request", method=context.request.method, path=path, status=response.status, id=context.request_id)

@@ -5,10 +5,7 @@ from __future__ import annotations
 import structlog
 from aiohttp import web
 
-from kvstore.api.paths import BATCH, LISTING, TOKENS
-from kvstore.cluster.model.keys import escape_key
-from kvstore.server.auth.tokens import redact_secrets
-from kvstore.server.http.request_types import AnyRequest
+from kvstore.api.paths import BATCH, LISTING
 from kvstore.server.http.responses.problems import (
     Problem,
     adjust_for_membership_change,
@@ -23,8 +20,6 @@ PATHS_WITH_RECEIPT = (LISTING, BATCH)
 """The path prefixes whose responses, including errors, always report the consistency level and replicas in a KV-Receipt
 header.
 """
-LOGGED_PATH_BYTES_MAX = 200
-"""A request path is cut to this length in the log, so that a long key cannot flood the log."""
 
 log = structlog.get_logger()
 
@@ -39,7 +34,7 @@ def render_problem(
     return problem_response(problem, method, request_id)
 
 
-def unexpected_error_problem(error: Exception, request: AnyRequest, request_id: str) -> Problem:
+def unexpected_error_problem(error: Exception, method: str, logged_path: str, request_id: str) -> Problem:
     """Return the HTTP error for an unexpected exception, which is any exception that is not a KvstoreError.
 
     An unreadable body is the client's mistake. Any other exception is a bug, so it is logged and gives a 500 response.
@@ -47,15 +42,8 @@ def unexpected_error_problem(error: Exception, request: AnyRequest, request_id: 
     """
     if isinstance(error, web.RequestPayloadError):
         return Problem("bad-request", "Invalid request body: it has malformed chunks, or it ended early.", close=True)
-    log.exception("request failed", request_id=request_id, method=request.method, path=loggable_path(request))
-    is_read = request.method in ("GET", "HEAD")
+    log.exception("request failed", request_id=request_id, method=method, path=logged_path)
+    is_read = method in ("GET", "HEAD")
     advice = "It is safe to retry the read." if is_read else "The write may have been applied. Read before you retry."
     detail = f"Internal error. {advice} The log of this node has the details, under the request id {request_id}."
     return Problem("internal", detail, outcome="none" if is_read else "unknown")
-
-
-def loggable_path(request: AnyRequest) -> str:
-    """Return the request's path in a form that is safe to log: escaped, and without the query or any access token."""
-    path = redact_secrets(request.raw_path.partition("?")[0])
-    path = TOKENS if path.startswith(TOKENS) else path  # A request to revoke a token may have the secret in its path.
-    return escape_key(path.encode("utf-8", "surrogateescape")[:LOGGED_PATH_BYTES_MAX])

@@ -59,7 +59,8 @@ class SessionRoutes:
         session = self._new_session(parsing.decode_json(body if body not in (b"", b"null") else b"{}", _NewSession))
         await self._sessions.create(session)
         if not session.ttl_s:
-            log.warning("session %s (%r) has no TTL, so it lasts until it is destroyed", session.id, session.name)
+            # The id lets anybody release the session's locks, and `consul lock` puts its key into the name.
+            log.warning("a new session has no TTL, so it lasts until it is destroyed; see /v1/session/list")
         return responses.json_response(request, {"ID": session.id})
 
     async def renew(self, request: web.Request, session_id: str) -> web.Response:

@@ -13,6 +13,7 @@ from itertools import islice
 
 from kvstore.client.async_client import AsyncClient
 from kvstore.errors import BadRequest, KvstoreError, NotAllowed, QuotaExceeded
+from kvstore.process.redaction import redact_message
 from kvstore.tools.consul.errors import GatewayError
 from kvstore.tools.consul.store.entries import SESSION_ID
 from kvstore.tools.consul.store.sessions import Sessions
@@ -111,4 +112,4 @@ class Sweeper:
     def _warn(self, error: Exception) -> None:
         if (now := asyncio.get_running_loop().time()) - self._last_warning >= FULL_SWEEP_PERIOD_S:
             self._last_warning = now
-            log.warning("cannot release the keys of ended sessions, and will keep trying: %s", error)
+            log.warning("cannot release the keys of ended sessions, and will keep trying: %s", redact_message(error))

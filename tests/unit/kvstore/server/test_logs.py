@@ -7,16 +7,13 @@ import subprocess
 import sys
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
 
-from kvstore.cluster.model.keys import KEY_CHARACTERS_MAX, escape_key
 from tests.support.tiers import quick_first
 
 SCRIPT = """
 import logging, structlog
 from pathlib import Path
-from kvstore.cluster.model.keys import escape_key
+from kvstore.process.redaction import redact_key
 from kvstore.server import logs
 from kvstore.server.config.node_config import HostPort, NodeConfig
 config = NodeConfig(name="n1", data=Path("d"), http=HostPort("localhost", 1), peer=HostPort("localhost", 2), members=(),
@@ -24,7 +21,7 @@ config = NodeConfig(name="n1", data=Path("d"), http=HostPort("localhost", 1), pe
 logs.configure(config)
 log = structlog.get_logger()
 log.debug("quiet")
-log.info("started", config=str(config), key=escape_key(b"a\\n{{}}"))
+log.info("started", config=str(config), key=redact_key(b"a\\n{{}}/", [b"a\\n{{}}/"]))
 logging.getLogger("aiohttp.server").warning("from a library")
 def divide(token):
     return 1 / 0
@@ -105,7 +102,7 @@ def test_piped_logs_are_one_json_object_per_line_on_stderr() -> None:
     assert {event["node"] for event in events if event["event"] != "from a library"} == {"n1"}
     assert [event["level"] for event in events] == ["info", "warning", "error"]
     assert "ZeroDivisionError" in events[2]["exception"]
-    assert events[0]["key"] == "a\\n{}"
+    assert events[0]["key"] == "a\\n{}/"
     assert "sesame" not in json.dumps(events)
 
 
@@ -122,15 +119,25 @@ def test_log_level_filters_events() -> None:
     assert [event["event"] for event in json_events("error")[1]] == ["failed"]
 
 
-@given(st.binary(max_size=1_024))
-def test_escaped_keys_are_printable_and_short(key: bytes) -> None:
-    shown = escape_key(key)
-    assert shown.isprintable()
-    assert len(shown) <= KEY_CHARACTERS_MAX + 20
+QUOTED_KEYS = """
+import asyncio
+from kvstore.process.redaction import key_for_error
+key = b"sessions/" + b"cookie"[::-1]
+log.error("cannot read", error=key_for_error(key))
+async def main():
+    asyncio.get_running_loop().call_soon({}.pop, key)
+    await asyncio.sleep(0)
+    try:
+        {}[key]
+    except KeyError as error:
+        log.exception("request failed")
+        raise ExceptionGroup("stopped", [ValueError(key, 1)]) from error
+asyncio.run(main())
+"""
 
 
-def test_escaping_keeps_printable_characters_of_a_key() -> None:
-    assert escape_key(b"users/42") == "users/42"
-    assert escape_key("\u00e9\U0001f600".encode()) == "\u00e9\U0001f600"
-    assert escape_key(b"a\nb\x1b[31m") == "a\\nb\\x1b[31m"
-    assert escape_key(b"\xff") == "\\xff"
+def test_errors_and_tracebacks_show_no_keys() -> None:
+    script = SCRIPT.format(level="info", log_format="json") + QUOTED_KEYS
+    shown = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=False).stderr
+    assert (shown.count("KeyError: [redacted]"), shown.count("ValueError: ([redacted]")) == (3, 1)
+    assert "eikooc" not in shown

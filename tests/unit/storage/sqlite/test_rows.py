@@ -5,9 +5,10 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
+from kvstore.process.redaction import key_for_error
 from kvstore.storage.engine import CorruptState
 from kvstore.storage.record import Record, ReplicaState
-from kvstore.storage.sqlite.rows import SqlRow, format_key, record_row, state_of
+from kvstore.storage.sqlite.rows import SqlRow, record_row, state_of
 
 
 def as_query_result(row: SqlRow) -> list[object]:
@@ -48,5 +49,5 @@ def test_header_is_verified_without_its_value() -> None:
 
 
 def test_long_keys_are_truncated_in_messages() -> None:
-    assert len(format_key(b"k" * 1024)) < 80
-    assert format_key(b"k") == "b'k'"
+    assert len(key_for_error(b"k" * 1024)) < 80
+    assert key_for_error(b"k") == "b'k'"

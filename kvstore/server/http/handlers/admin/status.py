@@ -7,11 +7,15 @@ These are /livez, /readyz, /readyz/weak, /metrics, /v1/stats, /v1/repair, and th
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from typing import Any
 
+from aiohttp import hdrs
 from msgspec import to_builtins
 from msgspec.structs import asdict
 
+from kvstore.process.redaction import redact_key
+from kvstore.server.auth.visibility import series_filter
 from kvstore.server.http.access.authorization import TOKENS_UNCONFIRMED
 from kvstore.server.http.access.identification import identity_header
 from kvstore.server.http.pipeline.context import RequestContext
@@ -58,9 +62,15 @@ def _readiness_response(context: RequestContext, reasons: Sequence[str]) -> Resp
 
 
 async def metrics(context: RequestContext) -> Response:
-    """Handle GET /metrics: respond with the node's metrics in the Prometheus text format."""
+    """Handle GET /metrics: respond with the metrics that the caller may see, in the Prometheus text format."""
     headers = f"Content-Type: {CONTENT_TYPE}\r\nCache-Control: no-store\r\n"
-    return Response(200, headers, context.service.metrics.exposition())
+    service, caller = context.service, context.caller
+    if service.access is None:
+        return Response(200, headers, service.metrics.exposition())
+    if caller.name is None and context.route is not None and hdrs.AUTHORIZATION in context.request.headers:
+        with suppress(Problem):  # With `--metrics-access open`, a token that cannot be verified counts as none.
+            caller = service.access.authenticate(context, context.route)
+    return Response(200, headers, service.metrics.exposition(series_filter(caller, service.access.keyring.tokens)))
 
 
 async def overview(context: RequestContext) -> Response:
@@ -136,6 +146,7 @@ async def placement(context: RequestContext) -> Response:
     return json_response(
         {
             "key": params.key.decode(),
+            "logged_as": redact_key(params.key),
             "partition": partition,
             "epoch": topology.epoch,
             "n": topology.n,

@@ -29,12 +29,13 @@ from kvstore.api.rules.size_limits import check_sent
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.history import Author
 from kvstore.cluster.model.intents import TxnApplied
-from kvstore.cluster.model.keys import KEY_BYTES_MAX, escape_key
+from kvstore.cluster.model.keys import KEY_BYTES_MAX
 from kvstore.cluster.model.operations import InvalidValue, OperationFailed, OperationResult
 from kvstore.cluster.model.requests import Conflict, NodeOverloaded, ReadOk, ReadRequest, WriteOk, WriteRequest
 from kvstore.cluster.runtime.backoff import BackoffSchedule
 from kvstore.cluster.transactions.outcomes import TransactionRequest, TxnCompleted
 from kvstore.errors import KvstoreError, Outcome
+from kvstore.process.redaction import redact_key
 from kvstore.server.auth.keyring import Caller
 from kvstore.server.auth.permissions import Permission
 from kvstore.server.http.admission.value_budget import BUDGET_BYTES, SMALL_BYTES
@@ -446,7 +447,7 @@ class BatchRun:
         return Problem("internal", detail, outcome="none" if is_read else "unknown")
 
     def _log_error(self, request: KeyRequest, error: Exception) -> None:
-        log.error("batch operation failed", request_id=self._request_id, key=escape_key(request.key), exc_info=error)
+        log.error("batch operation failed", request_id=self._request_id, key=redact_key(request.key), exc_info=error)
 
     def _change_result(self, change: BatchChange, outcome: Any) -> Result:
         if isinstance(outcome, Conflict | InvalidValue):
