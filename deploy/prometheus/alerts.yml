@@ -237,7 +237,7 @@ groups:
         annotations:
           summary: "Weak changes dropped: {{ $labels.instance }} did not apply acknowledged increments or appends"
           description: The TTL of the request ran out before its delivery, or the change did not fit the key's value by then.
-          action: Search the node's log for "Dropped a weak increment or append", which names the keys and the reasons.
+          action: Run `kvstore status`, which names the latest keys. The node's log has the reason for each "Dropped a weak increment or append".
 
       - alert: KvstoreChangeLasts
         expr: max by (job) (kvstore_partitions_moving) > 0

@@ -27,6 +27,8 @@ http {
 }
 """
 UNPRIVILEGED_HAPROXY = {"user haproxy": "nbthread 1", "group haproxy": "", "maxconn 4096": "maxconn 100"}
+WHOLE_PATHS = {"%HM %[var(txn.route)]": "%r", "$request_method $kvstore_route": "$request"}
+"""The changes with which a sample logs whole request lines."""
 BELOW_A_PATH = {"#path ": "", "location / {  # root only": "", "proxy_pass https://kvstore;  # root only": ""}
 """The changes with which a sample serves the nodes below /kvstore/."""
 
@@ -50,6 +52,7 @@ def running_proxy(name: str, changes: Mapping[str, str], authority: Authority, d
     shutil.copy(certificate.key, f"{certificate.cert}.key")
     replacements = {**changes, **UNPRIVILEGED_HAPROXY}
     replacements |= {"*:443": f"127.0.0.1:{ports.base}", f"/etc/{name}/kvstore": str(authority.cert.parent)}
+    replacements["/var/log/nginx/kvstore.log"] = "log"
     (sample,) = DEPLOY.glob(f"proxies/{name}.*")
     (directory / "sample").write_text(substitute(sample.read_text("utf-8"), replacements))
     (directory / "main").write_text(NGINX_MAIN_CONFIG % getpass.getuser())

@@ -47,11 +47,11 @@ def test_only_pages_of_an_allowed_host_can_write(tmp_path: Path) -> None:
     rejected = {f"{host}-{technique}" for host in ("elsewhere.test", "127.0.0.1") for technique in TECHNIQUES}
     rejected.remove("127.0.0.1-rebound")  # DNS rebinding does not apply to an IP address
     expected = dict.fromkeys(rejected, 403) | {"allowed.test-rebound": 201}
-    flags = ["--allowed-hosts", "allowed.test", "--log-level", "debug"]
+    flags = ["--allowed-hosts", "allowed.test", "--audit-log", str(tmp_path / "audit")]
 
     def statuses() -> dict[str, int]:
-        events = map(json.loads, re.findall(r".*/v1/locks/.*\n", cluster.log("n1")))
-        return {event["path"].removeprefix("/v1/locks/"): event["status"] for event in events}
+        events = map(json.loads, re.findall(r".*/v1/locks/.*\n", (tmp_path / "audit").read_text()))
+        return {event["name"]: event["status"] for event in events}
 
     with ClusterHarness(tmp_path, 1, replicas=1, flags=flags) as cluster:
         node = cluster.http_address("n1")

@@ -14,7 +14,7 @@ import re
 import socket
 import ssl
 from collections.abc import Iterator
-from contextlib import closing, suppress
+from contextlib import ExitStack, closing, suppress
 from dataclasses import dataclass
 from itertools import count, product
 from pathlib import Path
@@ -23,9 +23,10 @@ import pytest
 
 import kvstore
 from kvstore.tls.authority import Authority
-from tests.e2e.deploy.proxies import running_proxy, single_node
+from tests.e2e.deploy.proxies import WHOLE_PATHS, running_proxy, single_node
 from tests.support.cluster_harness import ClusterHarness, wait_until
 from tests.support.http_client import RESPONSE_TIMEOUT_S
+from tests.support.ports import PortBlock
 
 pytestmark = pytest.mark.cluster
 ROOT_TOKEN = "the-root-token-of-this-test"
@@ -173,7 +174,8 @@ def directory(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="module", params=["nginx", "haproxy"])
 def proxy(request: pytest.FixtureRequest, node: Endpoint, directory: Path) -> Iterator[Endpoint]:
-    with running_proxy(request.param, single_node(f"127.0.0.1:{node.port}"), node.authority, directory) as port:
+    changes = single_node(f"127.0.0.1:{node.port}") | WHOLE_PATHS
+    with running_proxy(request.param, changes, node.authority, directory) as port:
         proxy = Endpoint(port, node.authority, node.tokens)
         with closing(proxy.connection):
             yield proxy
@@ -207,6 +209,27 @@ def test_clients_share_a_connection_to_the_node_and_keep_their_own_permissions(p
     assert 2 <= connections() <= before, "the new clients must not add connections to the node"
     for client in clients:
         client.connection.close()
+
+
+@pytest.mark.parametrize("name", ["nginx", "haproxy"])
+@pytest.mark.parametrize("status", [404, pytest.param(None, id="node-down", marks=pytest.mark.extended)])
+def test_logs_of_a_sample_show_the_route_but_no_key(name, status, node, tmp_path, capfd):
+    ports = PortBlock()
+    changes = single_node(f"127.0.0.1:{node.port if status else ports.base}")
+    with ExitStack() as stack:
+        stack.callback(ports.release)
+        proxy = Endpoint(
+            stack.enter_context(running_proxy(name, changes, node.authority, tmp_path)), node.authority, node.tokens
+        )
+        stack.callback(proxy.connection.close)
+        for path in ("/s3cret", "/v1/count?prefix=alice/s3cret", "/v1/kv/alice/s3cret"):
+            proxy.connection.close()
+            answered = proxy.request("alice", "GET", path)[0]
+        assert answered in ((status,) if status else (502, 503))
+        wait_until(lambda: f'"GET /v1/kv" {answered} ' in (tmp_path / "log").read_text(), "the request in the log")
+    log = (tmp_path / "log").read_text()
+    assert "s3cret" not in log + capfd.readouterr().err
+    assert bool(re.search(r" \w{8}-\w{12}\n", log)) == bool(status)
 
 
 def test_dot_segments_do_not_leave_a_namespace(proxy: Endpoint) -> None:

@@ -129,7 +129,7 @@ def test_asynchronous_client_combines_calls_and_watches(proxy, tmp_path):
             assert {(await client.get(f"async/{key}")).text for key in ODD_KEYS} == {"2"}
 
     asyncio.run(main())
-    assert re.search(r'POST /kvstore/v1/calls\S* HTTP/1.1" 200', (tmp_path / "log").read_text())
+    assert '"POST /v1/calls" 200' in (tmp_path / "log").read_text()
 
 
 def test_status_shows_the_other_members_as_their_peers_see_them(proxy):
