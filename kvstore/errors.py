@@ -374,6 +374,7 @@ ERROR_CLASS_BY_CODE: dict[str, type[KvstoreError]] = {
         ("change-refused", "history-loss", "promoted", "restore-refused", "snapshot-gone"), ConditionFailed
     ),
     "idempotency-key-reused": BadRequest,
+    "result-erased": OutcomeUnknown,
     **dict.fromkeys(("slow-body", "not-yet-supported", "restore-unfinished"), Unavailable),
 }
 """The exception class that the client raises for each error code of the HTTP API."""

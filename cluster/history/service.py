@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
@@ -13,11 +14,20 @@ from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.history.cleaner import HistoryCleaner
 from kvstore.cluster.history.policies import Policies
 from kvstore.cluster.model.gaps import Gap, prefix_gaps
-from kvstore.cluster.model.history import HISTORY_PREFIX, Entry, History, history_key, history_prefix
+from kvstore.cluster.model.history import (
+    HISTORY_PREFIX,
+    VERSION_LEAD_MS,
+    Before,
+    Entry,
+    History,
+    history_key,
+    history_prefix,
+)
 from kvstore.cluster.model.keys import REGISTER_PREFIX
 from kvstore.cluster.model.locks.register import MayBeChanged, NotChanged
 from kvstore.cluster.model.timeline import RollbackStep, Timeline, may_have_changed_unrecorded
 from kvstore.cluster.runtime.workers import batched
+from kvstore.storage.ballot import unix_ms_of
 from kvstore.storage.record import Record
 
 PAGE_BYTES = 4 << 20
@@ -27,6 +37,15 @@ PAGE_CHANGES = 1_000
 READS_AT_ONCE = 16
 
 ChangesPage = tuple[list[tuple[bytes, Entry]], list[Gap], bytes | None]
+
+
+class ReturnedValue(NamedTuple):
+    """A value that a request has returned."""
+
+    key: bytes
+    version: int
+    replaced_by: int | None = None
+    """The version that the same request wrote in its place."""
 
 
 class HistoryService:
@@ -140,6 +159,31 @@ class HistoryService:
             if self._now_s() >= until_s:
                 return count, _cursor_of(group[-1])
         return count, last
+
+    async def erased_among(self, values: Sequence[ReturnedValue], timeout_s: float) -> set[ReturnedValue]:
+        """Return the values that an erasure may have removed. Only a key with a history remembers its erasure."""
+        await self._policies.require_current(timeout_s)
+        recorded = [value for value in set(values) if self._policies.table.policy_of(value.key).keep_versions]
+        erased: set[ReturnedValue] = set()
+        for group in batched(recorded, READS_AT_ONCE):
+            verdicts = await asyncio.gather(*(self._may_be_erased(value, timeout_s) for value in group))
+            erased.update(value for value, is_erased in zip(group, verdicts, strict=True) if is_erased)
+        return erased
+
+    async def _may_be_erased(self, value: ReturnedValue, timeout_s: float) -> bool:
+        history, _ = await self._keys.read_history(value.key, timeout_s)
+        if not history.since_ms or unix_ms_of(value.version) > history.since_ms + VERSION_LEAD_MS:
+            return False
+        current = await self._keys.read(value.key, timeout_s)
+        if current is not None and current.value is not None and current.version == value.version:
+            return False
+        history, _ = await self._keys.read_history(value.key, timeout_s)  # It must be at least as new as `current`.
+        # The write that replaced the value has a known predecessor only if it came after the erasure.
+        return not any(
+            entry.version == value.version
+            or (entry.version == value.replaced_by and entry.before is not Before.UNKNOWN)
+            for entry in (await self._timeline(history, current, timeout_s)).entries
+        )
 
     async def _histories(
         self, prefix: bytes, after: bytes, timeout_s: float

@@ -133,8 +133,9 @@ class LocalStore(ABC):
 
         On success, record the keys' versions in the caller's read-your-writes session, if there is one.
         """
-        if results and isinstance(results[0], KvstoreError):
-            raise results[0]
+        for result in results:
+            if isinstance(result, KvstoreError):
+                raise result
         record_in_session(options, results)
         return results
 

@@ -6,11 +6,12 @@ The first watch creates the log's table. Until then, writes are not logged.
 from __future__ import annotations
 
 import sqlite3
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Literal
 from zlib import crc32
 
 from msgspec import Struct, msgpack
+from msgspec.structs import replace
 
 from kvstore.storage.record import Record
 
@@ -27,6 +28,11 @@ class FileChange(Struct, frozen=True, array_like=True):
     kind: Literal["put", "delete", "expire"]
     version: int
     value: bytes | None = None
+    erased_checksum: int | None = None
+    """If an erasure has removed the value, the checksum that the entry had before, which cursors may still contain.
+
+    Older releases ignore this field, and treat the value as too large for the log.
+    """
 
 
 ChangeCursor = tuple[int, int]
@@ -34,6 +40,19 @@ ChangeCursor = tuple[int, int]
 
 The checksum makes the position invalid in another file, or in this file after it is restored from an older copy.
 """
+
+
+def _is_intact(checksum: int, encoded: object) -> bool:
+    return type(encoded) is bytes and crc32(encoded) == checksum
+
+
+def _is_at(cursor: ChangeCursor, number: int, checksum: int, encoded: bytes) -> bool:
+    """Return True if a row of the log is the entry that the cursor names, even if its value was erased since."""
+    if (number, checksum) == cursor:
+        return True
+    return (
+        _is_intact(checksum, encoded) and (number, msgpack.decode(encoded, type=FileChange).erased_checksum) == cursor
+    )
 
 
 class FileChangeLog:
@@ -73,6 +92,21 @@ class FileChangeLog:
             self._execute_many("INSERT INTO changes (checksum, change) VALUES (?, ?)", rows)
             self._execute("DELETE FROM changes WHERE number <= last_insert_rowid() - ?", (CHANGES_KEPT,))
 
+    def erase(self, prefix: bytes, is_erased: Callable[[bytes, bytes], bool]) -> bool:
+        """Remove the values for which `is_erased(key, value)` holds from the keys with a prefix. Return True if any."""
+        if not self.is_enabled:
+            return False
+        updates = []
+        for number, checksum, encoded in self._execute("SELECT * FROM changes WHERE instr(change, ?)", (prefix,)):
+            if not _is_intact(checksum, encoded):  # No watch delivers a corrupt entry.
+                continue
+            change = msgpack.decode(encoded, type=FileChange)
+            if change.value is not None and change.key.startswith(prefix) and is_erased(change.key, change.value):
+                erased = msgpack.encode(replace(change, value=None, erased_checksum=checksum))
+                updates.append((crc32(erased), erased, number))
+        self._execute_many("UPDATE changes SET checksum = ?, change = ? WHERE number = ?", updates)
+        return bool(updates)
+
     def last(self) -> ChangeCursor:
         """Return the position of the newest entry in the change log."""
         cursor: ChangeCursor = self._execute("SELECT max(number), checksum FROM changes").fetchone()
@@ -83,7 +117,7 @@ class FileChangeLog:
         corrupt.
         """
         rows = self._execute("SELECT * FROM changes WHERE number >= ? ORDER BY number LIMIT ?", (cursor[0], limit + 1))
-        first, *others = rows.fetchall() or [()]
-        if first[:2] != cursor or any(type(row[2]) is not bytes or crc32(row[2]) != row[1] for row in others):
+        first, *others = rows.fetchall() or [(None, None, None)]
+        if not (_is_at(cursor, *first) and all(_is_intact(*row[1:]) for row in others)):
             return None
         return [(row[:2], msgpack.decode(row[2], type=FileChange)) for row in others]

@@ -23,6 +23,7 @@ REASONS = {
     "unsupported not-yet-supported": "They need etcd or an older release, which cannot run in virtual time.",
     "version-lost": "Only a read with a session or `at_least` gets it, and it never ends.",
     "token-exists change-refused snapshot-gone": "They concern tokens, members and backups, which no row creates.",
+    "result-erased": "Only a retry after an erasure gets it, and it never ends.",
     "history-loss": "It needs the parameter accept_loss, which only the web console sends.",
     "restore-refused restore-unfinished": "A restore begins only in an empty cluster, so before any other work.",
     "promoted": "Only a copy gets it, and must then stop for good. The specification checks that.",

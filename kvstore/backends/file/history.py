@@ -15,6 +15,7 @@ from kvstore.api.rules.policy_warnings import policy_warnings
 from kvstore.api.rules.validation import invalid_parameter
 from kvstore.backends.file.calls import FileCall
 from kvstore.backends.file.entries import live_record
+from kvstore.backends.file.erasure import erase_copies
 from kvstore.backends.file.listing import PAGE_VALUE_BYTES_MAX
 from kvstore.backends.file.policies import read_history, read_policies, write_history
 from kvstore.backends.file.quotas import read_usage, update_sums
@@ -132,14 +133,20 @@ class FileHistory:
         return await self._call.read(read_page)
 
     async def erase(self, key: str) -> int:
-        return await self._call.write(lambda file: self._erase(file, key.encode()))
+        def erase_key(file: WriteTransaction) -> int:
+            erase_copies(file, key.encode(), self._now_ms(), is_exact=True)
+            return self._erase(file, key.encode())
+
+        return await self._call.write(erase_key)
 
     async def erase_prefix(self, prefix: str, after: str | None) -> tuple[int, str | None]:
         def erase_page(file: WriteTransaction) -> tuple[int, str | None]:
             try:
                 names, last = _next_histories(file, prefix.encode(), after, HISTORIES_PER_WRITE)
             except NotFound:
-                return 0, None
+                names, last = [], None
+            if last is None:
+                erase_copies(file, prefix.encode(), self._now_ms(), is_exact=False)
             return sum(self._erase(file, each.key) for each in _decode_histories(file, names, prefix.encode())), last
 
         return await self._call.write(erase_page)

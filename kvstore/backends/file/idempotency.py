@@ -10,12 +10,14 @@ whose name contains the expiry time, so that any release deletes both rows when 
 
 from __future__ import annotations
 
+from base64 import b64decode
 from collections.abc import Callable
 from hashlib import blake2b
 from typing import Any
 
 import msgspec
 
+from kvstore.api.idempotency.erased_results import result_erased
 from kvstore.api.idempotency.fingerprints import Fingerprints
 from kvstore.backends import local_ops
 from kvstore.backends.file.entries import SWEEP_MAX
@@ -28,6 +30,9 @@ Work = Callable[[WriteTransaction, int], list[Any]]
 """A function that takes a write transaction and the Unix time in milliseconds, and returns results or errors."""
 _DIGEST_BYTES = 16
 _RECORD_PREFIX = REGISTER_PREFIX + b"answer/"
+_RECORDS_END = REGISTER_PREFIX + b"answer0"
+_SCAN_ROWS = 1_000
+_SCAN_BYTES = 4 << 20
 _EXPIRY_PREFIX = REGISTER_PREFIX + b"answer-until/"
 
 
@@ -51,6 +56,25 @@ def delete_expired(file: WriteTransaction, now_ms: int, limit: int) -> None:
     for expiry_key in file.register_keys(_EXPIRY_PREFIX, _expiry_key(now_ms), limit):
         file.drop_register(expiry_key)
         file.drop_register(_RECORD_PREFIX + expiry_key[-_DIGEST_BYTES:])
+
+
+def erase_values(file: WriteTransaction, is_erased: Callable[[bytes, bytes], bool]) -> None:
+    """Put an error in the place of each recorded value for which `is_erased(key, value)` holds."""
+
+    def checked(stored: Any) -> object:
+        is_value = isinstance(stored, dict) and "value" in stored
+        if is_value and is_erased(stored["key"].encode(), b64decode(stored["value"])):
+            return local_ops.pack_result(result_erased(stored["key"]))
+        return stored
+
+    first: bytes | None = _RECORD_PREFIX
+    while first is not None:
+        rows, first = file.intact_registers(first, _RECORDS_END, _SCAN_ROWS, _SCAN_BYTES)
+        for name, row in rows:
+            if row.value and row.value.startswith(b"[") and b'"value":' in row.value:  # The other rows hold hashes.
+                stored = msgspec.json.decode(row.value)
+                if (kept := [*map(checked, stored)]) != stored:
+                    file.put_register(name, RegisterRow(msgspec.json.encode(kept), row.metadata))
 
 
 def recorded_results(idempotency_key: str, request: Fingerprints, file: ReadTransaction) -> list[Any] | None:

@@ -86,6 +86,8 @@ def _poll(
     for change_position, change in found:
         if not change.key[0] or not change.key.startswith(prefix):
             continue
+        if with_values and change.erased_checksum is not None:  # The reset shows that a change was missed.
+            return file.changes.last(), EventBatch((), is_reset=True)
         value = change.value if with_values else None
         if with_values and value is None and change.kind == "put":
             record = file.entry(change.key)

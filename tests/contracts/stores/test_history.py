@@ -7,6 +7,7 @@ import uuid
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime, timedelta
+from functools import partial
 
 import pytest
 
@@ -473,3 +474,54 @@ def test_renewals_do_not_use_up_a_quota(db, prefix):
         assert db.policies()[0].bytes_used == 3 * size
         db.put(prefix, LARGE, ttl=600)
         assert db.policies()[0].bytes_used == 4 * size
+
+
+@pytest.mark.parametrize("erase", [Client.erase_history, Client.erase_prefix_history])
+def test_retry_does_not_return_an_erased_value(db: Client, prefix: str, erase) -> None:
+    key, other = prefix + "db", prefix + "other"
+    db.set_policy(prefix, keep_versions=5)
+    db.put_many({key: "secret", other: "kept"})
+    transact = partial(db.txn, [Put(prefix + "n", "1"), Get(key)], idempotency_key=uuid.uuid4().hex)
+    batch = partial(db.batch, [Get(other), Get(key), Incr(prefix + "n")], idempotency_key=uuid.uuid4().hex)
+    getset = partial(db.getset, key, "replaced", idempotency_key=uuid.uuid4().hex)
+    for _ in range(2):
+        assert (transact()[1].text, batch()[1].text, getset().text) == ("secret",) * 3
+
+    erase(db, key)
+
+    for retry in (transact, getset):
+        with pytest.raises(kvstore.OutcomeUnknown, match="Result erased"):
+            retry()
+    kept, erased, count = batch()
+    assert (kept.text, erased.code, count) == ("kept", "result-erased", 2)
+
+
+@pytest.mark.parametrize("keep_versions", [1, 5])
+def test_retry_returns_the_value_that_an_erasure_has_kept(db: Client, prefix: str, keep_versions: int) -> None:
+    db.set_policy(prefix, keep_versions=keep_versions)
+    db.put(prefix, "current")
+    db.erase_history(prefix)
+
+    getset = partial(db.getset, prefix, "next", idempotency_key=uuid.uuid4().hex)
+    assert [getset().text, getset().text] == ["current", "current"]
+
+
+@pytest.mark.parametrize("erase", [Client.erase_history, Client.erase_prefix_history])
+def test_resumed_watch_does_not_deliver_an_erased_value(db: Client, address: str, prefix: str, erase) -> None:
+    key, other = prefix + "db", prefix + "other"
+    db.set_policy(prefix, keep_versions=5)
+    with db.watch(prefix) as watch:
+        db.put(key, "first")
+        after = watch.next(timeout=30).id
+    for name, value in ((key, "secret"), (other, "1"), (key, "replaced")):
+        db.put(name, value)
+
+    erase(db, key)
+
+    with db.watch(key, values=True, after=after) as watch:
+        assert watch.next(timeout=30).value == b"replaced"
+        assert watch.resets == address.startswith("file:")  # A cluster resumes with only the latest states.
+    with db.watch(other, values=True, after=after) as watch:
+        assert (watch.next(timeout=30).value, watch.resets) == (b"1", 0)
+    with db.watch(key, after=after) as watch:
+        assert (watch.next(timeout=30).kind, watch.resets) == ("put", 0)

@@ -22,6 +22,8 @@ class KeyHistory:
     """The entries for the states before this index have exceeded a limit, or were erased."""
     has_aged_out: bool = False
     """True if the entry for the key's absence has exceeded `keep_for`. It is the entry for all times until a change."""
+    erased_before: int = 0
+    """The index of the state at the last erasure."""
     erased: set[Commit] = field(default_factory=set)
     """The commits of the values that outlived an erasure, after which the store no longer knows their owners."""
     renewed: set[Commit] = field(default_factory=set)
@@ -134,7 +136,7 @@ class History(Keys, Policies):
         if current := self.current(key):
             history.erased.add(current.commit)
         self.add_state()
-        history.lost_before = len(self.states) - 1
+        history.lost_before = history.erased_before = len(self.states) - 1
         return count
 
     def erase_prefix_history(self, prefix: str) -> int:

@@ -42,6 +42,10 @@ class Retries(Timeline):
             raise outcome
         return [_aged(result, self.now - time) for result in outcome] if isinstance(outcome, list) else outcome
 
+    def doubt_results(self) -> None:
+        """Stop repeating the calls so far, because an erasure may have removed a value from their results."""
+        self.first_calls = {name: call._replace(time=-REMEMBERED_S) for name, call in self.first_calls.items()}
+
     def repeatable_calls(self) -> list[tuple[str, Any]]:
         """Return the idempotency keys and requests of all tokens, unless the caller's own use of one is in doubt."""
         doubtful = {

@@ -15,6 +15,11 @@ from tests.specification.model.state import Commit, Event
 
 
 class Model(Quotas, Listings, Retries, Locks, Registrations, Rollbacks, Gaps):
+    def erase_history(self, key: str) -> int:
+        count = super().erase_history(key)
+        self.doubt_results()
+        return count
+
     def restore(self, now: float) -> None:
         """Turn a copy of the model that was taken as a backup into the model of the restored store.
 

@@ -34,6 +34,8 @@ class Watcher:
     last_id_at: float = 0.0
     may_reset: bool = False
     is_resumed: bool = False
+    opened_at: int = 0
+    """The index of the model's state when the watch started."""
 
 
 def open_watchers(machine: WatchRules) -> list[Watcher]:
@@ -83,7 +85,9 @@ class WatchRules(WriteRules):
             self.compare("watch", subscription, watch)
             return
         subscription.takes_snapshots = is_snapshot
-        self.watchers.append(watcher := Watcher(self.caller, options, subscription, watch))
+        self.watchers.append(
+            watcher := Watcher(self.caller, options, subscription, watch, opened_at=len(self.model.states) - 1)
+        )
         # On a cluster, the client resumes the watch from its position before the snapshot.
         watcher.may_reset = subscription.has_reconnected = is_snapshot and self._resets_readily
         if is_initial:
@@ -175,6 +179,9 @@ class WatchRules(WriteRules):
             self.seen["reset"] += 1
 
     def _read_one(self, watcher: Watcher, timeout_s: float) -> bool:
+        erased = (key for key, history in self.model.histories.items() if history.erased_before > watcher.opened_at)
+        if not self.store.is_cluster and watcher.options["values"] and any(erased):  # It may need an erased value.
+            watcher.may_reset = watcher.subscription.has_reconnected = True
         event = self.succeed(watcher.watch.next, timeout_s)
         if self.is_late() or (event is not None and event.kind == "expire"):
             self.settle()

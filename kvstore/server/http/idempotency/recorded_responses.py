@@ -33,6 +33,7 @@ from kvstore.cluster.model.intents import OUTCOME_RETENTION_MS, TXN_RECORD_TYPE
 from kvstore.cluster.model.keys import REGISTER_PREFIX
 from kvstore.cluster.transactions.outcomes import RECORD_NEEDS_SPACE
 from kvstore.errors import KvstoreError
+from kvstore.server.http.idempotency import erased_values
 from kvstore.server.http.idempotency.keys import has_key, idempotency_key_of, reject_weak_automatic_key
 from kvstore.server.http.idempotency.replays import Replay, read_record
 from kvstore.server.http.parsing.conditions import IF_ABSENT
@@ -141,14 +142,16 @@ class _IdempotentRun:
         self._is_sole_writer = context.params.idempotency == "auto"
         """True while this seems to be the only attempt. Only a retry has the same generated key."""
 
-    def replay(self, found: requests.ReadOk) -> Response:
+    async def replay(self, found: requests.ReadOk) -> Response:
         """Return the response in the idempotency record that a lookup has found. Raises Problem."""
         assert found.record is not None
-        if (response := self._response_in(msgpack.decode(found.record.value or b"", type=_ResponseRecord))) is None:
+        if (
+            response := await self._response_in(msgpack.decode(found.record.value or b"", type=_ResponseRecord))
+        ) is None:
             raise _still_running()
         return response
 
-    def _response_in(self, entry: _ResponseRecord) -> Response | None:
+    async def _response_in(self, entry: _ResponseRecord) -> Response | None:
         """Return the recorded response, or None while the first attempt is running.
 
         Raises Problem if the record belongs to a different request with the same idempotency key.
@@ -157,7 +160,9 @@ class _IdempotentRun:
             raise idempotency_key_reused()
         if not entry.status:
             return None
-        return Response(entry.status, entry.headers + REPLAYED, zlib.decompress(entry.compressed_body))
+        response = Response(entry.status, entry.headers + REPLAYED, zlib.decompress(entry.compressed_body))
+        is_batch = self._context.request.raw_path.startswith(BATCH)
+        return await erased_values.filter_batch(self._context, response) if is_batch else response
 
     async def claim(self) -> Response | None:
         """Create the idempotency record and return None, or return the response of an earlier attempt.
@@ -170,7 +175,7 @@ class _IdempotentRun:
             self._is_sole_writer = False
             down_nodes = self._down_node_ids()
             entry = (await self._read())[0] or running
-            if (response := self._response_in(entry)) is not None:
+            if (response := await self._response_in(entry)) is not None:
                 return response
             context.exclude_from_latency()
             if entry.run_id[8:] in down_nodes:

@@ -28,7 +28,7 @@ _BUSY = frozenset({"quorum-unavailable", "overloaded"})
 _TEMPORARY = _BUSY | {"disk-full", "not-yet-supported"}
 _PERSISTENT = frozenset({"too-large", "needs-strong", "quorum-too-small", "quorum-too-large", "bad-fence", "fenced"})
 
-Replay = Callable[[], Response]
+Replay = Callable[[], Awaitable[Response]]
 """Compares a request with the record that was found for it, and returns the stored response. Raises Problem if the
 record holds an error, is unfinished, or belongs to a different request.
 """
@@ -79,7 +79,7 @@ def replaying(look_up: Lookup) -> Callable[[RequestContext, KvstoreError], Await
             raise warn_of_earlier_attempt(rejection, is_unknown=rejection.code not in _TEMPORARY) from None
         except KvstoreError as error:
             raise (warn_of_earlier_attempt(rejection) if context.idempotency.has_record else rejection) from error
-        response = stored_response()
+        response = await stored_response()
         if lacks_replicas:
             raise warn_of_earlier_attempt(rejection)
         return response

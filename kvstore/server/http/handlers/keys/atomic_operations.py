@@ -47,7 +47,7 @@ from kvstore.cluster.model.requests import (
 from kvstore.cluster.protocol.writes.retries import RETENTION_MS
 from kvstore.cluster.transactions.outcomes import NotYetSupported, TransactionRequest, TxnCompleted, TxnKeyReused
 from kvstore.server.http.handlers.copies import reject_copy_if_promoted
-from kvstore.server.http.idempotency import atomic_writes, keys
+from kvstore.server.http.idempotency import atomic_writes, erased_values, keys
 from kvstore.server.http.idempotency.atomic_writes import Edits
 from kvstore.server.http.idempotency.replays import Replay
 from kvstore.server.http.parsing.conditions import (
@@ -120,7 +120,7 @@ async def write(context: RequestContext, action: Action) -> Response:
     completed = await transact(context, [(key, edit)], fingerprints)
     if request_id and _needs_transaction(edit, completed.result):
         completed = await _getset_as_transaction(context, edit, request_id)
-    return _response(context, edit, completed)
+    return await _response(context, edit, completed)
 
 
 def edit_of(context: RequestContext, action: Action) -> tuple[AtomicOperation, Preconditions | None]:
@@ -131,9 +131,9 @@ def edit_of(context: RequestContext, action: Action) -> tuple[AtomicOperation, P
     return AtomicOperation(action, condition, None, fence, params.ttl_ms), preconditions
 
 
-def _response(context: RequestContext, edit: AtomicOperation, completed: TxnCompleted) -> Response:
+async def _response(context: RequestContext, edit: AtomicOperation, completed: TxnCompleted) -> Response:
     assert edit.action is not None
-    (result,) = results_of(context, [(context.name, edit)], completed)
+    (result,) = await results_of(context, [(context.name, edit)], completed)
     headers = success_headers(context, completed)
     return success_response(context, edit.action, result, Level.STRONG, len(completed.replicas), headers)
 
@@ -238,7 +238,7 @@ async def transact(
             raise problem
 
 
-def results_of(
+async def results_of(
     context: RequestContext, edits: Edits, completed: TxnCompleted, locations: Sequence[JsonObject] = ({},)
 ) -> list[OperationResult]:
     """Return the result of each operation of a transaction. Raises Problem if a comparison or an operation failed.
@@ -256,6 +256,8 @@ def results_of(
             problem.fields["turn"] = reason.queue_ticket
             context.exclude_from_latency()
         raise problem
+    if completed.is_replay:
+        await erased_values.check_transaction(context, edits, outcome.results)
     if context.session is not None:
         for (key, _), result in zip(edits, outcome.results, strict=True):
             context.session.record(key, result.version)

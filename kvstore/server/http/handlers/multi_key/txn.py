@@ -57,7 +57,7 @@ async def post_txn(context: RequestContext) -> Response:
     context.count_operations(len(edits))
     fingerprints = atomic_writes.fingerprints_of_transaction(context, edits)
     completed = await atomic_operations.transact(context, edits, fingerprints)
-    return _response(context, edits, locations, completed)
+    return await _response(context, edits, locations, completed)
 
 
 async def look_up_txn(context: RequestContext) -> Replay:
@@ -69,8 +69,10 @@ async def look_up_txn(context: RequestContext) -> Replay:
     return lambda: _response(context, edits, locations, atomic_writes.replay(context, found, fingerprints, len(edits)))
 
 
-def _response(context: RequestContext, edits: Edits, locations: list[JsonObject], completed: TxnCompleted) -> Response:
-    results = atomic_operations.results_of(context, edits, completed, locations)
+async def _response(
+    context: RequestContext, edits: Edits, locations: list[JsonObject], completed: TxnCompleted
+) -> Response:
+    results = await atomic_operations.results_of(context, edits, completed, locations)
     reported = [
         atomic_operations.result_fields(key, edit.action, result)
         for (key, edit), result in zip(edits, results, strict=True)

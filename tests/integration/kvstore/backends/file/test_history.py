@@ -7,12 +7,14 @@ from contextlib import closing
 from datetime import UTC, datetime
 from pathlib import Path
 
+import msgspec
 import pytest
 
 import kvstore
 from kvstore.client.async_client import AsyncClient
 from kvstore.cluster.model.history import HISTORY_PREFIX, VALUE_PREFIX, history_key
 from kvstore.cluster.model.policies import POLICIES_KEY, POLICIES_MAX
+from kvstore.storage.shared_file.changes import FileChange
 from tests.integration.kvstore.backends.file.conftest import ShiftedClock
 
 LARGE = "large " * 200
@@ -93,3 +95,20 @@ async def test_number_of_policies_is_limited(db: AsyncClient) -> None:
     with pytest.raises(kvstore.BadRequest, match="256 policies"):
         await db.set_policy("one more", value_bytes_max=1)
     await db.set_policy("0", value_bytes_max=2)
+
+
+@pytest.mark.parametrize("prefix", [None, "", "con"])
+def test_erasure_clears_the_change_log_of_a_key_without_history(tmp_path: Path, prefix: str | None) -> None:
+    with kvstore.open(tmp_path / "app.db") as db, db.watch(""):
+        db.put("config", "secret")
+        db.delete("config")
+        assert (db.erase_history("config") if prefix is None else db.erase_prefix_history(prefix)) == 0
+    with closing(sqlite3.connect(tmp_path / "app.db")) as file:
+        _, put, _ = (msgspec.msgpack.decode(change) for (change,) in file.execute("SELECT change FROM changes"))
+    assert (put[:2], put[3]) == ([b"config", "put"], None)
+
+
+def test_change_log_entries_with_and_without_the_checksum_of_an_erasure_are_read() -> None:
+    samples = {b"\x94\xc4\x01k\xa3put\x07\xc0": None, b"\x95\xc4\x01k\xa3put\x07\xc0\x09": 9}
+    for stored, checksum in samples.items():
+        assert msgspec.msgpack.decode(stored, type=FileChange) == FileChange(b"k", "put", 7, None, checksum)
