@@ -9,7 +9,6 @@ includes its claim (membership/founding.py) gets the member's claim in return, w
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
 from dataclasses import dataclass
 from secrets import token_bytes
 
@@ -72,19 +71,17 @@ async def fetch_identity(host: str, port: int, identity: NodeIdentity) -> NodeId
     return connection.claimed_identity
 
 
-async def fetch_claim(
-    host: str, port: int, name: str, local: LocalNode, on_answering: Callable[[], None]
-) -> tuple[str, ClusterClaim] | None:
+async def fetch_claim(host: str, port: int, name: str, local: LocalNode) -> tuple[str, ClusterClaim] | DiscoveryFailure:
     """Exchange claims with the member `name` at this peer address.
 
-    Return the name and the claim of the node that answered, or None if no node with valid credentials did.
-    `on_answering` is called when the node has proved the cluster secret, one round trip before its claim arrives.
+    Return the name and the claim of the node that answered, or the reason why no node with valid credentials did.
     """
-    connection = _ClaimConnection(local, name, on_answering)
-    await _discover(connection, host, port, local.tls, HANDSHAKE_TIMEOUT_S)
+    connection = _ClaimConnection(local, name)
+    result = await _discover(connection, host, port, local.tls, HANDSHAKE_TIMEOUT_S)
     identity, reply = connection.identity, connection.reply
     if identity is None or reply is None:
-        return None
+        assert isinstance(result, DiscoveryFailure)
+        return result
     is_member = bool(reply.topology) or reply.is_other_cluster
     return identity.name, reply.claim or identity.assumed_claim(Member(name, -1, host, port).peer, is_member)
 
@@ -169,14 +166,12 @@ class _DiscoveryConnection(DiallingConnection):
 class _ClaimConnection(_DiscoveryConnection):
     """A connection to another node that runs the handshake only to exchange claims."""
 
-    def __init__(self, local: LocalNode, asked: str, on_answering: Callable[[], None]) -> None:
+    def __init__(self, local: LocalNode, asked: str) -> None:
         super().__init__(local.identity(), local.secrets, None)
         self._local = local
         self._asked = asked
-        self._on_answering = on_answering
 
     def on_authenticated(self, welcome: Welcome) -> None:
-        self._on_answering()
         self.send_proof(welcome, 0, None, self._local.claim(), self._asked)
 
 

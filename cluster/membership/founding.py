@@ -1,10 +1,11 @@
 """The rules that keep one cluster from becoming two, and that recognize two clusters if they have formed all the same.
 
-A majority of new data directories founds a cluster, and may do so while the other listed members are silent. Nodes
-therefore tell each other their ClusterClaim in the peer handshake, even if they then reject each other.
+New data directories remember nothing, so a majority of them would verify each other beside a member that has the data.
+Nodes therefore tell each other their ClusterClaim in the peer handshake, even if they then reject each other.
 
-- A new node founds no cluster once a listed member has claimed one. If that is the cluster of its own settings, the
-  node waits until a member of it has reported what it remembers. Otherwise it waits for the operator.
+- A new node founds a cluster only after every listed member has given an authenticated answer at its listed address.
+- If a member claims the cluster of the node's own settings, the node waits until a member of it has reported what it
+  remembers. If it claims another cluster, the node waits for the operator.
 - Two clusters with the same settings have the same id. They differ in the data directories that they know, and their
   members refuse to connect.
 - A cluster that has taken no write gives way to one that has, or to one that has changed its members.
@@ -19,7 +20,7 @@ from collections.abc import Collection
 import msgspec
 
 INFORMANTS = "informants"
-"""The node metadata key for the members whose claims keep this node from founding a cluster. It is empty if none do."""
+"""The node metadata key for FoundingCheck.other_cluster. The value is empty if there are no such nodes."""
 
 
 class ClusterClaim(msgspec.Struct, frozen=True, array_like=True):
@@ -45,15 +46,8 @@ class ClusterClaim(msgspec.Struct, frozen=True, array_like=True):
     """Empty for an older release."""
 
 
-class Informant(msgspec.Struct, frozen=True, array_like=True):
-    """A member that has claimed a cluster before this node had one with data."""
-
-    peer: str
-    needs_join: bool
-    """True if this node cannot become a member of that cluster with its present settings and data directory."""
-
-
-decode_informants = msgspec.msgpack.Decoder(dict[str, Informant]).decode
+_decode_informants = msgspec.msgpack.Decoder(dict[str, tuple[str, bool]]).decode
+"""Each node has its peer address, and True if it belongs to another cluster. Only release 0.6.0 writes False."""
 
 
 def share_a_directory(one: ClusterClaim, other: ClusterClaim) -> bool:
@@ -77,28 +71,26 @@ def are_separate(one: ClusterClaim, other: ClusterClaim) -> bool:
 
 
 class FoundingCheck:
-    """Decides from the claims of other nodes whether this node may found a cluster, or stay in one without data.
-
-    The caller stores the result of pack(), so that neither a restart nor the silence of an informant ends the wait.
-    """
+    """Decides from the claims of other nodes whether this node may found a cluster, or stay in one without data."""
 
     def __init__(self, written: bytes | None) -> None:
-        """Load the informants from the bytes that pack() returned."""
-        self.informants = decode_informants(written) if written else {}
+        """Load `other_cluster` from the bytes that pack() returned."""
+        informants = _decode_informants(written) if written else {}
+        self.other_cluster = {name: peer for name, (peer, is_other) in informants.items() if is_other}
+        """The peer addresses of the nodes whose cluster this node can enter only with --join, by name.
+
+        The caller stores them, because a node that has given way would otherwise serve again after a restart.
+        """
+        self.answers: dict[str, ClusterClaim | str] = {}
+        """The latest claim from each listed member's own address, or the reason why none came, by name."""
         self.claims: dict[str, ClusterClaim] = {}
         """The latest claim of each node, by name. The caller removes those of nodes that have gone silent."""
         self._heard_directories: dict[str, dict[int, int]] = {}
         """The data directories that each listed member last claimed to know."""
-        self.has_asked = False
-        """True once every listed member has answered this process, or has had the time to."""
 
     def pack(self) -> bytes:
-        return msgspec.msgpack.encode(self.informants) if self.informants else b""
-
-    @property
-    def other_cluster(self) -> dict[str, str]:
-        """The peer addresses of the informants whose cluster this node can enter only with --join, by name."""
-        return {name: informant.peer for name, informant in self.informants.items() if informant.needs_join}
+        informants = {name: (peer, True) for name, peer in self.other_cluster.items()}
+        return msgspec.msgpack.encode(informants) if informants else b""
 
     def record(self, own: ClusterClaim, name: str, claim: ClusterClaim, is_listed: bool) -> None:
         """Record the claim of an authenticated node. `is_listed` is True if this node knows it as a member."""
@@ -107,13 +99,15 @@ class FoundingCheck:
             self._heard_directories[name] = claim.directories
         if own.is_founded or not is_listed:
             return
-        if claim.is_founded:
-            self.informants[name] = Informant(claim.peer, claim.cluster_id != own.cluster_id or own.is_alone)
+        if claim.is_founded:  # Any caller can delay the founding, but only an answer can allow it.
+            self.answers[name] = claim
+        if claim.is_founded and (claim.cluster_id != own.cluster_id or own.is_alone):
+            self.other_cluster[name] = claim.peer
         else:
-            self.informants.pop(name, None)
+            self.other_cluster.pop(name, None)
         if not own.is_alone and any(each.has_data for each in self._own_cluster(own)):
             # The node would not found its cluster but enter it, and one stray member must not keep it out.
-            self.informants = {name: each for name, each in self.informants.items() if not each.needs_join}
+            self.other_cluster.clear()
 
     def with_inherited(self, known: dict[int, int]) -> dict[int, int]:
         """Add the data directories that only other members of this node's cluster know.
@@ -127,9 +121,24 @@ class FoundingCheck:
                 inherited |= heard
         return inherited | known
 
-    def awaited(self, replied: Collection[str]) -> list[str]:
-        """Return the informants that a new node must still hear from, given those that have replied to a heartbeat."""
-        return sorted(self.informants.keys() - replied)
+    def awaited(self, cluster_id: str, listed: Collection[str], replied: Collection[str]) -> dict[str, str]:
+        """Return the listed members that keep a new node from founding the cluster `cluster_id`, each with the reason.
+
+        `replied` has the members that have reported in a heartbeat reply what they remember of this node.
+        """
+        reasons = {}
+        for name in sorted(listed):
+            answer = self.answers.get(name, "it has not answered yet")
+            if isinstance(answer, str):
+                reasons[name] = answer
+            elif answer.cluster_id != cluster_id:
+                reasons[name] = (
+                    "it has other settings; compare --cluster-name, --members, --replicas, --partitions and "
+                    "--new-cluster"
+                )
+            elif answer.is_founded and name not in replied:
+                reasons[name] = "it says that the cluster exists already, and has not accepted this node yet"
+        return reasons
 
     def separate_nodes(self, own: ClusterClaim) -> list[str]:
         """Return the names of the nodes that belong to a second cluster."""
@@ -153,7 +162,7 @@ class FoundingCheck:
         with another name never counts.
 
         Return the name of a member of the second cluster if this node is a member of that cluster too, and must now
-        recover. Otherwise the members of the second cluster become informants.
+        recover. Otherwise the members of the second cluster enter `other_cluster`.
         """
         if own.has_data or own.is_changed or any(each.has_data is not False for each in self._own_cluster(own)):
             return None
@@ -163,7 +172,7 @@ class FoundingCheck:
             if is_related and (claim.has_data is not False or claim.is_changed):
                 if claim.cluster_id == own.cluster_id and not own.is_alone:
                     return name
-                self.informants[name] = Informant(claim.peer, needs_join=True)
+                self.other_cluster[name] = claim.peer
         return None
 
     def _own_cluster(self, own: ClusterClaim) -> list[ClusterClaim]:

@@ -6,7 +6,7 @@ unverified until a majority of the members, itself included, have reported what 
 seen a later state, at startup or afterwards, the node starts a recovery (partition_recovery.py).
 
 New data directories remember nothing, so a majority of them would verify each other. The check is therefore held back
-while another member says that a cluster exists already (membership/founding.py).
+until every listed member has answered that it has no cluster (membership/founding.py).
 
 A node also recovers if its write-ahead log has lost commits, if an earlier recovery did not finish, if another process
 has started as the same member, if its rows do not match its hash trees, or if a row is corrupt and its key cannot be
@@ -118,6 +118,7 @@ class StartupCheck:
         self._count_qualities: dict[int, int] = {}
         self._is_recovered = False
         self._new_peers: set[int] = set()
+        self._has_met_cluster = False
         self.is_new = initial_sequence == 0
         """True until the data directory has passed its first startup check or finished a recovery."""
         self.has_verified_peer = False
@@ -142,6 +143,7 @@ class StartupCheck:
         only one that knows of that peer's loss, and has the lost writes. A recovery would discard both.
         """
         (self._new_peers.add if is_from_new_directory(reply) else self._new_peers.discard)(node_id)
+        self._has_met_cluster |= not is_from_new_directory(reply)
         if reply.health_flags & HealthFlag.RECOVERING:
             self._sources.discard(node_id)
             self._recovering.add(node_id)
@@ -169,6 +171,11 @@ class StartupCheck:
     def replied_names(self) -> set[str]:
         """Return the names of the peers whose replies count."""
         return set(map(self._topology().name_of, self._replied))
+
+    @property
+    def is_among_new_directories(self) -> bool:
+        """Return True if this node and all peers that have replied have yet to pass their first startup check."""
+        return self.is_new and self.integrity is StateIntegrity.UNVERIFIED and not self._has_met_cluster
 
     def may_confirm(self, heartbeat: Heartbeat) -> bool:
         """Return False if this node's reply must not count for the sender, because the two would found a cluster."""

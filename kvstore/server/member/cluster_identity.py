@@ -1,8 +1,8 @@
 """Checks at startup that a node's data directory matches its settings, and handles the --new-cluster flag.
 
 A data directory normally stays in the cluster that it was created for. With --new-cluster, copies of a cluster's data
-directories are converted into a separate cluster. A directory whose node waits because another cluster exists
-(cluster/membership/founding.py) becomes new again when the settings are corrected.
+directories are converted into a separate cluster. A directory whose node still waits to found its cluster, or has given
+way to another (cluster/membership/founding.py), becomes new again when the settings are corrected.
 """
 
 from __future__ import annotations
@@ -122,7 +122,9 @@ async def plan_start(
         config.cluster_name, configured, config.replicas, config.partitions, is_of_copies=config.new_cluster
     )
     is_corrected = bool(config.join) or configured_id != known.cluster_id
-    if is_corrected and not known.is_changed and FoundingCheck(metadata.get(INFORMANTS)).other_cluster:
+    has_never_served = metadata.get(UNVERIFIED_FROM) == b"0" and not metadata.get(RECOVERY)
+    has_given_way = bool(FoundingCheck(metadata.get(INFORMANTS)).other_cluster)
+    if is_corrected and not known.is_changed and (has_never_served or has_given_way):
         return StartPlan(None, must_reset=True)
     warnings: list[Callable[[], None]] = []
     if len(known.members) == len(configured) == 1 and not config.new_cluster:

@@ -8,33 +8,29 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import suppress
-from functools import partial
 from zlib import crc32
 
 import structlog
 
 from kvstore.api.settings.addresses import HostPort
-from kvstore.cluster.link.discovery import fetch_claim
+from kvstore.cluster.link.discovery import DiscoveryFailure, fetch_claim
 from kvstore.cluster.link.handshake import HANDSHAKE_TIMEOUT_S, SEPARATE_CLUSTERS
 from kvstore.cluster.link.outgoing import REJECTED_RETRY_S_MAX
 from kvstore.cluster.link.transport import PeerTransport
 from kvstore.cluster.membership.founding import INFORMANTS, ClusterClaim, FoundingCheck
 from kvstore.cluster.node import ClusterNode
 from kvstore.cluster.recovery.startup_check import StateIntegrity
-from kvstore.cluster.runtime.tasks import poll_until
 from kvstore.server.config.node_config import NodeConfig
 from kvstore.server.member.membership_state import MembershipState
 
 INTERVAL_S = 1.0
 """The pause between two rounds of questions. A claim from a second cluster starts the next round at once."""
-SILENT_AFTER_S = 1.2
-"""A member that has not begun to answer by then counts as silent. A starting node waits longer than this for a missing
-member before it reports that it is ready, so the questions do not delay a new cluster.
-"""
 CLAIM_KEPT_S = 2 * REJECTED_RETRY_S_MAX
 """How long a claim counts after it arrived. A node that was rejected calls again within this time."""
 CLAIMS_MAX = 256
 """The most claims that are kept, beyond which those of unlisted nodes are ignored."""
+WAIT_LOGGED_AFTER_S = 3.0
+"""How long a new node waits for its members before it logs why. Members that start together log nothing."""
 DIRECTORIES_MAX = 200
 """The most data directories in a claim, which must fit into one frame of the handshake."""
 log = structlog.get_logger()
@@ -57,9 +53,9 @@ class ClusterSurvey:
         self._check = FoundingCheck(self._written)
         self._heard_s: dict[str, float] = {}
         self._questions: dict[str, asyncio.Task[None]] = {}
-        self._answering: set[str] = set()
         self._wake = asyncio.Event()
         self._logged_nodes: list[str] = []
+        self._logged_wait: str | None = None
         self._startup_check.hold_reason = self._hold_reason
         transport.local.claim = self.claim
         transport.local.on_claim = self._on_claim
@@ -108,14 +104,16 @@ class ClusterSurvey:
 
     async def run(self) -> None:
         """Ask the listed members and act on their claims, until cancelled. The cluster node must have started."""
+        started_s = self._now_s()
         while True:
             self._wake.clear()
             await self._ask_members()
-            self._check.has_asked = True
             self._give_way()
             self._apply_informants()
             self._cluster.state_loss.repeat_startup_check()
             self._log_separate_nodes()
+            if self._now_s() >= started_s + WAIT_LOGGED_AFTER_S:
+                self._log_wait()
             with suppress(TimeoutError):
                 async with asyncio.timeout(INTERVAL_S):
                     await self._wake.wait()
@@ -125,11 +123,13 @@ class ClusterSurvey:
             self._forget(name)
         self._questions = {name: task for name, task in self._questions.items() if not task.done()}
         for name, address in self._members_to_ask().items():
-            if name not in self._questions:
-                self._questions[name] = self._cluster.tasks.spawn(self._ask(name, address), f"ask {name} for its claim")
+            self._start_question(name, address)
         if self._questions:
-            await asyncio.wait(self._questions.values(), timeout=SILENT_AFTER_S)
-            await poll_until(lambda: not self._answering, HANDSHAKE_TIMEOUT_S)
+            await asyncio.wait(self._questions.values(), timeout=HANDSHAKE_TIMEOUT_S)
+
+    def _start_question(self, name: str, address: HostPort) -> None:
+        if name not in self._questions or self._questions[name].done():
+            self._questions[name] = self._cluster.tasks.spawn(self._ask(name, address), f"ask {name} for its claim")
 
     def _members_to_ask(self) -> dict[str, HostPort]:
         listed = self._listed() if self._state.is_member else {}
@@ -144,16 +144,14 @@ class ClusterSurvey:
         return {name: address for name, address in listed.items() if name in rejecting or name not in skipped}
 
     async def _ask(self, name: str, address: HostPort) -> None:
-        try:
-            on_answering = partial(self._answering.add, name)
-            answer = await fetch_claim(address.host, address.port, name, self._transport.local, on_answering)
-        finally:
-            self._answering.discard(name)
-        if answer is None:
+        answer = await fetch_claim(address.host, address.port, name, self._transport.local)
+        if isinstance(answer, DiscoveryFailure):
+            self._check.answers[name] = f"no valid answer from {address}: {answer}"
             self._forget(name)
             return
         # Another node may answer at a member's address. Its cluster stops a new node, but it speaks for no member.
         responder, claim = answer
+        self._check.answers[name] = claim if responder == name else f"{responder} answers at its address {address}"
         if responder == name or (claim.is_founded and not self.claim().is_founded):
             self._record(name, claim, is_listed=True)
 
@@ -170,6 +168,8 @@ class ClusterSurvey:
             self._record(name, claim, name in listed)
             if self._check.separate_nodes(own) != separate_before:
                 self._wake.set()
+        if not own.is_founded and name in listed and isinstance(self._check.answers.get(name), str):
+            self._start_question(name, listed[name])  # The member has just started, so do not wait for the next round.
         return SEPARATE_CLUSTERS if self._check.refuses(own, claim, listed) else None
 
     def _record(self, name: str, claim: ClusterClaim, is_listed: bool) -> None:
@@ -190,10 +190,10 @@ class ClusterSurvey:
             )
 
     def _apply_informants(self) -> None:
-        """Store the informants if they have changed, and refuse clients while one belongs to another cluster."""
+        """Store the nodes of another cluster if they have changed, and refuse clients while there are any."""
         check = self._check
-        if check.informants and self.claim().is_founded:
-            check.informants.clear()
+        if check.other_cluster and self.claim().is_founded:
+            check.other_cluster.clear()
         if (packed := check.pack()) != self._written:
             self._written = packed
             self._cluster.commits.set_metadata(INFORMANTS, packed)
@@ -215,18 +215,28 @@ class ClusterSurvey:
 
     def _hold_reason(self) -> str | None:
         """Return why this node must not pass its startup check, whatever its peers have replied, or None."""
-        startup_check = self._startup_check
-        if self._state.other_cluster_reason or not startup_check.is_new or startup_check.has_verified_peer:
-            return self._state.other_cluster_reason
-        if awaited := self._check.awaited(startup_check.replied_names):
-            return (
-                "this node's data directory is new, but the cluster exists already. The node serves no strong requests "
-                f"until a member that knows the cluster has accepted it. Waiting for: {', '.join(awaited)}. If no "
-                "member has its data any more, stop all nodes and start them with empty data directories"
-            )
-        if not self._check.has_asked and len(self._state.topology().members) > 1:
-            return "this node has just started, and is asking the other members whether the cluster exists already"
-        return None
+        return self._state.other_cluster_reason or self._founding_wait()
+
+    def _founding_wait(self) -> str | None:
+        """Return for whom this node waits before it may found the cluster, and why, or None."""
+        startup_check, topology = self._startup_check, self._state.topology()
+        if not startup_check.is_new or startup_check.has_verified_peer:
+            return None
+        awaited = self._check.awaited(topology.cluster_id, self._listed(), startup_check.replied_names)
+        if not awaited:
+            return None
+        members = ", ".join(f"{name} ({reason})" for name, reason in awaited.items())
+        return (
+            "this node's data directory is new, and it founds a cluster only after every listed member has answered "
+            f"that it has none. Waiting for: {members}"
+        )
+
+    def _log_wait(self) -> None:
+        is_waiting = self._startup_check.integrity is StateIntegrity.UNVERIFIED and not self._check.other_cluster
+        reason = self._founding_wait() if is_waiting else None
+        if reason not in (None, self._logged_wait):
+            log.warning("this node serves no requests until the other members have answered", reason=reason)
+        self._logged_wait = reason
 
     def _log_separate_nodes(self) -> None:
         names = self._check.separate_nodes(self.claim()) if self._check.claims else []

@@ -109,7 +109,7 @@ class MembershipState:
         if admitted_to is not None:
             metadata = admission_metadata(admitted_to, admitted_to.by_name[config.name].node_id)
             await engine.write(StorageBatch(metadata=self._ownership | metadata))
-        known = await load_topology(config, engine, directory_identity, now_ms, self._fetch_topology)
+        known = admitted_to or await load_topology(config, engine, directory_identity, now_ms, self._fetch_topology)
         self.is_joining = known is None and bool(config.join)
         self.is_founding = known is None and not config.join
         topology, unknown_zones = self._initial_topology() if known is None else (known, set())

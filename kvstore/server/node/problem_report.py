@@ -75,6 +75,10 @@ def _way_out(cluster: ClusterNode) -> str:
     """Return the next step if this node or the cluster may not return to service by itself, and otherwise ""."""
     if cluster.state_loss.recovery.needs_restart:
         return "Test its disk, and restart it as described while all other members run."
+    if cluster.state_loss.startup_check.is_among_new_directories:
+        return (
+            "Start every member that --members lists, with the same settings and cluster secret, or correct that list."
+        )
     topology = cluster.topology()
     down = cluster.services.down_members(topology)
     voting = topology.by_node_id.keys() - down - set(cluster.services.members_with_flags(STARTING_FLAGS))

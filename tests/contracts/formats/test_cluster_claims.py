@@ -1,7 +1,7 @@
 """Pins what a node says about its cluster in the handshake, and the informants that it stores."""
 
 from kvstore.cluster.link.handshake import HandshakeReady, HandshakeRejected, Proof, decode_handshake
-from kvstore.cluster.membership.founding import ClusterClaim, FoundingCheck, Informant
+from kvstore.cluster.membership.founding import ClusterClaim, FoundingCheck
 
 CLAIM = ClusterClaim("id", "h:1", True, True, False, False, {0: 7}, "c")
 WRITTEN_CLAIM = "98a26964a3683a31c3c3c2c2810007a163"
@@ -18,4 +18,6 @@ def test_pinned_handshake_messages_with_a_claim_are_decoded() -> None:
 
 def test_pinned_informants_are_decoded() -> None:
     check = FoundingCheck(bytes.fromhex("82a26e3192a3683a31c3a26e3292a3683a32c2"))
-    assert check.informants == {"n1": Informant("h:1", needs_join=True), "n2": Informant("h:2", needs_join=False)}
+    assert check.other_cluster == {"n1": "h:1"}
+    assert check.pack().hex() == "81a26e3192a3683a31c3"
+    assert check.awaited("id", ["n2"], replied=()).keys() == {"n2"}

@@ -216,6 +216,8 @@ def test_writes_acknowledged_with_a_wrong_clock_stay_readable_and_can_be_overwri
     cluster = SkewedCluster(tmp_path)
     clients = {name: Client(cluster.http_address(name)) for name in cluster.names}
     try:
+        cluster.start()
+        cluster.kill(*cluster.names)
         cluster.set_clock_offset("n1", HOUR_MS)
         cluster.spawn("n1")
         cluster.spawn("n2")

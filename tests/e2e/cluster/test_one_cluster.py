@@ -56,6 +56,13 @@ class Nodes(MixedCluster):
             with closing(Client(self.http_address(names[0]))) as client:
                 until_ok(lambda: client.put("key", value, w=min(len(names), 3)))
 
+    def found_second_cluster(self, value: bytes | None) -> None:
+        """Found a cluster while n1 runs without its volume, and then stop n1 and give it the volume back."""
+        volume = self.data("n1").rename(self.directory / "volume")
+        self.found("n1", "n2", "n3", value=value)
+        self.lose("n1")
+        volume.rename(self.data("n1"))
+
     def lose(self, *names: str) -> None:
         self.kill(*names)
         for name in names:
@@ -99,6 +106,38 @@ def running(directory: Path, count: int = 3, old: tuple[str, ...] = ()) -> Itera
         raise
     finally:
         nodes.close()
+
+
+# -- the first start -----------------------------------------------------------------------------------------
+
+
+def test_new_nodes_say_for_whom_they_wait_and_accept_a_corrected_member_list(tmp_path: Path) -> None:
+    with running(tmp_path, 4) as nodes:
+        nodes.launch("n1", "n2")
+        nodes.wait_unready(f"Waiting for: n3 (no valid answer from {nodes.peer_address('n3')}: ", "n1", "n2")
+        assert nodes.get("n1").status == 503
+        advice = nodes.cli("n1")("status").err
+        assert "Waiting for: n3 (no valid answer" in advice
+        assert "Start every member that --members lists" in advice
+        nodes.launch("n3", listed=3)
+        nodes.wait_unready("n3 (it has other settings", "n1", "n2")
+        wait_until(lambda: "n3 (it has other settings" in nodes.log("n1"), "n1 to log why it waits")
+
+        nodes.kill("n1", "n2")
+        nodes.found("n1", "n2", listed=3)
+        nodes.wait_ready("n3")
+
+
+@pytest.mark.extended
+def test_new_nodes_wait_for_a_member_with_another_secret(tmp_path: Path) -> None:
+    with running(tmp_path) as nodes:
+        nodes.found("n1", "n2", "n3")
+        nodes.lose("n2", "n3")
+        (tmp_path / "other").write_text("a secret that n1 does not know")
+        nodes.flags = ["--cluster-secret-file", str(tmp_path / "other")]
+        nodes.launch("n2", "n3")
+        nodes.wait_unready(f"n1 (no valid answer from {nodes.peer_address('n1')}: Authentication failed", "n2", "n3")
+        assert [nodes.get(name).status for name in ("n2", "n3")] == [503, 503]
 
 
 # -- an edited member list -----------------------------------------------------------------------------------
@@ -147,7 +186,7 @@ def test_cluster_without_data_gives_way_to_a_listed_member_that_returns(tmp_path
     with running(tmp_path) as nodes:
         nodes.found("n1", listed=1)
         nodes.kill("n1")
-        nodes.found("n2", "n3", value=None)
+        nodes.found_second_cluster(None)
         assert nodes.get("n2").status == 404
         nodes.launch("n1", listed=1)
         nodes.wait_unready(JOIN_ADVICE, "n2", "n3")
@@ -166,13 +205,12 @@ def test_two_new_directories_wait_for_a_member_that_rejects_them(tmp_path: Path,
         nodes.lose("n2", "n3")
         nodes.node_flags["n2"] = ["--peer-listen", nodes.peer_address("n4")]
         nodes.launch("n2", listed=3)
-        nodes.wait_unready("the cluster exists already. The node", "n2")
+        nodes.wait_unready("n1 (it says that the cluster exists already", "n2")
         nodes.kill("n1")
         nodes.terminate("n2")
         del nodes.node_flags["n2"]
         nodes.launch("n2", "n3", listed=3)
-        nodes.wait_unready("Waiting for: n1. If", "n2")
-        nodes.wait_unready("has confirmed that it has lost no state", "n3")
+        nodes.wait_unready("Waiting for: n1 (no valid answer", "n2", "n3")
         assert [nodes.get(name).status for name in ("n2", "n3")] == [503, 503]
 
         nodes.launch("n1", listed=3)
@@ -186,7 +224,7 @@ def test_empty_cluster_with_the_same_members_recovers_from_the_member_that_retur
         nodes.found("n1", "n2", "n3")
         nodes.kill("n1")
         nodes.lose("n2", "n3")
-        nodes.found("n2", "n3", value=None)
+        nodes.found_second_cluster(None)
         nodes.launch("n1")
         nodes.wait_unready("has lost state", "n2", "n3")
         wait_until(lambda: "kvstore cluster recover" in nodes.cli("n1")("status").err, "the way out")
@@ -227,7 +265,8 @@ def test_only_a_peer_with_its_certificate_authority_and_cluster_name_stops_a_nod
         nodes.flags = ["--root-token-file", str(tmp_path / "root")]
         authority = Authority(tmp_path / "ca")
         enable_tls(nodes, authority)
-        nodes.found("n2", "n3", value=None)
+        nodes.found("n1", "n2", "n3", value=None)
+        nodes.lose("n1")
         with closing(Client(nodes.http_address("n2"), nodes.tls)) as client:
             headers = {"Authorization": f"Bearer {ROOT_TOKEN}", **JSON}
             assert client.call("POST", "/v1/tokens", b'{"name": "a", "allow": ["read:*"]}', headers).status == 201
@@ -269,7 +308,7 @@ def test_two_clusters_report_each_other_and_keep_their_data(tmp_path: Path, list
         nodes.found(*nodes.names[:listed], listed=listed)
         nodes.terminate("n1")
         nodes.lose(*nodes.names[1:listed])
-        nodes.found("n2", "n3", value=b"new")
+        nodes.found_second_cluster(b"new")
         if old:
             nodes.kill("n2", "n3")
             nodes.old.clear()
@@ -279,7 +318,7 @@ def test_two_clusters_report_each_other_and_keep_their_data(tmp_path: Path, list
 
         for name in ("n1", "n2"):
             advice = nodes.cli(name)("status").err
-            assert advice.count("Two clusters have formed") == 1
+            assert advice.count(f"Two clusters have formed: {name} ") == 1
             assert "--join" in advice
             assert "Start it" not in advice
         assert until_ok(lambda: nodes.get("n1", consistency="eventual")).body == b"old"

@@ -76,7 +76,8 @@ def test_a_cluster_forms_when_its_names_appear_late_and_resolve_slowly(named: Na
     assert named.terminate("n3") == 0
 
     (tmp_path / "records").touch()
-    named.wait_ready("n1", "n2")
+    named.spawn("n3")
+    named.wait_ready()
 
 
 def test_a_node_waits_until_its_certificate_is_valid(tmp_path: Path) -> None:

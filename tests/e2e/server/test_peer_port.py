@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hmac
 import os
+import shutil
 import socket
 import sys
 import time
@@ -318,15 +319,14 @@ def test_garbage_after_the_handshake_closes_the_connection(
 def test_node_with_another_secret_or_replica_count_cannot_join(tmp_path: Path, flags: list[str], reason: str) -> None:
     (tmp_path / "secret").write_bytes(SECRET)
     (tmp_path / "other-secret").write_bytes(b"not what the others know")
-    cluster = ClusterHarness(
-        tmp_path,
-        flags=["--cluster-secret-file", str(tmp_path / "secret")],
-        node_flags={"n3": [flag.format(directory=tmp_path) for flag in flags]},
-    )
+    cluster = ClusterHarness(tmp_path, flags=["--cluster-secret-file", str(tmp_path / "secret")])
     try:
-        for name in cluster.names:
-            cluster.spawn(name)
-        cluster.wait_ready("n1", "n2")
+        cluster.start()
+        cluster.kill("n3")
+        shutil.rmtree(cluster.data("n3"))
+        cluster.node_flags["n3"] = [flag.format(directory=tmp_path) for flag in flags]
+        cluster.spawn("n3")
+        wait_until(lambda: "no response yet" not in str(cluster.unready_reason("n3")), "n3 to respond")
         client = Client(cluster.http_address("n1"))
         for name in cluster.names:
             wait_until(lambda name=name: reason in cluster.log(name), f"{name} to log the reason")

@@ -3,7 +3,8 @@
 The nodes run the product's FoundingCheck, StartupCheck and RememberedPeers. They exchange claims and heartbeats in a
 random order, restart, fall silent and take writes. An old member may answer questions and still reject heartbeats, as
 it does behind a stale DNS cache. Each node carries its origin, which the product cannot see: the founding that its
-data goes back to.
+data goes back to. In some scenarios the new nodes run release 0.6.0 until they have founded a second cluster, which
+the rules must then keep apart from the first.
 """
 
 from __future__ import annotations
@@ -39,6 +40,10 @@ class Scenario:
     """The probability per step that an old member falls silent or comes back. It may then be silent from the start."""
     has_grown: bool = False
     """True if the first node has founded the existing cluster alone."""
+    is_split: bool = False
+    """True if the new nodes do not wait for silent members, as in release 0.6.0."""
+    absent: tuple[int, ...] = ()
+    """The listed nodes that never start."""
 
 
 def topology_of(nodes: int) -> Topology:
@@ -56,6 +61,7 @@ class ModelNode:
         self.has_data = False
         self.is_silent = False
         self.was_told = False
+        self.skips_silent = False
         self.commits = 0
         self.boot = 0
         self.peers = RememberedPeers(None)
@@ -64,7 +70,8 @@ class ModelNode:
 
     def start(self, loss: str = "") -> None:
         self.boot += 1
-        self.check = FoundingCheck(self.stored_informants())
+        self.check = FoundingCheck(self.check.pack())
+        self.silent: set[str] = set()
         self.startup = StartupCheck(
             self.node_id,
             lambda: self.topology,
@@ -75,9 +82,6 @@ class ModelNode:
         self.startup.hold_reason = lambda: "held" if self.is_held() else None
         if loss:
             self.startup.mark_lost(loss)
-
-    def stored_informants(self) -> bytes:
-        return self.check.pack()
 
     @property
     def listed(self) -> set[str]:
@@ -95,7 +99,10 @@ class ModelNode:
         return is_first and self.must_wait()
 
     def must_wait(self) -> bool:
-        return not self.check.has_asked or bool(self.check.awaited(self.startup.replied_names))
+        return bool(self.awaited().keys() - (self.silent if self.skips_silent and not self.was_told else set()))
+
+    def awaited(self) -> dict[str, str]:
+        return self.check.awaited(self.topology.cluster_id, self.listed, self.startup.replied_names)
 
     def claim(self) -> ClusterClaim:
         is_lost = self.flags == HealthFlag.RECOVERING
@@ -130,38 +137,30 @@ class ModelNode:
 
     def settle(self) -> None:
         if self.claim().is_founded:
-            self.check.informants.clear()
+            self.check.other_cluster.clear()
         if self.startup.evaluate() is StateIntegrity.LOST:
             self.peers.clear()
 
 
-class AsksNobody(ModelNode):
-    """A mutant that founds a cluster before the other members have had the time to answer."""
+class SkipsSilentMembers(ModelNode):
+    """A mutant that founds a cluster without the members that have not answered."""
 
     def must_wait(self) -> bool:
-        return bool(self.check.awaited(self.startup.replied_names))
+        return bool(self.awaited().keys() - self.silent)
 
 
 class IgnoresItsOwnCluster(ModelNode):
-    """A mutant that waits only for an informant with another cluster id."""
+    """A mutant for which any answer is enough, even one that claims the cluster of its own settings."""
 
     def must_wait(self) -> bool:
-        return not self.check.has_asked
+        return any(not isinstance(self.check.answers.get(name), ClusterClaim) for name in self.listed)
 
 
-class IgnoresAnotherCluster(ModelNode):
-    """A mutant that ignores a claim with another cluster id."""
+class WaitsBesideVerifiedPeer(ModelNode):
+    """A mutant that waits for every member even after the cluster was founded."""
 
-    def hear(self, name: str, claim: ClusterClaim) -> None:
-        if claim.cluster_id == self.topology.cluster_id:
-            super().hear(name, claim)
-
-
-class ForgetsAtRestart(ModelNode):
-    """A mutant that keeps its informants only in memory."""
-
-    def stored_informants(self) -> bytes:
-        return b""
+    def is_held(self) -> bool:
+        return bool(self.check.other_cluster) or (self.startup.is_new and self.must_wait())
 
 
 class ConfirmsWhileItWaits(ModelNode):
@@ -240,6 +239,8 @@ class FoundingModel:
             node.startup.integrity = StateIntegrity.INTACT
         self.old = [node for node in old_nodes if node.node_id not in scenario.new]
         self.new = [node_type(node_id, topology_of(scenario.listed), next(directories)) for node_id in scenario.new]
+        for node in self.new:
+            node.skips_silent = scenario.is_split
         self.nodes = [*self.old, *self.new]
         self.is_dns_stale = self.random.random() < 0.5
 
@@ -255,6 +256,16 @@ class FoundingModel:
             for node, peer in permutations(self.nodes, 2):
                 self._send_heartbeat(node, peer)
         self._check_end()
+
+    def crash_while_founding(self) -> None:
+        """Crash all nodes as soon as one has founded the cluster, and restart all but one of the others."""
+        while not any(node.origin for node in self.nodes):
+            self._step()
+        self.new.remove(next(node for node in self.new if not node.origin))
+        self.nodes = self.new
+        for node in self.nodes:
+            node.start()
+        self.run()
 
     def replace_all_but_one(self) -> None:
         """Let the old members recover one after another while the last is down, and then bring that one back."""
@@ -302,10 +313,12 @@ class FoundingModel:
             self._settle(listener)
 
     def _ask_members(self, node: ModelNode) -> None:
-        for peer in self.nodes:
-            if peer.name in node.listed and not peer.is_silent:
-                self._exchange_claims(node, peer)
-        node.check.has_asked = True
+        answering = {peer.name: peer for peer in self.nodes if peer.name in node.listed and not peer.is_silent}
+        for name, peer in answering.items():
+            node.check.answers[name] = peer.claim()
+            self._exchange_claims(node, peer)
+        node.silent = node.listed - answering.keys()
+        node.check.answers |= dict.fromkeys(node.silent, "it is silent")
         node.give_way(node.claim())
         self._settle(node)
 
@@ -349,13 +362,14 @@ class FoundingModel:
             is_founder = not any(each.origin == NEW for each in self.new)
             assert not (is_founder and node.was_told), "a node has founded a cluster although it knew of one"
             is_alone = len(node.topology.members) == 1
-            assert is_alone or self.scenario.silence or not self.old, "a cluster was founded beside a running member"
+            assert is_alone or self.scenario.is_split or not self.old, "a second cluster was founded"
+            assert not self.scenario.absent, "a cluster was founded without a listed member"
             node.origin, node.commits = NEW, 1
 
     def _check_end(self) -> None:
         serving = [node for node in self.new if not node.flags]
         if not self.old:
-            assert len(serving) == len(self.new), "a new cluster did not start"
+            assert self.scenario.absent or len(serving) == len(self.new), "a new cluster did not start"
         elif any(node.has_data for node in self.new):
             sides = [[node for node in side if node.check.separate_nodes(node.claim())] for side in (self.old, serving)]
             assert all(sides), "one of two clusters does not report the other"
@@ -375,12 +389,16 @@ class FoundingModel:
 
 SCENARIOS = {
     "a new cluster": Scenario(0, (0, 1, 2), 3),
-    "two of three start": Scenario(0, (0, 2), 3),
+    "two of three start": Scenario(0, (0, 2), 3, absent=(1,)),
+    "a new cluster of five": Scenario(0, (0, 1, 2, 3, 4), 5),
     "from one to three": Scenario(1, (1, 2), 3),
     "from one to three, with silence": Scenario(1, (1, 2), 3, silence=0.05),
     "from three to seven, with silence": Scenario(3, (3, 4, 5, 6), 7, silence=0.05),
     "two of three are lost": Scenario(3, (1, 2), 3),
     "two of three are lost, with silence": Scenario(3, (1, 2), 3, silence=0.05),
     "three of five are lost, with silence": Scenario(5, (0, 2, 4), 5, silence=0.05),
+    "0.6.0 has split one node from two": Scenario(1, (1, 2), 3, silence=0.05, is_split=True),
+    "0.6.0 has split three nodes": Scenario(3, (1, 2), 3, silence=0.05, is_split=True),
+    "0.6.0 has split five nodes": Scenario(5, (0, 2, 4), 5, silence=0.05, is_split=True),
     "the first node is lost": Scenario(3, (0,), 1, silence=0.05, has_grown=True),
 }

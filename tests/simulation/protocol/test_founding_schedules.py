@@ -33,21 +33,32 @@ def test_schedules_keep_one_cluster_or_keep_two_apart(scenario: str, seeds: rang
 @pytest.mark.parametrize(
     ("mutant", "scenario", "broken_rule"),
     [
-        (founding_model.AsksNobody, "from one to three", "founded beside a running member"),
+        (founding_model.SkipsSilentMembers, "two of three start", "founded without a listed member"),
+        (founding_model.SkipsSilentMembers, "two of three are lost, with silence", "a second cluster was founded"),
         (founding_model.IgnoresItsOwnCluster, "two of three are lost", "knows of a cluster"),
-        (founding_model.IgnoresAnotherCluster, "from one to three", "knows of a cluster"),
-        (founding_model.ForgetsAtRestart, "from one to three, with silence", "knows of a cluster"),
         (founding_model.ConfirmsWhileItWaits, "two of three are lost, with silence", "knows of a cluster"),
         (founding_model.ConfirmsNobodyWhileItWaits, "two of three are lost", "does not recover"),
-        (founding_model.TrustsTheClusterId, "two of three are lost, with silence", "exchanged data"),
-        (founding_model.AcceptsEveryNewNode, "two of three are lost, with silence", "recover from two clusters"),
-        (founding_model.KnowsOnlyItself, "two of three are lost, with silence", "exchanged data"),
+        (founding_model.TrustsTheClusterId, "0.6.0 has split three nodes", "exchanged data"),
+        (founding_model.AcceptsEveryNewNode, "0.6.0 has split three nodes", "recover from two clusters"),
+        (founding_model.KnowsOnlyItself, "0.6.0 has split three nodes", "exchanged data"),
         (founding_model.NeverGivesWay, "the first node is lost", "an empty cluster serves"),
         (founding_model.GivesWayWithData, "the first node is lost", "a node with data has stopped"),
     ],
 )
 def test_schedules_catch_founding_mutant(mutant: type[ModelNode], scenario: str, broken_rule: str) -> None:
     assert any(broken_rule in violation(seed, scenario, mutant) for seed in range(MUTANT_SEEDS))
+
+
+@pytest.mark.parametrize("scenario", ["a new cluster", "a new cluster of five"])
+@with_seeds(10, 300)
+def test_majority_finishes_a_founding_that_a_crash_has_interrupted(scenario: str, seeds: range) -> None:
+    for seed in seeds:
+        FoundingModel(seed, SCENARIOS[scenario]).crash_while_founding()
+
+
+def test_mutant_that_always_waits_for_every_member_does_not_finish_an_interrupted_founding() -> None:
+    with pytest.raises(AssertionError, match="did not start"):
+        FoundingModel(0, SCENARIOS["a new cluster"], founding_model.WaitsBesideVerifiedPeer).crash_while_founding()
 
 
 def test_member_that_was_down_while_all_others_recovered_is_refused_only_by_a_mutant() -> None:
