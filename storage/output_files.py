@@ -17,6 +17,7 @@ from itertools import islice
 from pathlib import Path
 from typing import IO, Any
 
+from kvstore.storage.file_modes import PRIVATE_FILE, keep_permissions, private_opener
 from kvstore.storage.fsync import sync_directory
 
 SINGLE_SYNCS_MAX = 200
@@ -38,12 +39,13 @@ class NotSynced(OSError):
 def replacing(path: Path, mode: int | None = None) -> Iterator[IO[bytes]]:
     """Yield a temporary file that replaces `path` once it is complete and on disk.
 
-    Without `mode`, an existing file keeps its permissions. After any error but NotSynced, the file is unchanged.
+    Without `mode`, an existing file keeps its permissions, and a new one is private. After any error but NotSynced,
+    the file is unchanged.
     """
     path = path.resolve()  # This preserves a symbolic link.
-    if mode is None and path.exists():
-        mode = stat.S_IMODE(path.stat().st_mode)
-    with _temporary_file(path, mode) as file:
+    with temporary_file(path, mode or PRIVATE_FILE) as file:
+        if mode is None:
+            keep_permissions(path, file.fileno())
         yield file
         sync_content(file)
         file.close()  # Windows cannot rename an open file.
@@ -67,7 +69,7 @@ def replace_together(*files: tuple[Path, bytes, int]) -> None:
     with ExitStack() as stack:
         temporaries = {}
         for path, content, mode in files:
-            with stack.enter_context(_temporary_file(path, mode)) as file:
+            with stack.enter_context(temporary_file(path, mode)) as file:
                 file.write(content)
                 sync_content(file)
             temporaries[path] = Path(file.name)
@@ -77,16 +79,16 @@ def replace_together(*files: tuple[Path, bytes, int]) -> None:
         sync_name(path)
 
 
-def write_in_place(path: Path, content: bytes) -> None:
-    """Write to a path that may also be a pipe or a device."""
-    with path.open("wb") as file:
+def write_in_place(path: Path, content: bytes, *, is_private: bool = True) -> None:
+    """Write to a path that may also be a pipe or a device. An existing file keeps its permissions."""
+    with open(path, "wb", opener=private_opener if is_private else None) as file:
         file.write(content)
         sync_file(file, path)
 
 
 def create_private(path: Path) -> IO[bytes]:
     """Open a new file that only its owner can read. The caller must sync it."""
-    return open(path, "xb", opener=lambda name, flags: os.open(name, flags, 0o600))
+    return open(path, "xb", opener=private_opener)
 
 
 def sync_file(file: IO[Any], path: Path) -> None:
@@ -146,12 +148,14 @@ def _temporary_prefix(path: Path) -> str:
 
 
 @contextmanager
-def _temporary_file(beside: Path, mode: int | None) -> Iterator[IO[bytes]]:
+def temporary_file(beside: Path, mode: int) -> Iterator[IO[bytes]]:
+    """Yield a new file in the directory of `beside`, and remove it afterwards unless it was renamed."""
     path = beside.with_name(_temporary_prefix(beside) + os.urandom(8).hex())
     try:
-        with path.open("xb") if mode is None else create_private(path) as file:
-            if mode is not None:
-                path.chmod(mode)
+        with create_private(path) as file:
+            if stat.S_IMODE(path.stat().st_mode) != mode:
+                with suppress(PermissionError), _if_supported():  # Some file systems, such as FAT, have fixed modes.
+                    path.chmod(mode)
             yield file
     finally:
         path.unlink(missing_ok=True)

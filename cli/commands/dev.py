@@ -31,6 +31,7 @@ from kvstore.cli.common.signals import install_signal_handlers, run
 from kvstore.cli.common.terminal.output import note
 from kvstore.cluster.runtime.workers import for_each_concurrently
 from kvstore.server.config.settings import SETTINGS
+from kvstore.storage.file_modes import make_private_directory
 from kvstore.storage.output_files import replacing
 from kvstore.tools.local.cluster import (
     HOST,
@@ -149,7 +150,7 @@ def dev_command(
     layout = resolve_layout(data_dir, layout_options, new_cluster)
     refuse_busy_ports(layout, "stop that process, or choose other ports with --base-port and another --data directory")
     try:
-        data_dir.mkdir(parents=True, exist_ok=True)
+        make_private_directory(data_dir)
         # If an earlier `kvstore dev` was killed, its file lists processes that no longer exist.
         (data_dir / CLUSTER_FILE).unlink(missing_ok=True)
         write_json(data_dir / "dev.json", saved_form(layout))

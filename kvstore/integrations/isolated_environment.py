@@ -27,7 +27,7 @@ class IsolatedEnvironment:
         # Commands that only read require the file. An empty one avoids importing the client, which would load `ssl`
         # before a conftest.py can apply gevent's patches.
         path = self._directory / "store.db"
-        path.touch()
+        path.touch(0o600)
         self._address = f"file:{path}"
         self._temporary_addresses = {self._address}
         self._user_variables: dict[str, str] | None = None

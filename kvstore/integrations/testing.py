@@ -18,6 +18,7 @@ from kvstore.client.async_client import AsyncClient
 from kvstore.client.stores import store_for_address
 from kvstore.client.sync.background_loop import BackgroundLoop
 from kvstore.client.sync.client import Client
+from kvstore.storage.file_modes import make_private_directory
 from kvstore.tools.local.cluster import CLAIM_PORT_OFFSET, ClusterFailed, LocalCluster, free_layout, plain_environment
 
 NODES_MAX = 10
@@ -39,7 +40,7 @@ class TemporaryStore:
         self._cleanup = ExitStack()
 
     def __enter__(self) -> Self:
-        self.directory.mkdir(parents=True, exist_ok=True)
+        make_private_directory(self.directory)
         with ExitStack() as cleanup:
             self.address = self._create(cleanup)
             self.client = cleanup.enter_context(Client(store_for_address(self.address)))

@@ -26,7 +26,7 @@ from kvstore.storage.filesystem_check import network_file_system_of
 from kvstore.storage.fsync import sync_parent_directories
 from kvstore.storage.io_errors import log_failed_read
 from kvstore.storage.record import Record
-from kvstore.storage.shared_file import errors, forks, schema
+from kvstore.storage.shared_file import errors, forks, permissions, schema
 from kvstore.storage.shared_file.direct import DirectReadDeclined, DirectReader
 from kvstore.storage.shared_file.errors import EntryCorrupt, FileBusy, FileFailed, FileReplaced, FileUnusable
 from kvstore.storage.shared_file.rows import file_checksum
@@ -202,6 +202,8 @@ class SharedFile:
                 "unreliable. Nothing was changed. Use a local disk, or run a cluster."
             )
         self._reject_foreign_file()
+        permissions.create_if_missing(self.path)
+        permissions.align_journal(self.path)
         connection = connect(self.path, check_same_thread=False, timeout=0)
         try:
             apply_settings(connection, schema.SETTINGS)

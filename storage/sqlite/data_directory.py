@@ -21,6 +21,7 @@ from struct import Struct
 from kvstore.storage.disk_faults import wait_for_disk
 from kvstore.storage.disk_usage import DiskUsage
 from kvstore.storage.engine import DataDirectoryLocked
+from kvstore.storage.file_modes import PRIVATE_DIRECTORY, PRIVATE_FILE, make_private_directory
 from kvstore.storage.fsync import sync_directory, sync_parent_directories
 from kvstore.storage.io_errors import optional_write
 from kvstore.storage.sqlite.log_inspection import log_bytes
@@ -65,9 +66,6 @@ The second count includes pages that exist only in the log. See https://sqlite.o
 _COPIED_PAGES_OFFSET = 96
 """The offset in that index of the number of log pages that checkpoints have copied into the database."""
 
-_PRIVATE_DIRECTORY = 0o700
-_PRIVATE_FILE = 0o600
-
 
 class DataDirectory:
     """A node's data directory on a local disk, which only one process may use at a time."""
@@ -87,7 +85,7 @@ class DataDirectory:
         import fcntl  # noqa: PLC0415 - Windows has no fcntl, and this module must be importable there
 
         _make_private(self.path)
-        lock = os.open(self.path / LOCK_NAME, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, _PRIVATE_FILE)
+        lock = os.open(self.path / LOCK_NAME, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, PRIVATE_FILE)
         try:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except OSError as error:
@@ -108,7 +106,7 @@ class DataDirectory:
 
         SQLite gives the write-ahead log the same permissions.
         """
-        os.close(os.open(self.database, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, _PRIVATE_FILE))
+        os.close(os.open(self.database, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, PRIVATE_FILE))
         sync_parent_directories(self.database)
 
     def watch_files(self) -> None:
@@ -133,7 +131,7 @@ class DataDirectory:
         return marker.read_text(errors="replace") if marker.exists() else None
 
     def write_marker(self, name: str, text: str) -> None:
-        descriptor = os.open(self.path / name, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, _PRIVATE_FILE)
+        descriptor = os.open(self.path / name, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, PRIVATE_FILE)
         try:
             os.write(descriptor, text.encode())
             wait_for_disk()
@@ -171,7 +169,7 @@ class DataDirectory:
         """Copy the write-ahead log to the name that `set_aside` would give it, and return that. Raises OSError."""
         path = self.path / f"{LOG_NAME}.damaged-{self._next_set_aside_number()}"
         try:
-            path.touch(_PRIVATE_FILE)
+            path.touch(PRIVATE_FILE)
             with self.log.open("rb") as log, path.open("wb") as copy:
                 shutil.copyfileobj(log, copy)
                 copy.flush()
@@ -296,7 +294,7 @@ def _make_private(path: Path) -> None:
     anyway.
     """
     if not path.exists():
-        path.mkdir(_PRIVATE_DIRECTORY, parents=True, exist_ok=True)
+        make_private_directory(path)
     elif not any(path.iterdir()):
         with contextlib.suppress(PermissionError):  # The directory may belong to another user.
-            path.chmod(_PRIVATE_DIRECTORY)
+            path.chmod(PRIVATE_DIRECTORY)

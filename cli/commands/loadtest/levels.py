@@ -44,7 +44,7 @@ async def run_levels(target: Target, *, seconds: float, users: int | None, repor
         _print_result(result)
     try:
         write_in_place(report_dir / "levels.json", msgspec.json.format(msgspec.json.encode(result)) + b"\n")
-        write_in_place(report_dir / "report.html", render_report(result).encode())
+        write_in_place(report_dir / "report.html", render_report(result).encode(), is_private=False)
     except OSError as error:
         code = ExitCode.VIOLATION if result.verdict == "violated" else ExitCode.UNEXPECTED
         raise CommandFailed(f"Cannot write the report in {report_dir}: {error.strerror}", code) from None

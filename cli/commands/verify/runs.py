@@ -29,6 +29,7 @@ from kvstore.cli.common.terminal.progress import ProgressDisplay
 from kvstore.client.stores import store_for_address
 from kvstore.errors import BadRequest, KvstoreError, NoNodeReachable, NotAllowed
 from kvstore.server.auth.permissions import Permission, PermissionGrant, PermissionSet
+from kvstore.storage.file_modes import PRIVATE_DIRECTORY, make_private_directory
 from kvstore.storage.output_files import sync_tree
 from kvstore.tools.local.cluster import ClusterFailed
 from kvstore.tools.verify.faults.fault import Fault
@@ -110,7 +111,8 @@ def _create_run_directory(data: Path | None, run_id: str) -> Path:
         if data is None:
             return Path(tempfile.mkdtemp(prefix="kvstore-verify-"))
         directory = data.absolute() / run_id
-        directory.mkdir(parents=True)
+        make_private_directory(directory.parent)
+        directory.mkdir(PRIVATE_DIRECTORY)
     except OSError as error:
         raise CommandFailed(f"Cannot create a directory for the history: {error}") from error
     return directory

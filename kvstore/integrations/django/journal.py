@@ -14,13 +14,14 @@ import zlib
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
-from functools import partial
+from pathlib import Path
 from typing import BinaryIO, Literal, NamedTuple
 
 import msgspec
 
 import kvstore
 from kvstore.process.unpatched import monotonic, unpatched
+from kvstore.storage.file_modes import PRIVATE_DIRECTORY, make_private_directory, private_opener
 
 if sys.platform == "win32":
     import msvcrt
@@ -32,8 +33,6 @@ SHARD_BYTES_MAX = 1 << 20
 LOCK_WAIT_S = 5.0
 """A lock is held for one write to a file, so only a paused process holds it this long."""
 LOCK_POLL_S = 0.001
-
-_open_private = partial(os.open, mode=0o600)
 
 
 class Record(NamedTuple):
@@ -144,7 +143,7 @@ class Journal:
     @contextmanager
     def _edit(self, shard: str) -> Iterator[BinaryIO]:
         try:
-            os.makedirs(self._root, 0o700, exist_ok=True)
+            make_private_directory(Path(self._root))
             if not self._is_private():
                 raise self._unavailable("another user can change the directory")
             lock, path = os.path.join(self._root, f"{shard}.lock"), os.path.join(self._directory, shard)
@@ -156,9 +155,9 @@ class Journal:
     def _create(self, path: str, flags: int) -> int:
         while True:  # The writer of another shard removes the directory if it is empty.
             with suppress(FileNotFoundError):
-                return _open_private(path, flags | os.O_CREAT)
+                return private_opener(path, flags | os.O_CREAT)
             with suppress(FileExistsError):
-                os.mkdir(self._directory, 0o700)
+                os.mkdir(self._directory, PRIVATE_DIRECTORY)
 
     def _is_private(self) -> bool:
         try:
@@ -204,7 +203,7 @@ def _find(data: bytes, key: str) -> Iterator[Record]:
 @contextmanager
 def _locked(path: str) -> Iterator[None]:
     deadline_s = monotonic() + LOCK_WAIT_S
-    with open(path, "ab", opener=_open_private) as file:
+    with open(path, "ab", opener=private_opener) as file:
         while True:
             try:
                 _set_lock(file.fileno(), is_locked=True)

@@ -31,6 +31,7 @@ from kvstore.api.settings.platforms import IS_POSIX
 from kvstore.cluster.model.keys import AFTER_INTERNAL_KEYS
 from kvstore.cluster.model.locks import state
 from kvstore.cluster.model.snapshot_entries import RESTORE_KEY, RestoreMarker, SnapshotEntry
+from kvstore.storage.file_modes import keep_permissions
 from kvstore.storage.output_files import sync_content, sync_name
 from kvstore.tools.backup import file_locks
 from kvstore.tools.backup.encryption import KEY_CHECK_BYTES, SALT_BYTES, EncryptionKey, FrameCipher
@@ -179,7 +180,7 @@ def _create_partial_file(path: Path) -> tuple[int, str]:
 
 
 class BackupWriter:
-    """A context manager that writes one backup file, which only its owner can read.
+    """A context manager that writes one backup file. It is private, or has the permissions of the file it replaces.
 
     The data goes to a temporary file, and only finish() renames it to the final path. Any method can raise OSError.
     """
@@ -242,6 +243,7 @@ class BackupWriter:
         self._write(self._entries)
         self.trailer.omitted += self._filter.omitted
         self._write(self.trailer)
+        keep_permissions(self._path, self._file.fileno())
         sync_content(self._file)
         if not IS_POSIX:  # Windows cannot rename an open file. Elsewhere the file stays open to keep its lock.
             self._file.close()

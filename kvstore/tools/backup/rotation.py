@@ -14,6 +14,7 @@ from pathlib import Path
 
 from kvstore.api.failures.error_mapping import rfc3339
 from kvstore.api.settings.platforms import IS_POSIX
+from kvstore.storage.file_modes import make_private_directory
 from kvstore.tools.backup import file_locks
 from kvstore.tools.backup.chain import LENGTH_MAX, find_backups, load_chain
 from kvstore.tools.backup.encryption import EncryptionKey
@@ -34,7 +35,7 @@ def lock_directory(directory: Path) -> Iterator[None]:
 
     Such files remain when a backup process is killed. Raises OSError if the directory cannot be created or opened.
     """
-    directory.mkdir(0o700, parents=True, exist_ok=True)
+    make_private_directory(directory)
     if not IS_POSIX:  # Windows cannot lock a directory, so an unfinished file may belong to a running backup
         yield
         return

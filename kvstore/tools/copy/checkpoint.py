@@ -20,6 +20,7 @@ from pathlib import Path
 from tempfile import TemporaryFile
 from typing import IO
 
+from kvstore.storage.file_modes import make_private_directory, private_opener
 from kvstore.storage.output_files import sync_file, sync_name
 from kvstore.tools.copy.pairs import KeyState
 from kvstore.tools.errors import ToolFailed
@@ -48,8 +49,10 @@ class CopyCheckpoint:
         """
         self._path = state_file("copies", names) if names else None
         if self._path:
-            self._path.parent.mkdir(0o700, parents=True, exist_ok=True)
-        self._file: IO[bytes] = self._path.open("a+b") if self._path else TemporaryFile("a+b")  # noqa: SIM115
+            make_private_directory(self._path.parent)
+        self._file: IO[bytes] = (
+            open(self._path, "a+b", opener=private_opener) if self._path else TemporaryFile("a+b")  # noqa: SIM115
+        )
         self._hashes: defaultdict[bytes, bytearray] = defaultdict(bytearray)
         """The hashes of the copied keys and values, grouped by their first two bytes.
 

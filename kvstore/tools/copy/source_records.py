@@ -17,6 +17,7 @@ from msgspec.structs import replace
 
 from kvstore.api.bodies.copy_state import decode_records, with_record
 from kvstore.errors import DiskFull
+from kvstore.storage.file_modes import make_private_directory
 from kvstore.storage.output_files import replacing
 from kvstore.tools.copy.checkpoint import UnknownCheckpointVersion, state_file
 from kvstore.tools.copy.endpoint import PROBE_REJECTIONS, REJECTIONS, StoreEndpoint
@@ -127,7 +128,7 @@ class SourceRecords:
     def _save_locally(self, copy_id: str, text: str) -> None:
         path = self._path
         try:
-            path.parent.mkdir(0o700, parents=True, exist_ok=True)
+            make_private_directory(path.parent)
             with replacing(path) as file:
                 file.write(with_record(copy_id, text, path.read_bytes() if path.exists() else None))
         except OSError as error:

@@ -20,6 +20,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from kvstore.cluster.runtime.workers import in_daemon_thread
+from kvstore.storage.file_modes import PRIVATE_DIRECTORY, private_opener
 from kvstore.tools.local.readiness import PROBE_TIMEOUT_S, LocalNodeAccess, http_get, parse_readiness
 
 LOG_BYTES_MAX = 16 << 20
@@ -61,10 +62,10 @@ class NodeProcess:
 
     async def start(self) -> None:
         """Start the process. Raise OSError if that fails, or if the parent of the node's directory does not exist."""
-        self.plan.directory.mkdir(exist_ok=True)
+        self.plan.directory.mkdir(PRIVATE_DIRECTORY, exist_ok=True)
         if self._log.exists() and self._log.stat().st_size > LOG_BYTES_MAX:
             self._log.replace(self._log.with_name("node.log.1"))
-        with self._log.open("ab") as log:
+        with open(self._log, "ab", opener=private_opener) as log:  # noqa: ASYNC230 - opening a local file is quick
             self._log_begins_at = log.tell()
             self._process = subprocess.Popen(  # noqa: ASYNC220 - asyncio makes the same call on the event loop
                 self.plan.command,

@@ -25,6 +25,7 @@ from functools import cached_property
 from pathlib import Path
 from threading import RLock
 
+from kvstore.storage.file_modes import PRIVATE_DIRECTORY, PRIVATE_FILE, keep_permissions, make_private_directory
 from kvstore.storage.output_files import sync_content, sync_tree
 from kvstore.tools.errors import ToolFailed
 from kvstore.tools.transfer.export_format import (
@@ -89,7 +90,7 @@ class TargetDirectory:
     def __enter__(self) -> TargetDirectory:
         """Create, lock and scan the directory. Raises ToolFailed if it is not writable or is already locked."""
         try:
-            self.path.mkdir(parents=True, exist_ok=True)
+            make_private_directory(self.path)
             self._root_fd = os.open(self.path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
             fcntl.flock(self._root_fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError as error:
@@ -209,7 +210,7 @@ class TargetDirectory:
             if path not in self._directories:
                 self._require_name_preserved(name)
                 # This fails on purpose if the name is taken by a file, or by a directory with another spelling.
-                os.mkdir(name, dir_fd=parent_fd)
+                os.mkdir(name, PRIVATE_DIRECTORY, dir_fd=parent_fd)
                 self._directories.add(path)
 
     def _write_file(self, directory_fd: int, name: str, value: bytes, record: ManifestRecord, is_new: bool) -> None:
@@ -219,7 +220,7 @@ class TargetDirectory:
         """
         if is_new:
             self._require_name_preserved(name)
-        with self._temporary_file(record.file, value) as (metadata_fd, temporary_name), self._lock:
+        with self._temporary_file(record.file, value, is_new) as (metadata_fd, temporary_name), self._lock:
             if is_new and _name_exists(directory_fd, name):
                 raise FileExistsError(
                     errno.EEXIST, "the file system treats this file name as the name of another existing file"
@@ -228,7 +229,7 @@ class TargetDirectory:
             os.replace(temporary_name, name, src_dir_fd=metadata_fd, dst_dir_fd=directory_fd)
 
     @contextmanager
-    def _temporary_file(self, path: str, value: bytes) -> Iterator[tuple[int, str]]:
+    def _temporary_file(self, path: str, value: bytes, is_new: bool) -> Iterator[tuple[int, str]]:
         """Write a value to a temporary file in `.kvstore-export`.
 
         Yield that directory's descriptor and the file's name. The caller renames the file to `path`. If an exception
@@ -237,7 +238,9 @@ class TargetDirectory:
         name = TEMPORARY_PREFIX + hashlib.blake2b(path.encode(), digest_size=8).hexdigest()
         with self._open_directory([METADATA_DIRECTORY]) as metadata_fd:
             try:
-                with open(os.open(name, _CREATE_FLAGS, 0o666, dir_fd=metadata_fd), "wb") as file:
+                with open(os.open(name, _CREATE_FLAGS, PRIVATE_FILE, dir_fd=metadata_fd), "wb") as file:
+                    if not is_new:
+                        keep_permissions(path, file.fileno(), self._root_fd)
                     file.write(value)
                     if path == MANIFEST_PATH:  # If a power failure emptied the manifest, key names would be lost.
                         sync_content(file)
@@ -261,7 +264,7 @@ class TargetDirectory:
         """Create a probe file with the given name, and return whether the file system lists it with that spelling."""
         probe = TEMPORARY_PREFIX + name
         with self._lock, self._open_directory([METADATA_DIRECTORY]) as metadata_fd:
-            os.close(os.open(probe, _CREATE_FLAGS, 0o666, dir_fd=metadata_fd))
+            os.close(os.open(probe, _CREATE_FLAGS, PRIVATE_FILE, dir_fd=metadata_fd))
             try:
                 return probe in os.listdir(metadata_fd)
             finally:
@@ -285,7 +288,7 @@ class TargetDirectory:
             return True
 
     def _write_manifest(self, records: Iterable[ManifestRecord]) -> None:
-        with self._temporary_file(MANIFEST_PATH, encode_manifest(records)) as (metadata_fd, temporary_name):
+        with self._temporary_file(MANIFEST_PATH, encode_manifest(records), False) as (metadata_fd, temporary_name):
             os.replace(temporary_name, MANIFEST_NAME, src_dir_fd=metadata_fd, dst_dir_fd=metadata_fd)
 
     def _compact_manifest(self) -> None:

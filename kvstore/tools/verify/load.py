@@ -13,6 +13,7 @@ from kvstore.api.settings.addresses import backend_kind, without_user
 from kvstore.backends.cluster.nodes import Nodes
 from kvstore.client.async_client import AsyncClient
 from kvstore.errors import KvstoreError
+from kvstore.storage.file_modes import private_opener
 from kvstore.tools.verify.faults.schedule import KINDS, FaultSchedule
 from kvstore.tools.verify.history import History, OperationKind, Recorder
 from kvstore.tools.verify.plan import WORKLOADS, RunPlan
@@ -86,7 +87,7 @@ class LoadGenerator:
         self._clocks_jump = clocks_jump
         self._exit_stack = AsyncExitStack()
         self._background_tasks = AsyncExitStack()
-        history_file = self._exit_stack.enter_context(plan.history_path.open("wb"))
+        history_file = self._exit_stack.enter_context(open(plan.history_path, "wb", opener=private_opener))  # noqa: SIM115
         self.journal = RunJournal(Recorder(time.monotonic, history_file))
         addresses = list(nodes.values())
         self._members = MemberClients(

@@ -15,6 +15,7 @@ from pathlib import Path
 from kvstore.backends.credentials import NO_CREDENTIALS
 from kvstore.client.async_client import AsyncClient
 from kvstore.errors import KvstoreError
+from kvstore.storage.file_modes import PRIVATE_DIRECTORY
 from kvstore.tools.local.cluster import ClusterFailed
 from kvstore.tools.local.tokens import create_offline_token, write_root_token
 from kvstore.tools.verify.faults.cluster import FaultyCluster
@@ -72,7 +73,7 @@ async def run_local(plan: RunPlan, progress: RunProgress) -> RunResult:
     """
     began_s = time.monotonic()
     directory = plan.directory / "nodes"
-    directory.mkdir()
+    directory.mkdir(PRIVATE_DIRECTORY)
     disk, skip_message = await _mount_small_disk(directory, plan) if DiskFullFault.name in plan.faults else (None, "")
     if skip_message:
         progress.print_line(skip_message)

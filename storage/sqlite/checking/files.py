@@ -11,6 +11,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from kvstore.storage.engine import DataDirectoryLocked, DataDirectoryUnusable
+from kvstore.storage.file_modes import PRIVATE_FILE
 from kvstore.storage.sqlite import schema
 from kvstore.storage.sqlite.checking.findings import CorruptionFinding, StoragePart
 from kvstore.storage.sqlite.data_directory import (
@@ -146,6 +147,7 @@ def _copy_database(directory: Path, stack: ExitStack) -> Path:
     try:
         scratch = Path(stack.enter_context(TemporaryDirectory(prefix="kvstore-check-")))
         for name in (DATABASE_NAME, LOG_NAME):
+            (scratch / name).touch(PRIVATE_FILE)
             shutil.copyfile(directory / name, scratch / name)
     except OSError as error:
         raise DataDirectoryUnusable(
