@@ -65,6 +65,11 @@ def sign_in(page: Page, token: str = ROOT_TOKEN) -> None:
     page.keyboard.press("Enter")
 
 
+def sign_out(page: Page) -> None:
+    click(page, "Sign out")
+    expect(page.get_by_role("heading", name="Sign in")).to_be_visible()
+
+
 def card(page: Page, title: str) -> Locator:
     return page.locator("section").filter(has=page.get_by_role("heading", name=title))
 

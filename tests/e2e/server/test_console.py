@@ -28,6 +28,7 @@ from tests.support.console import (
     launch_browser,
     open_console,
     sign_in,
+    sign_out,
 )
 from tests.support.cut_off_site import FAULTS, cut_off_n1, sites_with_offline_token
 from tests.support.faulty_links import ProxiedCluster
@@ -374,7 +375,7 @@ def test_history_is_paginated_and_explains_what_is_not_possible(page: Page, clus
     expect(page.get_by_text("Your token does not cover this page")).to_be_visible()
 
     keep_history(cluster, "paged/", value_bytes_max=1)
-    click(page, "Sign out")
+    sign_out(page)
     page.goto("/ui#history?key=paged/a")
     sign_in(page)
     restore(page, 1)
@@ -424,8 +425,9 @@ def test_only_administrators_see_requests_and_rejections_by_token(page: Page, cl
     follow(page, "Requests")
     expect(page.get_by_role("heading", name="Now")).to_be_visible()
     expect(page.get_by_role("heading", name="By token")).to_be_hidden()
-    click(page, "Sign out")
+    sign_out(page)
     sign_in(page)
+    follow(page, "Requests")
     cells = page.get_by_role("row").filter(has_text="noisy").locator("td")
     expect(cells).to_have_text(["noisy", "2/s", re.compile(r"^[1-9]"), re.compile(r"^[1-9]")])
 

@@ -10,7 +10,17 @@ import pytest
 from playwright.sync_api import Page, Route, expect
 
 from tests.support.cluster_harness import ClusterHarness
-from tests.support.console import MARKUP, assert_fits_window, call_as_root, card, click, create_token, follow, sign_in
+from tests.support.console import (
+    MARKUP,
+    assert_fits_window,
+    call_as_root,
+    card,
+    click,
+    create_token,
+    follow,
+    sign_in,
+    sign_out,
+)
 from tests.support.relay import Relay, http_error
 from tests.support.tokens import ROOT_TOKEN
 
@@ -96,8 +106,8 @@ def test_breaking_needs_the_admin_permission_and_no_other(page: Page, cluster: C
     open_locks(page, create_token(cluster, "viewer", "lock", "admin:app"))
     expect(page.locator("tr", has_text="apple")).to_be_visible()
     expect(page.get_by_role("button", name="Break")).to_have_accessible_name("Break app/job, held by worker")
-    click(page, "Sign out")
-    sign_in(page, create_token(cluster, "only-admin", "admin:app"))
+    sign_out(page)
+    open_locks(page, create_token(cluster, "only-admin", "admin:app"))
     page.get_by_label("Lock to break").fill("app/job")
     page.keyboard.press("Enter")
     break_lock(page, "app/job", "worker")

@@ -21,6 +21,7 @@ from tests.support.console import (
     follow,
     open_console,
     sign_in,
+    sign_out,
 )
 from tests.support.relay import CUT, Relay, http_error
 from tests.support.tokens import ROOT_TOKEN, call_with_token
@@ -130,7 +131,7 @@ def test_own_token_is_rotated_without_losing_the_secret_and_revoked_after_a_warn
     secret = shown_secret(page)
     click(page, "Done")
     assert_gone(page, secret)
-    sign_in(page, secret)
+    open_tokens(page, secret)
     click(page, f"Revoke {name}")
     expect(page.get_by_role("alertdialog")).to_contain_text("You are signed in with this token")
     click(page, "Revoke token")
@@ -228,7 +229,8 @@ def test_page_offers_only_what_the_token_allows(page: Page, cluster: ClusterHarn
     click(page, "New token")
     expect(page.locator("dialog label")).to_have_text(["Name", "Permissions", "Lifetime", "Rate limit"])
     click(page, "Cancel")
-    click(page, "Sign out")
+    sign_out(page)
+    page.goto("/ui#tokens")
     sign_in(page, reader)
     expect(page.get_by_text("Your token does not cover this page")).to_be_visible()
     expect(page.get_by_role("link", name="Tokens")).to_be_hidden()

@@ -11,7 +11,7 @@ const TEXT_TYPE = "text/plain; charset=utf-8";
 /** The API accepts no more than this in one request, whatever the node's limit for one value is. */
 const FILE_BYTES_MAX = 16 << 20;
 
-/** The forms with unsaved changes, by URL fragment. They survive a visit to another page and a new sign-in. */
+/** The forms with unsaved changes, by URL fragment. They survive a visit to another page. */
 export const drafts = new Map();
 addEventListener("beforeunload", (event) => drafts.size && event.preventDefault());
 

@@ -52,6 +52,10 @@ const connectionInfo = document.getElementById("where");
 const signOut = document.getElementById("sign-out");
 const pause = document.getElementById("paused").closest("label");
 let caller = null;
+/** True once this document may hold something of a user, if only the address at which that user reloaded it. */
+let hasUser = token.get() !== null;
+/** The key in the session storage that tells the next document to report a rejected token. */
+const REJECTED = "kvstore-rejected";
 
 /** Replace the page's content. Focus moves to the title, or stays on the same form control after a search. */
 function show(title, ...content) {
@@ -76,7 +80,7 @@ function showPage() {
   show(title, isOffered?.(caller, parameters) === false ? notOffered() : draw(parameters, caller));
 }
 
-/** Answer a bookmark, a typed key, or the address that an earlier user of this tab has left. */
+/** Answer a bookmark or a typed key that the token does not cover. */
 function notOffered() {
   const grants = caller.allow.map((grant, index) => [index > 0 && ", ", code(grant.replace(/^(\w+):$/, "$1"))]);
   return [
@@ -85,11 +89,26 @@ function notOffered() {
   ];
 }
 
-function askForToken() {
-  const wasRejected = token.get() !== null;
-  token.forget();
+/** Load a new document without the URL fragment. No draft, pending response or other state outlives the old one. */
+function discardDocument() {
+  removeEventListener("unauthenticated", onUnauthenticated);
   caller = null;
-  connectionInfo.textContent = "";
+  drafts.clear(); // Otherwise the browser would offer to stay on the page.
+  closeDialogs();
+  main.remove();
+  location.replace(location.pathname);
+}
+
+function onUnauthenticated() {
+  if (token.get() !== null) sessionStorage.setItem(REJECTED, "true");
+  token.forget();
+  if (hasUser) discardDocument();
+  else askForToken();
+}
+
+function askForToken() {
+  const wasRejected = sessionStorage.getItem(REJECTED) !== null;
+  sessionStorage.removeItem(REJECTED);
   for (const tab of tabs) tab.hidden = true;
   const secret = input({ type: "password", required: true, autocomplete: "off", pattern: "[ -~]+" });
   const signIn = () => {
@@ -111,6 +130,7 @@ async function start() {
     const identity = await get("/v1/whoami");
     const cluster = await get("/v1/cluster");
     caller = identity;
+    hasUser = true;
     for (const tab of tabs) tab.hidden = PAGES[tab.hash.slice(1)].isOffered?.(caller) === false;
     const signedInAs = identity.name ? `, signed in as ${identity.name}` : "";
     connectionInfo.textContent = `cluster ${cluster.cluster_name}, node ${cluster.node}${signedInAs}`;
@@ -125,10 +145,15 @@ async function start() {
 }
 
 signOut.onclick = () => {
-  drafts.clear();
   token.forget();
-  askForToken();
+  discardDocument();
 };
-addEventListener("unauthenticated", askForToken);
+addEventListener("unauthenticated", onUnauthenticated);
+// The browser can keep a document that the user has left, and show it to the next user after Back.
+let tokenWhenLeft = null;
+addEventListener("pagehide", () => (tokenWhenLeft = token.get()));
+addEventListener("pageshow", ({ persisted }) => {
+  if (persisted && (!main.isConnected || token.get() !== tokenWhenLeft)) discardDocument();
+});
 addEventListener("hashchange", () => caller && showPage());
 start();
