@@ -30,6 +30,14 @@ def to_base64(text: str) -> str:
     return b64encode(text.encode("latin-1")).decode()
 
 
+def tenant_permissions(user: str, prefix: str) -> dict[str, str]:
+    """Return the permissions that the etcd guide gives to an application."""
+    records = [f"{kind}/{prefix}" for kind in ("note", "fences", "lock", "held", "vote")]
+    records += [f"user/{user}/", "deleted", "retired", "format", "copy-marks"]
+    writable = [prefix, *(f"__kvstore/{record}" for record in records)]
+    return dict.fromkeys(writable, "READWRITE") | {"__kvstore/copy-promotion": "READ"}
+
+
 class EtcdCluster:
     """An etcd cluster for use in a `with` block, with members numbered from 0."""
 

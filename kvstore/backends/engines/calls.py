@@ -6,7 +6,7 @@ import asyncio
 import random
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, TypeVar
 
 from kvstore import errors
@@ -16,6 +16,7 @@ from kvstore.backends.engines.layout import DELETED, PROMOTION
 from kvstore.backends.engines.layout_version import LayoutVersion
 from kvstore.backends.engines.promotion import PromotionCondition
 from kvstore.backends.engines.server_clock import wall_ms
+from kvstore.backends.engines.tenancy import Tenant, TenantCache
 from kvstore.backends.scheduling import timers
 from kvstore.backends.scheduling.pauses import RunningClock
 from kvstore.cluster.model.consistency import Level
@@ -62,6 +63,7 @@ class EngineCall:
     """Is called with the number of writes after each successful commit()."""
     clock: RunningClock | None = None
     """Measures the timeouts of a stream, which do not include the pauses of this process."""
+    tenant_cache: TenantCache = field(default_factory=TenantCache)
 
     def __post_init__(self) -> None:
         self.is_outcome_unknown = False
@@ -124,6 +126,10 @@ class EngineCall:
         found = await self.retry(self.engine.read, [key])
         return found.cells[0] if found.cells else None
 
+    async def tenant(self) -> Tenant:
+        """Return the user for which this call writes. Raise NotAllowed if its permissions do not keep users apart."""
+        return await self.tenant_cache.get(self.engine, self.retry)
+
     async def commit(
         self, expected: Mapping[bytes, int], writes: Sequence[Write], *, is_retry_safe: bool = True
     ) -> int | None:
@@ -134,6 +140,7 @@ class EngineCall:
         Set `is_retry_safe` only if two things hold: a later read can show whether the commit was applied, and at most
         one of several attempts can succeed. Without `is_retry_safe`, a lost response raises OutcomeUnknown.
         """
+        await self.tenant()
         await self.retry(self.engine.ready)
         if self.promotion is not None:
             expected = {**expected, **self.promotion.expected}

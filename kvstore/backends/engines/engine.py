@@ -279,6 +279,16 @@ class HasClusterId(Protocol):
     """The id of the store, which must be set once a read has returned."""
 
 
+class HasUsers(Protocol):
+    """An engine whose users can be limited to ranges of keys."""
+
+    async def permissions(self) -> tuple[str, Sequence[tuple[bytes, bytes]]] | None:
+        """Return the client's user name and the key ranges that it may read, or None if the client has no user.
+
+        Each range is its first key and its exclusive end. All keys lie below the byte 0xff.
+        """
+
+
 class ReportsPreviousValues(Protocol):
     """An engine that saves a watch from reading the previous values of changed keys."""
 
@@ -334,7 +344,15 @@ class ComparesRanges(Protocol):
 
 
 class FullEngine(
-    Engine, HasClock, HasClusterId, ReportsPreviousValues, SummarizesRanges, StreamsAllChanges, ComparesRanges, Protocol
+    Engine,
+    HasClock,
+    HasClusterId,
+    HasUsers,
+    ReportsPreviousValues,
+    SummarizesRanges,
+    StreamsAllChanges,
+    ComparesRanges,
+    Protocol,
 ):
     """An engine that has every optional member."""
 

@@ -110,6 +110,17 @@ class Etcd:
             return len(set(self._urls))
         return sum(not member.get("isLearner") for member in listed["members"])
 
+    async def permissions(self) -> tuple[str, Sequence[tuple[bytes, bytes]]] | None:
+        """Read the permissions of the user's roles, which etcd shows to every holder of a role."""
+        user, _ = self._user_and_password()
+        if not user:
+            return None
+        roles = (await self._call("auth/user/get", {"name": user})).get("roles", ()) if self._token else None
+        if roles is None or "root" in roles:  # Without a token, authentication is disabled.
+            return user, [gateway.ALL_KEYS]
+        found = [await self._call("auth/role/get", {"role": role}) for role in roles]
+        return user, [each for role in found for each in gateway.readable_ranges(role)]
+
     async def close(self) -> None:
         """Close the HTTP connections to all members."""
         await self._http.close()

@@ -58,7 +58,8 @@ _NOT_APPLIED_ERRORS: dict[str, tuple[type[errors.NotApplied], str]] = {
     "authentication is not enabled": (errors.Unsupported, "Remove the user name from the address."),
     "permission denied": (
         errors.NotAllowed,
-        "Grant the etcd user permission for the application's keys, and readwrite permission for __kvstore/.",
+        "Grant the etcd user permission for the application's keys, and for their records under __kvstore/, "
+        "which the etcd guide lists.",
     ),
     "CommonName of client": (errors.NotAllowed, "Use a client certificate without a common name."),
     "Not Found": (errors.Unsupported, "Use etcd 3.4 or later, and run it with --enable-grpc-gateway."),
@@ -67,6 +68,7 @@ _NOT_APPLIED_ERRORS: dict[str, tuple[type[errors.NotApplied], str]] = {
 
 Any other error leaves the outcome of the request unknown.
 """
+ALL_KEYS = b"", b"\xff"
 
 
 def decode_response(body: bytes | bytearray) -> Any:
@@ -98,6 +100,16 @@ def response_revision(response: Any) -> int:
 def decode_cell(kv: Any) -> Cell:
     """Convert a key-value pair from etcd's JSON to a Cell."""
     return Cell(b64decode(kv["key"]), b64decode(kv.get("value", "")), int(kv["mod_revision"]), int(kv.get("lease", 0)))
+
+
+def readable_ranges(role: Any) -> list[tuple[bytes, bytes]]:
+    """Return the key ranges that a role may read. In etcd, no end means one key, and the end NUL means no limit."""
+    ranges = []
+    for permission in role.get("perm", ()):
+        if permission.get("permType") != "WRITE":
+            first, end = (b64decode(permission.get(field, "")) for field in ("key", "range_end"))
+            ranges.append((first, ALL_KEYS[1] if end == b"\0" else end or first + b"\0"))
+    return ranges
 
 
 def encode_write(write: Write) -> object:

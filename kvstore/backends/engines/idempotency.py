@@ -8,6 +8,7 @@ applied.
 from __future__ import annotations
 
 import secrets
+from contextlib import suppress
 from typing import Annotated, Any
 
 import msgspec
@@ -16,7 +17,9 @@ from kvstore.api.idempotency import legacy
 from kvstore.api.idempotency.fingerprints import Fingerprints, fingerprint
 from kvstore.backends import local_ops
 from kvstore.backends.engines import layout
+from kvstore.backends.engines.calls import EngineCall
 from kvstore.backends.engines.engine import Cell, Write
+from kvstore.errors import NotAllowed
 
 _Hex = Annotated[str, msgspec.Meta(pattern="^([0-9a-f]{2})*$")]
 
@@ -52,9 +55,29 @@ class IdempotencyRecord:
         """
         self.idempotency_key = idempotency_key
         self.key = layout.IDEMPOTENCY + layout.digest((idempotency_key or secrets.token_hex()).encode()).encode()
+        """The record's key in the engine. It is final after locate()."""
+        self._is_located = False
         self.has_caller_key = idempotency_key is not None and not is_generated
         self._request = request
         self._attempt_results: list[list[Any]] = []
+
+    async def locate(self, call: EngineCall) -> None:
+        """Move the key to the user's own records, unless a client of an earlier release has stored the shared one."""
+        if self._is_located:
+            return
+        tenant = await call.tenant()
+        shared = None
+        if self.has_caller_key and tenant.user and tenant.reads_all(layout.IDEMPOTENCY):
+            with suppress(NotAllowed):  # The permission has just been revoked.
+                shared = await call.read_cell(self.key)
+        if shared is None:
+            self.key = tenant.own(self.key)
+        self._is_located = True
+
+    async def find(self, call: EngineCall) -> Cell | None:
+        """Read the stored record, if there is one."""
+        await self.locate(call)
+        return await call.read_cell(self.key)
 
     def write(self, results: list[Any], lease: int) -> Write:
         """Return the put that stores this idempotency record, with the given results, in the engine."""

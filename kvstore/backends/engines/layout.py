@@ -45,6 +45,8 @@ VOTE = RESERVED + b"vote/"
 """The key prefix under which the winner of each vote is stored."""
 IDEMPOTENCY = RESERVED + b"once/"
 """The prefix of idempotency records, followed by the digest of the idempotency key."""
+USER = RESERVED + b"user/"
+"""The prefix under which each user has its own IDEMPOTENCY and SWEEP, followed by the user's name and a slash."""
 DELETED = RESERVED + b"deleted"
 """A marker key that every deleting commit of kvstore also writes, so that a watch can tell a delete from an expiry."""
 EXPIRED = b'"expired"'

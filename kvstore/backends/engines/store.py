@@ -39,6 +39,7 @@ from kvstore.backends.engines.promotion import PromotionCondition
 from kvstore.backends.engines.reads import Moment, PageScanner
 from kvstore.backends.engines.server_clock import wall_ms
 from kvstore.backends.engines.sweeper import EngineSweeper
+from kvstore.backends.engines.tenancy import TenantCache
 from kvstore.backends.engines.transactions import OptimisticTransaction, is_blind, replayed_results
 from kvstore.backends.engines.usage import read_usage_page
 from kvstore.backends.events import EventBatch, Freshness
@@ -103,6 +104,7 @@ class EngineStore(LocalStore):
         self._leases = LeaseCache()
         self._revision_feed = RevisionFeed(self._engine)
         self._layout_version = LayoutVersion()
+        self._tenant_cache = TenantCache()
         self._loop = asyncio.get_running_loop()
         self._key_locks: WeakValueDictionary[bytes, asyncio.Lock] = WeakValueDictionary()
         self._was_reached = False
@@ -150,7 +152,7 @@ class EngineStore(LocalStore):
         call = self._call(options.timeout_s)
         request = Fingerprints(fingerprints.prefix_delete_fingerprint(*bounds), legacy.engine_prefix_delete(*bounds))
         record = IdempotencyRecord(options.idempotency_key, request)
-        if record.has_caller_key and (found := await call.read_cell(record.key)):
+        if record.has_caller_key and (found := await record.find(call)):
             deleted, next_after = record.results(found)
             return deleted, next_after
         keys, next_after = await PageScanner(call, Level.STRONG, ListCursor(prefix, after)).keys()
@@ -234,7 +236,7 @@ class EngineStore(LocalStore):
             async with await self._lock_keys(call, contended_keys):
                 return await transaction.run()
         except (errors.TooLarge, errors.Unsupported):  # The first call may have met other limits of the engine.
-            if record is None or not record.has_caller_key or (found := await call.read_cell(record.key)) is None:
+            if record is None or not record.has_caller_key or (found := await record.find(call)) is None:
                 raise
             return replayed_results(record, found)
         except (errors.Unavailable, errors.NoNodeReachable, errors.NotAllowed) as error:
@@ -274,7 +276,7 @@ class EngineStore(LocalStore):
 
     async def _store_record(self, call: EngineCall, record: IdempotencyRecord, results: list[Any]) -> list[Any]:
         """Commit an idempotency record by itself unless it already exists, and return the results that it holds."""
-        while (found := await call.read_cell(record.key)) is None:
+        while (found := await record.find(call)) is None:
             lease = await self._leases.for_idempotency_record(call)
             if await call.commit({record.key: 0}, [record.write(results, lease)]):
                 return results
@@ -382,6 +384,7 @@ class EngineStore(LocalStore):
             self._layout_version,
             self._promotion,
             self._sweeper.note_commit,
+            tenant_cache=self._tenant_cache,
         )
 
     def _consistency_level(self, options: CallOptions) -> Level:

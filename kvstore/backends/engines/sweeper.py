@@ -1,7 +1,7 @@
 """Has the clients of an engine look through its locks and fencing tokens, a page at a time, for those to forget.
 
 A commit starts one step in the background, for which close() waits. The engine stores how far the sweep has come, so
-even processes that write only once complete it.
+even processes that write only once complete it. Each user has its own sweep, of the keys that it may read.
 """
 
 from __future__ import annotations
@@ -71,7 +71,8 @@ class EngineSweeper:
             self._backlog_keys = max(0, self._backlog_keys - STEP_KEYS)
 
     async def _step(self, call: EngineCall) -> None:
-        cell = await call.read_cell(layout.SWEEP)
+        key = (await call.tenant()).own(layout.SWEEP)
+        cell = await call.read_cell(key)
         progress = stored = layout.decode(cell, SweepProgress) if cell else SweepProgress()
         if progress.is_finished and is_sweep_due(progress.began_ms, wall_ms()):
             progress = SweepProgress(wall_ms(), layout.LOCK, layout.FENCES)
@@ -80,8 +81,8 @@ class EngineSweeper:
         progress = SweepProgress(progress.began_ms, locks.next, fences.next)
         if not (progress.is_finished and stored.is_finished):
             # This comes first, so that no other client takes the same page, and a page that fails blocks no other.
-            write = Write(layout.SWEEP, msgspec.json.encode(progress))
-            if not await call.retry(call.engine.commit, {layout.SWEEP: cell.revision if cell else 0}, [write]):
+            write = Write(key, msgspec.json.encode(progress))
+            if not await call.retry(call.engine.commit, {key: cell.revision if cell else 0}, [write]):
                 return
         await Purge(call, wall_ms()).run(locks.cells, fences.cells)
         if progress.is_finished:
@@ -89,6 +90,10 @@ class EngineSweeper:
 
 
 async def _scan(call: EngineCall, prefix: bytes, first: bytes | None) -> Found:
-    if first is None:
-        return Found([], 0)
-    return await call.retry(call.engine.scan, first, layout.key_range(prefix)[1], STEP_KEYS)
+    """Read the next page of the keys under `prefix` that the user may read."""
+    parts = [] if first is None else (await call.tenant()).readable_parts(first, layout.key_range(prefix)[1])
+    for index, part in enumerate(parts, 1):
+        found = await call.retry(call.engine.scan, *part, STEP_KEYS)
+        if found.cells or found.next:
+            return found if found.next or index == len(parts) else found._replace(next=parts[index][0])
+    return Found([], 0)

@@ -75,8 +75,6 @@ class OptimisticTransaction:
         self._fenced_keys = {key for key, edit, _ in steps if edit.fence}
         self._locks = {edit.fence.lock for _, edit, _ in steps if edit.fence}
         self._guarded_keys = [*self._read_keys, *(FENCES + key for key in self._fenced_keys)]
-        if self._idempotency is not None:
-            self._guarded_keys.append(self._idempotency.key)
         self._only_creates = len(groups) > 1 and all(_creates(step.edit) for step in steps)
         """True for a batch that only creates keys, such as a batch of `kvstore copy`.
 
@@ -94,6 +92,9 @@ class OptimisticTransaction:
         call = self._call
         idempotency = self._idempotency
         with call.writing(idempotency.idempotency_key if idempotency else None):
+            if idempotency is not None:
+                await idempotency.locate(call)
+                self._guarded_keys.append(idempotency.key)
             must_read = self._must_record or (self._read_keys and not self._only_creates)
             await (self._read() if must_read else call.retry(call.engine.ready))
             while idempotency is None or idempotency.key not in self._cells:

@@ -21,7 +21,7 @@ from kvstore.client.stores import store_for_address
 from kvstore.tls.authority import Authority
 from tests.support.client_helpers import get_existing, next_changes, next_events
 from tests.support.cluster_harness import wait_until
-from tests.support.etcd import EtcdCluster, to_base64
+from tests.support.etcd import EtcdCluster, tenant_permissions, to_base64
 from tests.support.ports import PortBlock
 from tests.support.relay import CUT, Relay
 from tests.support.tiers import extended
@@ -298,14 +298,14 @@ def test_tls_and_user_permissions_are_enforced(
             etcd.call("auth/user/add", name=name, password="a,b", options={})
             etcd.call("auth/role/add", name=name)
             etcd.call("auth/user/grant", user=name, role=name)
-        for prefix in ("app", "__kvstore"):
-            permission = {"permType": "READWRITE", "key": to_base64(prefix + "/"), "range_end": to_base64(prefix + "0")}
+        for prefix, kind in tenant_permissions("app", "app/").items():
+            permission = {"permType": kind, "key": to_base64(prefix), "range_end": to_base64(prefix + "\xff")}
             etcd.call("auth/role/grant", name="app", perm=permission)
         db.incr("app/n")
         etcd.call("auth/enable")
         with db.watch("app/", values=True) as watch:
             etcd.restart(0)
-            with db.lock("l") as lock:
+            with db.lock("app/l") as lock:
                 db.incr("app/n", fence=lock)
             assert next_events(watch)[0].text == "2"
         with pytest.raises(kvstore.NotAllowed, match="permission for the application"):

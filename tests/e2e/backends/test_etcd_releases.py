@@ -184,7 +184,7 @@ def test_newer_layout_version_is_rejected(etcd: EtcdCluster, db: Client, monkeyp
 def test_users_without_access_to_the_version_key_still_work(tmp_path: Path) -> None:
     with EtcdCluster(tmp_path, 1, ["--bcrypt-cost=4"]) as etcd:
         permissions = dict.fromkeys(
-            ["app/", "__kvstore/note/app/", "__kvstore/once/", "__kvstore/deleted"], "READWRITE"
+            ["app/", "__kvstore/note/app/", "__kvstore/user/", "__kvstore/deleted"], "READWRITE"
         )
         users = [etcd.add_user("narrow", permissions), etcd.add_user("reading", permissions | {FORMAT: "READ"})]
         bare = etcd.add_user("bare", {"app/": "READ"})

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from tests.e2e.cluster.mixed_cluster import MixedCluster, unpack_release
 from tests.support.cluster_harness import ClusterHarness
-from tests.support.etcd import EtcdCluster
+from tests.support.etcd import EtcdCluster, tenant_permissions
 
 
 @dataclass
@@ -71,7 +71,7 @@ def running_source(kind: str, directory: Path) -> Iterator[Source]:
 
             def add_users() -> None:
                 source.address = etcd.add_user("reader", {"app/": "READ", "__kvstore/": "READ"})
-                source.writable = etcd.add_user("writer", {"app/": "READWRITE", "__kvstore/": "READWRITE"})
+                source.writable = etcd.add_user("writer", tenant_permissions("writer", "app/"))
                 etcd.enable_auth()
 
             def start_with_users() -> None:
