@@ -10,8 +10,6 @@ import stat
 from contextlib import suppress
 from pathlib import Path
 
-from kvstore.api.settings.platforms import IS_POSIX
-
 PRIVATE_FILE = 0o600
 PRIVATE_DIRECTORY = 0o700
 
@@ -32,7 +30,7 @@ def copy_permissions(model: os.stat_result, descriptor: int) -> None:
 
     If the file stays in another group, that group gets no more than all other accounts.
     """
-    if not IS_POSIX:
+    if not hasattr(os, "fchmod"):  # Windows has no such permissions.
         return
     mode = model.st_mode & 0o777
     status = os.fstat(descriptor)

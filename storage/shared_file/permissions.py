@@ -7,7 +7,6 @@ import sqlite3
 from pathlib import Path
 from urllib.parse import quote
 
-from kvstore.api.settings.platforms import IS_POSIX
 from kvstore.process.interruptions import raise_if_interruption
 from kvstore.storage.file_modes import PRIVATE_FILE, copy_permissions
 from kvstore.storage.output_files import temporary_file
@@ -35,7 +34,7 @@ def align_journal(path: str) -> None:
 
     SQLite copies the mode only when it creates the journal, which then stays.
     """
-    if not IS_POSIX:
+    if not hasattr(os, "O_NOFOLLOW"):  # On Windows, both files inherit the permissions of their directory.
         return
     try:
         journal = os.open(f"{os.path.realpath(path)}-journal", os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK)

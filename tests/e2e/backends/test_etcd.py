@@ -299,7 +299,8 @@ def test_tls_and_user_permissions_are_enforced(
             etcd.call("auth/role/add", name=name)
             etcd.call("auth/user/grant", user=name, role=name)
         for prefix, kind in tenant_permissions("app", "app/").items():
-            permission = {"permType": kind, "key": to_base64(prefix), "range_end": to_base64(prefix + "\xff")}
+            end = prefix[:-1] + chr(ord(prefix[-1]) + 1)
+            permission = {"permType": kind, "key": to_base64(prefix), "range_end": to_base64(end)}
             etcd.call("auth/role/grant", name="app", perm=permission)
         db.incr("app/n")
         etcd.call("auth/enable")

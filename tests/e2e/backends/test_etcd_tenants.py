@@ -11,6 +11,7 @@ from urllib.request import ProxyHandler, Request, build_opener
 import pytest
 
 import kvstore
+from tests.support.cli_runner import Cli
 from tests.support.client_helpers import get_existing
 from tests.support.etcd import EtcdCluster, tenant_permissions, to_base64
 
@@ -88,3 +89,20 @@ def test_user_with_all_records_but_only_some_keys_reads_and_cannot_write(shared:
 def test_retry_finds_the_shared_record_of_an_earlier_release(shared: EtcdCluster) -> None:
     with connect(shared, "upgraded") as db:
         assert (db.incr("upgraded/n", idempotency_key="before"), get_existing(db, "upgraded/n").text) == (1, "1")
+
+
+@pytest.mark.extended
+def test_commands_work_with_the_permissions_of_a_tenant(shared: EtcdCluster, tmp_path: Path) -> None:
+    address = shared.address.replace("://", "://shop:secret@")
+    cli = Cli([address], {"XDG_STATE_HOME": str(tmp_path)})
+    with kvstore.open(tmp_path / "source.db") as db:
+        db.put("shop/a", "1", ttl=600)
+    for arguments in (
+        ("copy", str(tmp_path / "source.db"), address, "--prefix", "shop/"),
+        ("copy", address, str(tmp_path / "target.db"), "--prefix", "shop/"),
+        ("usage", "shop/"),
+    ):
+        result = cli(*arguments)
+        assert result.code == 0, result
+    with kvstore.open(tmp_path / "target.db") as db:
+        assert get_existing(db, "shop/a").text == "1"

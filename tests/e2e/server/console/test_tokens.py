@@ -130,6 +130,7 @@ def test_own_token_is_rotated_without_losing_the_secret_and_revoked_after_a_warn
         click(page, "Rotate token anyway")
     secret = shown_secret(page)
     click(page, "Done")
+    expect(page.get_by_role("heading", name="Sign in")).to_be_visible()
     assert_gone(page, secret)
     open_tokens(page, secret)
     click(page, f"Revoke {name}")
