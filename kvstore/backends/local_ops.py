@@ -18,6 +18,7 @@ from kvstore import values
 from kvstore.api import limits
 from kvstore.api.failures.error_mapping import conflict_error, expires_in_s, operation_error, outcome_verb, rfc3339
 from kvstore.api.idempotency import fingerprints, legacy_messages
+from kvstore.api.idempotency.erased_results import result_erased
 from kvstore.api.operations import Operands, spec_of, spec_of_action
 from kvstore.api.rules import size_limits, validation
 from kvstore.backends.arguments import integers_of, to_bytes, ttl_seconds
@@ -30,7 +31,7 @@ from kvstore.cluster.model.locks import vote
 from kvstore.cluster.model.locks.state import LockGrant, LockState
 from kvstore.cluster.model.requests import ALWAYS, Condition, ConditionKind, Conflict, FencingToken
 from kvstore.cluster.runtime.clock import SystemClock
-from kvstore.errors import ERROR_CLASS_BY_CODE, KvstoreError, NotApplied
+from kvstore.errors import ERROR_CLASS_BY_CODE, KvstoreError, NotApplied, OutcomeUnknown
 from kvstore.storage.ballot import NONE, parse_version, version_text
 from kvstore.storage.record import Record
 
@@ -327,9 +328,16 @@ def pack_result(result: object) -> object:
     return [result.code, result.detail, result.fields] if isinstance(result, KvstoreError) else result
 
 
+def pack_erased(key: str) -> object:
+    """Return what replaces an erased value. Older releases would take the code `result-erased` for a rejection."""
+    return [OutcomeUnknown.code, result_erased(key).detail, {"erased_key": key}]
+
+
 def unpack_result(stored: Any) -> object:
     """Rebuild the result or the error of an operation from the JSON in an idempotency record."""
     match stored:
+        case [_, _, {"erased_key": str(key)}]:
+            return result_erased(key)
         case [code, detail, fields]:
             return ERROR_CLASS_BY_CODE.get(code, NotApplied)(detail, code=code, **fields)
         case {"read_ms": int(read_ms), "expires_in": float(left_s)}:

@@ -17,7 +17,6 @@ from typing import Any
 
 import msgspec
 
-from kvstore.api.idempotency.erased_results import result_erased
 from kvstore.api.idempotency.fingerprints import Fingerprints
 from kvstore.backends import local_ops
 from kvstore.backends.file.entries import SWEEP_MAX
@@ -64,7 +63,7 @@ def erase_values(file: WriteTransaction, is_erased: Callable[[bytes, bytes], boo
     def checked(stored: Any) -> object:
         is_value = isinstance(stored, dict) and "value" in stored
         if is_value and is_erased(stored["key"].encode(), b64decode(stored["value"])):
-            return local_ops.pack_result(result_erased(stored["key"]))
+            return local_ops.pack_erased(stored["key"])
         return stored
 
     first: bytes | None = _RECORD_PREFIX

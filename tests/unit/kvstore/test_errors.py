@@ -45,7 +45,8 @@ def test_every_api_error_code_has_an_error_class(code: str) -> None:
 def test_error_classes_have_the_codes_of_the_api() -> None:
     for code, kind in errors.ERROR_CLASS_BY_CODE.items():
         if kind not in (errors.BadRequest, errors.NotAllowed, errors.Unavailable, errors.ConditionFailed):
-            assert kind.code == {"token-exists": "exists", "rate-limited": "overloaded"}.get(code, code)
+            shared = {"token-exists": "exists", "rate-limited": "overloaded", "result-erased": "outcome-unknown"}
+            assert kind.code == shared.get(code, code)
 
 
 def test_errors_and_values_can_be_pickled() -> None:

@@ -46,6 +46,7 @@ def test_every_http_error_code_has_the_expected_exit_code() -> None:
     exits = {code: int(exit_code_of(error)) for code, error in result_by_code.items() if error.status != 500}
     by_status = {400: 2, 401: 7, 403: 7, 408: 5, 409: 4, 410: 4, 412: 4, 429: 7, 503: 5, 504: 6, 505: 6, 507: 5}
     by_code = {"not-found": 3, "no-value": 4, "version-lost": 5, "rate-limited": 5, "quota-exceeded": 5}
+    by_code["result-erased"] = 6
     assert exits == {code: by_status.get(result_by_code[code].status or 0, 2) for code in exits} | by_code
 
 
