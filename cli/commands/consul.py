@@ -22,6 +22,7 @@ from kvstore.cli.common.global_options import CliOptions
 from kvstore.cli.common.options import DURATION, Decorated, ParsedType, connection_options, file_option, option
 from kvstore.cli.common.signals import run
 from kvstore.cli.common.terminal.output import note
+from kvstore.process.redaction import redact_record
 from kvstore.tools.consul.settings import Settings
 
 CLOCK_ALLOWANCE_S = 5.0
@@ -151,7 +152,9 @@ def consul_command(
         waiters_max=_waiters_within_file_limit(waiters_max),
         **other_settings,
     )
-    logging.basicConfig(format="%(asctime)s kvstore: %(message)s")
+    handler = logging.StreamHandler()
+    handler.addFilter(redact_record)
+    logging.basicConfig(format="%(asctime)s kvstore: %(message)s", handlers=[handler])
     run(_serve(options, settings, timeout))
 
 
