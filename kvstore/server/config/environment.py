@@ -19,11 +19,11 @@ mark, a quote or `export` in front of it.
 """
 _NON_NODE_VARIABLES = re.compile(
     r"KVSTORE_(ENDPOINTS|FOLLOW_MEMBERS|CA|CERT|KEY|TOKEN(_FILE)?|LOCK_TOKEN|CONFIG|TEST_.*|"
-    r"(FROM_|TO_)?ENCRYPTION_KEY_FILE|"
+    r"(FROM_|TO_)?ENCRYPTION_KEY_FILE|CONSUL_ALLOW_INSECURE|"
     r"(.+_)?(SERVICE_(HOST|PORT).*|PORT(_\d+_.*)?))"
 )
-"""Matches the known variables that are not node settings: those of the client, backups, the `serve` command and the
-tests, and those that Kubernetes sets for a service named `kvstore`."""
+"""Matches the known variables that are not node settings: those of the client, backups, the gateway, the `serve`
+command and the tests, and those that Kubernetes sets for a service named `kvstore`."""
 _ORIGINAL_SETTINGS = (
     "name", "data", "http", "peer", "peer_listen", "members", "replicas", "partitions", "zone", "cluster_name",
     "cluster_secret_file", "allow_insecure", "allowed_hosts", "consistency", "value_bytes_max", "cache_bytes_max",

@@ -157,6 +157,7 @@ def test_variables_of_other_commands_do_not_prevent_a_start() -> None:
                "KVSTORE_LOCK": "l", "KVSTORE_OUTPUT": "json", "KVSTORE_NODES": "3", "KVSTORE_BASE_PORT": "1",
                "KVSTORE_RESTART_AFTER": "5s", "KVSTORE_PORT_7001_TCP_ADDR": "10.0.0.1", "PATH": "/bin"}  # fmt: skip
     environ |= {
+        "KVSTORE_CONSUL_ALLOW_INSECURE": "true",
         "KVSTORE_ENCRYPTION_KEY_FILE": "k",
         "KVSTORE_TO_ENCRYPTION_KEY_FILE": "k",
         "KVSTORE_FOLLOW_MEMBERS": "1",
