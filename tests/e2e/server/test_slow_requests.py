@@ -106,11 +106,13 @@ def test_slow_request_log_names_the_cause_and_the_node(
 ) -> None:
     wait_all_alive(clients)
     key = key_with_primary(clients["n1"], "n2", uuid4().hex)
+    logged_as = clients["n1"].call("GET", f"/v1/cluster/partitions?key={key}").json()["logged_as"]
     with ThreadPoolExecutor() as pool, fault(cluster3, node):
         pool.submit(clients["n1"].put, key, b"a private value", w="all")
         time.sleep(FAULT_S)
-    wait_until(lambda: slow_request_logs(cluster3, key), "a slow request log line")
-    assert [(line["cause"], line["at"]) for line in slow_request_logs(cluster3, key)] == [(cause, node)]
+    wait_until(lambda: slow_request_logs(cluster3, logged_as), "a slow request log line")
+    assert [(line["cause"], line["at"]) for line in slow_request_logs(cluster3, logged_as)] == [(cause, node)]
+    assert key not in cluster3.log("n1")
     assert "private" not in cluster3.log("n1")
 
 

@@ -112,4 +112,8 @@ class Sweeper:
     def _warn(self, error: Exception) -> None:
         if (now := asyncio.get_running_loop().time()) - self._last_warning >= FULL_SWEEP_PERIOD_S:
             self._last_warning = now
-            log.warning("cannot release the keys of ended sessions, and will keep trying: %s", redact_message(error))
+            log.warning(
+                "cannot release the keys of ended sessions below %s, and will keep trying: %s",
+                self._keys.prefix,
+                redact_message(error),
+            )
