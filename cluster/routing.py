@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from kvstore.cluster.coordination.coordinator import Coordinator
 from kvstore.cluster.coordination.reading.at_least import read_at_least
+from kvstore.cluster.coordination.reading.replicating_read import read_and_replicate
 from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.history.enforcement import PolicyEnforcer, operation_of
 from kvstore.cluster.history.policies import Policies
@@ -19,6 +20,7 @@ from kvstore.cluster.model.outbox import ChangeRequest
 from kvstore.cluster.model.requests import (
     FencedReadOutcome,
     NoDiskSpace,
+    ReadOutcome,
     ReadRequest,
     ReplicasUnavailable,
     WriteOutcome,
@@ -110,6 +112,11 @@ class RequestRouter:
             self._spawn(read, on_outcome, "read a minimum version")
         else:
             self._coordinator.reader.begin_read(request, on_outcome)
+
+    async def replicate(self, key: bytes, needed: int, timeout_s: float, weak_version: int) -> ReadOutcome:
+        """Copy a key's current record to `needed` replicas. It must reflect the weak write of `weak_version`."""
+        deadline_s = self._now_s() + timeout_s
+        return await read_and_replicate(self._services, self._coordinator.read, key, needed, deadline_s, weak_version)
 
     async def write(self, request: WriteRequest, author: Author | None = None) -> WriteOutcome:
         """Write or delete a key, honouring its policy and the request's consistency level and fencing token."""

@@ -8,6 +8,7 @@ from msgspec import msgpack
 from msgspec.structs import replace
 
 from kvstore.cluster.coordination.coordinator import Coordinator
+from kvstore.cluster.coordination.reading.replicating_read import replicate
 from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.coordination.writing.key_queue import RETRY_AFTER_S
 from kvstore.cluster.history.policies import Policies
@@ -37,6 +38,7 @@ from kvstore.cluster.model.requests import (
     WriteOutcome,
     WriteRequest,
 )
+from kvstore.cluster.protocol.messages.replication import ReadBackResult
 from kvstore.cluster.protocol.versions import HISTORY_PAGES_PROTOCOL
 from kvstore.cluster.protocol.writes import retries
 from kvstore.cluster.runtime.workers import batched
@@ -216,6 +218,10 @@ class PolicyEnforcer:
             if (logged := retries.logged_outcome(found.record, request_id, found.replicas)) is not None:
                 result = OperationResult(logged.version, 0, 0) if isinstance(logged, WriteOk) else logged
                 applied = TxnApplied([result]) if isinstance(result, OperationResult) else OperationFailed(0, result)
+                if isinstance(applied, TxnApplied) and request.needed > self._services.topology().majority:
+                    copied = await replicate(self._services, key, request.needed, deadline_s)
+                    if not isinstance(copied, ReadBackResult):  # The read proves only that a majority has the write.
+                        return Unknown(request.needed, 0, (), None)
                 return TxnCompleted(applied, found.replicas)
             if (status := retries.look_up(found.record, request_id)) is not retries.RequestStatus.NEW:
                 return Unknown(request.needed, 0, (), None, is_id_reused=status is retries.RequestStatus.REUSED)

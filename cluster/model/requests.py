@@ -154,6 +154,8 @@ class ListRequest(msgspec.Struct, frozen=True, gc=False):
     """Keys that contain this text after the prefix are listed only as their common prefix, up to and including it."""
     snapshot: ListingSnapshot | None = None
     """The snapshot to read the page from. The outcome is ReplicasUnavailable if the snapshot cannot decide a key."""
+    replicates: bool = False
+    """True if `needed` replicas must hold the record of every key that the page covers, including the tombstones."""
 
 
 class ReadOk(msgspec.Struct, frozen=True, array_like=True, gc=False):

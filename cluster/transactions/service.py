@@ -9,6 +9,7 @@ from functools import partial
 from msgspec.structs import replace
 
 from kvstore.cluster.coordination.coordinator import Coordinator
+from kvstore.cluster.coordination.reading.replicating_read import replicate
 from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.coordination.writing.intent_waiters import IntentWaitQueues
 from kvstore.cluster.coordination.writing.primary import KEY_FROM_THE_FUTURE
@@ -123,11 +124,7 @@ class TransactionService:
         keys = sorted({key for key, operation in pending.request.operations if operation.writes})
         if needed <= majority or not keys:
             return replayed
-        # An unlock by an attempt that holds no lock changes nothing, but unlike a read-back it waits for all copies.
-        unlock = ResolveIntent(TxnAttempt(pending.record_key, 0, self._services.node_id, 0))
-        copies = await asyncio.gather(
-            *(self._services.propose(key, unlock, pending.deadline_s, needed) for key in keys)
-        )
+        copies = await asyncio.gather(*(replicate(self._services, key, needed, pending.deadline_s) for key in keys))
         confirmed = [copy.replicas for copy in copies if isinstance(copy, ReadBackResult)]
         if len(confirmed) < len(keys):
             return Unknown(needed, majority, (), None)

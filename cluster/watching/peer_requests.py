@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterable, Sequence
 
-from kvstore.cluster.coordination.reading.listing import ReadFunction
+from kvstore.cluster.coordination.reading.replicating_read import ReadFunction
 from kvstore.cluster.coordination.reading.sizes import ValueSizes
 from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.model.consistency import Level

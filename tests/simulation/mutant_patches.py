@@ -379,7 +379,7 @@ def newest_lacking_in_displaced(record: Record | None, replies: Iterable[RecordR
     return newest_lacking(record, [replace(reply, record=None) for reply in replies])
 
 
-def merge_any(blocks: Any, topology: Topology, query: Any, needed: int, *, is_strong: bool) -> Any:
+def merge_any(blocks: Any, topology: Topology, query: Any, needed: int, *, is_strong: bool, needs_copies=False) -> Any:
     return merge_by_key(blocks, topology, query, 0, is_strong=is_strong)
 
 

@@ -17,7 +17,7 @@ from typing import assert_never
 from msgspec.structs import replace
 
 from kvstore.cluster.coordination.expiry import new_read_back
-from kvstore.cluster.coordination.reading.listing import ReadFunction
+from kvstore.cluster.coordination.reading.replicating_read import ReadFunction
 from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.model.changes import highest_fence_seen, live_version
 from kvstore.cluster.model.consistency import Level

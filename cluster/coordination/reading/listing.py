@@ -24,6 +24,7 @@ from msgspec.structs import replace
 from kvstore.cluster.coordination.reading.page_builder import PageBuilder
 from kvstore.cluster.coordination.reading.range_comparison import MergedBlock
 from kvstore.cluster.coordination.reading.range_reader import RangeReader
+from kvstore.cluster.coordination.reading.replicating_read import ReadFunction, read_and_replicate
 from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.model.consistency import Level, adjusted_quorum_size
@@ -42,6 +43,7 @@ from kvstore.cluster.model.requests import (
 from kvstore.cluster.protocol.limits import LACKING_KEYS_MAX
 from kvstore.cluster.protocol.versions import RANGE_PROTOCOL
 from kvstore.cluster.runtime.workers import in_batches
+from kvstore.storage.ballot import NONE
 from kvstore.storage.engine import ScanEntry
 from kvstore.storage.ranges import UNLIMITED, KeyRange, RangeQuery, key_of, row_of
 from kvstore.storage.record import Record
@@ -60,7 +62,6 @@ STRONG_READ_BYTES_MAX = 4 << 20
 values even if the listing returns only keys.
 """
 
-ReadFunction = Callable[[ReadRequest], Awaitable[ReadOutcome]]
 ListFunction = Callable[[ListRequest], Awaitable[ListOutcome]]
 Failure = TimedOut | ReplicasUnavailable | NodeOverloaded
 
@@ -99,6 +100,7 @@ class KeyLister:
         deferred: Mapping[bytes, Record],
     ) -> None:
         """Create the lister. `announce_expiry(ms)` tells the live members that this time has passed, if they agree."""
+        self._services = services
         self._context = services.context
         self._read = read
         self._topology = services.topology
@@ -152,7 +154,12 @@ class KeyLister:
                 read.page.wants_rows = True
                 query = self._next_query(read)
             block = await self._ranges.read(
-                read.topology, query, read.request.needed, read.deadline_s, is_strong=read.is_strong
+                read.topology,
+                query,
+                read.request.needed,
+                read.deadline_s,
+                is_strong=read.is_strong,
+                needs_copies=read.request.replicates,
             )
             if not isinstance(block, MergedBlock):
                 return block
@@ -236,5 +243,19 @@ class KeyLister:
 
     async def _read_each(self, keys: Iterable[bytes], request: ListRequest, deadline_s: float) -> list[ReadOutcome]:
         budget_s = max(deadline_s - self._context.clock.monotonic_s(), 0.001)
-        reads = (self._read(ReadRequest(key, request.level, request.needed, budget_s)) for key in keys)
-        return await asyncio.gather(*reads)
+        read = self._read_and_replicate if request.replicates else self._read
+        return await asyncio.gather(*(read(ReadRequest(key, request.level, request.needed, budget_s)) for key in keys))
+
+    async def _read_and_replicate(self, request: ReadRequest) -> ReadOutcome:
+        """Return a key's committed record once enough replicas have it, including any write that a weak read finds."""
+        deadline_s = self._context.clock.monotonic_s() + request.timeout_s
+        weak_version = NONE
+        if request.level is not Level.STRONG:
+            found = await self._read(request)
+            if not isinstance(found, ReadOk):
+                return found
+            if found.record is not None and found.record.weak:
+                weak_version = found.record.version
+        return await read_and_replicate(
+            self._services, self._read, request.key, request.needed, deadline_s, weak_version
+        )

@@ -95,14 +95,14 @@ def merge_by_digest(blocks: Blocks, quorums: Quorums, keys: KeyRange, last: byte
 
 
 def merge_by_key(
-    blocks: Blocks, topology: Topology, query: RangeQuery, needed: int, *, is_strong: bool
+    blocks: Blocks, topology: Topology, query: RangeQuery, needed: int, *, is_strong: bool, needs_copies: bool = False
 ) -> tuple[MergedBlock, Counter[int]]:
     """Merge blocks that have ballots and rows, as far as all of them reach.
 
     At the strong level, a key has the record that a majority holds, and is undecided if there is none. At the other
     levels it has the newest record. It is also undecided unless `needed` replicas hold that record or none, because any
-    other record may be a newer weak write, whatever its ballot. Also return how many keys each node holds in another
-    state than the chosen one.
+    other record may be a newer weak write, whatever its ballot. With `needs_copies`, they must all hold that record.
+    Also return how many keys each node holds in another state than the chosen one.
     """
     keys = query.keys
     last = keys.first_of(block.last for block in blocks.values())
@@ -118,7 +118,8 @@ def merge_by_key(
         held = {node: blocks[node].ballots.get(key, NONE) for node in topology.replicas_of(key) if node in blocks}
         votes = topology.votes_of(key)
         ballot = shared_ballot(held, topology.majority, votes) if is_strong else _newest(held.values())
-        if votes([node_id for node_id in held if held[node_id] in (ballot, NONE)]) < needed:
+        agreeing = (ballot,) if needs_copies else (ballot, NONE)
+        if votes([node_id for node_id in held if held[node_id] in agreeing]) < needed:
             ballot = None
         elif ballot is not None and ballot < NONE and max(held.values()) > -ballot:
             ballot = None  # A replica has a newer value, which may be a renewal from before the old one expired.

@@ -105,6 +105,7 @@ class _BlockRead(NamedTuple):
     wants_deferred: bool
     lacking: dict[bytes, int]
     """The keys for which any reply has named a deferred or displaced write."""
+    needs_copies: bool
 
     def note_replies(self, replies: Mapping[int, PeerResult]) -> None:
         """Collect the lacking keys, and remove the nodes that no longer have the snapshot from its replicas."""
@@ -145,9 +146,14 @@ class RangeReader:
         *,
         is_strong: bool,
         snapshot: ListingSnapshot | None = None,
+        needs_copies: bool = False,
     ) -> MergedBlock | ReplicasUnavailable | TimedOut:
-        """Return the first part of the query's range, as `needed` replicas of each partition report it."""
-        read = _BlockRead(topology, snapshot, needed, deadline_s, not is_strong or needed == topology.n, {})
+        """Return the first part of the query's range, as `needed` replicas of each partition report it.
+
+        With `needs_copies`, a key is undecided unless that many replicas hold the same record of it.
+        """
+        wants_deferred = not is_strong or needed == topology.n
+        read = _BlockRead(topology, snapshot, needed, deadline_s, wants_deferred, {}, needs_copies)
         block = await self._read(read, query, is_strong)
         if isinstance(block, MergedBlock):
             block.lacking = read.lacking
@@ -187,7 +193,9 @@ class RangeReader:
         if (fewest_votes := votes_below_quorum(topology, blocks, needed)) is not None:
             failure = TimedOut if self._now_s() >= deadline_s else ReplicasUnavailable
             return failure(needed, fewest_votes, topology.names(sorted(blocks)))
-        merged, outvoted = merge_by_key(blocks, topology, query, needed, is_strong=is_strong)
+        merged, outvoted = merge_by_key(
+            blocks, topology, query, needed, is_strong=is_strong, needs_copies=read.needs_copies
+        )
         self._avoid(node_id for node_id, keys in outvoted.items() if keys > OUTVOTED_KEYS_MAX)
         return merged
 

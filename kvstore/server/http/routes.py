@@ -17,8 +17,7 @@ from kvstore.server.http.handlers.admin.usage import show_usage
 from kvstore.server.http.handlers.keys import atomic_operations, kv, weak_changes
 from kvstore.server.http.handlers.keys.renewals import renewable
 from kvstore.server.http.handlers.leases import locks
-from kvstore.server.http.handlers.multi_key import prefixes
-from kvstore.server.http.handlers.multi_key.batch import post_batch
+from kvstore.server.http.handlers.multi_key import batch, prefixes
 from kvstore.server.http.handlers.multi_key.calls import begin_calls, post_calls
 from kvstore.server.http.handlers.multi_key.listing import count_keys, list_keys
 from kvstore.server.http.handlers.multi_key.txn import look_up_txn, post_txn
@@ -161,7 +160,8 @@ def _add_multi_key_routes(routes: _Routes, streams: EventStreams) -> None:
     """Add the routes that work on many keys: listings, watches, batches, transactions and the data of copies."""
     add = routes.add
     add("GET", paths.LISTING, list_keys, READ_SOME, "page", "listing")
-    delete, replay = idempotent(prefixes.delete, 0), replaying(partial(look_up_recorded, 0))
+    delete = idempotent(prefixes.delete, 0, prefixes.replicate_replayed)
+    replay = replaying(partial(look_up_recorded, 0, replicate=prefixes.replicate_replayed))
     add("DELETE", paths.LISTING, delete, READ_WRITE_PREFIX, "batch", "sweep", replay=replay)
     add("GET", paths.COUNT, count_keys, READ_SOME, "page", "count")
     add("GET", paths.USAGE, show_usage, READ_SOME, "page", "usage")
@@ -173,9 +173,9 @@ def _add_multi_key_routes(routes: _Routes, streams: EventStreams) -> None:
     add("POST", paths.WATCH_PROGRESS, post_progress, ANY_TOKEN, VITAL, "none", _json_body, serve_fast=begin_progress)
     add("POST", paths.CALLS, post_calls, ANY_TOKEN, VITAL, "none", _json_body, serve_fast=begin_calls)
     add("POST", paths.TXN, post_txn, PER_OPERATION, "batch", "txn", _json_body, replay=replaying(look_up_txn))
-    batch = idempotent(post_batch, BATCH_BODY_BYTES_MAX)
-    replay = replaying(partial(look_up_recorded, BATCH_BODY_BYTES_MAX))
-    add("POST", paths.BATCH, batch, PER_BATCH_OPERATION, "batch", "batch", _json_body, replay=replay)
+    post_batch = idempotent(batch.post_batch, BATCH_BODY_BYTES_MAX, batch.replicate_replayed)
+    replay = replaying(partial(look_up_recorded, BATCH_BODY_BYTES_MAX, replicate=batch.replicate_replayed))
+    add("POST", paths.BATCH, post_batch, PER_BATCH_OPERATION, "batch", "batch", _json_body, replay=replay)
 
     # `kvstore copy` recognises its stores with these routes. They need a quorum, so they accept no offline token.
     read_some = Requirement(Scope.PREFIX, (Permission.READ,))

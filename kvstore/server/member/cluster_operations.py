@@ -72,6 +72,9 @@ class _NotServing:
     async def transact(self, request: TransactionRequest, author: Author | None = None) -> ReplicasUnavailable:
         return self.unavailable(request.needed)
 
+    async def replicate(self, key: bytes, needed: int, timeout_s: float, weak_version: int) -> ReplicasUnavailable:
+        return self.unavailable(needed)
+
     async def page(self, request: ListRequest) -> ReplicasUnavailable:
         return self.unavailable(request.needed)
 
@@ -118,6 +121,7 @@ class ClusterOperations:
         self.begin_writes = target.begin_writes
         self.begin_change = target.begin_change
         self.transact = target.transact
+        self.replicate = target.replicate
         self.list = self._cluster.lister.page if self._state.is_serving else self._not_serving.page
         self.deliveries = self._cluster.outbox.progress if self._state.is_serving else self._not_serving
         self.sizes = self._cluster.sizes if self._state.is_serving else self._not_serving

@@ -27,8 +27,10 @@ from tests.support.requirements import cannot_run
 class MixedCluster(ClusterHarness):
     """A cluster in which the nodes named in `old` start from the source of an older release. At first, all nodes do."""
 
-    def __init__(self, directory: Path, source: Path, module: str = "cli", flags: Sequence[str] = ()) -> None:
-        super().__init__(directory, flags=flags)
+    def __init__(
+        self, directory: Path, source: Path, module: str = "cli", flags: Sequence[str] = (), nodes: int = 3
+    ) -> None:
+        super().__init__(directory, nodes, flags=flags)
         self._source = source
         self._module = module
         self.old = set(self.names)

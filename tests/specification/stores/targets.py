@@ -261,6 +261,15 @@ class Cluster(Target):
         self.environment.sleep(2 * delay_s)
 
     @contextmanager
+    def lagging_member(self, index: int, delay_s: float) -> Iterator[None]:
+        """Delay the peer requests to one member, and afterwards wait until the delayed ones have arrived."""
+        delays_s, port = self.environment.loop.request_delays_s, self._configs[index].peer.port
+        delays_s[port] = delay_s
+        yield
+        delays_s[port] = 0.0
+        self.environment.sleep(2 * delay_s)
+
+    @contextmanager
     def two_nodes_with_different_clocks(self, ahead_s: float) -> Iterator[None]:
         """Restart the cluster without its last node, and with the first node's clock ahead. End both afterwards."""
         (offset := self.environment.new_path()).write_text(str(round(1000 * ahead_s)))

@@ -9,4 +9,5 @@ keys.py parses the header; start reading there. Where the first response is stor
   afterwards (recorded_responses.py).
 
 replays.py looks for a stored response before the node rejects a request that may be a retry.
+replication.py makes a replay reach a higher `w` than that of the first attempt.
 """

@@ -22,9 +22,11 @@ from kvstore.cluster.protocol.versions import OUTCOME_LOOKUP_PROTOCOL
 from kvstore.cluster.transactions.outcomes import TxnCompleted, TxnKeyReused
 from kvstore.server.http.idempotency import keys
 from kvstore.server.http.idempotency.replays import NoRecord, RecordUnreadable, read_record
+from kvstore.server.http.idempotency.replication import replicate_keys
 from kvstore.server.http.parsing.conditions import IDEMPOTENCY_KEY, Preconditions
 from kvstore.server.http.pipeline.context import RequestContext
 from kvstore.server.http.responses.problems import Problem, idempotency_key_reused
+from kvstore.storage.ballot import NONE
 
 Edits = Sequence[tuple[bytes, AtomicOperation]]
 RETRY_AGE_MS = 20
@@ -110,17 +112,24 @@ def _is_likely_retry(context: RequestContext) -> bool:
     return request_id is not None and context.service.wall_ms() - request_id.created_ms >= RETRY_AGE_MS
 
 
-def replay(context: RequestContext, found: TxnKeyReused, fingerprints: Fingerprints | None, count: int) -> TxnCompleted:
-    """Return the stored outcome if it belongs to this request, which has `count` operations.
+async def replay(
+    context: RequestContext, found: TxnKeyReused, fingerprints: Fingerprints | None, edits: Edits
+) -> TxnCompleted:
+    """Return the stored outcome if it belongs to this request.
 
-    Raises Problem if the idempotency key was reused.
+    Raises Problem if the idempotency key was reused, or if the writes cannot reach the request's `w`.
     """
     assert fingerprints is not None
     stored = found.stored_outcome
     match = fingerprints.match(stored.versioned_fingerprint, stored.fingerprint)
     if match is FingerprintMatch.SAME:
-        return TxnCompleted(stored.result, found.replicas[: context.params.writes_needed], is_replay=True)
-    is_same_shape = isinstance(stored.result, TxnApplied) and len(stored.result.results) == count
+        replicas, needed = found.replicas, context.params.writes_needed
+        written = {key: NONE for key, edit in edits if edit.writes and isinstance(stored.result, TxnApplied)}
+        if written and needed > context.service.view.topology.majority:  # The record proves only a majority.
+            context.idempotency.has_record = True
+            replicas = await replicate_keys(context, written)
+        return TxnCompleted(stored.result, replicas[:needed], is_replay=True)
+    is_same_shape = isinstance(stored.result, TxnApplied) and len(stored.result.results) == len(edits)
     if match is FingerprintMatch.UNSURE and is_same_shape:
         error = incomparable_record_error()
         raise Problem(error.code, error.detail, outcome="unknown")

@@ -15,7 +15,7 @@ from __future__ import annotations
 import asyncio
 import secrets
 import zlib
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from functools import partial
 from hashlib import blake2b
 from typing import Any
@@ -36,6 +36,7 @@ from kvstore.errors import KvstoreError
 from kvstore.server.http.idempotency import erased_values
 from kvstore.server.http.idempotency.keys import has_key, idempotency_key_of, reject_weak_automatic_key
 from kvstore.server.http.idempotency.replays import Replay, read_record
+from kvstore.server.http.idempotency.replication import FirstAttempt
 from kvstore.server.http.parsing.conditions import IF_ABSENT
 from kvstore.server.http.pipeline.context import Handler, RequestContext
 from kvstore.server.http.responses.failures import failure_problem
@@ -55,6 +56,9 @@ GROUP_INTERVAL_S = 0.05
 """During a bulk load, the responses of all batches that end within this interval are stored together."""
 _RETRYABLE_STATUSES = (401, 429, 503, 507)
 """A response with one of these statuses is not recorded, so that a retry runs the request again."""
+
+Replicate = Callable[[RequestContext, FirstAttempt], Awaitable[Response]]
+"""Brings the writes of a first attempt to the higher `w` of its retry, and returns the response. Raises Problem."""
 
 
 def _still_running() -> Problem:
@@ -82,8 +86,11 @@ class _ResponseRecord(Struct, array_like=True):
     """
 
 
-def idempotent(serve: Handler, body_bytes_max: int) -> Handler:
-    """Wrap a handler so that it runs at most once for each Idempotency-Key, and retries get the first response."""
+def idempotent(serve: Handler, body_bytes_max: int, replicate: Replicate | None = None) -> Handler:
+    """Wrap a handler so that it runs at most once for each Idempotency-Key, and retries get the first response.
+
+    A route that takes `w` must pass `replicate`.
+    """
     bulk_runs: set[_IdempotentRun] = set()
     """The batches with generated idempotency keys that are in progress."""
 
@@ -95,7 +102,7 @@ def idempotent(serve: Handler, body_bytes_max: int) -> Handler:
             return await serve(context)
         body = context.body = await context.read_body(body_bytes_max)
         reject_weak_automatic_key(context)
-        run = _IdempotentRun(context, body)
+        run = _IdempotentRun(context, body, replicate)
         if context.request.raw_path.startswith(BATCH):  # only a batch records a large response, which a retry loads
             await context.service.budget.reserve_key(context, run.key)
             if context.params.idempotency == "auto":
@@ -108,9 +115,10 @@ def idempotent(serve: Handler, body_bytes_max: int) -> Handler:
     return serve_once
 
 
-async def look_up_recorded(body_bytes_max: int, context: RequestContext) -> Replay:
+async def look_up_recorded(body_bytes_max: int, context: RequestContext, replicate: Replicate | None = None) -> Replay:
     """Find the stored response to a request whose handler is wrapped in idempotent()."""
-    run = _IdempotentRun(context, await context.read_body(body_bytes_max))
+    context.body = await context.read_body(body_bytes_max)
+    run = _IdempotentRun(context, context.body, replicate)
     return partial(run.replay, await read_record(context, run.key))
 
 
@@ -129,8 +137,9 @@ def _fingerprints_of(context: RequestContext, body: bytes) -> Fingerprints:
 class _IdempotentRun:
     """Runs a request at most once: reserves its idempotency key, runs it, and stores the response for retries."""
 
-    def __init__(self, context: RequestContext, body: bytes) -> None:
+    def __init__(self, context: RequestContext, body: bytes, replicate: Replicate | None) -> None:
         self._context = context
+        self._replicate = replicate
         self._fingerprints = fingerprints = _fingerprints_of(context, body)
         self._cluster = context.service.cluster
         digest = blake2b(idempotency_key_of(context).name, digest_size=16).hexdigest()
@@ -145,24 +154,30 @@ class _IdempotentRun:
     async def replay(self, found: requests.ReadOk) -> Response:
         """Return the response in the idempotency record that a lookup has found. Raises Problem."""
         assert found.record is not None
-        if (
-            response := await self._response_in(msgpack.decode(found.record.value or b"", type=_ResponseRecord))
-        ) is None:
+        entry = msgpack.decode(found.record.value or b"", type=_ResponseRecord)
+        if (response := await self._response_in(entry, found.record.version)) is None:
             raise _still_running()
         return response
 
-    async def _response_in(self, entry: _ResponseRecord) -> Response | None:
+    async def _response_in(self, entry: _ResponseRecord, version: int) -> Response | None:
         """Return the recorded response, or None while the first attempt is running.
 
-        Raises Problem if the record belongs to a different request with the same idempotency key.
+        Raises Problem if the record belongs to a different request with the same idempotency key, or if the
+        writes cannot reach this request's `w`. `version` is that of the idempotency record.
         """
         if self._fingerprints.match(entry.versioned_fingerprint, entry.fingerprint) is not FingerprintMatch.SAME:
             raise idempotency_key_reused()
         if not entry.status:
             return None
         response = Response(entry.status, entry.headers + REPLAYED, zlib.decompress(entry.compressed_body))
-        is_batch = self._context.request.raw_path.startswith(BATCH)
-        return await erased_values.filter_batch(self._context, response) if is_batch else response
+        context = self._context
+        if self._replicate is not None and entry.status == 200:
+            first = FirstAttempt.of(response, version)
+            if first.needed < context.params.writes_needed:
+                context.idempotency.has_record = True
+                response = await self._replicate(context, first)
+        is_batch = context.request.raw_path.startswith(BATCH)
+        return await erased_values.filter_batch(context, response) if is_batch else response
 
     async def claim(self) -> Response | None:
         """Create the idempotency record and return None, or return the response of an earlier attempt.
@@ -174,8 +189,9 @@ class _IdempotentRun:
         while isinstance(claimed := await self._write(running, IF_ABSENT), requests.Conflict):
             self._is_sole_writer = False
             down_nodes = self._down_node_ids()
-            entry = (await self._read())[0] or running
-            if (response := await self._response_in(entry)) is not None:
+            found, unchanged = await self._read()
+            entry = found or running
+            if (response := await self._response_in(entry, unchanged.version if unchanged else 0)) is not None:
                 return response
             context.exclude_from_latency()
             if entry.run_id[8:] in down_nodes:

@@ -10,7 +10,9 @@ there is no record, the client gets the rejection.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Awaitable, Callable
+from urllib.parse import parse_qs
 
 from kvstore.cluster.model.requests import ReadOk
 from kvstore.errors import KvstoreError
@@ -30,7 +32,7 @@ _PERSISTENT = frozenset({"too-large", "needs-strong", "quorum-too-small", "quoru
 
 Replay = Callable[[], Awaitable[Response]]
 """Compares a request with the record that was found for it, and returns the stored response. Raises Problem if the
-record holds an error, is unfinished, or belongs to a different request.
+record holds an error, is unfinished or belongs to a different request, or if the writes cannot reach the retry's `w`.
 """
 Lookup = Callable[[RequestContext], Awaitable[Replay]]
 """Parses a request without the node's own limits, and reads its idempotency record. Raises NoRecord, RecordUnreadable,
@@ -55,9 +57,10 @@ def replaying(look_up: Lookup) -> Callable[[RequestContext, KvstoreError], Await
         assert context.route is not None
         topology = context.service.view.topology
         parameters = context.route.query_parser
-        # A replay cannot show that more replicas than a majority have the write.
         lacks_replicas = rejection.code == "quorum-unavailable" and context.params.writes_needed > topology.majority
         query = [part for part in context.query.split("&") if part and part.partition("=")[0] not in _DELIVERY_OPTIONS]
+        if not lacks_replicas and (needed := _requested_copies(context.query, topology.n)) > topology.majority:
+            query.append(f"w={needed}")
         try:
             context.params = parameters.parse(
                 "&".join(query + ["consistency=strong"] * parameters.has_level), topology.n
@@ -97,6 +100,14 @@ async def read_record(context: RequestContext, register: bytes) -> ReadOk:
     if found.record is None or found.record.value is None:
         raise NoRecord
     return found
+
+
+def _requested_copies(query: str, n: int) -> int:
+    """Return a query's `w` if it is a number or "all", and else 0. The limit is N, which may have been lowered."""
+    requested = parse_qs(query).get("w", [""])[0]
+    if requested == "all":
+        return n
+    return min(int(requested), n) if re.fullmatch("[0-9]{1,18}", requested) else 0
 
 
 def _may_have_passed_before(rejection: KvstoreError) -> bool:

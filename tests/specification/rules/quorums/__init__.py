@@ -24,6 +24,7 @@ from tests.specification.rules.operations import for_client
 from tests.specification.rules.outages import DETECTION_S
 from tests.specification.rules.quorums.calls import CALLS, RANGE_METHODS, Attempt, Call
 from tests.specification.rules.quorums.overlap import OverlapChecks
+from tests.specification.rules.quorums.repeats import REPEATS, RepeatChecks
 from tests.specification.rules.quorums.senders import Result, Senders
 from tests.specification.stores.targets import Target
 
@@ -34,12 +35,13 @@ EXIT_CODES = {400: 2, 503: 5}
 BATCH_OPERATIONS_MAX = 1_000
 
 
-class QuorumRules(Senders, OverlapChecks):
+class QuorumRules(Senders, OverlapChecks, RepeatChecks):
     steps_per_example = 1
 
     def __init__(self, target: type[Target], seed: int) -> None:
         super().__init__(target, seed)
         self._calls = CALLS[seed % QUORUM_EXAMPLES :: QUORUM_EXAMPLES]
+        self._repeats = REPEATS[seed % QUORUM_EXAMPLES :: QUORUM_EXAMPLES]
         self._numbers = count()
 
     def begin(self) -> None:
@@ -57,13 +59,18 @@ class QuorumRules(Senders, OverlapChecks):
             self.subject = self.new_subject(store)
             self.check_overlapping_reads()
             self._prepare()
+            self.check_repeats_reach_a_lagging_member(self._repeats)
+            self.become(Caller())
             stopped = self.dice.sample(range(store.size), 1 if store.size > store.replicas else store.replicas - 1)
             outages = [(index, [*self._attempts(stopped[:down])]) for down, index in enumerate(stopped, 1)]
             self._create_keys([attempt for _, attempts in outages for attempt in attempts])
+            repeats = self.prepare_repeats(self._repeats, stopped[0], "stopped")
             for down, (index, attempts) in enumerate(outages, 1):
                 self.disconnect()
                 store.stop_member(index)
                 self.settle(DETECTION_S)
+                if down == 1:
+                    self.check_repeats_fail_without_a_replica(repeats)
                 for attempt in attempts:
                     self._try(attempt, stopped[:down])
                 self._check_writes(attempts)
@@ -107,7 +114,7 @@ class QuorumRules(Senders, OverlapChecks):
     def _try(self, attempt: Attempt, stopped: list[int]) -> None:
         call, n = attempt.call, self.store.replicas
         # A range has keys in every partition, so it needs its quorum also where all stopped members are replicas.
-        reads_range = call.method in RANGE_METHODS and call.parameter == "r"
+        reads_range = call.method in RANGE_METHODS
         up = n - len(stopped) if reads_range else self.store.replicas_up(attempt.operations[0].key, stopped)
 
         def predict() -> Quorum:

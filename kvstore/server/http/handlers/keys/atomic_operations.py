@@ -101,7 +101,12 @@ async def look_up(spec: OperationSpec[Any], context: RequestContext) -> Replay:
     queue_ticket_from_headers(context.request.headers)  # An invalid request gets no replay.
     sessions.attach(context)
     record = found or await atomic_writes.read(context, context.name)
-    return lambda: _response(context, edit, atomic_writes.replay(context, record, fingerprints, 1))
+
+    async def replay() -> Response:
+        completed = await atomic_writes.replay(context, record, fingerprints, [(context.name, edit)])
+        return await _response(context, edit, completed)
+
+    return replay
 
 
 async def write(context: RequestContext, action: Action) -> Response:
@@ -216,7 +221,7 @@ async def transact(
     context.traced_keys = chain((key for key, _ in edits), request.record_keys)
     match recorded or await context.service.cluster.transact(request, context.author):
         case TxnKeyReused() as found:
-            return atomic_writes.replay(context, found, fingerprints, len(edits))
+            return await atomic_writes.replay(context, found, fingerprints, edits)
         case TxnCompleted(txn_result, replicas, is_replay):
             # List no more replicas than were required, so that every replay gets the same receipt.
             return TxnCompleted(txn_result, replicas[:needed], is_replay)

@@ -7,7 +7,9 @@ batch_parsing.py parses the body, and batch_run.py runs the operations.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import Any
 
+import msgspec
 from msgspec.structs import replace
 
 from kvstore.api.limits import BATCH_BODY_BYTES_MAX
@@ -17,11 +19,13 @@ from kvstore.server.http.handlers.copies import exempt_policies, reject_copy_if_
 from kvstore.server.http.handlers.keys.kv import reparse_query
 from kvstore.server.http.handlers.multi_key.batch_parsing import CHANGE_NAMES, ReceivedOperation, parse_batch, summarize
 from kvstore.server.http.handlers.multi_key.batch_run import prepare_run
+from kvstore.server.http.idempotency.replication import FirstAttempt, not_replicated, replicate_keys, time_left_s
 from kvstore.server.http.parsing.parameters import QueryParams
 from kvstore.server.http.pipeline import sessions
 from kvstore.server.http.pipeline.context import RequestContext
 from kvstore.server.http.responses.receipts import batch_receipt, flag_fields
-from kvstore.server.http.responses.response import Response, json_response
+from kvstore.server.http.responses.response import REPLAYED, Response, json_response
+from kvstore.storage.ballot import NONE
 
 
 async def post_batch(context: RequestContext) -> Response:
@@ -46,6 +50,42 @@ async def post_batch(context: RequestContext) -> Response:
     if params.level is not Level.STRONG:  # Each result has the flags of its own write.
         receipt += flag_fields(flag for flag in DELIVERY_FLAGS if any(flag in result for result in results))
     return json_response({"results": results}, headers=f"KV-Receipt: {receipt}\r\n")
+
+
+async def replicate_replayed(context: RequestContext, first: FirstAttempt) -> Response:
+    """Bring the successful writes of the first attempt to the retry's higher `w`, and return their results."""
+    operations = parse_batch(await context.read_body(BATCH_BODY_BYTES_MAX))
+    results = msgspec.json.decode(first.response.body, type=dict[str, list[dict[str, msgspec.Raw]]])["results"]
+    written = [
+        result
+        for operation, result in zip(operations, results, strict=True)
+        if _field(result, "status") == 200 and summarize(operation).op != "get"
+    ]
+    if not written:
+        return first.response
+    weak_versions: dict[bytes, int] = {}
+    for result in written:
+        key = _field(result, "key").encode()
+        version = NONE if first.level is Level.STRONG else int(_field(result, "version"), 16)
+        if "estimate" in result:  # A weak increment or append is delivered as a strong write.
+            if not isinstance(await context.service.cluster.deliveries.wait(key, version, time_left_s(context)), int):
+                raise not_replicated(context)
+            version = NONE
+        weak_versions[key] = max(version, weak_versions.get(key, NONE))
+    await replicate_keys(context, weak_versions)
+    needed = context.params.writes_needed
+    for result in written:
+        result["acks"] = msgspec.Raw(b"%d" % max(needed, _field(result, "acks")))
+        for flag in DELIVERY_FLAGS:
+            result.pop(flag, None)
+    has_reads = any(summarize(operation).op == "get" for operation in operations)  # They are not repeated.
+    receipt = batch_receipt(context.service.view, first.level, None if has_reads else needed)
+    return json_response({"results": results}, headers=f"KV-Receipt: {receipt}\r\n{REPLAYED}")
+
+
+def _field(result: dict[str, msgspec.Raw], name: str) -> Any:
+    """Decode one field of a recorded result. The others stay raw, so that a replay returns them byte for byte."""
+    return msgspec.json.decode(result[name])
 
 
 def _replicas_needed(operations: Sequence[ReceivedOperation], params: QueryParams) -> int | None:

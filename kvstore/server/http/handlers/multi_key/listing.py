@@ -104,11 +104,14 @@ async def _paced_page(context: RequestContext, limit: int) -> ListOk:
         return await readable_page(context, params.after.encode(), limit)
 
 
-async def readable_page(context: RequestContext, after: bytes, limit: int, verb: str = "read") -> ListOk:
+async def readable_page(
+    context: RequestContext, after: bytes, limit: int, verb: str = "read", copies: int = 0
+) -> ListOk:
     """Return a page of the keys in the request's range that the caller may read. With `limit` 0, only count them.
 
     Only permitted ranges are read, so neither a common prefix nor the cursor reveals a key that the caller may not see.
     Raises Problem if the page cannot be read. `verb` completes the sentence "Nothing was ..." in its message.
+    With `copies`, that many replicas get the record of every key that the page covers, including the tombstones.
     """
     sessions.reject(context)
     service = context.service
@@ -120,6 +123,8 @@ async def readable_page(context: RequestContext, after: bytes, limit: int, verb:
     prefix = params.prefix.encode()
     request = ListRequest(prefix, after or None, limit, params.values, params.level, params.reads_needed, timeout_s)
     request = replace(request, reverse=params.reverse, delimiter=params.delimiter.encode())
+    if copies:
+        request = replace(request, needed=max(request.needed, copies), replicates=True)
     ranges = readable_ranges(context, after)
     if params.snapshot:
         outcome = await _snapshot_page(context, request, ranges)

@@ -3,6 +3,8 @@
 The request is not atomic. It goes through the keys page by page until it reaches the end, reaches its `limit`, or has
 used half of its timeout. The field `next` in the response then says where to continue. So no request runs for long, and
 a client can show its progress. For a token with a rate limit, a request deletes one page of at most a second's keys.
+
+The request's `w` also applies to the keys that it finds deleted, because a replica may have missed their tombstones.
 """
 
 from __future__ import annotations
@@ -11,20 +13,24 @@ import asyncio
 from collections.abc import AsyncGenerator
 from contextlib import aclosing
 
+import msgspec
+from msgspec.structs import replace
+
 from kvstore.api.limits import LIST_LIMIT_MAX
 from kvstore.api.rules.validation import invalid_parameter
-from kvstore.cluster.model.consistency import Level
+from kvstore.cluster.model.consistency import Level, quorum_size
 from kvstore.cluster.runtime.workers import in_batches
 from kvstore.errors import Outcome
 from kvstore.server.http.admission.bulk_pacing import BUSY_STEP_KEYS
 from kvstore.server.http.handlers.multi_key.batch_run import prepare_deletes
 from kvstore.server.http.handlers.multi_key.listing import readable_page
+from kvstore.server.http.idempotency.replication import FirstAttempt, not_replicated, time_left_s
 from kvstore.server.http.parsing.conditions import reject_conditions
 from kvstore.server.http.pipeline.context import RequestContext
 from kvstore.server.http.responses.failures import NEEDS_STRONG
 from kvstore.server.http.responses.problems import Problem
 from kvstore.server.http.responses.receipts import batch_receipt
-from kvstore.server.http.responses.response import Response, json_response
+from kvstore.server.http.responses.response import REPLAYED, Response, json_response
 
 TIMEOUT_FRACTION = 0.5
 """A prefix delete starts no further page of keys after this fraction of its timeout, so that the last
@@ -83,6 +89,34 @@ async def delete(context: RequestContext) -> Response:
     return json_response({"deleted": deleted, **continuation}, headers=f"KV-Receipt: {receipt}\r\n")
 
 
+async def replicate_replayed(context: RequestContext, first: FirstAttempt) -> Response:
+    """Bring the range that the first attempt has deleted to the retry's higher `w`, and delete nothing more."""
+    context.exclude_from_latency()
+    params = context.params
+    last = msgspec.json.decode(first.response.body).get("next")
+    end = "" if last is None else f"{last}\0"
+    after: bytes | None = params.after.encode()
+    while after is not None:
+        context.params = params
+        if (left_s := time_left_s(context)) <= 0:
+            raise not_replicated(context)
+        context.params = replace(params, end=end, timeout_s=left_s)
+        try:
+            page = await readable_page(context, after, LIST_LIMIT_MAX, copies=params.writes_needed)
+        except Problem:
+            raise not_replicated(context) from None
+        # The only tombstone of a weak delete can be on a replica that was not asked.
+        if first.level is not Level.STRONG and any(row.version < first.ended_version for row in page.entries):
+            detail = (
+                "Outcome unknown: an earlier weak prefix delete with this Idempotency-Key was applied, but some "
+                "replicas still have keys from before it ended. Delete the prefix again with a new Idempotency-Key."
+            )
+            raise Problem("outcome-unknown", detail, outcome="unknown")
+        after = page.next_after
+    receipt = batch_receipt(context.service.view, first.level, params.writes_needed)
+    return json_response(msgspec.Raw(first.response.body), headers=f"KV-Receipt: {receipt}\r\n{REPLAYED}")
+
+
 class _PrefixScan:
     """Goes through the keys under a request's prefix, and remembers where the next request must continue."""
 
@@ -126,7 +160,10 @@ class _PrefixScan:
         if context.service.cluster.has_history_under(context.params.prefix.encode()):
             page_keys = min(page_keys, HISTORY_PAGE_KEYS)
         page_keys = min(page_keys, context.caller.rate_per_s or page_keys)
-        page = await readable_page(context, after, context.params.limit or page_keys, "deleted")
+        needed = context.params.writes_needed
+        # Any listing proves that as many replicas as its level's default have what it reports.
+        copies = needed if needed > quorum_size(context.params.level, context.service.view.topology.n, None) else 0
+        page = await readable_page(context, after, context.params.limit or page_keys, "deleted", copies)
         sizes = {row.key: row.size for row in page.entries}
         if not context.params.limit and sum(sizes.values()) > DELETED_BYTES_MAX:
             keys = next(in_batches(sizes, sizes.__getitem__, DELETED_BYTES_MAX))

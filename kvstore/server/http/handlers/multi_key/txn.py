@@ -66,7 +66,12 @@ async def look_up_txn(context: RequestContext) -> Replay:
     fingerprints = atomic_writes.fingerprints_of_transaction(context, edits)
     sessions.attach(context)
     found = await atomic_writes.read(context, min(key for key, _ in edits))
-    return lambda: _response(context, edits, locations, atomic_writes.replay(context, found, fingerprints, len(edits)))
+
+    async def replay() -> Response:
+        completed = await atomic_writes.replay(context, found, fingerprints, edits)
+        return await _response(context, edits, locations, completed)
+
+    return replay
 
 
 async def _response(
