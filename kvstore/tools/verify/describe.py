@@ -39,8 +39,8 @@ def describe_invocation(operation: Operation) -> str:
         parts.append(describe_value(operation.argument))
     names: tuple[str, ...]
     names = ("ttl",) if operation.kind == OperationKind.ACQUIRE else ("lock", "fence", "ttl", "amount", "from", "to")
-    if operation.kind in (OperationKind.QUORUM_WRITE, OperationKind.QUORUM_READ, OperationKind.QUORUM_COUNT):
-        names = ("level", "r", "w", "n", "ttl", "via", "node")
+    if operation.kind.startswith("quorum-"):
+        names = ("level", "r", "w", "n", "ttl", "via", "replay", "node")
     parts += [f"{name} {operation.extra[name]}" for name in names if name in operation.extra]
     return " ".join(parts)
 

@@ -125,6 +125,7 @@ _INVOCATION_FIELDS: Final[Mapping[str, _RequiredFields]] = {
     OperationKind.POLICY: {("value",): _INTEGER},
     OperationKind.PLAN: {("value",): _INTEGER},
     OperationKind.QUORUM_WRITE: {**_VALUE, **_QUORUM, ("w",): _INTEGER},
+    OperationKind.QUORUM_PREFIX_DELETE: {**_READ_QUORUM, ("w",): _INTEGER},
     **dict.fromkeys(quorums.READS, _READ_QUORUM),
 }
 """The fields that an invocation event must have, by operation kind."""
@@ -153,7 +154,7 @@ _OPTIONAL_FIELDS: Final[Mapping[str, Mapping[str, _Rule]]] = {
     OperationKind.PLAN: {"unknown": _KEYS},
     **{
         kind: {"level": _LEVEL, "n": _INTEGER, "r": _INTEGER, "w": _INTEGER}
-        for kind in (*quorums.READS, *quorums.CHANGES)
+        for kind in (*quorums.READS, *quorums.CHANGES, OperationKind.QUORUM_PREFIX_DELETE)
     },
 }
 """The rules for fields that an event may have, by operation kind."""

@@ -161,8 +161,11 @@ class OperationKind(StrEnum):
     """Put `value`, or delete the key if it is null, at the consistency level `level` on `w` of `n` replicas.
 
     The invocation has `ttl` if the value expires, and `atomic` if the write reads the key, as a conditional put does. A
-    success records `version`, and the flags `deferred` and `unreplicated` of the receipt.
+    success records `version`, and the flags `deferred` and `unreplicated` of the receipt. With `replay`, the
+    operation repeats an acknowledged write under the same idempotency key.
     """
+    QUORUM_PREFIX_DELETE = "quorum-prefix-delete"
+    """Delete the keys that have the prefix `key`, with the fields `level`, `r`, `w` and `n`."""
     QUORUM_READ = "quorum-read"
     """Read `key` at the consistency level `level` from `r` of `n` replicas. A success records `value` and `version`."""
     QUORUM_COUNT = "quorum-count"

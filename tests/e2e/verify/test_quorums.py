@@ -27,13 +27,16 @@ class ProxiedMixedCluster(ProxiedCluster, MixedCluster):
     """Nodes of an older release with proxies between them."""
 
 
-async def run_steps(cluster: ProxiedCluster, directory: Path, steps: int) -> CheckResult:
-    """Run the given number of steps in each of six clients, and check the history. Stop early at a violation."""
+async def run_steps(cluster: ProxiedCluster, directory: Path, steps: int, wanted: str = "") -> CheckResult:
+    """Run the given number of steps in each of six clients, and check the history.
+
+    Stop early at a violation whose message contains `wanted`.
+    """
 
     async def run(workload: Workload, worker: WorkloadClient) -> None:
         for step in range(steps):
             await workload.step(worker)
-            if step % 10 == 9 and judge(load.history()).findings:
+            if step % 10 == 9 and any(wanted in each.message for each in judge(load.history()).findings):
                 return
 
     cluster.change(permutations(cluster.names, 2), delay_s=DELAY_S)
@@ -47,7 +50,7 @@ async def run_steps(cluster: ProxiedCluster, directory: Path, steps: int) -> Che
 
 async def test_release_whose_reads_miss_deferred_writes_is_violated(tmp_path: Path) -> None:
     with ProxiedMixedCluster(tmp_path, unpack_release("ac93259", tmp_path), "kvstore") as cluster:
-        result = await run_steps(cluster, tmp_path, 150)
+        result = await run_steps(cluster, tmp_path, 150, "acknowledged with w=1")
     assert any("acknowledged with w=1" in finding.message for finding in result.findings)
 
 

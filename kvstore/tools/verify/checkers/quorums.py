@@ -8,6 +8,9 @@ A value is dated by the write that stored it, so a `touch` does not make an old 
 and needs a delete or a value with a TTL that is new enough. A count must lie between the number of keys that cannot be
 absent and the number of keys that can exist.
 
+A replay repeats an acknowledged write with a higher W, and writes nothing itself. A prefix delete has no version, so it
+is ordered only among strong writes, by time. It also passes its own W on to every write that its listing must reflect.
+
 Versions have one exception. A weak write that races with an atomic operation can be applied on top of it, under a new
 version (docs/design/protocol.md, "Weak writes and atomic operations"). It still ranks by its first version among other
 weak writes, and its response has only one of the two versions.
@@ -31,12 +34,16 @@ CHANGES: Final = (OperationKind.QUORUM_WRITE, OperationKind.TOUCH)
 def check(history: History) -> CheckResult:
     """Report the first stale read of each key, and the first wrong count of each prefix."""
     losses = history.of_kinds(OperationKind.DISK_LOSS)
-    keys = {name: _Key(changes, losses) for name, changes in history.by_key(*CHANGES).items()}
+    prefix_deletes = history.of_kinds(OperationKind.QUORUM_PREFIX_DELETE)
+    keys = {
+        name: _Key(changes, losses, [op for op in prefix_deletes if name.startswith(op.key)])
+        for name, changes in history.by_key(*CHANGES).items()
+    }
     findings: list[Finding] = []
     checked: list[list[Operation]] = []
     for name, reads in History(op for op in history if op.is_ok).by_key(*READS).items():
         under_prefix = {other: key for other, key in keys.items() if other.startswith(name)}
-        own = keys.get(name, _Key((), ()))
+        own = keys.get(name, _Key((), (), ()))
         found: list[Finding] = []
         overlapping = []
         for read in reads:
@@ -91,11 +98,15 @@ def _describe_quorum(read: Operation, noun: str) -> str:
 class _Key:
     """The writes of one key, and the rules that order them."""
 
-    def __init__(self, changes: Sequence[Operation], losses: Sequence[Operation]) -> None:
+    def __init__(
+        self, changes: Sequence[Operation], losses: Sequence[Operation], prefix_deletes: Sequence[Operation]
+    ) -> None:
         self._losses = losses
-        self._writes = [op for op in changes if op.kind == OperationKind.QUORUM_WRITE]
+        writes = [op for op in changes if op.kind == OperationKind.QUORUM_WRITE]
+        self._writes = [*(op for op in writes if not _is_replay(op)), *prefix_deletes]
+        self._prefix_deletes = [op for op in prefix_deletes if op.is_ok]
         self._atomic = [op for op in changes if _is_atomic(op) and op.may_have_applied]
-        self._acknowledged = sorted(filter(_is_covered, self._writes), key=_version, reverse=True)
+        self._acknowledged = sorted(filter(_is_covered, writes), key=_version, reverse=True)
 
     def puts(self, read: Operation) -> list[Operation]:
         """Return the puts that `read` can have seen."""
@@ -107,8 +118,11 @@ class _Key:
         return [write for write in removals if _may_see(read, write)]
 
     def reflected_by(self, read: Operation) -> list[Operation]:
-        """Return the writes that `read` must reflect, newest first."""
-        return [write for write in self._acknowledged if self._overlaps(write, read)]
+        """Return the writes that `read` must reflect, newest first, and then the prefix deletes."""
+        prefix_deletes = [op for op in self._prefix_deletes if self._overlaps(op, read)]
+        readers = (read, *prefix_deletes)
+        writes = [write for write in self._acknowledged if any(self._overlaps(write, each) for each in readers)]
+        return writes + prefix_deletes
 
     def missed_writes(self, read: Operation, sources: Sequence[Operation]) -> list[Operation]:
         """Return the writes that `read` has missed if its result comes from one of `sources`.
@@ -136,6 +150,9 @@ class _Key:
 
     def _is_older(self, source: Operation, write: Operation, read: Operation) -> bool:
         """Return True if it is certain that `source`, as `read` saw it, is older than the acknowledged `write`."""
+        if OperationKind.QUORUM_PREFIX_DELETE in (source.kind, write.kind):
+            is_ordered = source.is_ok and not (_is_weak(source) or _is_weak(write) or _is_replay(write))
+            return is_ordered and _precedes(source, write)
         seen = version_number(read.version) if read.result is not None else None
         version = version_number(source.version) if source.is_ok else seen
         if source is write or version is None or version >= _version(write):
@@ -150,7 +167,8 @@ class _Key:
         """Return True if `write` may rank lower among weak writes than the version in its response suggests."""
         if not _is_weak(write) or write.extra.get("deferred"):
             return False
-        resets = [op for op in self._acknowledged if _is_strong_overwrite(op) and _version(op) < _version(write)]
+        overwrites = (op for op in self._acknowledged if _is_strong_overwrite(op) and not _is_replay(op))
+        resets = [op for op in overwrites if _version(op) < _version(write)]
         earlier = (op for op in self._atomic if not _precedes(write, op) and _version(op) < _version(write))
         return any(not any(_precedes(atomic, reset) for reset in resets) for atomic in earlier)
 
@@ -193,6 +211,10 @@ def _is_weak(operation: Operation) -> bool:
 
 def _is_atomic(change: Operation) -> bool:
     return change.kind == OperationKind.TOUCH or change.extra.get("atomic") is True
+
+
+def _is_replay(write: Operation) -> bool:
+    return write.extra.get("replay") is True
 
 
 def _is_strong_overwrite(write: Operation) -> bool:

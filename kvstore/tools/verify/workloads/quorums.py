@@ -2,12 +2,13 @@
 
 Each step changes a key, and at once reads it through random nodes, because a write usually reaches all replicas within
 milliseconds. Every request has a random level and a random `r` or `w`, except that one read of each step has the
-smallest `r` that must show the change.
+smallest `r` that must show the change. Some steps repeat their write with `w=all`, as a replay or as a prefix delete.
 """
 
 from __future__ import annotations
 
 import asyncio
+import uuid
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import cache, partial
 from typing import Any, NamedTuple
@@ -30,6 +31,13 @@ DELETE_SHARE = 0.25
 """The fraction of writes that delete. A count can be wrong only about a key that has just appeared or disappeared."""
 EARLIER_GROUP_SHARE = 0.2
 """The fraction of steps that also read older keys, whose writes must outlast restarts and membership changes."""
+PREFIX_DELETE_SHARE = 0.2
+"""The fraction of steps that end with a prefix delete, in every second group of keys.
+
+The other groups get none, because a prefix delete has no version and so excuses the absence of later weak puts.
+"""
+REPLAY_SHARE = 0.2
+"""The fraction of writes that are replayed with `w=all`. It is low, because they wait in vain while a node is down."""
 TTL_SHARE = 0.1
 """The fraction of puts that have a TTL. It is low, because such a put excuses an absent key."""
 TTL_S = 0.3
@@ -73,12 +81,15 @@ class QuorumWorkload(RotatingKeyWorkload):
 
     async def step(self, worker: WorkloadClient) -> None:
         rng = worker.rng
+        allows_prefix_delete = self._steps // self.steps_per_key % 2 == 1
         group = self.next_key()
         key = rng.choice(_keys_of(group))
         is_atomic = key == _keys_of(group)[0] and rng.random() < ATOMIC_SHARE
         quorum = self._draw_quorum(worker, ["strong"] if is_atomic else LEVELS)
         write = rng.choice((self._touch, self._replace)) if is_atomic else self._write
-        await write(worker if quorum.level == "strong" else self._at_random_node(worker), key, quorum)
+        quorum = await write(worker if quorum.level == "strong" else self._at_random_node(worker), key, quorum)
+        if allows_prefix_delete and rng.random() < PREFIX_DELETE_SHARE:
+            quorum = await self._delete_prefix(self._at_random_node(worker), rng.choice((f"{group}/", key)))
         reads = self._draw_quorum(worker), quorum.smallest_overlap(rng.choice(LEVELS))
         await asyncio.gather(*(self._read(self._at_random_node(worker), group, key, each) for each in reads))
         if rng.random() < EARLIER_GROUP_SHARE:
@@ -106,43 +117,63 @@ class QuorumWorkload(RotatingKeyWorkload):
         choices: tuple[Count | None, ...] = (None, None, None, "quorum", "all", number)
         return _Quorum(level, worker.rng.choice(choices), self._n)
 
-    async def _write(self, worker: WorkloadClient, key: str, quorum: _Quorum) -> None:
-        """Put or delete a key, alone, in a batch or in a transaction."""
+    async def _write(self, worker: WorkloadClient, key: str, quorum: _Quorum) -> _Quorum:
+        """Put or delete a key, alone, in a batch or in a transaction. Return the quorum of the last attempt."""
         rng, client = worker.rng, worker.client
         value = None if rng.random() < DELETE_SHARE else worker.new_value()
         ttl = TTL_S if value is not None and rng.random() < TTL_SHARE else None
         step = Delete(key) if value is None else Put(key, value, ttl=ttl)
         via = rng.choice(("key", "key", "batch", "txn" if quorum.level == "strong" else "key"))
+        # An idempotency key would raise a single weak write to the strong level.
+        may_replay = (via == "batch" or quorum.level == "strong") and quorum.fields("w")["w"] < quorum.n
+        idempotency_key = str(uuid.uuid4()) if may_replay and rng.random() < REPLAY_SHARE else None
 
-        async def write() -> Any:
+        async def write(w: Count | None) -> Any:
+            options: dict[str, Any] = {"w": w, "idempotency_key": idempotency_key}
             if via == "txn":  # With a second key, the transaction writes intents.
-                return (await client.txn([step, Delete(f"{self._prefix}{self.name}/other")], w=quorum.requested))[0]
+                return (await client.txn([step, Delete(f"{self._prefix}{self.name}/other")], **options))[0]
             if via == "batch":
-                return (await _batch(client, [step], consistency=quorum.level, w=quorum.requested))[0]
+                return (await _batch(client, [step], consistency=quorum.level, **options))[0]
             if value is None:
-                return await client.delete(key, consistency=quorum.level, w=quorum.requested)
-            return await client.put(key, value, ttl=ttl, consistency=quorum.level, w=quorum.requested)
+                return await client.delete(key, consistency=quorum.level, **options)
+            return await client.put(key, value, ttl=ttl, consistency=quorum.level, **options)
 
-        await self._record_write(worker, key, quorum, write, value=value, via=via, **({"ttl": ttl} if ttl else {}))
+        fields: dict[str, Any] = {"value": value, "via": via, **({"ttl": ttl} if ttl else {})}
+        first = await self._record_write(worker, key, quorum, partial(write, quorum.requested), **fields)
+        if idempotency_key and first.is_ok:
+            quorum = quorum._replace(requested="all")
+            await self._record_write(worker, key, quorum, partial(write, "all"), replay=True, **fields)
+        return quorum
 
-    async def _replace(self, worker: WorkloadClient, key: str, quorum: _Quorum) -> None:
+    async def _delete_prefix(self, worker: WorkloadClient, prefix: str) -> _Quorum:
+        """Delete a prefix, and in half of the cases again with `w=all`. Return the quorum of the last delete."""
+        first = self._draw_quorum(worker)
+        for quorum in (first, first._replace(requested="all"))[: worker.rng.randint(1, 2)]:
+            delete = partial(worker.client.delete_prefix, prefix, consistency=quorum.level, w=quorum.requested)
+            fields = quorum.fields("r") | quorum.fields("w")  # It lists the keys with its `w`.
+            await worker.call(OperationKind.QUORUM_PREFIX_DELETE, prefix, delete, **fields)
+        return quorum
+
+    async def _replace(self, worker: WorkloadClient, key: str, quorum: _Quorum) -> _Quorum:
         """Write a key on the condition that it exists."""
         value = worker.new_value()
         put = partial(worker.client.put, key, value, if_match="*", consistency="strong", w=quorum.requested)
         await self._record_write(worker, key, quorum, put, value=value, atomic=True)
+        return quorum
 
-    async def _touch(self, worker: WorkloadClient, key: str, quorum: _Quorum) -> None:
+    async def _touch(self, worker: WorkloadClient, key: str, quorum: _Quorum) -> _Quorum:
         await worker.call(OperationKind.TOUCH, key, partial(worker.client.touch, key, None, w=quorum.requested))
+        return quorum
 
     async def _record_write(
         self, worker: WorkloadClient, key: str, quorum: _Quorum, write: Callable[[], Awaitable[Written]], **fields: Any
-    ) -> None:
+    ) -> Completion[Written]:
         def result_fields(written: Written) -> dict[str, Any]:
             self._n = written.replicas or self._n
             flags = _delivery_flags(written.receipt or Receipt())
             return {"version": written.version, **quorum.fields("w", written.replicas), **flags}
 
-        await worker.call(OperationKind.QUORUM_WRITE, key, write, result_fields, **quorum.fields("w"), **fields)
+        return await worker.call(OperationKind.QUORUM_WRITE, key, write, result_fields, **quorum.fields("w"), **fields)
 
     async def _read(self, worker: WorkloadClient, group: str, key: str, quorum: _Quorum) -> None:
         rng, client = worker.rng, worker.client

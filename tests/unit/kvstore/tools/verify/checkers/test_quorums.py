@@ -32,6 +32,10 @@ def atomic(value: str, version: int, outcome: str = "ok") -> Events:
     return put(value, version, "strong", 2, outcome, atomic=True)
 
 
+def delete_prefix(level: str = "strong", w: int = 2, outcome: str = "ok", prefix: str = "p/") -> Events:
+    return operation(f"d{w}", "quorum-prefix-delete", prefix, outcome, level=level, r=w, w=w, n=3)
+
+
 def read(value: str | None, version: int | None = None, level: str = "weak", r: int = 3, n: int = 3) -> Events:
     return operation("r", "quorum-read", "p/k", level=level, r=r, n=n, result_value=value, result_version=version)
 
@@ -75,6 +79,13 @@ VIOLATIONS = {
     "delete below a strong put": [delete(10), put("new", 20, "strong", 2), atomic("newer", 30), read(None)],
     "atomic operation before a strong put": [atomic("a", 5), OLD, put("b", 15), NEW, read("b", 15)],
     "deferred write after a touch": [put("old", 10), TOUCH, put("new", 20, result_deferred=True), STALE],
+    "value under a deleted prefix": [OLD, delete_prefix(), STALE],
+    "value after a repeated prefix delete": [OLD, delete_prefix(), delete_prefix(w=3), read("old", 10, r=1)],
+    "tombstone that a prefix delete left behind": [OLD, delete(20), delete_prefix("weak", 3), read("old", 10, r=1)],
+    "absence from an earlier prefix delete": [delete_prefix(), OLD, read(None)],
+    "absence from a delete of another prefix": [OLD, delete_prefix(prefix="q/"), read(None)],
+    "replay that kept its first w": [OLD, NEW, put("new", 20, w=3, replay=True), read("old", 10, r=1)],
+    "absence from an unknown replay": [delete(5), delete(5, w=3, outcome="unknown", replay=True), OLD, read(None)],
     "count without a new key": [OLD, put("other", 20, key="p/other"), count(1)],
     "count with a deleted key": [OLD, delete(20), count(1)],
     "count with a key of another prefix": [OLD, put("other", 20, key="q/other"), count(2)],
@@ -87,6 +98,10 @@ VALID = {
     "later write from a slow clock": [OLD, put("late", 5), STALE],
     "newer delete": [OLD, delete(20), read(None)],
     "delete with an unknown outcome": [delete(5, outcome="unknown"), OLD, read(None)],
+    "deleted prefix": [OLD, delete_prefix(), read(None), count(0)],
+    "replica that a prefix delete did not need": [OLD, delete_prefix(), read("old", 10, r=1)],
+    "weak put that a prefix delete cannot find": [NEW, delete_prefix(), read("new", 20)],
+    "replay after a prefix delete": [OLD, delete_prefix(), put("old", 10, "strong", 3, replay=True), read(None)],
     "expired value": [OLD, put("new", 20, ttl=1), read(None)],
     "eventual write that reached no replica": [OLD, put("new", 20, "eventual", result_unreplicated=True), STALE],
     "only copy lost": [OLD, NEW, loss("n1"), STALE],
