@@ -61,13 +61,15 @@ async def fetch_topology(
     return await _discover(_DiscoveryConnection(identity, secrets, join_address), host, port, tls)
 
 
-async def fetch_identity(host: str, port: int, identity: NodeIdentity) -> NodeIdentity | None:
+async def fetch_identity(
+    host: str, port: int, identity: NodeIdentity, tls: TlsProvider | None = None, timeout_s: float | None = None
+) -> NodeIdentity | None:
     """Return the identity that the node at this peer address claims, or None if it sends none.
 
-    The caller needs neither the cluster secret nor a certificate, so the identity is not verified.
+    The caller needs no cluster secret, so the identity is not verified.
     """
     connection = _DiscoveryConnection(identity, (b"",), None)
-    await _discover(connection, host, port, None)
+    await _discover(connection, host, port, tls, timeout_s)
     return connection.claimed_identity
 
 

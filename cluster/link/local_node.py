@@ -74,6 +74,8 @@ class LocalNode:
     """
     on_peer_restart: Callable[[int], None] = lambda node_id: None
     """Receives the node id of a peer that has restarted, before any message is exchanged with its new process."""
+    on_identity: Callable[[int, NodeIdentity], None] = lambda node_id, identity: None
+    """Receives the node id and the verified identity of a peer after each handshake."""
     on_topology: Callable[[Topology], None] = lambda topology: None
     """Receives a peer's topology, which may be newer than this node's."""
     on_discovery: Callable[[str, Member | None], HandshakeRejected | None] = _reject_discovery

@@ -363,4 +363,5 @@ class PeerTransport:
             if node_id in self._diallers:
                 self._diallers[node_id].forget_address()
         self.identities[node_id] = identity
+        self.local.on_identity(node_id, identity)
         return None

@@ -6,7 +6,7 @@ Any member can run these commands. Their results and errors are defined in outco
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from contextlib import suppress
 
 from msgspec.structs import replace
@@ -27,6 +27,7 @@ from kvstore.cluster.rebalancing.outcomes import (
     ChangeUnavailable,
     ChangeUnknown,
     DataLoss,
+    describe_running_members,
 )
 from kvstore.cluster.rebalancing.plans import assess_data_loss, build_plan, short_id
 from kvstore.cluster.rebalancing.rebalancer import Rebalancer
@@ -62,6 +63,10 @@ class MembershipAdmin:
         self._rebalancer = rebalancer
         self._now_s = services.context.clock.monotonic_s
         self._candidate_seen_s: dict[Member, float] = {}
+        self.find_running: Callable[[Collection[int]], Awaitable[list[str]]] = lambda node_ids: asyncio.sleep(0, [])
+        """Returns the names of those of the given members that respond in any way other than a peer connection."""
+        self.is_unfounded: Callable[[], bool] = lambda: False
+        """Returns True if this node and the peers that it has met all have new data directories."""
 
     def note_candidate(self, candidate: Member) -> None:
         """Record that a node which knows the cluster secret has asked to join."""
@@ -299,12 +304,21 @@ class MembershipAdmin:
             loss_id: The id from an earlier preview. If given, the recovery runs only if the same data would be lost.
         """
         await poll_until(self._have_all_started, DOWN_GRACE_S)
+        return await self._recover(accept, loss_id, searched=set())
+
+    async def _recover(self, accept: bool, loss_id: str | None, searched: set[int]) -> DataLoss:
+        """`searched` has the members that this request has already looked for in vain."""
         topology = await self._changeable_topology()
+        if self.is_unfounded():
+            raise ChangeRefused(
+                "Nothing to recover: the reachable members all have new data directories. Nothing was changed. Start "
+                "the other members. If they are gone for good, remove them from --members, and restart the nodes"
+            )
         own = self._services.node_id
         try:
             reports = await self._rebalancer.collect_reports(topology)
         except EpochEnded:
-            return await self.recover(accept, loss_id)
+            return await self._recover(accept, loss_id, searched)
         if slow := topology.by_node_id.keys() - reports.keys() - set(self._services.down_members(topology)):
             names = ", ".join(topology.names(slow))
             raise ChangeUnavailable(
@@ -338,6 +352,10 @@ class MembershipAdmin:
                 f"waiting for it after a recovery: {', '.join(topology.names(waiting))}. Nothing was changed. "
                 "Upgrade them, and try again"
             )
+        if missing := topology.by_node_id.keys() - reports.keys() - searched:
+            if running := await self.find_running(missing):
+                raise ChangeRefused(describe_running_members(running))
+            return await self._recover(accept, loss_id, searched | missing)  # The reports may be seconds old by now.
         forced = epochs.force_change(topology, reports, intact, voting or intact[:1] or [own], own)
         loss = assess_data_loss(topology, forced, intact, merging)
         if not accept:

@@ -7,6 +7,7 @@ The field names of the structs appear in JSON responses, so they must not change
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Literal
 
 import msgspec
@@ -99,6 +100,16 @@ class ChangeProgress(msgspec.Struct, frozen=True):
     bytes_copied: int = 0
     waits_for: tuple[str, ...] = ()
     """Messages that say what the membership change is waiting for."""
+
+
+def describe_running_members(names: Sequence[str]) -> str:
+    """Return the message that refuses a forced recovery, because members that it would give up have responded."""
+    running = ", ".join(names)
+    return (
+        f"Members are cut off, not gone: a response came from {running}, but the other members have no peer connection "
+        "there. Nothing was changed, because a forced recovery would split the cluster. Repair the network, the secret "
+        f"or the certificates of the peer ports, which loses no data. To continue without {running}, stop each first."
+    )
 
 
 class DataLoss(msgspec.Struct, frozen=True):

@@ -17,7 +17,7 @@ from kvstore.cli.common import signals
 from kvstore.cli.common.admin.membership_progress import is_in_progress
 from kvstore.cli.common.errors import CommandFailed, ExitCode
 from kvstore.cli.common.terminal.output import note
-from kvstore.cluster.rebalancing.outcomes import ChangePlan, ChangeProgress, DataLoss
+from kvstore.cluster.rebalancing.outcomes import ChangePlan, ChangeProgress, DataLoss, describe_running_members
 from kvstore.errors import ConditionFailed, KvstoreError, NotAllowed, OutcomeUnknown
 
 UNKNOWN_OUTCOME_TIMEOUT_S = 60.0
@@ -105,13 +105,8 @@ class ClusterActions:
         If the user has accepted that loss, start the recovery and wait for it to end.
         """
         loss = await self._client.post(RECOVER, DataLoss)
-        if running := ", ".join(sorted(self._client.responding_members().intersection(loss.forgotten))):
-            raise CommandFailed(
-                f"Members are cut off, not gone: this command can reach {running}, but the other members cannot. "
-                "Nothing was changed, because a forced recovery would split the cluster. Repair the network between "
-                f"the peer ports, which loses no data. To continue without {running}, stop each of them first.",
-                ExitCode.CONDITION_FAILED,
-            )
+        if running := await self._client.find_running(loss.forgotten):
+            raise CommandFailed(describe_running_members(running), ExitCode.CONDITION_FAILED)
         if not accept_data_loss:
             show_loss(loss, self._output)
             alternative = f"restart {', '.join(loss.forgotten)}" if loss.forgotten else "restore the data directories"

@@ -9,6 +9,7 @@ lead to an unrelated server.
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Collection
 from contextlib import suppress
 from typing import TypeVar
 
@@ -17,6 +18,7 @@ import msgspec
 from kvstore.api.failures.outages import READ_OUTAGES
 from kvstore.backends.cluster.encoding.responses import decode_response
 from kvstore.backends.cluster.nodes import Nodes, Request
+from kvstore.cli.commands.cluster.member_search import find_running
 from kvstore.cli.common.admin.client import AdminClient, NodeFailure, all_failed_error
 from kvstore.cli.common.admin.overview import ClusterOverview
 from kvstore.cli.common.errors import CommandFailed, ExitCode
@@ -73,9 +75,10 @@ class MembershipClient:
         await self._refresh()
         return all(overview.epoch >= epoch for overview in self._overviews.values() if overview.is_member)
 
-    def responding_members(self) -> set[str]:
-        """Return the names of the members that responded to this client before its last request."""
-        return {overview.node for overview in self._overviews.values() if overview.is_member}
+    async def find_running(self, names: Collection[str]) -> list[str]:
+        """Return those of the named members that respond to this machine. Call this after a successful request."""
+        members = [overview for overview in self._overviews.values() if overview.is_member]
+        return await find_running(self._nodes, members, names) if names else []
 
     async def _send(self, method: str, path: str, body: bytes, response_type: type[T], timeout_s: float) -> T:
         errors: list[KvstoreError] = []

@@ -6,7 +6,7 @@ It also asks when it opens an event stream, to tell a revoked token from a clust
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from typing import NamedTuple
 
 IDENTIFY = "KV-Identify"
@@ -23,6 +23,10 @@ class Identity(NamedTuple):
     incarnation: str
     """The random id of the node's data directory, or "-" if the node is not a member."""
     epoch: int
+
+    def is_other_member(self, cluster_id: str, incarnations: Collection[str | None]) -> bool:
+        """Return True if the node is a member of this cluster, and runs on none of these data directories."""
+        return self.cluster_id == cluster_id and self.incarnation != "-" and self.incarnation not in incarnations
 
     def header_line(self) -> str:
         return f"{IDENTITY}: {self.cluster_id} {self.incarnation} {self.epoch}\r\n"

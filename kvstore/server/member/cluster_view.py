@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Literal
 
 import msgspec
@@ -19,6 +20,7 @@ from kvstore.cluster.protocol.writes.retries import LONG_LOG_RETENTION_MS
 from kvstore.cluster.snapshots.restore_status import UNFINISHED
 from kvstore.server.config.node_config import NodeConfig
 from kvstore.server.member.broken_links import BrokenLinkView, describe_links
+from kvstore.server.member.known_addresses import HTTP_ADDRESSES, KnownAddress, KnownAddresses
 from kvstore.server.member.membership_state import MembershipState
 from kvstore.storage.ballot import unix_ms_of
 
@@ -102,6 +104,9 @@ class ClusterView:
         self.restore_status = cluster.restore_status
         self.older_members = cluster.peer_health.older_members
         self.cluster_time_ms = cluster.ballots.cluster_time_ms
+        store = partial(cluster.commits.set_metadata, HTTP_ADDRESSES)
+        self._addresses = KnownAddresses(cluster.engine.metadata.get(HTTP_ADDRESSES), state.topology, store)
+        transport.local.on_identity = self._addresses.record
         state.subscribe(self._follow_topology)
 
     def _follow_topology(self) -> None:
@@ -167,18 +172,19 @@ class ClusterView:
 
     def _member_view(self, node_id: int) -> MemberView:
         member = self.topology.by_node_id[node_id]
-        identity = (
-            self._transport.local.identity() if node_id == self.node_id else self._transport.identities.get(node_id)
-        )
+        known = self._addresses.by_node_id.get(node_id)
+        if node_id == self.node_id:
+            own = self._transport.local.identity()
+            known = KnownAddress(own.http, own.data_dir_incarnation)
         sickness = self._sickness(node_id)
         return MemberView(
             name=member.name,
             node_id=node_id,
-            http=identity.http if identity is not None else None,
+            http=known.http if known else None,
             peer=member.peer,
             zone=member.zone,
             state=self._state(node_id),
-            incarnation=identity.data_dir_incarnation if identity is not None else None,
+            incarnation=known.incarnation if known else None,
             unfit=(*self._health_problems(node_id), *([sickness.description] if sickness else [])),
             protocol=self._cluster.peer_health.protocols.get(node_id),
             sickness=sickness,

@@ -38,6 +38,7 @@ from kvstore.server.http.slow_requests import RequestTracer
 from kvstore.server.member.cluster_operations import STILL_FORMING, ClusterOperations
 from kvstore.server.member.cluster_survey import ClusterSurvey
 from kvstore.server.member.cluster_view import ClusterView
+from kvstore.server.member.member_search import MemberSearch
 from kvstore.server.member.membership_state import MembershipState, check_database
 from kvstore.server.member.sweeper import TokenAndCopySweeper
 from kvstore.server.metrics import Metrics
@@ -133,6 +134,9 @@ class Node:
         await self._cluster.load()
         self._survey = ClusterSurvey(config, self._state, self._cluster, self._transport)
         self._view = ClusterView(config, self._state, self._cluster, self._transport, lambda: self._is_draining)
+        search = MemberSearch(config, self._view, self._transport.local, tls.get(HTTP))
+        self._cluster.admin.find_running = search.find_running
+        self._cluster.admin.is_unfounded = lambda: self._cluster.state_loss.startup_check.is_among_new_directories
         self._http = HttpServer(
             config,
             ClusterOperations(config, self._state, self._cluster),

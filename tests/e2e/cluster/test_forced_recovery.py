@@ -169,7 +169,7 @@ def test_forced_recovery_does_not_give_up_members_that_respond_to_the_command(tm
     with ProxiedCluster(tmp_path, 5) as cluster:
         cli = Cli(cluster.endpoints)
         cluster.cut(["n1", "n2", "n3"], ["n4", "n5"])
-        wait_until(lambda: "this command can reach n4, n5" in cli("cluster", "recover").err, "the partition to show")
+        wait_until(lambda: "a response came from n4, n5" in cli("cluster", "recover").err, "the partition to show")
         assert cli("cluster", *RECOVER.split()).code == 4
         cluster.kill("n4", "n5")
         assert run_cluster_commands(cli, RECOVER)["forgotten"] == ["n4", "n5"]

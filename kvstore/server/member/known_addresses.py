@@ -1,0 +1,44 @@
+"""Stores the HTTP address of each peer, so that a node which restarts while it is cut off can still look for them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import NamedTuple
+
+import msgspec
+
+from kvstore.cluster.link.handshake import NodeIdentity
+from kvstore.cluster.membership.topology import Topology
+
+HTTP_ADDRESSES = "http_addresses"
+"""The node metadata key for the cluster id and a KnownAddress for each peer. Removed members go at the next change."""
+
+
+class KnownAddress(NamedTuple):
+    """What a member reported in its latest handshake."""
+
+    http: str
+    incarnation: str
+
+
+_decode = msgspec.msgpack.Decoder(tuple[str, dict[int, KnownAddress]]).decode
+
+
+class KnownAddresses:
+    def __init__(
+        self, written: bytes | None, topology: Callable[[], Topology], store: Callable[[bytes], object]
+    ) -> None:
+        """Load the addresses, unless --new-cluster has made this data directory part of another cluster since."""
+        self._topology = topology
+        self._store = store
+        cluster_id, addresses = _decode(written) if written else ("", {})
+        self.by_node_id = addresses if cluster_id == topology().cluster_id else {}
+
+    def record(self, node_id: int, identity: NodeIdentity) -> None:
+        """Record the verified identity of a peer, and store the addresses if it changes them."""
+        address = KnownAddress(identity.http, identity.data_dir_incarnation)
+        if self.by_node_id.get(node_id) != address:
+            topology = self._topology()
+            members = {each: known for each, known in self.by_node_id.items() if each in topology.by_node_id}
+            self.by_node_id = members | {node_id: address}
+            self._store(msgspec.msgpack.encode((topology.cluster_id, self.by_node_id)))
