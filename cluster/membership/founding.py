@@ -158,8 +158,8 @@ class FoundingCheck:
     def give_way(self, own: ClusterClaim, listed: Collection[str]) -> str | None:
         """Leave a cluster without data for a second cluster, after all listed members have been asked.
 
-        A node that this one does not list counts only if this one is alone, because it then lists nobody. A cluster
-        with another name never counts.
+        A node that this one does not list counts only if it has the same cluster id, as a member that joined later
+        does, or if this one is alone and so lists nobody. A cluster with another name never counts.
 
         Return the name of a member of the second cluster if this node is a member of that cluster too, and must now
         recover. Otherwise the members of the second cluster enter `other_cluster`.
@@ -168,7 +168,8 @@ class FoundingCheck:
             return None
         for name in self.separate_nodes(own):
             claim = self.claims[name]
-            is_related = (name in listed or own.is_alone) and claim.cluster_name in ("", own.cluster_name)
+            is_known = name in listed or claim.cluster_id == own.cluster_id or own.is_alone
+            is_related = is_known and claim.cluster_name in ("", own.cluster_name)
             if is_related and (claim.has_data is not False or claim.is_changed):
                 if claim.cluster_id == own.cluster_id and not own.is_alone:
                     return name

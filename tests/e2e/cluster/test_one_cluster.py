@@ -233,6 +233,25 @@ def test_empty_cluster_with_the_same_members_recovers_from_the_member_that_retur
         assert until_ok(lambda: nodes.get("n3")).body == b"old"
 
 
+@pytest.mark.extended
+def test_founders_on_new_disks_give_way_to_the_members_that_joined_later(tmp_path: Path) -> None:
+    with running(tmp_path, 5) as nodes:
+        founders = nodes.names[:3]
+        nodes.found(*founders, listed=3)
+        nodes.launch("n4", "n5", join="n1")
+        run_cluster_commands(nodes.cli("n1"), "join n4", "join n5", "commit")
+        nodes.wait_ready()
+        nodes.kill("n4", "n5")
+        nodes.lose(*founders)
+        nodes.found(*founders, listed=3, value=None)
+        nodes.launch("n4", "n5", join="n1")
+        nodes.wait_unready("has lost state", *founders)
+        wait_until(
+            lambda: all(len(nodes.cli(name)("status").json()["members"]) == 5 for name in founders), "one cluster"
+        )
+        assert 404 not in {nodes.get(name).status for name in nodes.names}
+
+
 @pytest.mark.parametrize("old", [(), extended(("n2", "n3"))])
 def test_first_node_on_a_new_disk_stops_when_its_old_peers_reach_it(tmp_path: Path, old: tuple[str, ...]) -> None:
     with running(tmp_path, old=old) as nodes:

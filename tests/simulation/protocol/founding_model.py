@@ -39,7 +39,7 @@ class Scenario:
     silence: float = 0.0
     """The probability per step that an old member falls silent or comes back. It may then be silent from the start."""
     has_grown: bool = False
-    """True if the first node has founded the existing cluster alone."""
+    """True if the listed nodes have founded the existing cluster, and the others have joined it."""
     is_split: bool = False
     """True if the new nodes do not wait for silent members, as in release 0.6.0."""
     absent: tuple[int, ...] = ()
@@ -212,6 +212,14 @@ class NeverGivesWay(ModelNode):
         pass
 
 
+class GivesWayOnlyToListedNodes(ModelNode):
+    """A mutant that keeps serving an empty cluster beside the members that have joined its predecessor."""
+
+    def give_way(self, own: ClusterClaim) -> None:
+        if self.listed.intersection(self.check.separate_nodes(own)):
+            super().give_way(own)
+
+
 class GivesWayWithData(ModelNode):
     """A mutant that leaves its cluster although it has taken a write."""
 
@@ -228,7 +236,7 @@ class FoundingModel:
         directories = count(1)
         old = topology_of(scenario.old_nodes)
         if scenario.has_grown:
-            old = replace(old, cluster_id=topology_of(1).cluster_id, epoch=2, placement=old.owners)
+            old = replace(old, cluster_id=topology_of(scenario.listed).cluster_id, epoch=2, placement=old.owners)
         old_nodes = [node_type(node_id, old, next(directories)) for node_id in range(scenario.old_nodes)]
         for node, peer in permutations(old_nodes, 2):
             node.peers.note_full_member(peer.node_id, str(peer.directory), 0, 1)
@@ -333,7 +341,7 @@ class FoundingModel:
             assert node.origin != peer.origin or node.flags or peer.flags, "two members of one cluster were kept apart"
             return
         assert node.flags or peer.flags or node.origin == peer.origin, "two clusters have exchanged data"
-        if len(peer.topology.members) == 1 and peer.startup.is_new:
+        if node.name not in peer.listed and peer.startup.is_new:
             peer.topology = node.topology
             peer.startup.mark_lost("it has adopted the topology of its old cluster")
         heartbeat = Heartbeat(0, node.commits, node.flags)
@@ -361,8 +369,8 @@ class FoundingModel:
         if node.origin is None and not node.flags:
             is_founder = not any(each.origin == NEW for each in self.new)
             assert not (is_founder and node.was_told), "a node has founded a cluster although it knew of one"
-            is_alone = len(node.topology.members) == 1
-            assert is_alone or self.scenario.is_split or not self.old, "a second cluster was founded"
+            lists_old_node = any(each.name in node.listed for each in self.old)
+            assert self.scenario.is_split or not lists_old_node, "a second cluster was founded"
             assert not self.scenario.absent, "a cluster was founded without a listed member"
             node.origin, node.commits = NEW, 1
 
@@ -400,5 +408,6 @@ SCENARIOS = {
     "0.6.0 has split one node from two": Scenario(1, (1, 2), 3, silence=0.05, is_split=True),
     "0.6.0 has split three nodes": Scenario(3, (1, 2), 3, silence=0.05, is_split=True),
     "0.6.0 has split five nodes": Scenario(5, (0, 2, 4), 5, silence=0.05, is_split=True),
+    "all founders are lost": Scenario(5, (0, 1, 2), 3, silence=0.05, has_grown=True),
     "the first node is lost": Scenario(3, (0,), 1, silence=0.05, has_grown=True),
 }

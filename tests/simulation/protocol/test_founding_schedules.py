@@ -42,6 +42,7 @@ def test_schedules_keep_one_cluster_or_keep_two_apart(scenario: str, seeds: rang
         (founding_model.AcceptsEveryNewNode, "0.6.0 has split three nodes", "recover from two clusters"),
         (founding_model.KnowsOnlyItself, "0.6.0 has split three nodes", "exchanged data"),
         (founding_model.NeverGivesWay, "the first node is lost", "an empty cluster serves"),
+        (founding_model.GivesWayOnlyToListedNodes, "all founders are lost", "an empty cluster serves"),
         (founding_model.GivesWayWithData, "the first node is lost", "a node with data has stopped"),
     ],
 )
