@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 import pytest
+from msgspec.structs import replace
 
 from kvstore.cluster.history.enforcement import PolicyEnforcer
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.policies import Policy
 from kvstore.cluster.model.requests import Unknown, WriteOk, WriteRequest
-from kvstore.cluster.protocol.messages.replication import Accept
+from kvstore.cluster.protocol.messages.replication import Accept, AcceptMany
 from kvstore.storage.ballot import NONE
 from kvstore.storage.record import Record
 from kvstore.storage.request_log import RequestId
-from tests.support.in_process_cluster import form_cluster
+from tests.support.in_process_cluster import Delivery, form_cluster
 
 KEY = b"config/key"
 
@@ -42,3 +43,22 @@ async def test_retry_across_a_change_of_policy_is_not_applied_again(is_result_lo
     else:
         assert isinstance(retried, WriteOk)
         assert retried.version == first.version
+
+
+async def test_retry_across_a_change_of_policy_fails_until_it_reaches_its_higher_w():
+    cluster = await form_cluster()
+    node = cluster.nodes[0]
+    behind = cluster.topology.replicas_of(KEY)[-1] or cluster.topology.replicas_of(KEY)[-2]
+    cluster.network.add_rule(Delivery.LOST, Accept, AcceptMany, target=behind)
+    request = WriteRequest(
+        KEY, b"first", "", Level.STRONG, 2, 5.0, request_id=RequestId(1, 1, node.ballots.now_ms(), 0)
+    )
+    first = await node.coordinator.write(request)
+    await node.policies.change(b"config/", Policy(keep_versions=5), 5.0)
+    assert await node.policies.announce(5.0) == ()
+
+    assert isinstance(await node.router.write(replace(request, needed=3)), Unknown)
+
+    cluster.network.heal()
+    assert (await node.router.write(replace(request, needed=3))).version == first.version
+    assert cluster.values_on_disk(KEY) == [b"first"] * 3

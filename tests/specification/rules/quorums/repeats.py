@@ -22,6 +22,7 @@ class Repeat(NamedTuple):
     level: str = "strong"
     """The level of both attempts."""
     folder: str = "plain/"
+    has_first_attempt: bool = True
 
     @property
     def value(self) -> bytes | None:
@@ -37,6 +38,7 @@ REPEATS = [
         for level in ("strong", "weak", "eventual")
     ),
     Repeat("batch incr"),
+    Repeat("prefix delete", "", has_first_attempt=False),
     *(Repeat(write, each) for write in ("put", "delete", "incr", "touch", "getset") for each in ("key", "request id")),
     *(Repeat("delete", "", level) for level in ("strong", "weak", "eventual")),
     *(Repeat(write, "") for write in ("batch delete", "txn delete")),
@@ -93,8 +95,9 @@ class RepeatChecks(HttpClient):
             request = request.with_headers({"Idempotency-Key": request_id})
         elif repeat.idempotency:
             request = request.with_headers({"Idempotency-Key": key})
-        first = self.send(request)
-        require(_status(first) == 200, f"the first attempt of {repeat} failed", first)
+        if repeat.has_first_attempt:
+            first = self.send(request)
+            require(_status(first) == 200, f"the first attempt of {repeat} failed", first)
         if repeat.folder == "new policy/":  # The key's request log has the first attempt, and no transaction record.
             self.succeed(self.client.set_policy, key, keep_versions=5)
         return self.send(replace(request, query=request.query | query | {"w": "all"}))
