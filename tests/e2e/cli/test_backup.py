@@ -172,7 +172,7 @@ def test_backup_chain_restores_into_a_cluster_of_another_size(
         assert "is missing" in new_cli("restore", files[2]).err
         result = new_cli("restore", files[2], str(moved))
         assert result.json()["keys"] == old.count("")
-        assert "secrets that were rotated or revoked since then work again" in result.err
+        assert "access tokens were restored as expired" in result.err
 
         saved, restored = ([(entry.key, entry.value) for entry in client.list(values=True)] for client in (old, new))
         assert restored == saved
