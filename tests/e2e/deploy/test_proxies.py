@@ -286,6 +286,13 @@ def test_lock_waiter_that_disconnects_leaves_the_queue(proxy: Endpoint, node: En
     wait_until(lambda: not waiters(), "the node to notice the disconnect")
 
 
+@pytest.mark.parametrize("trailer", ["Authorization: Bearer {alice}", "Accept: image/png", "Origin: http://a.example"])
+def test_trailer_does_not_change_the_request_of_another_client(trailer: str, proxy: Endpoint) -> None:
+    for start in (UNAUTHENTICATED, PUT):
+        request = f"{start}{CHUNKED}\r\n1\r\nx\r\n0\r\n{trailer}\r\n\r\n"
+        proxy.send_raw(request.format(token=proxy.tokens["mallory"], alice=proxy.tokens["alice"]))  # checks other users
+
+
 @pytest.mark.parametrize("case", WELL_FORMED)
 def test_request_body_is_never_executed_as_a_request(case: str, proxy: Endpoint, node: Endpoint) -> None:
     outer, status = WELL_FORMED[case]

@@ -23,7 +23,7 @@ from aiohttp import web
 
 from kvstore.api.headers.user_agent import USER_AGENT
 from kvstore.server.http.admission.intake import ARRIVAL_COST, PARSER_COST, kind_of
-from kvstore.server.http.connections.framing import request_size
+from kvstore.server.http.connections.framing import request_size, split_pipelined
 from kvstore.server.http.connections.header_cache import HeaderCache
 from kvstore.server.http.connections.send_buffers import SendBufferBudget
 from kvstore.server.http.connections.waiting_client import WaitingClient, enable_tcp_keepalive
@@ -149,6 +149,11 @@ class ServerConnection(web.RequestHandler):
         """Whether a request body is incomplete and has made no progress for STALLED_S."""
         return self.body_bytes_left > 0 and self.loop_time() - self.body_progress_s > STALLED_S
 
+    @property
+    def may_have_pipelined_bytes(self) -> bool:
+        """Whether bytes may have arrived that follow aiohttp's current request."""
+        return bool(self.pending_bytes) or not self.knows_boundaries
+
     async def start(self) -> None:
         """Run aiohttp's request loop, unless the connection has already closed, which would make that loop fail."""
         if self.transport is not None:
@@ -224,7 +229,8 @@ class ServerConnection(web.RequestHandler):
                 self.has_started_aiohttp = True
                 super().connection_made(self.transport)
             self.track_aiohttp_input(data)
-        super().data_received(data)
+        for piece in split_pipelined(data):
+            super().data_received(piece)
         if self.waiting_client is not None:
             self.close_if_reading_paused()
 

@@ -1,32 +1,35 @@
-"""Finds where a request that aiohttp has parsed ends in the raw bytes. aiohttp's parser does not report this."""
+"""Finds where requests end in the raw bytes of a connection. aiohttp's parser does not report this."""
 
 from __future__ import annotations
 
 import re
+from itertools import islice
 
 from aiohttp import hdrs, web
 
 BLANK_LINE = b"\r\n\r\n"
-_CHUNK_SIZE_LINE = re.compile(rb"([0-9A-Fa-f]{1,8})\r\n")
+_BEFORE_METHOD = re.compile(rb"\r\n\r\n(?=[A-Z]{3,7} )")
+SPLITS_MAX = 32
+"""The most splits in one read, so that a body that looks like many requests costs little more than any other."""
 
 
 def request_size(data: bytes, request: web.BaseRequest) -> int | None:
     """Return the size in bytes, including the body, of the request at the start of `data`.
 
-    Return None if the size is uncertain, for example because a chunked body is incomplete or has chunk extensions.
+    Return None if the size is uncertain, for example because the body is chunked.
     """
     headers_end = data.find(BLANK_LINE)
     headers = request.headers
-    if headers_end < 0 or data.count(b"\n", 0, headers_end) != len(headers):
+    if headers_end < 0 or data.count(b"\n", 0, headers_end) != len(headers) or hdrs.TRANSFER_ENCODING in headers:
         return None
-    position = headers_end + len(BLANK_LINE)
-    if hdrs.TRANSFER_ENCODING not in headers:
-        length = request.content_length or 0
-        return None if length and hdrs.UPGRADE in headers else position + length
-    while (chunk := _CHUNK_SIZE_LINE.match(data, position)) is not None:
-        position = chunk.end() + int(chunk[1], 16) + 2
-        if data[position - 2 : position] != b"\r\n":
-            return None
-        if position == chunk.end() + 2:
-            return position
-    return None
+    return headers_end + len(BLANK_LINE) + (request.content_length or 0)
+
+
+def split_pipelined(data: bytes) -> list[bytes]:
+    """Split bytes wherever a request may start after a blank line. A split inside a body does no harm.
+
+    When aiohttp's parser fails, it also discards the valid requests that it got in the same call. A valid request can
+    make it fail, because the trailer of a chunked body counts as a header of the next request.
+    """
+    ends = [match.end() for match in islice(_BEFORE_METHOD.finditer(data), SPLITS_MAX)]
+    return [data[start:end] for start, end in zip([0, *ends], [*ends, len(data)], strict=True)]

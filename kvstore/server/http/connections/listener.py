@@ -8,6 +8,7 @@ from typing import Any, cast
 
 from aiohttp import web
 
+from kvstore.api.headers.keep_alive import must_close_after
 from kvstore.cluster.runtime.tasks import poll_until
 from kvstore.server.http.connections.connection import ServerConnection
 from kvstore.server.http.connections.header_cache import HeaderCache
@@ -129,7 +130,10 @@ class HttpListener(web.Server):
             raise ConnectionResetError("The connection has closed.")
         connection.aiohttp_request_started(request)
         await connection.wait_for_fast_path()
-        return await self.dispatcher.handle(request, connection.client_info)
+        response = await self.dispatcher.handle(request, connection.client_info)
+        if must_close_after(request, may_be_pipelined=connection.may_have_pipelined_bytes):
+            response.keep_alive = False
+        return response
 
 
 def _expects_request(connection: ServerConnection) -> bool:

@@ -216,8 +216,6 @@ class Dispatcher:
             response = event_source.retry_later(request, response)
         if request_trace.HEADER in request.headers and self._observer is not None:
             response = await self._observer.add_trace(context, response)
-        if not request.content.is_eof():  # The unread rest of the body must not be mistaken for the next request.
-            response.keep_alive = False
         return response
 
     async def _serve(self, context: RequestContext, work: Awaitable[Response | None]) -> None:

@@ -133,12 +133,13 @@ class _SharedRequest:
         """Stream the responses of the sub-requests that have finished.
 
         HTTP/1.0 has no chunked encoding, so an HTTP/1.0 client gets all responses at the end. So does a web page,
-        which needs the CORS headers that are added then.
+        which needs the CORS headers that are added then, and a chunked request, whose response closes the connection.
         """
         self._timer = None
         request = self._context.request
         transport = cast("asyncio.WriteTransport | None", self._context.client.transport)
-        can_stream = request.version == HttpVersion11 and request.keep_alive and "Origin" not in request.headers
+        needs_final_headers = "Origin" in request.headers or "Transfer-Encoding" in request.headers
+        can_stream = request.version == HttpVersion11 and request.keep_alive and not needs_final_headers
         if can_stream and transport is not None and not transport.is_closing():
             transport.write((b"" if self._is_streaming else _STREAM_START) + self._chunk())
             self._is_streaming = True

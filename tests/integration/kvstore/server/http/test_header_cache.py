@@ -152,7 +152,7 @@ async def test_request_embedded_in_another_request_is_not_executed(node: HttpNod
 @pytest.mark.parametrize(
     ("pieces", "count"),
     [
-        ([b"PUT /v1/kv/k" + VERSION_AND_HOST + b"Transfer-Encoding: chunked\r\n\r\n3\r\nabc\r\n0\r\n\r\n"], 1),
+        ([PUT.replace(b"\r\n\r\n", b"\r\nConnection: upgrade\r\nUpgrade: h2c\r\n\r\n")], 1),
         ([b"GET /v1/kv/k" + VERSION_AND_HOST + b"Connection: upgrade\r\nUpgrade: h2c\r\n\r\n"], 1),
         ([PUT + GET + PUT], 3),
         ([PUT + GET[:-20], GET[-20:]], 2),
@@ -197,10 +197,6 @@ async def test_responses_match_requests_however_the_bytes_are_split(node: HttpNo
             value = b"%d" % number * random.choice([1, 1, 1, 900, 30_000])
             more = random.choice([b"", b"", b"X-More: yes\r\n"])
             burst.append((put(b"k%d" % number, value, more), 200, None))
-            if random.random() < 0.3:
-                chunk = b"%x\r\n%s\r\n0\r\n\r\n" % (len(value), value)
-                chunked = b"PUT /v1/kv/k%d" % number + VERSION_AND_HOST + b"Transfer-Encoding: chunked\r\n\r\n" + chunk
-                burst.append((chunked, 200, None))
             if random.random() < 0.5:
                 burst.append((b"GET /v1/kv/k%d" % number + VERSION_AND_HOST + b"\r\n", 200, value))
             if random.random() < 0.2:
