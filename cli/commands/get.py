@@ -54,9 +54,9 @@ def get_command(
     get = Get(key, resolve_fence(options, fence))
     call_options = replace(to_call_options(options), at_least=_unquote_version(at_least), newer_than=known_version)
     if options.targets_cluster:
-        found, extra_fields = _read_from_cluster(options, get, call_options)
+        found = _read_from_cluster(options, get, call_options)
     else:
-        found, extra_fields = _read_from_store(options, get, call_options), {}
+        found = _read_from_store(options, get, call_options)
     if found is None:
         raise CommandFailed(
             f"Not modified: the value of {escape_unprintable(key)!r} is no newer than version {known_version}",
@@ -65,9 +65,9 @@ def get_command(
     show_receipt(options, found.receipt, found.expires_in)
     if path is not None:
         write_file(path, found.value)
-        extra_fields["file"] = str(path)
     if options.output == "json":
-        show_fields(entry_fields(found, with_value=path is None) | extra_fields, "json")
+        file_field = {} if path is None else {"file": str(path)}
+        show_fields(entry_fields(found, with_value=path is None) | file_field, "json")
     elif path is None:
         write_bytes(found.value)
 
@@ -77,11 +77,10 @@ def _unquote_version(version: str | None) -> str | None:
     return version.strip('"') if version else None
 
 
-def _read_from_cluster(options: CliOptions, get: Get, call_options: CallOptions) -> tuple[Value | None, dict[str, str]]:
-    """Read a key from a cluster, and return its value and the extra output fields that only kvstore nodes provide.
+def _read_from_cluster(options: CliOptions, get: Get, call_options: CallOptions) -> Value | None:
+    """Read a key from a cluster. Return None if the value is not newer than `--newer-than`.
 
-    The value is None if it is not newer than the version in `--newer-than`. Raises CommandFailed if the key does not
-    exist.
+    Raises CommandFailed if the key does not exist.
     """
     from kvstore.backends.cluster.encoding import requests, responses  # noqa: PLC0415 - the HTTP client is slow to import
 
@@ -92,9 +91,7 @@ def _read_from_cluster(options: CliOptions, get: Get, call_options: CallOptions)
     except KvstoreError as error:
         show_receipt(options, error.receipt)
         raise key_not_found(get.key) if error.code == "not-found" else error from None
-    found = responses.decode_response(response, lambda response: responses.value_of(get.key, response), is_read=True)
-    modified = response.headers.get("Last-Modified")
-    return found, {} if modified is None else {"last_modified": modified}
+    return responses.decode_response(response, lambda response: responses.value_of(get.key, response), is_read=True)
 
 
 def _read_from_store(options: CliOptions, get: Get, call_options: CallOptions) -> Value | None:

@@ -27,7 +27,7 @@ class Receipt(msgspec.Struct, frozen=True):
     epoch: int | None = None
     """The version number of the cluster's topology when the request was served."""
     age: float | None = None
-    """For a weak or eventual read, the seconds since the returned version was written."""
+    """For a weak or eventual read, the age of the version in seconds. A strong write can be a minute younger."""
     hinted: bool = False
     """True if the node that received the write stored it as a hint, to deliver to the key's replicas later."""
     estimate: bool = False

@@ -64,7 +64,10 @@ REQUEST_ID_NAMES = {"put": "set", "delete": "set", "incr": "add"}
 """The operations that enter the checksum of a request id under an older name. Replicas store that checksum."""
 
 Preconditions = tuple[frozenset[int] | str | None, int | None, frozenset[int] | str | None]
-"""The If-Match, If-Unmodified-Since and If-None-Match headers of a request that has more than one simple condition."""
+"""The If-Match, If-Unmodified-Since and If-None-Match headers of a request that has more than one simple condition.
+
+The date is always None in a request, but stored fingerprints include its position.
+"""
 Step = tuple[bytes, AtomicOperation, Mapping[str, Any]]
 """A key, the operation on that key, and the error fields that identify the operation within its transaction."""
 

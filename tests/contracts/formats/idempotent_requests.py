@@ -77,7 +77,7 @@ def send_invalid_batches(address):
 def send_http_requests(address):
     requests = [
         ("PUT", "/v1/kv/k", b"v", {"If-Match": f'"{VERSION}", "0000000000000def"', "If-None-Match": "*"}),
-        ("DELETE", "/v1/kv/k", None, {"If-Unmodified-Since": "Sun, 06 Nov 1994 08:49:37 GMT"}),
+        ("DELETE", "/v1/kv/k", None, {"If-Unmodified-Since": "Sun, 06 Nov 1994 08:49:37 GMT"}),  # refused, so no record
         ("DELETE", "/v1/kv?all=true&after=z", None, {}),
         ("POST", "/v1/locks/l%C3%A9", b'{"owner": "me"}', JSON),
         ("DELETE", "/v1/locks/other", None, {"KV-Lock-Token": "abc"}),

@@ -24,6 +24,8 @@ RELEASED_VERSIONS = {
     "5c0f149": "0.6.0",
 }
 """The version that each pinned commit reports."""
+WITHDRAWN = ("header last-modified", "field last_modified")
+"""The starts of the pinned facts that were ended on purpose. The changelog gives the upgrade step for each."""
 Facts = dict[str, list[str]]
 
 
@@ -57,7 +59,7 @@ def _lost_facts(pinned: Facts, current: Facts) -> Iterator[str]:
             continue
         found = set(current[subject])
         in_empty_field = tuple(fact[1:] + sign for fact in found if fact.startswith("?") for sign in " .[")
-        if lost := [fact for fact in expected if fact not in found and not fact.startswith(in_empty_field)]:
+        if lost := [fact for fact in expected if fact not in found and not fact.startswith(in_empty_field + WITHDRAWN)]:
             hints = sorted(fact for fact in found if fact.startswith(("status", "exit code", "!")))
             yield f"{subject}: no longer true: {lost}. Found: {hints}"
 

@@ -65,6 +65,8 @@ _UNSUPPORTED_HEADERS = (
     hdrs.TRANSFER_ENCODING,
     hdrs.EXPECT,
     hdrs.UPGRADE,
+    hdrs.IF_MODIFIED_SINCE,
+    hdrs.IF_UNMODIFIED_SINCE,
     KV_FENCE,
     sessions.HEADER,
     request_trace.HEADER,

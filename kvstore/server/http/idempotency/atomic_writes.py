@@ -45,7 +45,7 @@ def fingerprints_of_write(
 
     Return None if the write has no idempotency key.
     """
-    conditions = None if headers is None else (headers.match, headers.unmodified_since_s, headers.none_match)
+    conditions = None if headers is None else (headers.match, None, headers.none_match)
     return _fingerprints(context, [(key, edit)], conditions, partial(legacy.cluster_write, key, edit, conditions))
 
 

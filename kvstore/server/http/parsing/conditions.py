@@ -1,17 +1,16 @@
 """Parses the conditional headers of RFC 9110 (section 13), and the headers KV-Fence and KV-Turn.
 
 The condition of a write is never ignored, because that could overwrite another client's data. The cluster can check two
-things atomically with a write: one exact version, or whether the key exists. Any other condition, such as several ETags
-or a date, is evaluated against the key's current version, and the write is then made conditional on that version.
+things atomically with a write: one exact version, or whether the key exists. Any other condition, such as several
+ETags, is evaluated against the key's current version, and the write is then made conditional on that version.
+
+No condition is evaluated by date, because a version does not tell when its value was written.
 """
 
 from __future__ import annotations
 
 import re
 from collections.abc import Iterator
-from contextlib import suppress
-from datetime import UTC, datetime
-from functools import lru_cache
 
 from aiohttp import hdrs
 from msgspec import Struct
@@ -24,7 +23,7 @@ from kvstore.cluster.model.requests import ALWAYS, Condition, ConditionKind, Con
 from kvstore.errors import BadFence
 from kvstore.server.http.parsing.key_path import percent_decode
 from kvstore.server.http.request_types import Headers
-from kvstore.storage.ballot import NONE, parse_version, unix_ms_of
+from kvstore.storage.ballot import NONE, parse_version
 
 KV_FENCE = istr("KV-Fence")
 IDEMPOTENCY_KEY = istr("Idempotency-Key")
@@ -33,8 +32,6 @@ KV_TURN = istr("KV-Turn")
 _ELEMENT = r'[ \t]*(?:(W/)?"([^"]*)"[ \t]*)?'
 """Matches one element of a list of ETags. The element may be empty, and may contain commas inside its quotes."""
 _TAG = re.compile(rf"{_ELEMENT}(?:,|\Z)")
-_DATES = ("%a, %d %b %Y %H:%M:%S GMT", "%A, %d-%b-%y %H:%M:%S GMT", "%a %b %d %H:%M:%S %Y")
-"""The three HTTP date formats of RFC 9110, section 5.6.7."""
 
 _TICKET = re.compile(r"[0-9]{1,18}", re.ASCII)
 _FENCE = re.compile(r"((?:[A-Za-z0-9._~!$&'()*+/:@-]|%[0-9A-Fa-f]{2})+)=([1-9][0-9]{0,18})")
@@ -56,46 +53,46 @@ class Preconditions(Struct, frozen=True, gc=False):
     """
 
     match: ETags | None
-    unmodified_since_s: int | None
-    """The If-Unmodified-Since date in Unix seconds. It is None if absent, or if If-Match takes precedence."""
     none_match: ETags | None
-    modified_since_s: int | None
-    """The If-Modified-Since date in Unix seconds. It is None if absent, or if If-None-Match takes precedence."""
 
     def is_met(self, version: int | None) -> bool:
-        """Return whether the version satisfies If-Match, or If-Unmodified-Since if the request has no If-Match."""
-        if self.match is not None:
-            return _matches(self.match, version)
-        return self.unmodified_since_s is None or version is None or modified_s(version) <= self.unmodified_since_s
+        """Return whether the version satisfies If-Match."""
+        return self.match is None or _matches(self.match, version)
 
     def client_has_version(self, version: int | None) -> bool:
-        """Return whether If-None-Match or If-Modified-Since shows that the client already has this version."""
-        if self.none_match is not None:
-            return _matches(self.none_match, version)
-        return (
-            self.modified_since_s is not None and version is not None and modified_s(version) <= self.modified_since_s
-        )
+        """Return whether If-None-Match shows that the client already has this version."""
+        return self.none_match is not None and _matches(self.none_match, version)
 
     def as_write_condition(self) -> Condition | None:
         """Return the equivalent condition that the cluster can check atomically, or None if there is none."""
         match = self.match
         none_match = self.none_match
         if match is None:
-            return IF_ABSENT if none_match == "*" and self.unmodified_since_s is None else None
+            return IF_ABSENT if none_match == "*" else None
         if none_match is not None or len(match) > 1:
             return None
         return IF_EXISTS if isinstance(match, str) else Condition(ConditionKind.IF_VERSION, next(iter(match), NONE))
 
 
-def parse_preconditions(headers: Headers, *, is_read: bool) -> Preconditions | None:
+def parse_preconditions(headers: Headers) -> Preconditions | None:
     """Parse the conditional headers of a request. Return None if it has none. Raises BadRequest."""
     match = _versions(headers, hdrs.IF_MATCH)
     none_match = _versions(headers, hdrs.IF_NONE_MATCH)
-    unmodified_s = _date(headers, hdrs.IF_UNMODIFIED_SINCE) if match is None else None
-    modified_s = _date(headers, hdrs.IF_MODIFIED_SINCE) if is_read and none_match is None else None
-    if match is None and none_match is None and unmodified_s is None and modified_s is None:
-        return None
-    return Preconditions(match, unmodified_s, none_match, modified_s)
+    return None if match is None and none_match is None else Preconditions(match, none_match)
+
+
+def reject_date_conditions(method: str, headers: Headers) -> None:
+    """Raise BadRequest if a request depends on a date. An ETag condition overrides the corresponding date.
+
+    A read may have If-Modified-Since, which is ignored, because the full response is always correct.
+    """
+    if hdrs.IF_UNMODIFIED_SINCE in headers and hdrs.IF_MATCH not in headers:
+        name, replacement = hdrs.IF_UNMODIFIED_SINCE, hdrs.IF_MATCH
+    elif hdrs.IF_MODIFIED_SINCE in headers and hdrs.IF_NONE_MATCH not in headers and method not in ("GET", "HEAD"):
+        name, replacement = hdrs.IF_MODIFIED_SINCE, hdrs.IF_NONE_MATCH
+    else:
+        return
+    raise invalid_parameter(name, f"a date cannot identify a version, so nothing was done; use {replacement}")
 
 
 def write_condition(headers: Headers, level: Level) -> tuple[Condition, Preconditions | None]:
@@ -106,7 +103,7 @@ def write_condition(headers: Headers, level: Level) -> tuple[Condition, Precondi
     """
     if hdrs.CONTENT_RANGE in headers:
         raise invalid_parameter(hdrs.CONTENT_RANGE, "partial writes are not supported, so nothing was written")
-    preconditions = parse_preconditions(headers, is_read=False)
+    preconditions = parse_preconditions(headers)
     if preconditions is None:
         return ALWAYS, None
     exact = preconditions.as_write_condition()
@@ -127,11 +124,6 @@ def retry_condition(preconditions: Preconditions, outcome: WriteOutcome) -> Cond
     if not preconditions.is_met(version) or preconditions.client_has_version(version):
         return None
     return IF_ABSENT if version is None else Condition(ConditionKind.IF_VERSION, version)
-
-
-def modified_s(version: int) -> int:
-    """Return the time at which a version was written, in whole Unix seconds as HTTP dates use."""
-    return unix_ms_of(version) // 1000
 
 
 def parse_if_match(text: str) -> Condition:
@@ -193,7 +185,7 @@ def reject_fence(headers: Headers) -> None:
 
 def reject_conditions(headers: Headers) -> None:
     """Raise BadRequest if a write of several keys has a conditional header, which such a write cannot honor."""
-    for name in (hdrs.IF_MATCH, hdrs.IF_NONE_MATCH, hdrs.IF_UNMODIFIED_SINCE):
+    for name in (hdrs.IF_MATCH, hdrs.IF_NONE_MATCH):
         if name in headers:
             raise invalid_parameter(
                 name,
@@ -231,20 +223,6 @@ def _parse_etags(name: str, text: str) -> Iterator[int]:
 
 def _matches(etags: ETags, version: int | None) -> bool:
     return version is not None and (isinstance(etags, str) or version in etags)
-
-
-def _date(headers: Headers, name: str) -> int | None:
-    """Return a date header in Unix seconds, or None if it is absent or invalid. HTTP says to ignore an invalid date."""
-    return parse_date(headers[name]) if name in headers else None
-
-
-@lru_cache(1_024)
-def parse_date(text: str) -> int | None:
-    """Convert an HTTP date to Unix seconds. Return None if the text is not a valid date."""
-    for form in _DATES:
-        with suppress(ValueError):
-            return int(datetime.strptime(text, form).replace(tzinfo=UTC).timestamp())
-    return None
 
 
 def _verb(is_read: bool) -> str:

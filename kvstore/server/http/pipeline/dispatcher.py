@@ -31,6 +31,7 @@ from kvstore.server.http.access.cors import CorsPolicy
 from kvstore.server.http.access.guard import RequestGuard, to_origin_form
 from kvstore.server.http.admission.overload import NODE, VITAL, renews_key
 from kvstore.server.http.admission.rate_limits import RateLimiter
+from kvstore.server.http.parsing.conditions import reject_date_conditions
 from kvstore.server.http.parsing.malformed import parse_error_problem, recover_request_line
 from kvstore.server.http.pipeline import event_source
 from kvstore.server.http.pipeline.audit import audit_lines
@@ -240,6 +241,7 @@ class Dispatcher:
             self._guard.check(request)
             return preflight
         route = self.admit(context, request)
+        reject_date_conditions(request.method, request.headers)  # A request with a date never takes the fast path.
         if request.content.is_eof():
             context.mark_received()
         return await route.serve(context)

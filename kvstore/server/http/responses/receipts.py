@@ -52,7 +52,7 @@ def flag_fields(flags: Iterable[str]) -> str:
     return "".join(f", {flag}=1" for flag in flags)
 
 
-def age_field(written_ms: int, now_ms: int) -> str:
-    """Return the `age` field of a weak read's KV-Receipt header: the seconds since the returned value was written."""
-    age_ms = max(0, now_ms - written_ms)  # The writing node's clock may be slightly ahead of this node's.
+def age_field(version_ms: int, now_ms: int) -> str:
+    """Return the `age` field of a weak read's KV-Receipt header: the age in seconds of the returned version."""
+    age_ms = max(0, now_ms - version_ms)  # The writing node's clock may be slightly ahead of this node's.
     return f", age={age_ms // 1000}.{age_ms % 1000:03}"

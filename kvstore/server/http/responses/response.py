@@ -117,6 +117,6 @@ def json_response(content: object, status: int = 200, headers: str = "") -> Resp
     return Response(status, f"{JSON_NO_STORE_HEADERS}{headers}", msgspec.json.encode(content))
 
 
-@lru_cache(4_096)  # Keys from one bulk load have their Last-Modified times in the same few seconds.
+@lru_cache(1)
 def http_date(unix_s: int) -> str:
     return email.utils.formatdate(unix_s, usegmt=True)

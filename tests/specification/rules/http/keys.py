@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from datetime import timedelta
-from email.utils import format_datetime, parsedate_to_datetime
+from email.utils import formatdate
 from typing import Any
 
 from tests.specification.comparison import require
@@ -122,22 +121,20 @@ class KeyRequestRules(HttpClient):
 
     @step(weight=3)
     def request_with_a_date(self) -> None:
-        """A date has whole seconds, and counts only if the request has no corresponding ETag condition."""
+        """A date never gives 304. A request that depends on one is refused, unless an ETag condition overrides it."""
         key = self.key()
         if not self.model.current(key) or not self.model.may("read", key):
             return
-        path, offset_s = f"/v1/kv/{key}", self.dice.one_of(-1, 0, 0, 1)
-        modified = parsedate_to_datetime(self.check_request(None, Request("HEAD", path)).headers["Last-Modified"])
-        require(modified.timestamp() <= self.environment.now() + 1, "Last-Modified is in the future", modified)
-        date = format_datetime(modified + timedelta(seconds=offset_s), usegmt=True)
+        path = f"/v1/kv/{key}"
+        date = formatdate(self.environment.now() + self.dice.one_of(-100, 0, 0, 100), usegmt=True)
         has_etag = self.dice.chance(0.25)
-        headers = {"If-Modified-Since": date, "If-None-Match": '"0000000000000001"' if has_etag else None}
-        self.check_request(None, Request("GET", path, headers=headers), 200 if offset_s < 0 or has_etag else 304)
+        response = self.check_request(None, Request("GET", path, headers={"If-Modified-Since": date}), 200)
+        require("Last-Modified" not in response.headers, "a value has a date", response.headers)
         operation = self.dice.one_of(Operation("get", key), Operation("delete", key), Operation("put", key, b"1"))
         headers = {"If-Unmodified-Since": date, "If-Match": "*" if has_etag else None}
         request = Request(METHODS[operation.kind], path, headers=headers, body=operation.value)
-        if offset_s < 0 and not has_etag and self.model.may_run(operation):
-            self.check_request(Refused("VersionMismatch"), request)
+        if not has_etag:
+            self.check_request(Refused("BadRequest", *["NotAllowed"] * bool(self.caller.token)), request)
         else:
             result = self.predict(lambda: self.model.transact([operation]))
             self.check_request(result if isinstance(result, Refused) else None, request)

@@ -42,7 +42,6 @@ from kvstore.server.http.parsing.conditions import (
     IDEMPOTENCY_KEY,
     Preconditions,
     fence_from_headers,
-    modified_s,
     parse_preconditions,
     queue_ticket_from_headers,
     retry_condition,
@@ -54,7 +53,7 @@ from kvstore.server.http.pipeline.context import RequestContext
 from kvstore.server.http.responses.failures import key_problem, version_lost_problem
 from kvstore.server.http.responses.problems import Problem
 from kvstore.server.http.responses.receipts import ESTIMATE, age_field, delivery_flags, flag_fields, format_receipt
-from kvstore.server.http.responses.response import JSON_HEADERS, NOSNIFF, Response, http_date
+from kvstore.server.http.responses.response import JSON_HEADERS, NOSNIFF, Response
 from kvstore.server.member.cluster_operations import OnOutcome
 from kvstore.server.member.cluster_view import ClusterView
 from kvstore.storage.ballot import unix_ms_of, version_text
@@ -116,7 +115,7 @@ def begin_get(context: RequestContext, body: bytes) -> None:
     parsed = context.parse_cache.get(cache_key)
     if parsed is None:
         headers = context.request.headers
-        parsed = parse_preconditions(headers, is_read=True), fence_from_headers(headers, params.level, is_read=True)
+        parsed = parse_preconditions(headers), fence_from_headers(headers, params.level, is_read=True)
         if parsed[0] is None:  # The next request may have other ETags.
             context.parse_cache[cache_key] = parsed
     condition, fence = parsed
@@ -284,9 +283,8 @@ def _read_response(
     record = found.record
     level = read.level
     receipt = format_receipt(view, level, read.needed, found.acks, found.replicas)
-    now_ms = context.service.wall_ms()
     if record is not None and level is not Level.STRONG:
-        receipt += age_field(unix_ms_of(record.version), now_ms)
+        receipt += age_field(unix_ms_of(record.version), context.service.wall_ms())
     if found.is_estimate:
         receipt += ESTIMATE
         if found.change_version and context.session is not None:
@@ -306,13 +304,13 @@ def _read_response(
             record.version <= context.params.newer_than
             or (condition is not None and condition.client_has_version(version))
         ):
-            return Response(304, f"{_version_headers(view, record, now_ms)}KV-Receipt: {receipt}\r\n", b"")
+            return Response(304, f"{_version_headers(view, record)}KV-Receipt: {receipt}\r\n", b"")
     except Problem as problem:
         problem.receipt_header = receipt
         raise
     sandbox = "" if record.content_type == DEFAULT_CONTENT_TYPE else _SANDBOX
     headers = (
-        f"{_version_headers(view, record, now_ms)}Content-Type: {record.content_type}\r\n{sandbox}{NOSNIFF}"
+        f"{_version_headers(view, record)}Content-Type: {record.content_type}\r\n{sandbox}{NOSNIFF}"
         f"{VALUE_LENGTH}: {len(record.value)}\r\nKV-Receipt: {receipt}\r\n"
     )
     if found.is_estimate and context.session is None and "at-least=" in context.query:
@@ -325,10 +323,9 @@ def _may_drop_key(context: RequestContext, write: WriteRequest) -> bool:
     return write.value is None and context.params.idempotency in ("auto", LOGGED)
 
 
-def _version_headers(view: ClusterView, record: Record, now_ms: int) -> str:
+def _version_headers(view: ClusterView, record: Record) -> str:
     """Return the header lines that give a value's version and expiry, and tell caches to revalidate every time."""
-    written_s = min(modified_s(record.version), now_ms // 1000)  # the writer's clock may be ahead of this node's
-    lines = f'ETag: "{record.version:016x}"\r\nLast-Modified: {http_date(written_s)}\r\nCache-Control: no-cache\r\n'
+    lines = f'ETag: "{record.version:016x}"\r\nCache-Control: no-cache\r\n'
     left_s = expires_in_s(record, view.cluster_time_ms()) if record.expires_at_ms else None
     return lines if left_s is None else f"{lines}KV-Expires-In: {left_s:.1f}\r\n"
 

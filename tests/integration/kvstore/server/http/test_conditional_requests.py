@@ -7,7 +7,6 @@ fast path, and pipelined after another request. All three must give the same res
 from __future__ import annotations
 
 import re
-from email.utils import parsedate_to_datetime
 from itertools import count
 from typing import Any
 
@@ -15,7 +14,6 @@ import pytest
 from msgspec.structs import replace
 
 from kvstore.cluster.model.requests import ALWAYS, WriteRequest
-from kvstore.server.http.parsing.conditions import parse_date
 from kvstore.storage.ballot import version_text
 from tests.integration.kvstore.server.http.fault_injector import OnOutcome
 from tests.integration.kvstore.server.http.in_process_node import STORED_VERSION, WRITTEN_MS, HttpNode
@@ -54,21 +52,15 @@ READS = [
     ("k", f"If-Match: W/{TAG}", 412),
     ("k", f"If-Match: {OTHER}", 412),
     ("absent", "If-Match: *", 412),
-    ("k", f"If-Modified-Since: {WRITTEN}", 304),
-    ("k", f"If-Modified-Since: {LATER}", 304),
-    ("k", "If-Modified-Since: Thu Oct  9 08:53:20 2025", 304),
-    ("k", f"If-Modified-Since: {EARLIER}", 200),
-    ("k", "If-Modified-Since: 2025-10-09T08:53:20Z", 200),
-    ("k", f"If-Unmodified-Since: {WRITTEN}", 200),
-    ("k", f"If-Unmodified-Since: {EARLIER}", 412),
-    ("k", "If-Unmodified-Since: yesterday", 200),
-    ("absent", f"If-Unmodified-Since: {EARLIER}", 404),
+    ("k", f"If-Modified-Since: {WRITTEN}", 200),
+    ("k", f"If-Modified-Since: {LATER}", 200),
+    ("k", f"If-Unmodified-Since: {LATER}", 400),
     # These rows check the order of evaluation in RFC 9110, section 13.2.2.
     ("k", f"If-Match: {TAG}\r\nIf-Unmodified-Since: {EARLIER}", 200),
     ("k", f"If-None-Match: {OTHER}\r\nIf-Modified-Since: {LATER}", 200),
     ("k", f"If-Match: {OTHER}\r\nIf-None-Match: {TAG}", 412),
     ("k", f"If-Match: {TAG}\r\nIf-None-Match: {TAG}", 304),
-    ("k", f"If-Unmodified-Since: {EARLIER}\r\nIf-None-Match: {TAG}", 412),
+    ("k", f"If-Unmodified-Since: {EARLIER}\r\nIf-None-Match: {TAG}", 400),
     ("k", f"If-None-Match: {TAG}\r\nAccept: image/png", 406),
     ("k", f"If-Match: {OTHER}\r\nAccept: image/png", 406),
     ("k", "Range: bytes=0-0\r\nIf-Range: nonsense", 200),
@@ -97,12 +89,11 @@ WRITES = [
     ("new", f"If-Match: {OTHER}, {TAG}", 412),
     ("k", f"If-Match: {TAG}\r\nIf-None-Match: {OTHER}", 200),
     ("k", f"If-Match: {TAG}\r\nIf-None-Match: *", 412),
-    ("k", f"If-Unmodified-Since: {WRITTEN}", 200),
-    ("k", f"If-Unmodified-Since: {EARLIER}", 412),
+    ("k", f"If-Unmodified-Since: {LATER}", 400),
     ("k", f"If-Unmodified-Since: {EARLIER}\r\nIf-Match: {TAG}", 200),
-    ("k", "If-Unmodified-Since: yesterday", 200),
-    ("new", f"If-Unmodified-Since: {EARLIER}", 200),
-    ("k", f"If-Modified-Since: {LATER}", 200),
+    ("k", "If-Unmodified-Since: yesterday", 400),
+    ("new", f"If-Unmodified-Since: {LATER}\r\nIf-None-Match: *", 400),
+    ("k", f"If-Modified-Since: {EARLIER}", 400),
     ("k?consistency=weak", f"If-Match: {TAG}", 400),
     ("k?consistency=weak", f"If-Unmodified-Since: {WRITTEN}", 400),
     ("k", "Accept: image/png", 406),
@@ -152,7 +143,9 @@ async def send_and_inspect(
         else:
             stream[1].write(request)
         status, raw_headers, body = await read_final_response(stream, method)
-    has_fast_path = method != "DELETE" and key != "" and not headers.startswith(("KV-Fence", "Expect"))
+    has_fast_path = (
+        method != "DELETE" and key != "" and not headers.startswith(("KV-Fence", "Expect")) and "-Since" not in headers
+    )
     assert way == "parsed by aiohttp" or bool(tasks) is not (has_fast_path and way == "cached headers")
     stream[1].close()
     stored = {
@@ -183,7 +176,8 @@ async def test_response_is_the_same_on_every_path_through_the_server(
             assert (
                 b"\r\nCache-Control: no-cache\r\n" if is_value else b"\r\nCache-Control: no-store\r\n"
             ) in raw_headers, row
-            assert (f"\r\nETag: {TAG}\r\nLast-Modified: {WRITTEN}\r\n".encode() in raw_headers) is is_value, row
+            assert (f"\r\nETag: {TAG}\r\n".encode() in raw_headers) is is_value, row
+            assert b"Last-Modified" not in raw_headers, row
             assert (b"\r\nContent-Length: " in raw_headers) is (status != 304), row
             assert b"\r\nKV-Receipt: " in raw_headers, row
 
@@ -202,7 +196,7 @@ async def test_head_has_the_same_headers_as_get_and_neither_is_cacheable(node: H
 async def test_two_step_conditional_write_does_not_overwrite_a_concurrent_write(
     node: HttpNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """If-Unmodified-Since takes two steps: find the current version, then write only if that version is unchanged."""
+    """A list of ETags takes two steps: find the current version, then write only if that version is unchanged."""
     await node.store(b"k", b"1")
     begin = node.operations.begin_write
 
@@ -214,30 +208,15 @@ async def test_two_step_conditional_write_does_not_overwrite_a_concurrent_write(
             begin(request, on_outcome)
 
     monkeypatch.setattr(node.operations, "begin_write", begin_after_another_write)
-    response = await send(await connect(node), build_request("PUT", "k", f"If-Unmodified-Since: {LATER}"))
+    response = await send(await connect(node), build_request("PUT", "k", f"If-Match: {OTHER}, {TAG}"))
     assert response.status == 412
     assert node.records[b"k"].value == b"2"
 
 
-async def test_last_modified_is_never_later_than_the_date_header(node: HttpNode) -> None:
-    """The clock of the node that wrote the value may be ahead."""
+@pytest.mark.parametrize("name", ["If-Modified-Since", "If-Unmodified-Since"])
+@pytest.mark.parametrize("route", ["POST /v1/incr/k", "DELETE /v1/kv?prefix=k", "POST /v1/txn", "POST /v1/locks/k"])
+async def test_every_kind_of_write_refuses_a_date(node: HttpNode, route: str, name: str) -> None:
     await node.store(b"k", b"1")
-    node.freeze_http_clock(WRITTEN_MS - 60_000)
-    headers = (await node.request("GET", "/v1/kv/k")).headers
-    assert parsedate_to_datetime(headers["Last-Modified"]) == parsedate_to_datetime(headers["Date"])
-
-
-@pytest.mark.parametrize(
-    ("text", "unix_s"),
-    [
-        ("Sun, 06 Nov 1994 08:49:37 GMT", 784111777),
-        ("Sunday, 06-Nov-94 08:49:37 GMT", 784111777),
-        ("Sun Nov  6 08:49:37 1994", 784111777),
-        ("Sun, 06 Nov 1994 08:49:37 +0000", None),
-        ("Sun, 31 Feb 2025 08:49:37 GMT", None),
-        ("784111777", None),
-        ("", None),
-    ],
-)
-def test_only_the_three_http_date_formats_are_parsed(text: str, unix_s: int | None) -> None:
-    assert parse_date(text) == unix_s
+    response = await node.request(*route.split(), headers={name: WRITTEN}, json={})
+    assert (response.status, name in response.json["detail"]) == (400, True), response.json
+    assert node.records[b"k"].value == b"1"

@@ -233,7 +233,7 @@ async def test_fenced_read_blocks_later_reads_and_writes_with_a_lower_token(node
     read = await get(node, "lock=7", method=method)
     assert read.status == 200
     assert read.body == plain.body
-    compared = ("ETag", "Content-Type", "Content-Length", "Last-Modified", "KV-Receipt")
+    compared = ("ETag", "Content-Type", "Content-Length", "KV-Receipt")
     assert [read.headers[name] for name in compared] == [plain.headers[name] for name in compared]
     late = await put(node, "lock=6")
     assert (late.status, late.json["code"], late.json["fence"], late.json["outcome"]) == (

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from email.utils import formatdate
 from typing import Any
 from urllib.parse import quote
 
@@ -38,7 +37,7 @@ async def test_value_is_read_back_as_it_was_written(node: HttpNode) -> None:
     assert written.headers["KV-Receipt"] == read.headers["KV-Receipt"] == RECEIPT
     assert (read.status, read.body, read.headers["Content-Type"]) == (200, body, "image/png")
     assert read.headers["X-Content-Type-Options"] == "nosniff"
-    assert read.headers["Last-Modified"] == formatdate(unix_ms_of(int(version, 16)) // 1000, usegmt=True)
+    assert "Last-Modified" not in read.headers
 
 
 async def test_receipt_names_the_replicas_that_formed_the_quorum(node_with_one_peer_down: HttpNode) -> None:
