@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
 import socket
 import ssl
 from collections.abc import Callable
@@ -63,7 +64,8 @@ def _gateway_option(flag: str, *names: str, **settings: Any) -> Callable[[Decora
     "--caller-token-file",
     "caller_token",
     type=ParsedType("file", _read_caller_token),
-    help="File with the token that callers must send as their Consul token. [default: no token is required]",
+    help="File with the token that callers must send as their Consul token. "
+    "Required if the gateway has a token, a password or a client certificate.",
 )
 @_gateway_option(
     "--allowed-hosts",
@@ -135,6 +137,11 @@ def consul_command(
             f"--listen {listen} is not a loopback address, so tokens and values would cross the network in plain text. "
             "Add --tls-cert, or --allow-insecure if the network is trusted."
         )
+    if caller_token is None and _has_credentials(options):
+        raise click.UsageError(
+            "The gateway has a token, a password or a client certificate, which every process on this host could use "
+            "through it. Add --caller-token-file, and give that token to the callers, for example in CONSUL_HTTP_TOKEN."
+        )
     if session_ttl_min < 0.1:
         raise click.UsageError("--session-ttl-min must be at least 100ms")
     if not 0.1 <= timeout <= 60:
@@ -156,6 +163,16 @@ def consul_command(
     handler.addFilter(redact_record)
     logging.basicConfig(format="%(asctime)s kvstore: %(message)s", handlers=[handler])
     run(_serve(options, settings, timeout))
+
+
+def _has_credentials(options: CliOptions) -> bool:
+    """Return whether the gateway authenticates itself to its store."""
+    if options.chosen_file() is not None:
+        return False
+    credentials = options.credentials
+    if options.targets_cluster:
+        return bool(credentials.cert or credentials.token or credentials.token_file)
+    return bool(credentials.cert or "@" in options.address or os.environ.get("ETCDCTL_USER"))
 
 
 async def _serve(options: CliOptions, settings: Settings, timeout_s: float) -> None:

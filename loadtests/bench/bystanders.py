@@ -52,6 +52,7 @@ class Harm:
 def consul_gateway(access: Access) -> Iterator[None]:
     """Run a gateway for the cluster, and wait until it serves."""
     flags = ["--endpoints", ",".join(access.urls), "--token-file", access.token_file]
+    flags += ["--caller-token-file", access.token_file]  # Its only caller has this token anyway.
     flags += ["--listen", f"127.0.0.1:{access.gateway_port}", *(["--ca", access.ca] if access.ca else [])]
     with start_process([sys.executable, "-m", "kvstore", "consul", *flags]) as gateway:
         try:
@@ -108,7 +109,8 @@ def _create_session(access: Access) -> str:
 
 def _put_at_gateway(access: Access, path: str, fields: dict[str, str]) -> Any:
     url = f"http://127.0.0.1:{access.gateway_port}/v1/session/{path}"
-    with urlopen(Request(url, json.dumps(fields).encode(), method="PUT"), timeout=TTL_S) as response:
+    headers = Credentials(token_file=access.token_file).headers()
+    with urlopen(Request(url, json.dumps(fields).encode(), headers, method="PUT"), timeout=TTL_S) as response:
         return json.load(response)
 
 

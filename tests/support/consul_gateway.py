@@ -8,13 +8,14 @@ import os
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from tempfile import TemporaryFile
+from tempfile import NamedTemporaryFile, TemporaryFile
 from typing import IO, Any, Self
 
 from tests.support.cluster_harness import clean_environment, wait_until
 from tests.support.forked import ForkedProcess
 
 TIMEOUT_S = 120.0
+CALLER_TOKEN = "the-token-that-callers-must-send"
 
 
 @dataclass(frozen=True)
@@ -125,3 +126,15 @@ class GatewayProcess(ConsulApi):
     def _announced_port(self) -> int:
         match = re.search(r"serving Consul's key-value API on \S+:(\d+)\n", self.log())
         return int(match[1]) if match else 0
+
+
+class GuardedGateway(GatewayProcess):
+    """A gateway that requires CALLER_TOKEN, as one with credentials must. Its methods send that token."""
+
+    def __init__(self, endpoints: Sequence[str], *flags: str, **variables: str) -> None:
+        with NamedTemporaryFile("w") as file:
+            print(CALLER_TOKEN, file=file, flush=True)
+            super().__init__(endpoints, f"--caller-token-file={file.name}", *flags, **variables)
+
+    def send(self, method: str, path: str, body: Any = None, headers: Mapping[str, str] = {}) -> ConsulResponse:
+        return super().send(method, path, body, {"X-Consul-Token": CALLER_TOKEN, **headers})

@@ -15,7 +15,7 @@ from kvstore.integrations.django import KvstoreCache
 from kvstore.integrations.limits import KvstoreStorage
 from tests.support.cli_runner import Cli
 from tests.support.cluster_harness import ClusterHarness
-from tests.support.consul_gateway import GatewayProcess
+from tests.support.consul_gateway import GuardedGateway
 from tests.support.scripted_node import reserve_unreachable_url
 from tests.support.tiers import quick_first
 from tests.support.tokens import ROOT_TOKEN, call_with_token
@@ -141,7 +141,7 @@ def test_bulk_command_finishes_although_one_batch_uses_the_rate_of_a_whole_timeo
 @pytest.mark.extended
 def test_gateway_renews_sessions_and_reports_no_outage(nodes: ClusterHarness) -> None:
     token = new_token(nodes, 2)
-    with GatewayProcess([nodes.url("n1")], KVSTORE_TOKEN=token) as gateway:
+    with GuardedGateway([nodes.url("n1")], KVSTORE_TOKEN=token) as gateway:
         session = gateway.new_session(TTL="60s", LockDelay="15s")
         overdraw(nodes, token, 1_000)
         assert gateway.put(f"session/renew/{session}")[0]["ID"] == session
@@ -154,7 +154,7 @@ def test_gateway_renews_sessions_and_reports_no_outage(nodes: ClusterHarness) ->
 @pytest.mark.extended
 def test_gateway_keeps_its_leader_while_a_stale_read_waits(nodes: ClusterHarness) -> None:
     token = new_token(nodes, 100)
-    with GatewayProcess([nodes.url("n1")], KVSTORE_TOKEN=token) as gateway:
+    with GuardedGateway([nodes.url("n1")], KVSTORE_TOKEN=token) as gateway:
         overdraw(nodes, token, 300)
         assert gateway.get("kv/missing?stale").headers["X-Consul-KnownLeader"] == "true"
 
@@ -162,7 +162,7 @@ def test_gateway_keeps_its_leader_while_a_stale_read_waits(nodes: ClusterHarness
 @pytest.mark.extended
 def test_gateway_finishes_a_recursive_delete(nodes: ClusterHarness, admin: kvstore.Client) -> None:
     admin.put_many({f"tree/{number}": "v" for number in range(600)})
-    with GatewayProcess([nodes.url("n1")], "--timeout=3s", KVSTORE_TOKEN=new_token(nodes, 100)) as gateway:
+    with GuardedGateway([nodes.url("n1")], "--timeout=3s", KVSTORE_TOKEN=new_token(nodes, 100)) as gateway:
         assert gateway.send("DELETE", "kv/tree/?recurse").json() is True
     assert admin.count("tree/") == 0
 

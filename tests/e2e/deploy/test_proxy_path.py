@@ -22,6 +22,7 @@ from kvstore.tls.authority import Authority
 from tests.e2e.deploy.proxies import BELOW_A_PATH, running_proxy, single_node
 from tests.support.cluster_harness import ClusterHarness, clean_environment, kvstore_command, wait_until
 from tests.support.console import follow, launch_browser, sign_in
+from tests.support.consul_gateway import CALLER_TOKEN
 from tests.support.tokens import ROOT_TOKEN
 
 pytestmark = pytest.mark.cluster
@@ -169,14 +170,16 @@ def test_verify_runs_behind_the_proxy(proxy, tmp_path, monkeypatch):
     proxy.run("verify", "--endpoints", proxy.url, "--time", "2s")
 
 
-def test_consul_gateway_runs_behind_the_proxy(proxy):
-    command = kvstore_command("consul", "--listen", "127.0.0.1:0")
+def test_consul_gateway_runs_behind_the_proxy(proxy, tmp_path):
+    (tmp_path / "caller.token").write_text(CALLER_TOKEN)
+    command = kvstore_command("consul", "--listen", "127.0.0.1:0", f"--caller-token-file={tmp_path}/caller.token")
     with subprocess.Popen(
         command, env=proxy.environment, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
     ) as gateway:
         try:
             url = next(found[0] for line in gateway.stdout if (found := re.search(r"http://127.0.0.1:\d+", line)))
-            with urllib.request.urlopen(urllib.request.Request(f"{url}/v1/kv/consul", b"1", method="PUT")) as response:
+            request = urllib.request.Request(f"{url}/v1/kv/consul?token={CALLER_TOKEN}", b"1", method="PUT")
+            with urllib.request.urlopen(request) as response:
                 assert json.load(response) is True
         finally:
             gateway.kill()

@@ -10,7 +10,7 @@ import kvstore
 from tests.e2e.cluster.mixed_cluster import MixedCluster, unpack_release
 from tests.support.cli_runner import Cli
 from tests.support.cluster_harness import ClusterHarness, wait_until
-from tests.support.consul_gateway import GatewayProcess
+from tests.support.consul_gateway import GuardedGateway
 from tests.support.tokens import ROOT_TOKEN, call_with_token
 
 AS_ROOT = {"KVSTORE_TOKEN": ROOT_TOKEN}
@@ -41,7 +41,7 @@ def test_running_client_and_gateway_switch_to_the_new_secret_and_keep_their_lock
         old = file.read_text().strip()
         with (
             kvstore.connect(cluster.endpoints, token_file=file, timeout=30) as client,
-            GatewayProcess(cluster.endpoints, f"--token-file={file}") as gateway,
+            GuardedGateway(cluster.endpoints, f"--token-file={file}") as gateway,
             client.lock("job", ttl=600) as lock,
         ):
             session = gateway.new_session(TTL="600s")

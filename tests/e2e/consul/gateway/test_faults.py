@@ -12,7 +12,7 @@ import pytest
 import kvstore
 from tests.support.cli_runner import Cli
 from tests.support.cluster_harness import ClusterHarness, wait_until
-from tests.support.consul_gateway import GatewayProcess
+from tests.support.consul_gateway import GatewayProcess, GuardedGateway
 from tests.support.cut_off_site import FAULTS, cut_off_n1, sites_with_offline_token
 from tests.support.relay import Relay
 from tests.support.tokens import ROOT_TOKEN
@@ -115,13 +115,13 @@ def test_stale_reads_work_with_an_offline_token_at_a_site_that_is_cut_off(tmp_pa
     paths = ["kv/app/a?stale", "kv/app/?stale&recurse", "kv/?stale&keys"]
     with (
         sites_with_offline_token(tmp_path) as (cluster, token),
-        GatewayProcess([cluster.url("n1")], KVSTORE_TOKEN=token) as running,
+        GuardedGateway([cluster.url("n1")], KVSTORE_TOKEN=token) as running,
     ):
         with kvstore.connect(cluster.endpoints, token=token, timeout=60) as client:
             client.put("app/a", "value", w="all")
         expected = [(running.get(path.replace("stale", "consistent")).json(), "false") for path in paths]
         cut_off_n1(cluster, fault)
-        with GatewayProcess([cluster.url("n1")], KVSTORE_TOKEN=token) as started_later:
+        with GuardedGateway([cluster.url("n1")], KVSTORE_TOKEN=token) as started_later:
             for gateway in (running, started_later):
                 found = [(each.json(), each.headers["X-Consul-KnownLeader"]) for each in map(gateway.get, paths)]
                 assert found == expected
@@ -159,18 +159,18 @@ def test_callers_get_only_the_permissions_of_the_gateways_token(tmp_path):
         token = cli("token", "create", "reader", "--allow", "read:app/").out.decode().strip()
         for key in ("app/a", "secret"):
             assert cli("put", key, "1").code == 0
-        with GatewayProcess(cluster.endpoints, KVSTORE_TOKEN=token) as gateway:
+        with GuardedGateway(cluster.endpoints, KVSTORE_TOKEN=token) as gateway:
             assert gateway.get("kv/?keys").json() == ["app/a"]
             assert gateway.get("status/leader").json() == f"127.0.0.1:{gateway.port}"
             assert gateway.get("status/peers").json() == [f"127.0.0.1:{gateway.port}"]
             for request in (("GET", "kv/secret"), ("PUT", "kv/app/a"), ("PUT", "session/create")):
-                response = gateway.send(*request, headers={"X-Consul-Token": ROOT_TOKEN})
+                response = gateway.send(*request, headers={"Authorization": f"Bearer {ROOT_TOKEN}"})
                 assert (response.status, response.body.startswith(b"Permission denied")) == (403, True)
             wait_until(lambda: "_consul/" in gateway.log(), "the gateway has named the missing permission")
 
         mixed = cli("token", "create", "mixed", "--allow", "read:app/", "--allow", "write:app/mine/").out.decode()
         assert cli("put", "app/mine/a", "1").code == 0
-        with GatewayProcess(cluster.endpoints, KVSTORE_TOKEN=mixed.strip()) as gateway:
+        with GuardedGateway(cluster.endpoints, KVSTORE_TOKEN=mixed.strip()) as gateway:
             partial = gateway.send("DELETE", "kv/app/?recurse")
             assert (partial.status, partial.body.startswith(b"Partial delete")) == (403, True), partial.body
             assert gateway.get("kv/app/?keys").json() == ["app/a"]

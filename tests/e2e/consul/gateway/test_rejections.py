@@ -15,9 +15,8 @@ from kvstore.tools.consul.errors import GatewayError
 from kvstore.tools.consul.http import sending
 from tests.support.cli_runner import Cli
 from tests.support.cluster_harness import wait_until
-from tests.support.consul_gateway import GatewayProcess
+from tests.support.consul_gateway import CALLER_TOKEN, GatewayProcess
 
-CALLER_TOKEN = "the-token-that-callers-must-send"
 VALUE_BYTES_MAX = 512 << 10
 
 
@@ -191,6 +190,19 @@ def test_reachable_port_without_tls_needs_allow_insecure(endpoints, tmp_path):
     flags = ("consul", "--listen", "0.0.0.0:0", "--caller-token-file", str(tmp_path / "token"), "--timeout", "1ms")
     assert "in plain text" in Cli(endpoints)(*flags).err
     assert "--timeout must be" in Cli(endpoints)(*flags, "--allow-insecure").err  # The next check is reached.
+
+
+@pytest.mark.parametrize(
+    ("address", "variables"),
+    [
+        ("http://127.0.0.1:1", {"KVSTORE_TOKEN": "the-token-of-the-gateway"}),
+        ("etcd://user:password@127.0.0.1:1", {}),
+        ("etcd://127.0.0.1:1", {"ETCDCTL_USER": "user:password"}),
+    ],
+)
+def test_a_gateway_with_credentials_needs_a_caller_token(address, variables):
+    result = Cli([address], variables)("consul", "--listen", "127.0.0.1:0")
+    assert (result.code, "Add --caller-token-file" in result.err) == (2, True), result.err
 
 
 def test_a_busy_port_is_reported(endpoints, gateway):

@@ -14,7 +14,7 @@ import kvstore
 from kvstore.tls.authority import Authority
 from tests.support.cli_runner import Cli
 from tests.support.cluster_harness import ClusterHarness, clean_environment
-from tests.support.consul_gateway import TIMEOUT_S, GatewayProcess
+from tests.support.consul_gateway import CALLER_TOKEN, TIMEOUT_S, GatewayProcess, GuardedGateway
 from tests.support.tls_cluster import enable_tls
 from tests.support.tokens import ROOT_TOKEN
 
@@ -31,7 +31,7 @@ def program_environment(home: Path, **more: str) -> dict[str, str]:
         for name, value in clean_environment().items()
         if not name.startswith(FOREIGN_VARIABLES) and not name.lower().endswith("_proxy")
     }
-    return inherited | {"HOME": str(home), "CHECKPOINT_DISABLE": "1"} | more
+    return inherited | {"HOME": str(home), "CHECKPOINT_DISABLE": "1", "CONSUL_HTTP_TOKEN": CALLER_TOKEN} | more
 
 
 def run(command: Sequence[str], environment: Mapping[str, str], exit_code: int = 0) -> str:
@@ -116,5 +116,5 @@ def running_deployment(cluster: ClusterHarness) -> Iterator[Deployment]:
         created = cli("token", "create", "gateway", "--out", token_file, *permissions)
         assert created.code == 0, created.err
         variables = {"KVSTORE_TOKEN_FILE": token_file, "KVSTORE_CA": str(authority.cert)}
-        gateways = [stack.enter_context(GatewayProcess(cluster.endpoints, **variables)) for _ in range(2)]
+        gateways = [stack.enter_context(GuardedGateway(cluster.endpoints, **variables)) for _ in range(2)]
         yield Deployment(cluster, gateways, client)

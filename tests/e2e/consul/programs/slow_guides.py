@@ -43,8 +43,9 @@ class Reader:
         """Run the command of the guide's systemd unit on the guide's cluster, and check that it can use its token."""
         (unit,) = self.unread.pop("In production")
         self.shell(f"(unset ${{!KVSTORE_*}}; {_unit_command(unit)}) > unit.log 2>&1 & unit=$!")
-        self.shell("until curl -fs http://127.0.0.1:8501/v1/status/leader; do kill -0 $unit; sleep 0.2; done")
-        self.shell("curl -fsS http://127.0.0.1:8501/v1/session/list")
+        curl = 'curl -fsS -H "X-Consul-Token: $CONSUL_HTTP_TOKEN" http://127.0.0.1:8501/v1'
+        self.shell(f"until {curl}/status/leader; do kill -0 $unit; sleep 0.2; done")
+        self.shell(f"{curl}/session/list")
 
 
 def _unit_command(unit: str) -> str:

@@ -12,7 +12,7 @@ from contextlib import AbstractContextManager, ExitStack, closing, suppress
 from tests.e2e.consul.programs.deployment import Deployment, run, running
 from tests.e2e.consul.programs.postgres import PostgresHome, signal_postgres
 from tests.support.cluster_harness import wait_until
-from tests.support.consul_gateway import TIMEOUT_S
+from tests.support.consul_gateway import CALLER_TOKEN, TIMEOUT_S
 from tests.support.ports import PortBlock
 
 PASSWORD = secrets.token_hex()
@@ -68,7 +68,7 @@ class Member:
             "namespace": "apps",
             "scope": "patroni",
             "name": self.name,
-            "consul": {"host": gateway},
+            "consul": {"host": gateway, "token": CALLER_TOKEN},
             "restapi": {"listen": api, "connect_address": api},
             "watchdog": {"mode": "off"},
             "bootstrap": {"dcs": {**TIMING, "synchronous_mode": True}, "initdb": [{"encoding": "UTF8"}, "no-sync"]},

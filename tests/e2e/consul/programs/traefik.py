@@ -10,7 +10,7 @@ from pathlib import Path
 
 from tests.e2e.consul.programs.deployment import Deployment, program_environment, running
 from tests.support.cluster_harness import wait_until
-from tests.support.consul_gateway import TIMEOUT_S
+from tests.support.consul_gateway import CALLER_TOKEN, TIMEOUT_S
 
 ROOT_KEY = "apps/traefik"
 
@@ -85,7 +85,7 @@ entryPoints: {{web: {{address: "127.0.0.1:{port}"}}}}
 ping: {{manualRouting: true}}
 providers:
   providersThrottleDuration: 10ms
-  consul: {{endpoints: ["{deployment.addresses[0]}"], rootKey: {ROOT_KEY}}}
+  consul: {{endpoints: ["{deployment.addresses[0]}"], token: {CALLER_TOKEN}, rootKey: {ROOT_KEY}}}
 """)
     with running([program, f"--configfile={configuration}"], program_environment(directory), directory / "traefik.log"):
         traefik = Traefik(deployment, port)
