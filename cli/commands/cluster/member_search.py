@@ -34,7 +34,7 @@ async def find_running(nodes: Nodes, overviews: Sequence[ClusterOverview], names
 
     # The command's own TLS settings have the client certificate, but behind a proxy they may not fit the nodes.
     probes = [ask(endpoint, _probe_as_client(nodes, endpoint)) for endpoint in nodes.node_endpoints]
-    for name, address in {(member.name, member.http) for member in sought if member.http}:
+    for name, address in {(each.name, known) for each in sought if (known := each.http or each.last_http)}:
         probes.append(ask(name, _probe_as_client(nodes, nodes.endpoint_at(address))))
         probes += [ask(name, probe_identity(f"{scheme}://{address}")) for scheme in ("http", "https")]
     await asyncio.gather(*probes)

@@ -20,6 +20,8 @@ class MemberOverview(msgspec.Struct, frozen=True):
     """The member's state: "self" (the responding node), "alive", "suspect" or "down"."""
     http: str | None = None
     """The HOST:PORT of the member's HTTP API, or None if the member has not announced it yet."""
+    last_http: str | None = None
+    """While `http` is None, the address that the member announced before the responding node started."""
     incarnation: str | None = None
     """The id of the member's data directory, or None if the member has not announced it yet."""
     protocol: int | None = None

@@ -20,7 +20,7 @@ from kvstore.cluster.protocol.writes.retries import LONG_LOG_RETENTION_MS
 from kvstore.cluster.snapshots.restore_status import UNFINISHED
 from kvstore.server.config.node_config import NodeConfig
 from kvstore.server.member.broken_links import BrokenLinkView, describe_links
-from kvstore.server.member.known_addresses import HTTP_ADDRESSES, KnownAddress, KnownAddresses
+from kvstore.server.member.known_addresses import HTTP_ADDRESSES, KnownAddresses
 from kvstore.server.member.membership_state import MembershipState
 from kvstore.storage.ballot import unix_ms_of
 
@@ -73,6 +73,10 @@ class MemberView(msgspec.Struct, frozen=True):
     """The highest peer protocol version that the member supports, or None until the member has reported it."""
     sickness: SicknessView | None = None
     """Set while the member is sick. `unfit` has the description too, so that older clients avoid the member."""
+    last_http: str | None = None
+    """While `http` is None, the address from before this node's start. Clients must not use it as an endpoint, because
+    a copy of a data directory knows the addresses of the original cluster.
+    """
 
 
 class ClusterView:
@@ -172,19 +176,19 @@ class ClusterView:
 
     def _member_view(self, node_id: int) -> MemberView:
         member = self.topology.by_node_id[node_id]
-        known = self._addresses.by_node_id.get(node_id)
-        if node_id == self.node_id:
-            own = self._transport.local.identity()
-            known = KnownAddress(own.http, own.data_dir_incarnation)
+        identity = (
+            self._transport.local.identity() if node_id == self.node_id else self._transport.identities.get(node_id)
+        )
         sickness = self._sickness(node_id)
         return MemberView(
             name=member.name,
             node_id=node_id,
-            http=known.http if known else None,
+            http=identity.http if identity is not None else None,
+            last_http=self._addresses.by_node_id.get(node_id) if identity is None else None,
             peer=member.peer,
             zone=member.zone,
             state=self._state(node_id),
-            incarnation=known.incarnation if known else None,
+            incarnation=identity.data_dir_incarnation if identity is not None else None,
             unfit=(*self._health_problems(node_id), *([sickness.description] if sickness else [])),
             protocol=self._cluster.peer_health.protocols.get(node_id),
             sickness=sickness,

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import NamedTuple
 
 import msgspec
 
@@ -11,17 +10,10 @@ from kvstore.cluster.link.handshake import NodeIdentity
 from kvstore.cluster.membership.topology import Topology
 
 HTTP_ADDRESSES = "http_addresses"
-"""The node metadata key for the cluster id and a KnownAddress for each peer. Removed members go at the next change."""
+"""The node metadata key for the cluster id and each peer's HOST:PORT. Removed members go at the next change."""
 
 
-class KnownAddress(NamedTuple):
-    """What a member reported in its latest handshake."""
-
-    http: str
-    incarnation: str
-
-
-_decode = msgspec.msgpack.Decoder(tuple[str, dict[int, KnownAddress]]).decode
+_decode = msgspec.msgpack.Decoder(tuple[str, dict[int, str]]).decode
 
 
 class KnownAddresses:
@@ -36,9 +28,8 @@ class KnownAddresses:
 
     def record(self, node_id: int, identity: NodeIdentity) -> None:
         """Record the verified identity of a peer, and store the addresses if it changes them."""
-        address = KnownAddress(identity.http, identity.data_dir_incarnation)
-        if self.by_node_id.get(node_id) != address:
+        if self.by_node_id.get(node_id) != identity.http:
             topology = self._topology()
             members = {each: known for each, known in self.by_node_id.items() if each in topology.by_node_id}
-            self.by_node_id = members | {node_id: address}
+            self.by_node_id = members | {node_id: identity.http}
             self._store(msgspec.msgpack.encode((topology.cluster_id, self.by_node_id)))

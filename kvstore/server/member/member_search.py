@@ -43,7 +43,8 @@ class MemberSearch:
 
         async def ask_http_port(member: Member) -> None:
             # A member that this node has never met most likely uses the same port as this node.
-            address = views[member.node_id].http or HostPort(member.peer_host, self._config.http.port)
+            view = views[member.node_id]
+            address = view.http or view.last_http or HostPort(member.peer_host, self._config.http.port)
             found = await probe_identity(f"{self._local.http_scheme}://{address}", self._client_certificate())
             if found is not None and found.is_other_member(cluster_id, survivors):
                 running.add(member.name)

@@ -7,11 +7,11 @@ from kvstore.cluster.membership.topology import initial_topology
 from kvstore.server.member.known_addresses import KnownAddresses
 
 TOPOLOGY = replace(initial_topology("c", {"n1": ("h", 1), "n2": ("h", 2)}, {}, 2, 1), cluster_id="id")
-WRITTEN = bytes.fromhex("92a26964810192a3683a37a164")
+WRITTEN = bytes.fromhex("92a269648101a3683a37")
 
 
 def test_pinned_addresses_are_read_and_written_once():
-    assert KnownAddresses(WRITTEN, lambda: TOPOLOGY, print).by_node_id == {1: ("h:7", "d")}
+    assert KnownAddresses(WRITTEN, lambda: TOPOLOGY, print).by_node_id == {1: "h:7"}
     stored = []
     addresses = KnownAddresses(None, lambda: TOPOLOGY, stored.append)
     for process in ("d.1", "d.2"):

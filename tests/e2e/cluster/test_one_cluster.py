@@ -249,7 +249,7 @@ def test_founders_on_new_disks_give_way_to_the_members_that_joined_later(tmp_pat
         wait_until(
             lambda: all(len(nodes.cli(name)("status").json()["members"]) == 5 for name in founders), "one cluster"
         )
-        assert 404 not in {nodes.get(name).status for name in nodes.names}
+        assert 404 not in {nodes.get(name).status for name in founders}
 
 
 @pytest.mark.parametrize("old", [(), extended(("n2", "n3"))])

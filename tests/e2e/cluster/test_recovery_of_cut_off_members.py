@@ -78,16 +78,18 @@ def test_command_finds_slow_members_that_the_node_cannot_reach(tmp_path):
         cluster.cut(["n1"], ["n2", "n3"])
         restart_n1(cluster)
         result = Cli([cluster.url("n1"), n2.address, n3.address])("cluster", "recover", "--accept-data-loss")
-        assert (result.code, REFUSAL in result.err) == (4, True)
+        assert result.code == 4
+        assert f"a response came from {', '.join(sorted([n2.address, n3.address]))}," in result.err
 
 
 @pytest.mark.extended
 async def test_command_behind_a_path_finds_members_at_their_advertised_addresses_without_its_token(tmp_path):
-    cluster = ClusterHarness(tmp_path)
+    cluster = ProxiedCluster(tmp_path)
     with Relay(cluster.url("n2"), 1.0) as n2:
         cluster.node_flags["n2"] = ["--http-advertise", n2.address.removeprefix("http://")]
         with cluster, closing(Client(cluster.http_address("n1"))) as client:
             cluster.kill("n3")
+            cluster.cut(["n1"], ["n2"])
             restart_n1(cluster)
             overview = ClusterOverview.from_json(client.call("GET", "/v1/cluster").json())
             async with Nodes(cluster.url("n1", "/kvstore"), Credentials(token="made-up-token")) as nodes:
