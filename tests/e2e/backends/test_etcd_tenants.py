@@ -11,11 +11,17 @@ from urllib.request import ProxyHandler, Request, build_opener
 import pytest
 
 import kvstore
+from kvstore.backends.engines import layout
+from kvstore.backends.engines.engine import Cell
+from kvstore.backends.engines.sweeper import SweepProgress
+from kvstore.backends.engines.tenancy import Tenant
 from tests.support.cli_runner import Cli
 from tests.support.client_helpers import get_existing
 from tests.support.etcd import EtcdCluster, tenant_permissions, to_base64
 
 OLD_LOCKS = ("billing/old", "shop/old")
+USER_RECORDS = json.loads(Path(__file__).with_name("etcd_layout_user.json").read_text())
+"""The records of the user `pinned` as release 0.7.0 writes them."""
 
 
 @pytest.fixture(scope="module")
@@ -25,7 +31,9 @@ def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[EtcdCluster]:
             db.incr("upgraded/n", idempotency_key="before")
         for name in OLD_LOCKS:
             etcd.call("kv/put", key=to_base64(f"__kvstore/lock/{name}#"), value=to_base64("[1000,1,[],[1000]]"))
-        for user in ("shop", "billing"):
+        for key, value in USER_RECORDS.items():
+            etcd.call("kv/put", key=to_base64(key), value=to_base64(value))
+        for user in ("shop", "billing", "pinned"):
             etcd.add_user(user, tenant_permissions(user, f"{user}/"))
         etcd.add_user("upgraded", tenant_permissions("upgraded", "upgraded/") | {"__kvstore/once/": "READWRITE"})
         etcd.add_user("wide", {"upgraded/": "READWRITE", "__kvstore/": "READWRITE"})
@@ -89,6 +97,14 @@ def test_user_with_all_records_but_only_some_keys_reads_and_cannot_write(shared:
 def test_retry_finds_the_shared_record_of_an_earlier_release(shared: EtcdCluster) -> None:
     with connect(shared, "upgraded") as db:
         assert (db.incr("upgraded/n", idempotency_key="before"), get_existing(db, "upgraded/n").text) == (1, "1")
+
+
+def test_pinned_records_of_a_user_are_readable(shared: EtcdCluster) -> None:
+    with connect(shared, "pinned") as db:
+        assert (db.incr("pinned/n", idempotency_key="once"), get_existing(db, "pinned/n").text) == (1, "1")
+    key = Tenant("pinned").own(layout.SWEEP)
+    progress = layout.decode(Cell(key, USER_RECORDS[key.decode()].encode(), 1, 0), SweepProgress)
+    assert progress == SweepProgress(1799176717612, b"__kvstore/lock/pinned/255#\0", None)
 
 
 @pytest.mark.extended
