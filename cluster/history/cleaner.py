@@ -15,6 +15,7 @@ from kvstore.cluster.coordination.internal_keys import InternalKeys
 from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.history.policies import Policies
 from kvstore.cluster.model.history import History, Writes, history_key, history_prefix
+from kvstore.cluster.model.intents import OUTCOME_RETENTION_MS
 from kvstore.cluster.model.locks.register import RegisterError
 from kvstore.cluster.runtime.workers import for_each_concurrently
 from kvstore.storage.live_row import LiveRow
@@ -62,6 +63,13 @@ class HistoryCleaner:
         members = self._services.topology().by_node_id
         return not any(is_alive(other) for other in members if other < self._services.node_id)
 
+    def _is_needed(self, history: History) -> bool:
+        """The head of an erased history outlives its policy while an idempotency record can hold an erased value."""
+        now_ms = self._now_ms()
+        coverage = self._policies.table.coverage_of(history.key)
+        is_recent = history.since_ms > max(now_ms - OUTCOME_RETENTION_MS, coverage.forgotten_ms(now_ms), 0)
+        return is_recent or history.is_needed(coverage, now_ms)
+
     async def resume(self, prefix: bytes, timeout_s: float) -> None:
         """Start the sweep after a policy change at once if history has been off. The background work completes it."""
         if any(period.was_removed for period in self._policies.table.ended):
@@ -86,7 +94,7 @@ class HistoryCleaner:
                     await self._keys.write(name, value, None, TIMEOUT_S)
                 if (kept := kept.trimmed(coverage, self._now_ms())) is not history:
                     await self._keys.write(row.key, kept.encode(), row.version, TIMEOUT_S)
-                if values or kept.has_leftovers or not kept.is_needed(coverage, self._now_ms()):
+                if values or kept.has_leftovers or not self._is_needed(kept):
                     await self.clean(history.key, TIMEOUT_S, DELETES_AT_ONCE)
             if (after := found.next_after) is None:
                 return
@@ -111,7 +119,7 @@ class HistoryCleaner:
                 await for_each_concurrently([row for row in found.entries if row.key < end], delete, at_once)
             if (after := found.next_after) is None:
                 break
-        is_needed = history.is_needed(self._policies.table.coverage_of(key), self._now_ms())
+        is_needed = self._is_needed(history)
         if version and (history.has_leftovers or not is_needed):
             head = history.cleaned().encode() if is_needed else None
             await self._keys.write(history_key(key), head, version, timeout_s)

@@ -161,9 +161,9 @@ class HistoryService:
         return count, last
 
     async def erased_among(self, values: Sequence[ReturnedValue], timeout_s: float) -> set[ReturnedValue]:
-        """Return the values that an erasure may have removed. Only a key with a history remembers its erasure."""
+        """Return the values that an erasure may have removed. Only a key that has had a history remembers one."""
         await self._policies.require_current(timeout_s)
-        recorded = [value for value in set(values) if self._policies.table.policy_of(value.key).keep_versions]
+        recorded = [value for value in set(values) if self._policies.table.coverage_of(value.key).limits]
         erased: set[ReturnedValue] = set()
         for group in batched(recorded, READS_AT_ONCE):
             verdicts = await asyncio.gather(*(self._may_be_erased(value, timeout_s) for value in group))

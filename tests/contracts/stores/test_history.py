@@ -496,6 +496,27 @@ def test_retry_does_not_return_an_erased_value(db: Client, prefix: str, erase) -
     assert (kept.text, erased.code, count) == ("kept", "result-erased", 2)
 
 
+@pytest.mark.parametrize("is_removed_first", [False, True])
+def test_erasure_outlives_the_policy(db: Client, prefix: str, is_removed_first: bool) -> None:
+    db.set_policy(prefix, keep_versions=5)
+    db.put_many({prefix + "erased": "secret", prefix + "kept": "old"})
+    erased, kept = (
+        partial(db.getset, prefix + name, "new", idempotency_key=uuid.uuid4().hex) for name in ("erased", "kept")
+    )
+    assert (erased().text, kept().text) == ("secret", "old")
+
+    if is_removed_first:
+        db.remove_policy(prefix)
+    db.erase_history(prefix + "erased")
+    if not is_removed_first:
+        db.remove_policy(prefix)
+    db.erase_history(prefix + "erased")  # This deletes whatever the history does not need.
+
+    with pytest.raises(kvstore.OutcomeUnknown, match="Result erased"):
+        erased()
+    assert kept().text == "old"
+
+
 @pytest.mark.parametrize("keep_versions", [1, 5])
 def test_retry_returns_the_value_that_an_erasure_has_kept(db: Client, prefix: str, keep_versions: int) -> None:
     db.set_policy(prefix, keep_versions=keep_versions)
