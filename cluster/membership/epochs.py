@@ -26,16 +26,20 @@ from kvstore.cluster.membership.steps import (
     SetZone,
 )
 from kvstore.cluster.membership.topology import (
+    EXPIRE_TOKENS_STEP,
     ChangePhase,
     Member,
     MembershipChange,
     Placement,
     RemovedMember,
     Topology,
+    intersects_every_majority,
 )
 from kvstore.cluster.model.consistency import majority
+from kvstore.cluster.model.keys import TOKENS_KEY
 from kvstore.cluster.model.placement import rebalance_replica_sets
 from kvstore.storage.ballot import NODE_IDS_MAX
+from kvstore.storage.keyspace import partition_of
 
 FORCED_EPOCH_GAP = 100
 """The number of topology epochs to skip when an operator forces recovery after a majority of nodes was lost.
@@ -139,12 +143,20 @@ def surviving_replicas(topology: Topology, intact: Collection[int]) -> dict[int,
     }
 
 
+def may_lose_token_writes(topology: Topology, intact: Collection[int]) -> bool:
+    """Return True if a forced recovery with these intact members may lose a committed write to the token table."""
+    owners = topology.owners[partition_of(TOKENS_KEY, topology.partitions)]
+    return topology.is_expiring_tokens or not intersects_every_majority(intact, owners)
+
+
 def force_change(
     topology: Topology,
     survivors: Collection[int],
     intact: Collection[int],
     voters: Sequence[int],
     by_node_id: int,
+    *,
+    keep_tokens: bool = False,
 ) -> Topology:
     """Return the first topology of a forced recovery, which removes a lost majority of nodes without their agreement.
 
@@ -156,6 +168,7 @@ def force_change(
         intact: The ids of the survivors that are known to have lost no state. The others merge what they have left.
         voters: The ids of the members that vote on the following epochs.
         by_node_id: The id of the node that forces the change.
+        keep_tokens: True to leave the access tokens valid even if a revocation may be lost.
     """
     members = tuple(member for member in topology.members if member.node_id in survivors)
     recovering = set(survivors).difference(intact)
@@ -167,9 +180,14 @@ def force_change(
     sets = [list(map(topology.name_of, node_ids)) for node_ids in owners]
     placement = _compute_placement(sets, members, topology.replicas, ())
     dead = tuple(node_id for node_id in topology.by_node_id if node_id not in survivors)
+    steps = ["recover", *(str(Leave(name)) for name in topology.names(dead))]
+    if may_lose_token_writes(topology, intact) and not keep_tokens:
+        steps.append(EXPIRE_TOKENS_STEP)
+        # The first voter drives the change, and another member may run a release that does not know this step.
+        voters = sorted(voters, key=by_node_id.__ne__)
     change = MembershipChange(
         topology.epoch + FORCED_EPOCH_GAP * (by_node_id + 1),
-        ("recover", *(str(Leave(name)) for name in topology.names(dead))),
+        tuple(steps),
         ChangePhase.ADMITTING,
         voters=tuple(voters),
         members=members,

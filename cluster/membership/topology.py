@@ -97,6 +97,10 @@ class ChangePhase(StrEnum):
     ABORTED = "aborted"
 
 
+EXPIRE_TOKENS_STEP = "expire tokens"
+"""The step of a forced recovery that may have lost the revocation of an access token."""
+
+
 class MembershipChange(msgspec.Struct, frozen=True, omit_defaults=True):
     """A committed membership change, which is either in progress or finished."""
 
@@ -318,6 +322,11 @@ class Topology(msgspec.Struct, frozen=True, dict=True, omit_defaults=True):
     def is_merging(self) -> bool:
         """Return True in the first phase of a forced recovery, in which recovering replicas copy from each other."""
         return self.change is not None and self.change.is_forced and self.change.phase is ChangePhase.ADMITTING
+
+    @property
+    def is_expiring_tokens(self) -> bool:
+        """Return True while a forced recovery has yet to expire the access tokens, which no node may then trust."""
+        return self.is_merging and self.change is not None and EXPIRE_TOKENS_STEP in self.change.steps
 
     @property
     def is_ending(self) -> bool:

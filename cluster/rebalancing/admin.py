@@ -296,17 +296,18 @@ class MembershipAdmin:
 
     # -- when a majority is lost -------------------------------------------------------------------------------
 
-    async def recover(self, accept: bool, loss_id: str | None = None) -> DataLoss:
+    async def recover(self, accept: bool, loss_id: str | None = None, keep_tokens: bool = False) -> DataLoss:
         """Preview or run a forced recovery, in which the reachable members continue without a lost majority.
 
         Args:
             accept: True to run the recovery and accept the data loss. False only reports what would be lost.
             loss_id: The id from an earlier preview. If given, the recovery runs only if the same data would be lost.
+            keep_tokens: True to leave the access tokens valid even if a revocation may be lost.
         """
         await poll_until(self._have_all_started, DOWN_GRACE_S)
-        return await self._recover(accept, loss_id, searched=set())
+        return await self._recover(accept, loss_id, keep_tokens, searched=set())
 
-    async def _recover(self, accept: bool, loss_id: str | None, searched: set[int]) -> DataLoss:
+    async def _recover(self, accept: bool, loss_id: str | None, keep_tokens: bool, searched: set[int]) -> DataLoss:
         """`searched` has the members that this request has already looked for in vain."""
         topology = await self._changeable_topology()
         if self.is_unfounded():
@@ -318,7 +319,7 @@ class MembershipAdmin:
         try:
             reports = await self._rebalancer.collect_reports(topology)
         except EpochEnded:
-            return await self._recover(accept, loss_id, searched)
+            return await self._recover(accept, loss_id, keep_tokens, searched)
         if slow := topology.by_node_id.keys() - reports.keys() - set(self._services.down_members(topology)):
             names = ", ".join(topology.names(slow))
             raise ChangeUnavailable(
@@ -355,8 +356,11 @@ class MembershipAdmin:
         if missing := topology.by_node_id.keys() - reports.keys() - searched:
             if running := await self.find_running(missing):
                 raise ChangeRefused(describe_running_members(running))
-            return await self._recover(accept, loss_id, searched | missing)  # The reports may be seconds old by now.
-        forced = epochs.force_change(topology, reports, intact, voting or intact[:1] or [own], own)
+            # The reports may be seconds old by now.
+            return await self._recover(accept, loss_id, keep_tokens, searched | missing)
+        forced = epochs.force_change(
+            topology, reports, intact, voting or intact[:1] or [own], own, keep_tokens=keep_tokens
+        )
         loss = assess_data_loss(topology, forced, intact, merging)
         if not accept:
             return loss

@@ -7,14 +7,12 @@ from collections.abc import Collection, Iterator, Mapping
 from hashlib import sha256
 from itertools import chain, zip_longest
 
-from kvstore.cluster.membership.epochs import surviving_replicas
+from kvstore.cluster.membership.epochs import may_lose_token_writes, surviving_replicas
 from kvstore.cluster.membership.machines import shared_machine_warnings
 from kvstore.cluster.membership.topology import MembershipChange, Topology
 from kvstore.cluster.model.consistency import majority
-from kvstore.cluster.model.keys import TOKENS_KEY
 from kvstore.cluster.protocol.messages.rebalancing import MeasurePartitionReply
 from kvstore.cluster.rebalancing.outcomes import ChangePlan, DataLoss, MemberShare, Transfer
-from kvstore.storage.keyspace import partition_of
 
 
 def short_id(*values: object) -> str:
@@ -197,10 +195,17 @@ def assess_data_loss(
             "A transaction with keys in the affected partitions may be left partly applied, and a request that is "
             "retried with its idempotency key may be applied twice"
         )
-    if partition_of(TOKENS_KEY, before.partitions) in survivors:
+    if forced.is_expiring_tokens:
         warnings.append(
-            "Access tokens, if you use any, are stored in an affected partition. Tokens may be lost, and revoked "
-            "tokens may become valid again. Check `kvstore token list` afterwards"
+            "Access tokens, if you use any, may be lost. The others come back expired, because the survivors may have "
+            "missed a revocation or a rotation. Afterwards, use the root token to check `kvstore token list`, and "
+            "within six days run `kvstore token extend NAME --expires 90d` for each token that should work. "
+            "A recovery with --keep-tokens leaves all of them valid"
+        )
+    elif may_lose_token_writes(before, intact):
+        warnings.append(
+            "Access tokens, if you use any, may be lost, and revoked tokens and replaced secrets may work again. "
+            "Check `kvstore token list` afterwards"
         )
     if forgotten:
         warnings.append(

@@ -8,7 +8,7 @@ members takes over. Two nodes that drive at once do no harm.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 
 from kvstore.cluster.coordination.services import NodeServices
@@ -17,6 +17,7 @@ from kvstore.cluster.coordination.weak_writing.hints import HintedHandoff
 from kvstore.cluster.membership.epochs import advance_change
 from kvstore.cluster.membership.health import HealthFlag
 from kvstore.cluster.membership.topology import ChangePhase, Topology
+from kvstore.cluster.model.locks.register import RegisterError
 from kvstore.cluster.protocol.messages.rebalancing import ProgressReply, ProgressRequest
 from kvstore.cluster.protocol.messages.replication import Respond, Unhealthy
 from kvstore.cluster.rebalancing import readiness
@@ -73,6 +74,8 @@ class Rebalancer:
         self._count_waiting_changes = count_waiting_changes
         self._are_watches_behind = are_watches_behind
         self._now_s = services.context.clock.monotonic_s
+        self.expire_tokens: Callable[[], Awaitable[None]] = lambda: asyncio.sleep(0)
+        """Expires all access tokens, or raises RegisterError. The server sets it, because it owns the token table."""
         self.source = PartitionSource(services, throttle)
         self._stream: PartitionStream | None = None
         self._stream_task: asyncio.Task[None] | None = None
@@ -207,7 +210,7 @@ class Rebalancer:
             self._note_unreachable_members(topology)
             if services.health.write_rejection(needs_space=False) is not None:
                 continue
-            with suppress(EpochEnded, ChangeError):
+            with suppress(EpochEnded, ChangeError, RegisterError):
                 if register.has_lost_votes:
                     await register.recover_votes()
                 if was_undecided and register.has_undecided_topology:  # its proposer has probably died
@@ -238,6 +241,8 @@ class Rebalancer:
         may_wait = self._now_s() - self._epoch_started_s < DRAIN_TIMEOUT_S
         if any(readiness.blockers(topology, reports)) or (may_wait and not readiness.is_drained(topology, reports)):
             return
+        if topology.is_expiring_tokens:
+            await self.expire_tokens()
         keys = sum(report.keys for report in reports.values())
         size = sum(report.bytes for report in reports.values())
         await self._register.update(topology, lambda _: RegisterValue(following=advance_change(topology, keys, size)))

@@ -99,12 +99,13 @@ class ClusterActions:
                 ExitCode.CONDITION_FAILED,
             )
 
-    async def recover(self, *, accept_data_loss: bool, loss_id: str | None) -> None:
+    async def recover(self, *, accept_data_loss: bool, loss_id: str | None, keep_tokens: bool) -> None:
         """Show which data would be lost by recovering a cluster that has permanently lost its majority.
 
         If the user has accepted that loss, start the recovery and wait for it to end.
         """
-        loss = await self._client.post(RECOVER, DataLoss)
+        fields = {"keep_tokens": True} if keep_tokens else {}  # Older nodes reject a field that they do not know.
+        loss = await self._client.post(RECOVER, DataLoss, **fields)
         if running := await self._client.find_running(loss.forgotten):
             raise CommandFailed(describe_running_members(running), ExitCode.CONDITION_FAILED)
         if not accept_data_loss:
@@ -112,10 +113,11 @@ class ClusterActions:
             alternative = f"restart {', '.join(loss.forgotten)}" if loss.forgotten else "restore the data directories"
             raise CommandFailed(
                 f"Confirmation required. Nothing was changed. If you can {alternative}, do that instead, and no data "
-                f"is lost. Otherwise run: kvstore cluster recover --accept-data-loss --loss {loss.id}",
+                f"is lost. Otherwise run: kvstore cluster recover --accept-data-loss --loss {loss.id}"
+                f"{' --keep-tokens' if keep_tokens else ''}",
                 ExitCode.USAGE,
             )
-        recovery = self._client.post(RECOVER, DataLoss, accept_data_loss=True, loss_id=loss_id or loss.id)
+        recovery = self._client.post(RECOVER, DataLoss, accept_data_loss=True, loss_id=loss_id or loss.id, **fields)
         show_loss(await signals.track_change("the recovery", recovery), self._output)
         await wait_for_change(self._client, (await self._fetch_progress()).change, is_forced=True)
 

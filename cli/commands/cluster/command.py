@@ -184,13 +184,18 @@ def abort() -> None:
     "--accept-data-loss", is_flag=True, help="Accept the data loss and recover. This flag has no environment variable."
 )
 @option("--loss", "loss_id", type=ID, help="Recover only if the loss still has this id, as printed by an earlier run.")
-def recover(*, accept_data_loss: bool, loss_id: str | None) -> None:
+@click.option(
+    "--keep-tokens",
+    is_flag=True,
+    help="Leave the access tokens valid, even if a revocation may be lost. This flag has no environment variable.",
+)
+def recover(*, accept_data_loss: bool, loss_id: str | None, keep_tokens: bool) -> None:
     """Recover a cluster that has permanently lost its majority.
 
     Without --accept-data-loss, this command only shows which members and data would be lost, changes nothing, and exits
     with code 2.
     """
-    _run(lambda actions: actions.recover(accept_data_loss=accept_data_loss, loss_id=loss_id))
+    _run(lambda actions: actions.recover(accept_data_loss=accept_data_loss, loss_id=loss_id, keep_tokens=keep_tokens))
 
 
 for _subcommand in cluster_command.commands.values():

@@ -1,6 +1,6 @@
-"""Adds the access tokens of a backup to a cluster.
+"""Brings back the access tokens of a backup, or those that survive a forced recovery.
 
-A backup does not know which tokens were revoked or rotated after it was taken. Its tokens are therefore restored as
+Neither a backup nor a minority of the replicas knows of every revocation and rotation. The tokens therefore come back
 expired, unless the operator asks to keep them.
 """
 

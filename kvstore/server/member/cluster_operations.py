@@ -108,6 +108,7 @@ class ClusterOperations:
         self.quota_usage = cluster.quotas.current_usage
         self.last_quota_usage = cluster.quotas.usage
         self.token_store = NodeTokenStore(state, cluster)
+        cluster.rebalancer.expire_tokens = self.token_store.expire_all
         self.majority_time_ms = cluster.clock_monitor.majority_time_ms
         self.limit_append = cluster.router.enforcer.limit_append
         self.violation_of = cluster.router.enforcer.violation_of

@@ -1,4 +1,4 @@
-"""Reads the cluster's token table for a node, and stores the node's own copy of the offline tokens."""
+"""Reads the cluster's token table for a node, expires it in a forced recovery, and stores the offline tokens."""
 
 from __future__ import annotations
 
@@ -6,13 +6,15 @@ from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.keys import TOKENS_KEY
 from kvstore.cluster.model.requests import ReadOk, ReadRequest
 from kvstore.cluster.node import ClusterNode
-from kvstore.server.auth.tokens import TableVersion
+from kvstore.server.auth.restored_tokens import as_expired
+from kvstore.server.auth.tokens import TableVersion, decode, encode
 from kvstore.server.member.membership_state import MembershipState
 from kvstore.storage.engine import CorruptState, StorageError
 from kvstore.storage.record import Record
 
 OFFLINE_TOKENS = "offline_tokens"
 """The node metadata key that stores an encoded SavedTokens, or nothing if no token has an offline time."""
+EXPIRE_TIMEOUT_S = 5.0
 
 
 class NodeTokenStore:
@@ -28,7 +30,20 @@ class NodeTokenStore:
         return self._state.topology().cluster_id
 
     async def read_strongly(self, timeout_s: float) -> TableVersion | None:
-        return await self._read(Level.STRONG, self._state.topology().majority, timeout_s)
+        before = self._state.topology()
+        found = await self._read(Level.STRONG, before.majority, timeout_s)
+        return None if before.is_expiring_tokens or self._state.topology().is_expiring_tokens else found
+
+    async def expire_all(self) -> None:
+        """Expire every token for a forced recovery. Raises RegisterError if the table cannot be updated."""
+
+        def expired(table: bytes | None, _now_ms: int) -> bytes | None:
+            # If another driver has finished this step, the operator may already have renewed a token.
+            if not table or not self._state.topology().is_expiring_tokens:
+                return None
+            return encode(as_expired(decode(table), self._services.context.clock.wall_ms()))
+
+        await self._cluster.locks.registers.of(TOKENS_KEY).change(expired, EXPIRE_TIMEOUT_S)
 
     async def read_weakly(self, timeout_s: float) -> TableVersion | None:
         if self._state.node_id not in self._state.topology().replicas_of(TOKENS_KEY):

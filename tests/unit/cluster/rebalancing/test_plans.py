@@ -17,6 +17,7 @@ from kvstore.cluster.membership.steps import (
     SetZone,
 )
 from kvstore.cluster.membership.topology import Member, Topology, initial_topology
+from kvstore.cluster.model.keys import TOKENS_KEY
 from kvstore.cluster.protocol.messages.rebalancing import MeasurePartitionReply
 from kvstore.cluster.rebalancing.outcomes import ChangePlan
 from kvstore.cluster.rebalancing.plans import assess_data_loss, build_plan
@@ -96,6 +97,18 @@ def test_forced_change_keeps_recovering_replicas_and_does_not_call_their_keys_lo
     warnings = " ".join(assess_data_loss(topology, forced, ()).warnings)
     assert "keep the newest value" in warnings
     assert "All of their keys" not in warnings
+
+
+@pytest.mark.parametrize(
+    ("nodes", "replicas", "left", "expires"), [(3, 3, 1, True), (5, 3, 1, True), (7, 3, 2, False), (2, 2, 1, False)]
+)
+def test_forced_change_expires_tokens_only_if_a_revocation_may_be_lost(nodes, replicas, left, expires) -> None:
+    topology = cluster(nodes, replicas)
+    survivors = topology.replicas_of(TOKENS_KEY)[:left]
+    forced = epochs.force_change(topology, survivors, survivors, survivors, survivors[0])
+    warnings = " ".join(assess_data_loss(topology, forced, survivors).warnings)
+    assert (forced.is_expiring_tokens, "token extend" in warnings, "tokens" in warnings) == (expires,) * 3
+    assert epochs.force_change(forced, survivors, survivors, survivors, survivors[0]).is_expiring_tokens == expires
 
 
 def test_copies_of_a_rebalanced_cluster_keep_their_placement() -> None:

@@ -159,6 +159,13 @@ class RecoverBody(EmptyBody):
             "The `id` of the preview that you reviewed. Only the members listed in it are removed.", minLength=1
         ),
     ] = UNSET
+    keep_tokens: Annotated[
+        bool,
+        documented(
+            "True to leave the access tokens valid. By default they expire if the surviving members may have missed "
+            "a revocation, and `PATCH /v1/tokens/{name}` renews each."
+        ),
+    ] = False
 
 
 _StepBody = JoinBody | LeaveBody | ReplaceBody | AddressBody | ZoneBody | ReplicasBody | BalanceBody
@@ -209,7 +216,10 @@ async def abort(context: RequestContext) -> Response:
 async def recover(context: RequestContext) -> Response:
     """Handle POST /v1/cluster/recover. Without `accept_data_loss`, only report which data would be lost."""
     body = await _read_body(context, RecoverBody)
-    work = context.service.cluster.admin.recover(body.accept_data_loss, _optional_id("loss_id", body.loss_id))
+    loss_id = _optional_id("loss_id", body.loss_id)
+    if body.keep_tokens:
+        context.audit_entries = [{"keep_tokens": True}]
+    work = context.service.cluster.admin.recover(body.accept_data_loss, loss_id, body.keep_tokens)
     return await _respond(work, is_read=not body.accept_data_loss)
 
 

@@ -35,8 +35,9 @@ async def test_request_body_is_passed_to_the_membership_service(node: HttpNode, 
         ("commit", None, ("commit", None)),
         ("commit", {"plan_id": "p"}, ("commit", "p")),
         ("abort", {}, ("abort",)),
-        ("recover", None, ("recover", False, None)),
-        ("recover", {"accept_data_loss": True, "loss_id": "l"}, ("recover", True, "l")),
+        ("recover", None, ("recover", False, None, False)),
+        ("recover", {"accept_data_loss": True, "loss_id": "l"}, ("recover", True, "l", False)),
+        ("recover", {"keep_tokens": True}, ("recover", False, None, True)),
     ]:
         response = await node.request("POST", f"/v1/cluster/{route}", json=body)
         assert (response.status, admin.calls.pop()) == (200, expected_call)
