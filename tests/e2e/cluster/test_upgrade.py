@@ -31,7 +31,7 @@ def cluster(tmp_path: Path) -> Iterator[MixedCluster]:
 
 
 def test_rolling_upgrade_from_the_previous_release_and_its_rollback_keep_all_data(tmp_path: Path) -> None:
-    with MixedCluster(tmp_path, unpack_release("ac93259", tmp_path), "kvstore") as cluster:
+    with MixedCluster(tmp_path, unpack_release("5c0f149", tmp_path), "kvstore") as cluster:
         before = write_every_kind(cluster)
         for name in (*cluster.names, "n1"):
             cluster.switch_release(name)
