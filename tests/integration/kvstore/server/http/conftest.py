@@ -46,8 +46,8 @@ def data_directory(tmp_path_factory: pytest.TempPathFactory) -> Path:
 async def start_node(data_directory: Path) -> AsyncIterator[StartNode]:
     """Return a function that starts a new cluster and returns its first node, n1. All nodes stop when the test ends.
 
-    The cluster has `members` members, of which the first `running` are started (by default, all of them). Other keyword
-    arguments are node settings.
+    The cluster has `members` members, of which the first `running` run (by default, all of them). If those are a
+    majority, the others have helped to found the cluster, and have stopped. Other keyword arguments are node settings.
     """
     async with AsyncExitStack() as stack:
 
@@ -61,15 +61,24 @@ async def start_node(data_directory: Path) -> AsyncIterator[StartNode]:
                 first_port = ports.base
             addresses = tuple(MemberAddress(f"n{index + 1}", LOOPBACK, first_port + index) for index in range(members))
             settings.setdefault("drain_timeout_s", 0.2)  # Do not wait long for a peer that has already stopped.
+            running = running or members
+            has_quorum = 2 * running > members
+            stopping = await stack.enter_async_context(AsyncExitStack())
             nodes = []
-            for member in addresses[:running]:
+            for member in addresses if has_quorum else addresses[:running]:
                 http = HostPort(LOOPBACK, 0)
                 config = NodeConfig(
                     name=member.name, data=data_directory, http=http, peer=member.peer, members=addresses, **settings
                 )
-                nodes.append(await stack.enter_async_context(HttpNode(config, body_timeout_s)))
-            if 2 * len(nodes) > members:
-                await wait_until(lambda: all(node.can_write_to(len(nodes)) for node in nodes))
+                owner = stack if len(nodes) < running else stopping
+                nodes.append(await owner.enter_async_context(HttpNode(config, body_timeout_s)))
+            if has_quorum:
+                await wait_until(lambda: all(node.can_write_to(members) for node in nodes))
+                await stopping.aclose()
+                links = [
+                    (node.cluster.transport, stopped) for node in nodes[:running] for stopped in range(running, members)
+                ]
+                await wait_until(lambda: not any(transport.is_alive(stopped) for transport, stopped in links))
             return nodes[0]
 
         yield start

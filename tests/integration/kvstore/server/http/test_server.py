@@ -184,7 +184,6 @@ async def test_cluster_overview_shows_the_state_of_each_member(node_with_one_pee
     assert (page["node"], page["epoch"], page["n"], page["partitions"], page["moving"]) == ("n1", 1, 3, 64, [])
     assert [member["state"] for member in page["members"]] == ["self", "alive", "down"]
     assert page["members"][1]["http"].startswith("127.0.0.1:")
-    assert page["members"][2]["http"] is None
 
 
 async def test_placement_lists_the_replicas_of_a_key_and_their_versions(node_with_one_peer_down: HttpNode) -> None:
