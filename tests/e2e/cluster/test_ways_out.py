@@ -154,6 +154,11 @@ def test_cluster_serves_or_status_names_a_command_that_makes_it_serve(tmp_path: 
         running = [name for name in cluster.names if by_name[name] != DOWN]
         wait_until(lambda: all(is_listening(cluster, name) for name in running), "the nodes to respond")
         cli = Cli(cluster.endpoints, {"KVSTORE_TOKEN": TOKEN})
+        if set(fates) == {DOWN, EMPTY}:  # New data directories alone found a cluster only with every member.
+            wait_until(lambda: "Start every member" in cli("status").err, "the way out")
+            for name in cluster.others(*running):
+                shutil.rmtree(cluster.data(name))
+                cluster.spawn(name)
 
         def serves() -> bool:
             if all(contents(cluster, name) == expected for name in running):
