@@ -15,7 +15,8 @@ from kvstore.client.stores import store_for_address
 
 
 def cache_file_at(path: Path) -> CacheFile:
-    store = NamespacedStore(store_for_address("n2.invalid:7001,n1.invalid:7001", Credentials("token")), "shop/")
+    address = "http://n2.invalid:7001,http://n1.invalid:7001"
+    store = NamespacedStore(store_for_address(address, Credentials("token")), "shop/")
     return CacheFile(cache_location(path, store, "flags/"), MirrorSettings("flags/", inf, 10_000, 5, True), {}, float)
 
 

@@ -28,4 +28,4 @@ def test_file_logs_leaders_in_the_pinned_format(tmp_path):
         won.renew()
     with closing(sqlite3.connect(tmp_path / "app.db")) as file:
         logged = [msgpack.decode(row) for (row,) in file.execute("SELECT change FROM changes ORDER BY number")]
-    assert logged[1:] == [[b"\0lock/a", "put", term, b"x"], [b"\0lock/a", "delete", term, None]]
+    assert logged[1:] == [[b"\0lock/a", "put", term, b"x", None], [b"\0lock/a", "delete", term, None, None]]
