@@ -7,6 +7,7 @@ import logging
 import os
 import socket
 import ssl
+import sys
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
@@ -65,7 +66,8 @@ def _gateway_option(flag: str, *names: str, **settings: Any) -> Callable[[Decora
     "caller_token",
     type=ParsedType("file", _read_caller_token),
     help="File with the token that callers must send as their Consul token. "
-    "Required if the gateway has a token, a password or a client certificate.",
+    "Required if the gateway has a token, a password or a client certificate, "
+    "and for other accounts to use a local file.",
 )
 @_gateway_option(
     "--allowed-hosts",
@@ -142,12 +144,18 @@ def consul_command(
             "The gateway has a token, a password or a client certificate, which every process on this host could use "
             "through it. Add --caller-token-file, and give that token to the callers, for example in CONSUL_HTTP_TOKEN."
         )
+    is_store_local = options.chosen_file() is not None
+    if caller_token is None and is_store_local and sys.platform != "linux":
+        raise click.UsageError(
+            "On this system, the gateway cannot tell which account a caller has, so every account could use the file "
+            "through it. Add --caller-token-file, and give that token to the callers, for example in CONSUL_HTTP_TOKEN."
+        )
     if session_ttl_min < 0.1:
         raise click.UsageError("--session-ttl-min must be at least 100ms")
     if not 0.1 <= timeout <= 60:
         raise click.UsageError("--timeout must be from 100ms to 60s")
     if clock_allowance is None:
-        clock_allowance = CLOCK_ALLOWANCE_S if options.chosen_file() is None else 0
+        clock_allowance = 0 if is_store_local else CLOCK_ALLOWANCE_S
     settings = Settings(
         host=listen.host,
         port=listen.port,
@@ -157,6 +165,7 @@ def consul_command(
         session_ttl_min_s=session_ttl_min,
         clock_allowance_s=clock_allowance,
         waiters_max=_waiters_within_file_limit(waiters_max),
+        is_store_local=is_store_local,
         **other_settings,
     )
     handler = logging.StreamHandler()

@@ -19,3 +19,5 @@ class Settings:
     session_ttl_min_s: float
     clock_allowance_s: float
     waiters_max: int
+    is_store_local: bool = False
+    """Whether the store is a local file, which other accounts may use only with the caller token."""

@@ -8,16 +8,21 @@ allowed host.
 from __future__ import annotations
 
 import hmac
+import os
 
 from aiohttp import hdrs, web
 
 from kvstore.api.settings.addresses import host_name, is_ip_address
 from kvstore.tools.consul.errors import GatewayError
+from kvstore.tools.consul.http.caller_account import user_id_of
+from kvstore.tools.consul.http.parsing import request_path
 from kvstore.tools.consul.settings import Settings
+
+DESTROY_ROUTE = "/v1/session/destroy/"
 
 
 def check_caller(request: web.Request, settings: Settings) -> None:
-    """Raise GatewayError unless the request has an allowed Host, an allowed Origin and the required token."""
+    """Raise GatewayError unless the request has an allowed Host and Origin, and the required token or account."""
     host = request.headers.get(hdrs.HOST, "")
     if host and not _is_allowed_host(host_name(host) or "", settings):
         advice = "Use the gateway's IP address, or add the name to its --allowed-hosts."
@@ -32,6 +37,18 @@ def check_caller(request: web.Request, settings: Settings) -> None:
         token = _token_of(request).encode(errors="backslashreplace")
         if not hmac.compare_digest(token, settings.caller_token.encode()):
             raise GatewayError(403, "Permission denied: send the gateway's caller token in the X-Consul-Token header.")
+    elif settings.is_store_local and not _is_allowed_account(request):
+        advice = "To admit other accounts, start the gateway with --caller-token-file."
+        raise GatewayError(403, f"Permission denied: a gateway on a local file serves only its own account. {advice}")
+
+
+def _is_allowed_account(request: web.Request) -> bool:
+    caller, gateway = request.get_extra_info("peername"), request.get_extra_info("sockname")
+    if (user_id := user_id_of(caller, gateway) if caller and gateway else None) is not None:
+        return user_id in (os.geteuid(), 0)
+    # A closed socket has no owner, and Consul's Go client often exits right after it has sent this request. The random
+    # session id in the path shows that the caller had access.
+    return request_path(request).startswith(DESTROY_ROUTE)
 
 
 def _is_allowed_host(name: str, settings: Settings) -> bool:

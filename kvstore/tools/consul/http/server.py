@@ -73,7 +73,7 @@ class Gateway:
             "/v1/txn": {"PUT": kv.txn},
             "/v1/session/create": {"PUT": session.create},
             "/v1/session/renew/": {"PUT": session.renew},
-            "/v1/session/destroy/": {"PUT": session.destroy},
+            access.DESTROY_ROUTE: {"PUT": session.destroy},
             "/v1/session/info/": {"GET": session.info},
             "/v1/session/node/": {"GET": session.of_node},
             "/v1/session/list": {"GET": session.all},
