@@ -12,7 +12,7 @@ from kvstore.api.headers.node_identity import IDENTIFY, Identity
 from kvstore.api.identity_probe import PROBE_TIMEOUT_S, probe_identity
 from kvstore.api.paths import LIVE
 from kvstore.backends.cluster.nodes import Nodes
-from kvstore.cli.common.admin.overview import ClusterOverview
+from kvstore.cli.common.admin.overview import ClusterOverview, MemberOverview
 from kvstore.errors import KvstoreError
 
 
@@ -34,11 +34,22 @@ async def find_running(nodes: Nodes, overviews: Sequence[ClusterOverview], names
 
     # The command's own TLS settings have the client certificate, but behind a proxy they may not fit the nodes.
     probes = [ask(endpoint, _probe_as_client(nodes, endpoint)) for endpoint in nodes.node_endpoints]
-    for name, address in {(each.name, known) for each in sought if (known := each.http or each.last_http)}:
+    for name, address in {(each.name, address) for each in sought for address in _http_addresses(each, members)}:
         probes.append(ask(name, _probe_as_client(nodes, nodes.endpoint_at(address))))
         probes += [ask(name, probe_identity(f"{scheme}://{address}")) for scheme in ("http", "https")]
     await asyncio.gather(*probes)
     return sorted(running)
+
+
+def _http_addresses(member: MemberOverview, members: Sequence[MemberOverview]) -> set[str]:
+    """Return the member's advertised address, or else its peer host with the HTTP ports of the responding nodes.
+
+    A node of release 0.6.0 forgets the advertised addresses when it restarts, and does not search by itself.
+    """
+    if known := member.http or member.last_http:
+        return {known}
+    ports = {each.http.rpartition(":")[2] for each in members if each.state == "self" and each.http}
+    return {f"{member.peer.rpartition(':')[0]}:{port}" for port in ports if member.peer}
 
 
 async def _probe_as_client(nodes: Nodes, endpoint: str) -> Identity | None:

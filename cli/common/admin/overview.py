@@ -18,6 +18,8 @@ class MemberOverview(msgspec.Struct, frozen=True):
     node_id: int = msgspec.field(name="slot")
     state: str
     """The member's state: "self" (the responding node), "alive", "suspect" or "down"."""
+    peer: str | None = None
+    """The HOST:PORT of the member's peer port."""
     http: str | None = None
     """The HOST:PORT of the member's HTTP API, or None if the member has not announced it yet."""
     last_http: str | None = None

@@ -95,3 +95,17 @@ async def test_command_behind_a_path_finds_members_at_their_advertised_addresses
             async with Nodes(cluster.url("n1", "/kvstore"), Credentials(token="made-up-token")) as nodes:
                 assert await find_running(nodes, [overview], ["n2", "n3"]) == ["n2"]
         assert b"made-up-token" not in n2.from_clients
+
+
+@pytest.mark.extended
+async def test_command_tries_the_peer_host_of_a_member_whose_address_the_node_has_forgotten(tmp_path):
+    """As in production, n2 has the HTTP port of n1 on another host. The overview is that of 0.6.0 after a restart."""
+    with ClusterHarness(tmp_path) as cluster, closing(Client(cluster.http_address("n1"))) as client:
+        body = client.call("GET", "/v1/cluster").json()
+        for member in body["members"][1:]:
+            member.update(http=None, last_http=None, incarnation=None)
+        body["members"][1]["peer"] = "127.0.0.2:7101"
+        cluster.kill("n3")
+        with Relay(cluster.url("n2"), at=("127.0.0.2", int(cluster.http_address("n1").rpartition(":")[2]))):
+            async with Nodes(cluster.url("n1"), Credentials()) as nodes:
+                assert await find_running(nodes, [ClusterOverview.from_json(body)], ["n2", "n3"]) == ["n2"]
