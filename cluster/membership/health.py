@@ -67,6 +67,8 @@ class NodeHealth:
         """Called when the last health flag of this node has been cleared."""
         self.trusts_own_data = False
         """True once this node has waited a while for its startup check, on the data directory of its previous run."""
+        self.awaits_first_check = False
+        """True until a new data directory has passed its startup check or begun a recovery."""
         self.finishes_running_writes = False
         """True in the grace period after the disk has become full. The node begins no write, but its replica votes."""
 

@@ -121,6 +121,7 @@ class StateLossDetector:
             log_doubt=engine.metadata.get(LOG_IN_DOUBT_METADATA, b"").decode(),
             peer_sequences=self.peers.commit_sequences(),
         )
+        self._health.awaits_first_check = self.startup_check.is_new
         if unfinished := engine.metadata.get(RECOVERY):
             self.startup_check.mark_lost(unfinished.decode())
         elif engine.log_truncation_reason is not None:
@@ -275,11 +276,13 @@ class StateLossDetector:
 
     def _start_serving(self) -> None:
         if self.startup_check.integrity is StateIntegrity.INTACT and self._health.flags & HealthFlag.UNVERIFIED:
+            self._health.awaits_first_check = False
             self._health.clear_flag(HealthFlag.UNVERIFIED)
             self._on_changed()
 
     def _begin_recovery(self) -> None:
         self._unverified_from = None
+        self._health.awaits_first_check = False
         self._on_lost()
         # This node's memory of its peers is as stale as the rest of its state, and must not be used to judge them.
         self.peers.clear()

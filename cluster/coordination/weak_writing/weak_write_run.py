@@ -69,10 +69,14 @@ class WeakWriteContext:
 
     @property
     def may_hold_only_copy(self) -> bool:
-        """True if a write may be acknowledged while it is only on this node's disk. A membership change that may remove
-        this node forbids that."""
+        """True if a write may be acknowledged while it is only on this node's disk.
+
+        A membership change that may remove this node forbids that. So does a new data directory, whose cluster may
+        never be founded. With a write in it, the node could not accept a corrected member list or join another cluster.
+        """
         topology = self._topology()
-        return not (topology.is_changed and topology.is_transient(self.services.node_id))
+        may_be_removed = topology.is_changed and topology.is_transient(self.services.node_id)
+        return not (may_be_removed or self._health.awaits_first_check)
 
     @property
     def is_able(self) -> bool:

@@ -116,6 +116,9 @@ def test_new_nodes_say_for_whom_they_wait_and_accept_a_corrected_member_list(tmp
         nodes.launch("n1", "n2")
         nodes.wait_unready(f"Waiting for: n3 (no valid answer from {nodes.peer_address('n3')}: ", "n1", "n2")
         assert nodes.get("n1").status == 503
+        with closing(Client(nodes.http_address("n1"))) as client:
+            refusal = client.put("key", b"early", consistency="eventual")
+        assert (refusal.status, refusal.json().get("outcome")) == (503, "not-applied")
         advice = nodes.cli("n1")("status").err
         assert "Waiting for: n3 (no valid answer" in advice
         assert "Start every member that --members lists" in advice
