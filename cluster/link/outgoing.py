@@ -74,7 +74,7 @@ FOUNDER_RETRY_S_MAX = 0.1
 """The longest delay before reconnecting to the cluster's first node (node id 0) once the membership has changed.
 
 That node may have founded the cluster alone. If it restarts with an empty data directory and its old settings, it
-recovers by itself only if a member contacts it before it serves. It waits for only a few times this delay.
+recovers by itself only if a member contacts it before it serves. On loopback, it waits a few such delays.
 """
 IDENTIFY_TIMEOUT_S = HANDSHAKE_TIMEOUT_S / 2
 """The timeout for finding out which process listens at a peer's address. The check runs inside another handshake."""

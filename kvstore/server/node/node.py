@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING
 import structlog
 
 from kvstore.api.settings.addresses import HostPort
-from kvstore.cluster.link.handshake import HandshakeRejected
+from kvstore.cluster.link.handshake import HANDSHAKE_TIMEOUT_S, HandshakeRejected
 from kvstore.cluster.link.local_node import LocalNode
 from kvstore.cluster.link.outgoing import FOUNDER_RETRY_S_MAX
 from kvstore.cluster.link.span_recorder import WaitRecorder
@@ -267,7 +267,9 @@ class Node:
         if state.is_founding and len(topology.members) == 1:
             # This node may have founded a cluster that has since grown, and then lost its data directory. Give the
             # members of that cluster time to connect, so that the node recovers without an operator.
-            await poll_until(lambda: state.topology().is_changed, 3 * FOUNDER_RETRY_S_MAX)
+            may_have_distant_peers = self._config.peer_listen is not None or not listen.is_loopback
+            wait_s = HANDSHAKE_TIMEOUT_S if may_have_distant_peers else 3 * FOUNDER_RETRY_S_MAX
+            await poll_until(lambda: state.topology().is_changed, wait_s)
             if state.topology().is_changed:
                 log.warning("this node lists only itself, but is a member of a larger cluster; add --join to its flags")
         if not state.is_joining:

@@ -15,6 +15,7 @@ from tests.e2e.cluster.mixed_cluster import MixedCluster, unpack_release
 from tests.support.cli_runner import Cli, run_cluster_commands
 from tests.support.cluster_harness import wait_until
 from tests.support.http_client import JSON, Client, HttpResponse, until_ok
+from tests.support.relay import Relay
 from tests.support.tiers import extended
 from tests.support.tls_cluster import enable_tls
 from tests.support.tokens import ROOT_TOKEN
@@ -234,6 +235,20 @@ def test_empty_cluster_with_the_same_members_recovers_from_the_member_that_retur
         run_cluster_commands(nodes.cli("n1"), "recover --accept-data-loss")
         nodes.wait_ready()
         assert until_ok(lambda: nodes.get("n3")).body == b"old"
+
+
+@pytest.mark.extended
+def test_first_node_on_a_new_disk_waits_for_distant_members_that_joined_later(tmp_path: Path) -> None:
+    with running(tmp_path) as nodes:
+        nodes.grow_by_joining()
+        nodes.lose("n1")
+        port = int(nodes.peer_address("n1").rpartition(":")[2])
+        nodes.node_flags["n1"] = ["--peer-listen", f"127.0.0.2:{port}"]
+        with Relay(f"127.0.0.2:{port}", 0.5, at=("127.0.0.1", port)):
+            nodes.launch("n1", listed=1)
+            nodes.wait_ready("n1")
+            assert until_ok(lambda: nodes.get("n1")).body == b"old"
+            assert "this node lists only itself, but is a member of a larger cluster" in nodes.log("n1")
 
 
 @pytest.mark.extended
