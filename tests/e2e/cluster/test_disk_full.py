@@ -129,6 +129,8 @@ def test_node_with_a_full_disk_is_read_only_until_space_is_freed(
     assert "Disk full: this node has" in str(next(row for row in status["members"] if row["name"] == "n1")["ready"])
     for client in (n2, n3):
         wait_until(lambda client=client: "read-only" in health_flags(client, "n1"), "peers to see n1 as read-only")
+    # If n1 measured its disk while that was being filled, it has a grace period.
+    wait_until(lambda: n2.put("key/0", b"x", consistency="weak", w=3).status != 200, "n1 to stop storing values")
     for number in range(10):
         for level in LEVELS:
             client = (n2, n3)[number % 2]

@@ -25,6 +25,7 @@ READ = "/v1/kv/n?consistency=weak"
 def cut_off_node(node_without_quorum: HttpNode) -> HttpNode:
     """Return a node that serves weak requests without its peers, as it does after a restart on its own data."""
     node_without_quorum.cluster.health.trusts_own_data = True
+    node_without_quorum.cluster.health.awaits_first_check = False
     return node_without_quorum
 
 
