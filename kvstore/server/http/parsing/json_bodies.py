@@ -6,6 +6,7 @@ A body that two JSON parsers could read differently is rejected. No input, howev
 from __future__ import annotations
 
 import json
+from collections import Counter
 from typing import Any, TypeVar
 
 import msgspec
@@ -92,8 +93,7 @@ def _skip_number(_: str) -> int:
 
 def _raise_on_duplicate(pairs: list[tuple[str, Any]]) -> None:
     if len(dict(pairs)) < len(pairs):
-        names = [name for name, _ in pairs]
-        duplicate = next(name for name in names if names.count(name) > 1)
+        [(duplicate, _)] = Counter(name for name, _ in pairs).most_common(1)
         raise ValueError(f"field {duplicate!a:.40} occurs more than once")
 
 
