@@ -43,7 +43,7 @@ def main() -> None:
     """Serve requests until the socket closes.
 
     A request with file descriptors starts a command, and the reply is the child's pid. A request without file
-    descriptors contains a pid, and the reply is the exit code of that child.
+    descriptors contains a pid, and the reply is that child's exit code, processor time and peak memory.
     """
     preload()
     previous_handlers = {number: signal.signal(number, signal.SIG_IGN) for number in TERMINAL_SIGNALS}
@@ -54,7 +54,8 @@ def main() -> None:
         if not request:
             return
         if not files:
-            reply = os.waitstatus_to_exitcode(os.waitpid(int(request), 0)[1])
+            _, status, usage = os.wait4(int(request), 0)
+            reply = [os.waitstatus_to_exitcode(status), usage.ru_utime + usage.ru_stime, usage.ru_maxrss << 10]
         elif (reply := os.fork()) == 0:
             if die_with_server is not None:
                 die_with_server()
@@ -65,7 +66,7 @@ def main() -> None:
             exit_quickly(run_command(json.loads(request), files[:3]))
         for file in files:
             os.close(file)
-        requests.send(str(reply).encode())
+        requests.send(json.dumps(reply).encode())
 
 
 def run_command(request: dict[str, Any], streams: list[int]) -> int:

@@ -19,7 +19,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import cache
 from pathlib import Path
-from typing import IO
+from typing import IO, Any
 
 REPLY_BYTES_MAX = 100
 _server_lock = threading.Lock()
@@ -42,13 +42,16 @@ class ForkedProcess:
             os.close(write_end)
         self._exit_pipe = open(read_end, "rb", buffering=0)  # noqa: SIM115 - closed in wait()
         self.returncode: int | None = None
+        self.processor_s = 0.0
+        """The processor time that the process has used. Like `peak_bytes`, it is known after the exit."""
+        self.peak_bytes = 0
 
     def wait(self, timeout_s: float | None = None) -> int:
         """Wait for the exit code, which is negative after a fatal signal, or raise subprocess.TimeoutExpired."""
         if self.returncode is None:
             if not select.select([self._exit_pipe], [], [], timeout_s)[0]:
                 raise subprocess.TimeoutExpired(f"kvstore, process {self.pid}", timeout_s or 0)
-            self.returncode = _call_server(str(self.pid))
+            self.returncode, self.processor_s, self.peak_bytes = _call_server(str(self.pid))
             self._exit_pipe.close()
         return self.returncode
 
@@ -73,12 +76,12 @@ class ForkedProcess:
         self.send_signal(signal.SIGKILL)
 
 
-def _call_server(request: str, *files: int) -> int:
+def _call_server(request: str, *files: int) -> Any:
     """Send a request and file descriptors to the fork server, and return its reply."""
     with _server_lock:
         server = _server()
         socket.send_fds(server, [request.encode()], files)
-        return int(server.recv(REPLY_BYTES_MAX))
+        return json.loads(server.recv(REPLY_BYTES_MAX))
 
 
 @cache
