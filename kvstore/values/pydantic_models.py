@@ -7,12 +7,12 @@ import sys
 from collections import deque
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
-from dataclasses import fields as dataclass_fields
-from dataclasses import is_dataclass
-from functools import partial
+from functools import lru_cache, partial
 from typing import Any, Protocol
 
-from kvstore.values.pydantic_types import given_fields, is_model_class, model_decoder
+from kvstore.values.json_types import CACHED_TYPES_MAX
+from kvstore.values.pydantic_aliases import all_fields, misread_fields
+from kvstore.values.pydantic_types import core_schema_of, model_decoder
 
 _COLLECTIONS = (Mapping, list, tuple, set, frozenset, deque)
 _MASK = "**********"
@@ -43,36 +43,32 @@ def encode_model(model: Any) -> bytes:
         raise ValueError(f"Invalid number: {type(model).__name__} contains NaN or infinity. Nothing was written.")
     if _MASK in texts[0] and any(hasattr(leaf, "get_secret_value") for leaf in leaves):
         raise TypeError(f"pydantic masks a secret of {type(model).__name__}. Give that field a serializer.")
-    return (texts[0] if texts[0] == texts[1] else _readable_text(model, *texts)).encode()
+    return _readable_text(model, *texts).encode()
 
 
 def _readable_text(model: Any, with_aliases: str, with_names: str) -> str:
-    """Choose the text that preserves the model's fields. An alias for output alone is not read back."""
-    copies = {}
-    for text in (with_aliases, with_names):
+    """Choose the text from which pydantic gives each field its own value. Raise TypeError if there is none."""
+    misread_aliases, misread_names = _misread_fields(type(model))
+    if not misread_aliases:
+        return with_aliases
+    for text in (with_aliases, with_names):  # The misread fields can be absent, or a validator can move them.
         with suppress(ValueError):
-            copies[text] = model_decoder(type(model))(text.encode())
-            if copies[text] == model:
+            if model_decoder(type(model))(text.encode()) == model:
                 return text
-    # No copy is equal if JSON changes a value, such as a date in an untyped field.
-    return max(copies, key=lambda text: _fields_read(copies[text]), default=with_aliases)
+    if not misread_names:  # No copy is equal if JSON changes a value, such as a date in an untyped field.
+        return with_names
+    raise TypeError(
+        f"Invalid aliases: {type(model).__name__} cannot be read back, because pydantic would not find "
+        f"{', '.join(misread_aliases)} by alias, and would confuse {', '.join(misread_names)} by name. "
+        "Nothing was written. Give these fields aliases that are not the names of other fields."
+    )
 
 
-def _fields_read(data: object) -> int:
-    """Count the fields, at any depth, that pydantic has found in its input and has not taken from their defaults."""
-    if is_model_class(type(data)):
-        names = given_fields(data)
-        return sum(1 + _fields_read(value) for name, value in vars(data).items() if name in names)
-    if is_dataclass(data):  # It does not record which fields it was given.
-        values = [(getattr(data, field.name, None), field.default) for field in dataclass_fields(data)]
-        return sum(_differs_from_default(*each) + _fields_read(each[0]) for each in values)
-    if isinstance(data, _COLLECTIONS):
-        return sum(map(_fields_read, data.values() if isinstance(data, Mapping) else data))
-    return 0
-
-
-def _differs_from_default(value: object, default: object) -> bool:
-    return bool(value) and value != getattr(default, "default", default)
+@lru_cache(CACHED_TYPES_MAX)
+def _misread_fields(kind: type) -> list[list[str]]:
+    """Return the fields, at any depth, that are misread if they are written with aliases, and if with names."""
+    classes = list(all_fields(core_schema_of(kind)))
+    return [[name for fields in classes for name in misread_fields(fields, by_alias)] for by_alias in (True, False)]
 
 
 def encode_value(value: object) -> bytes:

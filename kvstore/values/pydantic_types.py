@@ -11,6 +11,8 @@ from typing import Annotated, Any, get_origin
 
 import msgspec
 
+from kvstore.values import pydantic_aliases as aliases
+
 Decoder = Callable[[bytes], Any]
 
 
@@ -58,10 +60,15 @@ def model_decoder(model: Any) -> Decoder:
     return _accepting_names(getattr(model, "model_validate_json", None) or model.parse_raw)
 
 
+def core_schema_of(model: Any) -> dict[str, Any]:
+    """Return the schema of a model class, which is empty for pydantic 1."""
+    return dict(getattr(model, "__pydantic_core_schema__", ()))
+
+
 def pydantic_decoder(kind: Any, decoder_of: Callable[[Any], Decoder]) -> Decoder:
     """Return pydantic's JSON decoder for a type, or raise TypeError. `decoder_of` serves classes such as structs."""
     if is_model_class(kind):
-        return model_decoder(kind)
+        return aliases.reading_output_aliases(model_decoder(kind), core_schema_of(kind))
     pydantic = sys.modules["pydantic"]
     if is_version_1_type(kind) or pydantic is _version_1():
         return partial(_version_1().parse_raw_as, kind)
@@ -72,7 +79,7 @@ def pydantic_decoder(kind: Any, decoder_of: Callable[[Any], Decoder]) -> Decoder
     except (pydantic.PydanticUserError, pydantic.PydanticUndefinedAnnotation) as error:
         raise TypeError(f"Invalid type: pydantic cannot decode {kind}. {error}") from error
     validate = _accepting_names(validator.validate_json)
-    return lambda value: validate(b"[%b]" % value)[0]
+    return aliases.reading_output_aliases(lambda value: validate(b"[%b]" % value)[0], schema)
 
 
 def _accepting_names(validate: Callable[..., Any]) -> Decoder:
@@ -106,8 +113,10 @@ def _adapt_schema(schema: Any, decoder_of: Callable[[Any], Decoder]) -> Any:
     if kind == "is-instance":
         decode = partial(_decode_instance, schema["cls"], decoder_of)
         return builders.no_info_plain_validator_function(decode, ref=schema.get("ref"))
-    kept = ("default", "metadata", "serialization", "python_schema") if isinstance(kind, str) else ()
-    copy = {name: each if name in kept else _adapt_schema(each, decoder_of) for name, each in schema.items()}
+    copy = schema | {name: _adapt_schema(schema[name], decoder_of) for name in aliases.schema_parts(schema)}
+    fields = aliases.fields_of(copy)
+    for name in aliases.misread_fields(fields, by_alias=False):  # msgspec writes the names, so they come first.
+        del fields[name]["validation_alias"]
     if kind == "dataclass":
         copy.setdefault("generic_origin", schema["cls"])  # Otherwise, pydantic uses the class's original schema.
     return copy

@@ -117,6 +117,60 @@ def test_nested_values_come_back_and_constraints_apply(db, seed):
             db.get_json("k", kind)
 
 
+class Route(BaseModel):
+    source: str = Field(alias="target")
+    target: str = Field(alias="source")
+
+
+class Transfer(BaseModel):
+    route: Route | None
+    plan: Plan
+
+
+class SwappedInput(BaseModel):
+    source: str = Field(validation_alias="target")
+    target: str = Field(validation_alias="source")
+
+
+@pydantic.dataclasses.dataclass
+class Link:
+    source: str = Field(alias="target")
+    target: str = Field(alias="source")
+
+
+@pytest.mark.parametrize(
+    "model",
+    [Transfer(route=Route(source="a", target="b"), plan=Plan(max_users=5)), SwappedInput(source="a", target="b")],
+)
+def test_model_whose_fields_would_come_back_swapped_is_refused(db, model):
+    with pytest.raises(TypeError, match="Invalid aliases.*source, target"):
+        db.put_json("k", [model])
+    assert db.get("k") is None
+
+
+@pytest.mark.parametrize(
+    "value",
+    [Route(source="a", target="b"), Link(source="a", target="b"), Transfer(route=None, plan=Plan(max_users=5))],
+)
+def test_swapped_aliases_are_read_back_as_written(db, value):
+    db.put_json("k", value)
+    assert db.get_json("k", type(value)) == value
+
+
+@pytest.mark.parametrize(
+    ("stored", "kind", "expected"),
+    [
+        ('{"maxUsers":5}', Plan, Plan(max_users=5)),
+        ('{"maxUsers":5,"max_users":6}', Plan, Plan(max_users=6)),
+        ('[{"maxUsers":5}]', list[Plan | Route], [Plan(max_users=5)]),
+        ('{"route":null,"plan":{"maxUsers":5}}', Transfer, Transfer(route=None, plan=Plan(max_users=5))),
+    ],
+)
+def test_field_under_its_output_alias_is_not_replaced_by_its_default(db, stored, kind, expected):
+    db.put("k", stored)
+    assert db.get_json("k", kind) == expected
+
+
 def test_an_output_alias_loses_no_value_if_json_changes_another_field(db):
     class Account(BaseModel):
         plans: list[Plan] = Field(alias="Plans")
