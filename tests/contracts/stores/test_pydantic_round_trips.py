@@ -143,7 +143,7 @@ class Link:
     [Transfer(route=Route(source="a", target="b"), plan=Plan(max_users=5)), SwappedInput(source="a", target="b")],
 )
 def test_model_whose_fields_would_come_back_swapped_is_refused(db, model):
-    with pytest.raises(TypeError, match="Invalid aliases.*source, target"):
+    with pytest.raises(TypeError, match=r"Invalid aliases.*source, target"):
         db.put_json("k", [model])
     assert db.get("k") is None
 
