@@ -71,7 +71,7 @@ class RequestGuard:
             self._check_host(host)
         if hdrs.ORIGIN in headers:
             for origin in headers.getall(hdrs.ORIGIN):
-                self._check_origin(origin, host, headers.get(hdrs.AUTHORIZATION, ""))
+                self._check_origin(origin, host, request)
 
     def _check_host(self, host: str) -> None:
         name = host_name(host)
@@ -93,10 +93,11 @@ class RequestGuard:
         wildcard = f"*.{name.partition('.')[2]}"  # The node's TLS certificate may list a wildcard name.
         return is_ip_address(name) or not {name, wildcard}.isdisjoint(self._member_hosts())
 
-    def _check_origin(self, origin: str, host: str, authorization: str) -> None:
+    def _check_origin(self, origin: str, host: str, request: AnyRequest) -> None:
         scheme, _, authority = origin.lower().partition("://")
         is_same_origin = scheme == self._scheme and authority == host.lower()
-        if is_same_origin or (scheme in ("http", "https") and host_name(authority) in self._allowed_hosts):
+        is_allowed_host = scheme in ("http", "https") and host_name(authority) in self._allowed_hosts
+        if is_same_origin or (is_allowed_host and not _is_cross_origin_write(request)):
             return
         if self.cors is None or not self.cors.allows(origin):
             raise Problem(
@@ -105,12 +106,18 @@ class RequestGuard:
                 "origin to the node's --cors-origins. Add the host of a proxy to --allowed-hosts instead.",
             )
         # A browser adds a stored password even to requests that need no preflight, such as the POST of a form.
-        if authorization.lower().startswith("basic"):
+        if request.headers.get(hdrs.AUTHORIZATION, "").lower().startswith("basic"):
             raise Problem(
                 "forbidden",
                 "Stored credentials not allowed: a web page from another origin may not use Basic authentication. "
                 "Nothing was done. Send `Authorization: Bearer TOKEN`.",
             )
+
+
+def _is_cross_origin_write(request: AnyRequest) -> bool:
+    """Return True if the browser would report the write as failed, unless the response has CORS headers."""
+    is_read = request.method in (hdrs.METH_GET, hdrs.METH_HEAD)
+    return not is_read and request.headers.get("Sec-Fetch-Site") in ("same-site", "cross-site")
 
 
 def to_origin_form(request: BaseRequest, own_scheme: str) -> BaseRequest:

@@ -15,6 +15,7 @@ from kvstore.storage.ballot import version_text
 from tests.integration.kvstore.server.http.in_process_node import STORED_VERSION, HttpNode, StartNode
 from tests.integration.kvstore.server.http.probes import metric
 
+PAGE_ORIGIN = "https://store.example.org:8443"
 HOSTS = [
     ("127.0.0.1", 200),
     ("127.0.0.1:7001", 200),
@@ -75,6 +76,16 @@ async def test_origin_header_must_match_the_host_or_an_allowed_host(
     assert response.status == status
     assert "Access-Control-Allow-Origin" not in response.headers
     assert bool(node.records) == (status == 200)
+
+
+@pytest.mark.parametrize(
+    ("site", "cors_origins", "status"),
+    [("same-origin", (), 200), ("same-site", (), 403), ("cross-site", (), 403), ("cross-site", (PAGE_ORIGIN,), 200)],
+)
+async def test_page_of_an_allowed_host_writes_only_if_it_can_read_the_response(start_node, site, cors_origins, status):
+    node = await start_node(allowed_hosts=("store.example.org",), cors_origins=cors_origins)
+    response = await node.request("POST", "/v1/incr/n", headers={"Origin": PAGE_ORIGIN, "Sec-Fetch-Site": site})
+    assert (response.status, bool(node.records)) == (status, status == 200)
 
 
 async def test_unknown_path_returns_404(node: HttpNode) -> None:
