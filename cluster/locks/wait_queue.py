@@ -8,8 +8,9 @@ gone.
 
 from __future__ import annotations
 
-from bisect import insort
+from bisect import bisect_left, insort
 from collections.abc import Collection, Iterator
+from heapq import merge
 
 from msgspec.structs import replace
 
@@ -28,17 +29,23 @@ The factor leaves room to order the waiters that arrive in the same millisecond.
 
 
 class LockWaitQueue:
-    """Keeps the clients that wait for one lock in the order in which they will be served."""
+    """Keeps the clients that wait for one lock in the order in which they will be served.
+
+    No operation scans the queue, because every waiter causes one at each announcement.
+    """
 
     def __init__(self) -> None:
-        self._entries: list[WaiterEntry] = []
+        self._entries: dict[tuple[int, int], WaiterEntry] = {}
+        """The waiters, by node id and waiter number."""
         self._announced_s: dict[tuple[int, int], float] = {}
+        self._order_by_node: dict[int, list[tuple[int, int, int]]] = {}
+        """The sorted sort keys of each node's waiters, so that an unresponsive node is skipped in one step."""
 
     def __len__(self) -> int:
         return len(self._entries)
 
     def __iter__(self) -> Iterator[WaiterEntry]:
-        return iter(self._entries)
+        return (self._entries[node_id, number] for _, node_id, number in merge(*self._order_by_node.values()))
 
     def add(self, waiting: WaiterEntry, now_s: float, now_ms: int) -> int:
         """Insert a waiter into the lock's queue, and return its ticket, the number by which the queue is sorted.
@@ -47,24 +54,28 @@ class LockWaitQueue:
         timeout.
         """
         waiter_id = waiting.node_id, waiting.number
-        if waiter_id in self._announced_s:
-            self._announced_s[waiter_id] = now_s
-            return next(entry.ticket for entry in self._entries if (entry.node_id, entry.number) == waiter_id)
-        last = self._entries[-1].ticket if self._entries else 0
-        ticket = waiting.ticket or max(last + 1, now_ms * TICKETS_PER_MS)
         self._announced_s[waiter_id] = now_s
-        insort(self._entries, replace(waiting, ticket=ticket), key=lambda entry: entry.sort_key)
-        return ticket
+        if (entry := self._entries.get(waiter_id)) is None:
+            last = max((order[-1][0] for order in self._order_by_node.values()), default=0)
+            entry = replace(waiting, ticket=waiting.ticket or max(last + 1, now_ms * TICKETS_PER_MS))
+            self._entries[waiter_id] = entry
+            insort(self._order_by_node.setdefault(entry.node_id, []), entry.sort_key)
+        return entry.ticket
 
     def remove(self, node_id: int, number: int) -> None:
         """Remove a waiter from the queue. Do nothing if the waiter is not queued."""
-        if self._announced_s.pop((node_id, number), None) is not None:
-            self._entries = [entry for entry in self._entries if (entry.node_id, entry.number) != (node_id, number)]
+        if (entry := self._entries.pop((node_id, number), None)) is not None:
+            del self._announced_s[node_id, number]
+            order = self._order_by_node[node_id]
+            del order[bisect_left(order, entry.sort_key)]
+            if not order:
+                del self._order_by_node[node_id]
 
     def first(self, now_s: float, unresponsive: Collection[int]) -> WaiterEntry | None:
         """Return the first waiter that is not on an unresponsive node, dropping timed-out waiters on the way."""
-        while found := next((entry for entry in self._entries if entry.node_id not in unresponsive), None):
-            if now_s - self._announced_s[found.node_id, found.number] <= WAITER_TIMEOUT_S:
-                return found
-            self.remove(found.node_id, found.number)
+        while heads := [order[0] for node_id, order in self._order_by_node.items() if node_id not in unresponsive]:
+            _, node_id, number = min(heads)
+            if now_s - self._announced_s[node_id, number] <= WAITER_TIMEOUT_S:
+                return self._entries[node_id, number]
+            self.remove(node_id, number)
         return None
