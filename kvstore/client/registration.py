@@ -70,7 +70,11 @@ class AsyncRegistration:
     def is_registered(self) -> bool:
         """True if the last renewal found this registration's key or wrote it again, and the TTL has not ended since."""
         key = self._key
-        return self in self._started and key.version is not None and monotonic() < key.written_s + self._ttl_s
+        return self._is_renewing and key.version is not None and monotonic() < key.written_s + self._ttl_s
+
+    @property
+    def _is_renewing(self) -> bool:
+        return self in self._started and self._process.is_current()
 
     async def start(self) -> None:
         """Write the key, replacing any existing value, and renew it in the background until `close()`.
@@ -80,7 +84,8 @@ class AsyncRegistration:
             KvstoreError: The key could not be written, as for `put()`.
         """
         if self in self._started:
-            raise RuntimeError(f"The key {self.key!r} is already registered by this object.")
+            owner = "this object" if self._is_renewing else "the parent process"
+            raise RuntimeError(f"The key {self.key!r} is already registered by {owner}.")
         self._started.add(self)
         self._process = this_process()
         self._task = None
@@ -125,7 +130,7 @@ class AsyncRegistration:
 
     def _stop_renewing(self) -> bool:
         """End the renewals, from any thread. Return False if this process was not renewing the key."""
-        is_renewing = self in self._started and self._process.is_current()
+        is_renewing = self._is_renewing
         self._started.discard(self)
         if is_renewing and self._task is not None:
             cancel_from_anywhere(self._task)
@@ -171,7 +176,7 @@ class AsyncRegistration:
         return attempt
 
     def _has_successor(self) -> bool:
-        return any(registration.key == self.key for registration in list(self._started))
+        return any(other.key == self.key and other._is_renewing for other in list(self._started))
 
     async def _write_first(self, key: RegisteredKey) -> Store:
         store = await self._open_store()
@@ -183,8 +188,10 @@ class AsyncRegistration:
         options = CallOptions("strong", timeout_s=min(store.timeout_s, max(2 * interval_s, 2 * TTL_S_MIN)))
         pause_s = self._key.written_s + interval_s - monotonic()
         was_registered = True
-        while self in self._started:
+        while True:
             await timers.sleep(pause_s)
+            if not self._is_renewing:
+                return
             began_s = monotonic()
             try:
                 await self._key.renew(store, options)

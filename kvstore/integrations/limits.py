@@ -26,9 +26,10 @@ from kvstore.api.headers.rate_limits import is_rate_limited
 from kvstore.api.limits import TTL_S_MAX, TTL_S_MIN
 from kvstore.api.settings.addresses import is_bare_path
 from kvstore.api.settings.isolation import is_isolated_test_running
+from kvstore.backends.scheduling.blocking_call import forked_during_call
 from kvstore.integrations.connection import Connection
 from kvstore.integrations.rate_windows import FixedWindow, MovingWindow, SlidingWindow
-from kvstore.process.forks import PerProcess
+from kvstore.process.forks import PerProcess, this_process
 from kvstore.values import Consistency
 
 try:
@@ -231,7 +232,10 @@ class KvstoreStorage(storage.Storage, storage.MovingWindowSupport, storage.Slidi
         queue = self._queues.get().setdefault((key, expiry), _Queue())
         result: Future[bool] = Future()
         queue.waiting[result] = change
+        process = this_process()
         with queue.lock:
+            if not process.is_current():
+                raise forked_during_call()
             if not result.done():
                 batch = {waiter: queue.waiting.pop(waiter) for waiter in list(queue.waiting)}
                 batch[result] = change  # An interrupted thread may have taken this change from the queue.

@@ -1,6 +1,6 @@
 """Tells a forked child which of the client's objects belong to its parent.
 
-A child inherits every object, but only the thread that forked. The client therefore follows these rules:
+A child inherits every object and greenlet, but only the thread that forked. The client therefore follows these rules:
 
 1. An object that owns a thread, task, event loop, lock or socket stores `this_process()` when it creates them, and
    checks `is_current()` before it uses them. Shared state, such as a background thread, is a `PerProcess` value.
@@ -12,6 +12,7 @@ A child inherits every object, but only the thread that forked. The client there
    only for work that cannot wait until the next use, such as holding a lock across the fork.
 6. In uWSGI's master process, an idle thread never waits on a Python lock or queue, because that crashes the workers.
    It takes its work from `new_thread_queue()` in backends/scheduling/threads.py.
+7. An inherited lease, stream or call reports that it does not work in the child, and its use raises an error.
 """
 
 from __future__ import annotations

@@ -74,6 +74,14 @@ def closed_during_call() -> OutcomeUnknown:
     )
 
 
+def forked_during_call() -> OutcomeUnknown:
+    """Return the error that a forked child gets for a call that was in progress, such as that of another greenlet."""
+    return OutcomeUnknown(
+        "Outcome unknown: the process forked during this call, which continues only in the parent process. "
+        "Do not repeat a write in the child."
+    )
+
+
 class BlockingTask:
     """One coroutine of a blocking call, with the methods of an asyncio task."""
 
@@ -113,9 +121,10 @@ class BlockingTask:
 class BlockingCall:
     """The tasks of one synchronous call."""
 
-    __slots__ = ("_runner", "_running", "_tasks")
+    __slots__ = ("_process", "_runner", "_running", "_tasks")
 
-    def __init__(self, runner: BlockingRunner, main: BlockingTask) -> None:
+    def __init__(self, runner: BlockingRunner, process: Process, main: BlockingTask) -> None:
+        self._process = process
         self._runner = runner
         self._running = main
         self._tasks = [main]
@@ -172,6 +181,8 @@ class BlockingCall:
                 first_deadline_s = min(first_deadline_s, deadline_s)
         self._tasks = waiting
         ready = _wait_for_sockets(events_by_fd, first_deadline_s)
+        if not self._process.is_current():
+            raise forked_during_call()
         for task in waiting:
             deadline_s, fd, _, _ = task.condition
             if not task.is_done and (fd in ready or deadline_s <= monotonic()):
@@ -221,7 +232,7 @@ class BlockingRunner:
                 self.paused_tasks = []  # Their sockets belong to the parent process.
                 self.process = this_process()
             # The call gets a context of its own, so that no exception can leave CURRENT_CALL set.
-            result: T = copy_context().run(BlockingCall(self, BlockingTask(work)).run)
+            result: T = copy_context().run(BlockingCall(self, self.process, BlockingTask(work)).run)
         except BaseException as error:
             work.close()  # Otherwise Python warns if it has not started.
             if self.is_closed and type(error) is RuntimeError:  # The call may have sent other requests before this one.

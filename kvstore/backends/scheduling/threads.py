@@ -113,6 +113,8 @@ class Event:
 
     def __init__(self) -> None:
         self.is_set = False
+        self.process = this_process()
+        """The only process in which the event can be set."""
         self._wakers: list[Callable[[], object]] = []
 
     def set(self) -> None:
@@ -122,11 +124,14 @@ class Event:
             wake()
 
     def wait(self, timeout_s: float = math.inf, unless: Event | None = None) -> None:
-        """Block this thread or greenlet until the event is set, the timeout has passed, or `unless` is set."""
+        """Block this thread or greenlet until the event is set, the timeout has passed, or `unless` is set.
+
+        In a forked child, the wait of an inherited greenlet ends too.
+        """
         began_s = monotonic()
         block = self._blocking_function(began_s)
         while not self.is_set and (left_s := began_s + timeout_s - monotonic()) > 0:
-            if unless is not None and unless.is_set:
+            if (unless is not None and unless.is_set) or not self.process.is_current():
                 break
             block(min(left_s, WAIT_SLICE_S))
         prepare_for_uwsgi_fork()

@@ -66,8 +66,8 @@ class LeaseRenewer:
 
     @property
     def is_held(self) -> bool:
-        """True if the lease has certainly not expired."""
-        return not self._lost_because and self.left_s > 0
+        """True if the lease has certainly not expired. A forked child cannot know that, as its parent may release it."""
+        return not self._lost_because and self.left_s > 0 and not self.is_inherited
 
     @property
     def left_s(self) -> float:
@@ -81,6 +81,12 @@ class LeaseRenewer:
 
     def lost_error(self) -> LockLost:
         """Return the error that explains why the lock was lost."""
+        if self.is_inherited:
+            return LockLost(
+                f"Lock not held: {self.lease.name!r} was acquired before this process was forked, and stays with the "
+                "parent process. Acquire the lock in this process, or pass it the parent's `lock.fenced`.",
+                fence=self.lease.fence,
+            )
         reason = self._lost_because or "its lease expired before it was renewed"
         detail = (
             f"Lock lost: {self.lease.name!r} is no longer held, because {reason}. Another client may hold it now. "

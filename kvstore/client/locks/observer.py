@@ -105,10 +105,11 @@ class AsyncObserver:
 
         Raises:
             TimeoutError: Nothing changed within the timeout. The observer stays open.
-            RuntimeError: The observer is closed.
+            RuntimeError: The observer is closed, or was started before this process was forked.
             KvstoreError: The observer failed permanently, for example because its access token was revoked, and is now
                 closed.
         """
+        self._refuse_if_inherited()
         unread = self._receiver.unread
         with suppress(TimeoutError):
             async with timers.timeout(optional(to_seconds, "timeout", timeout)):
@@ -130,7 +131,13 @@ class AsyncObserver:
             self._is_closed = True
             self._receiver.stop()
 
+    def _refuse_if_inherited(self) -> None:
+        receiver = self._receiver
+        if receiver.task is not None and not receiver.process.is_current() and not self._is_closed:
+            raise RuntimeError("The observer belongs to the parent process. Call observe() again after the fork.")
+
     async def _begin(self) -> Self:
+        self._refuse_if_inherited()
         while not self._receiver.has_begun and not self._is_closed:
             await self._wait()
         return self
@@ -139,8 +146,8 @@ class AsyncObserver:
         """Wait for a change or for the end of the background task. If that task has failed, raise its error."""
         receiver = self._receiver
         task = receiver.task or receiver.start()
-        if not receiver.process.is_current() or task.get_loop() is not asyncio.get_running_loop():
-            raise RuntimeError("The observer belongs to another process or event loop. Call observe() again.")
+        if task.get_loop() is not asyncio.get_running_loop():
+            raise RuntimeError("The observer belongs to another event loop. Call observe() again.")
         if self._is_closed:  # Another thread has closed the observer before it could see the task.
             task.cancel()
         elif task.done():
@@ -197,13 +204,14 @@ class Observer:
 
         Raises:
             TimeoutError: Nothing changed within the timeout. The observer stays open.
-            RuntimeError: The observer is closed.
+            RuntimeError: The observer is closed, or was started before this process was forked.
             KvstoreError: The observer failed permanently, for example because its access token was revoked, and is now
                 closed.
         """
-        with suppress(OutcomeUnknown):  # The client was closed meanwhile.
+        with suppress(OutcomeUnknown):  # The client was closed, or the process forked, during the wait.
             if not self._observer._is_closed:
                 return self._run(lambda: self._observer.next(timeout))
+        self._observer._refuse_if_inherited()
         raise _Closed
 
     def close(self) -> None:

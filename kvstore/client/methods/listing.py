@@ -14,6 +14,7 @@ from kvstore.backends import snapshots
 from kvstore.backends.scheduling import timers
 from kvstore.backends.scheduling.tasks import cancel_from_anywhere, ignore_error
 from kvstore.backends.store import CallOptions, PrefetchingStore, ReceivedPage, StoreOpener
+from kvstore.process.forks import this_process
 from kvstore.values import Entry, ListPage
 
 FIRST_PAGE_KEYS = 100
@@ -70,6 +71,7 @@ class KeyPager:
         """
         now_s = timers.clock_of(asyncio.get_running_loop())
         prefetch: asyncio.Task[ReceivedPage] | None = None
+        process = this_process()
         consumed_pages = 0
         seconds_per_entry = 0.0
         try:
@@ -84,6 +86,8 @@ class KeyPager:
                         await asyncio.sleep(0)
                 yielded_s = now_s()
                 yield page.decode().entries
+                if not process.is_current():  # The prefetch runs only in the parent, so a child reads that page itself.
+                    process, prefetch = this_process(), None
                 consumed_s = now_s() - yielded_s
                 consumed_pages += 1
                 seconds_per_entry = consumed_s / max(page.entry_count, 1)
@@ -93,7 +97,7 @@ class KeyPager:
                         prefetch.cancel()
                         prefetch = None
         finally:
-            if prefetch is not None:
+            if prefetch is not None and process.is_current():
                 cancel_from_anywhere(prefetch)
 
     async def copy_snapshot_to(self, sink: snapshots.PageSink) -> None:

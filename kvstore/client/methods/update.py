@@ -6,7 +6,9 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
 from kvstore.backends.arguments import JSON_CONTENT_TYPE, to_bytes, to_json_bytes, to_seconds
+from kvstore.backends.scheduling.blocking_call import forked_during_call
 from kvstore.errors import OutcomeUnknown, VersionMismatch
+from kvstore.process.forks import this_process
 from kvstore.process.unpatched import monotonic
 from kvstore.values import Data, Duration, Value
 from kvstore.values.pydantic_models import PydanticModel
@@ -34,10 +36,13 @@ class UpdateAttempts:
         self._timeout_s = to_seconds("timeout", timeout)
         self._end_s = monotonic() + self._timeout_s
         self._count = 0
+        self._process = this_process()
 
     @contextmanager
     def write(self) -> Iterator[None]:
         """Enclose one conditional write, and suppress its VersionMismatch until the update's timeout has expired."""
+        if not self._process.is_current():  # The process forked while the update function ran.
+            raise forked_during_call()
         self._count += 1
         try:
             with without_idempotency_key():

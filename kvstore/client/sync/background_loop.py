@@ -18,7 +18,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Generic
 
-from kvstore.backends.scheduling.blocking_call import CURRENT_CALL, closed_during_call
+from kvstore.backends.scheduling.blocking_call import CURRENT_CALL, closed_during_call, forked_during_call
 from kvstore.backends.scheduling.native_loop import NativeEventLoop
 from kvstore.backends.scheduling.shutdown import ShutdownGuard, call_after_exit_handlers
 from kvstore.backends.scheduling.tasks import running_loop
@@ -72,6 +72,8 @@ class BackgroundLoop:
         except BaseException:
             call.cancel()
             raise
+        if call.is_inherited:  # Even a result belongs to the parent, because it may be the grant of a lock.
+            raise forked_during_call()
         return call.result()
 
     def start(self, work: Work[None]) -> None:
@@ -169,6 +171,11 @@ class _Call(Generic[Result]):
         """True if the coroutine has returned or raised an error, and was not cancelled."""
         self.ended = Event()
 
+    @property
+    def is_inherited(self) -> bool:
+        """True in a child that was forked during the call, and so lacks the thread that runs it."""
+        return not self.ended.process.is_current()
+
     def submit(self, thread: _LoopThread, client: BackgroundLoop | None) -> None:
         """Start the coroutine unless it has started. Closing `client` cancels it."""
         self._loop = thread.loop
@@ -178,7 +185,7 @@ class _Call(Generic[Result]):
     def cancel(self) -> None:
         """Cancel the coroutine if it has not ended."""
         self._is_cancelled = True
-        if self._loop is not None:
+        if self._loop is not None and not self.is_inherited:
             with suppress(RuntimeError):  # The loop has ended.
                 self._loop.call_soon_threadsafe(lambda: self._task is not None and self._task.cancel())
 

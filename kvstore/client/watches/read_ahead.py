@@ -32,6 +32,11 @@ class ReadAhead:
         """True if no further batch will arrive."""
         return self.batch.cancelled()
 
+    @property
+    def is_inherited(self) -> bool:
+        """True in a forked child, where the task does not run."""
+        return not self._process.is_current()
+
     def take(self) -> EventBatch:
         """Return the batch once it is done, and start to read the next one. Raise the error that ended the task."""
         if self.has_ended:
@@ -45,7 +50,7 @@ class ReadAhead:
 
     def stop(self) -> None:
         """Cancel the task from any thread, unless this process has inherited it."""
-        if self._process.is_current():
+        if not self.is_inherited:
             cancel_from_anywhere(self.task)
 
     async def _read(self, batches: AsyncGenerator[EventBatch]) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import weakref
 from collections import deque
 from collections.abc import Generator, Sequence
@@ -59,15 +60,24 @@ class AsyncWatch(Generic[Change_co, Existing_co]):
     def is_connected(self) -> bool:
         """True if the watch is receiving changes.
 
-        It is False during an outage, and after the watch has ended.
+        It is False during an outage, after the watch has ended, and in a forked child process.
         """
-        has_failed = self._reader is not None and self._reader.has_ended
+        has_failed = self._reader is not None and (self._reader.has_ended or self._reader.is_inherited)
         return self._has_begun and not self.is_closed and not has_failed and self._outage.duration_s is None
 
     @property
     def disconnected_for(self) -> float:
-        """The seconds since the watch noticed the current outage, or 0 if there is no outage."""
-        return self._outage.duration_s or 0.0
+        """The seconds since the watch noticed the current outage, 0 without one, or infinity in a forked child."""
+        return math.inf if self._is_inherited else self._outage.duration_s or 0.0
+
+    @property
+    def _is_inherited(self) -> bool:
+        return self._reader is not None and self._reader.is_inherited and not self.is_closed
+
+    def _refuse_if_inherited(self) -> None:
+        """Refuse even the events that arrived before the fork, because the parent returns them too."""
+        if self._is_inherited:
+            raise RuntimeError("The watch belongs to the parent process. Call watch() again after the fork.")
 
     @property
     def has_initial_state(self) -> bool:
@@ -87,6 +97,7 @@ class AsyncWatch(Generic[Change_co, Existing_co]):
         Raises:
             KvstoreError: The watch could not be started.
         """
+        self._refuse_if_inherited()
         if not self._has_begun and not self.is_closed:
             await self._fetch()
         return self
@@ -102,10 +113,12 @@ class AsyncWatch(Generic[Change_co, Existing_co]):
             The event, or None if the timeout expired or the watch is closed.
 
         Raises:
+            RuntimeError: The watch was started before this process was forked.
             Unavailable: The watch was disconnected for longer than `max_outage`, and is now closed.
             KvstoreError: The watch failed permanently, for example because its access token was revoked, and is now
                 closed.
         """
+        self._refuse_if_inherited()
         with suppress(TimeoutError):
             async with timers.timeout(optional(to_seconds, "timeout", timeout)):
                 while not self.ready and not self.is_closed:
@@ -124,6 +137,7 @@ class AsyncWatch(Generic[Change_co, Existing_co]):
             RuntimeError: The watch was created without `initial=True`, or was closed too early.
             KvstoreError: The watch failed, as for `next()`.
         """
+        self._refuse_if_inherited()
         if not self._wants_initial:
             raise RuntimeError("The watch has no initial state. Create it with initial=True.")
         while not self._is_initial_fetched and not self.is_closed:
@@ -210,13 +224,13 @@ class Watch(Generic[Change_co, Existing_co]):
     def is_connected(self) -> bool:
         """True if the watch is receiving changes.
 
-        It is False during an outage, and after the watch has ended.
+        It is False during an outage, after the watch has ended, and in a forked child process.
         """
         return self._watch.is_connected
 
     @property
     def disconnected_for(self) -> float:
-        """The seconds since the watch noticed the current outage, or 0 if there is no outage."""
+        """The seconds since the watch noticed the current outage, 0 without one, or infinity in a forked child."""
         return self._watch.disconnected_for
 
     @property
@@ -253,14 +267,17 @@ class Watch(Generic[Change_co, Existing_co]):
             The event, or None if the timeout expired or the watch is closed.
 
         Raises:
+            RuntimeError: The watch was started before this process was forked.
             Unavailable: The watch was disconnected for longer than `max_outage`, and is now closed.
             KvstoreError: The watch failed permanently, for example because its access token was revoked, and is now
                 closed.
         """
+        self._watch._refuse_if_inherited()
         with suppress(IndexError):
             return cast("Change_co", self._watch.ready.popleft())
-        with suppress(OutcomeUnknown):  # the client was closed meanwhile
+        with suppress(OutcomeUnknown):  # The client was closed, or the process forked, during the wait.
             return None if self._watch.is_closed else self._run(lambda: self._watch.next(timeout))
+        self._watch._refuse_if_inherited()
         return None
 
     def close(self) -> None:
