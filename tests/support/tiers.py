@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Iterable
 from typing import Any
 
@@ -22,9 +21,3 @@ def quick_first(count: int, values: Iterable[object]) -> list[Any]:
 def with_seeds(quick: int, total: int) -> pytest.MarkDecorator:
     """Pass a test a range `seeds`. `make test` covers `quick` seeds, and `make test-all` covers `total`."""
     return pytest.mark.parametrize("seeds", [range(quick), extended(range(quick, total))], ids=["quick", "rest"])
-
-
-def before_python_313(value: object) -> Any:
-    """Return a case that is skipped on later versions, because it forks without hooks. See docs/known-problems.md."""
-    reason = "since Python 3.13, only uWSGI may fork without hooks"
-    return pytest.param(value, marks=pytest.mark.skipif(sys.version_info >= (3, 13), reason=reason))

@@ -188,7 +188,7 @@ class ThreadQueue(Protocol[T]):
 
 
 def new_thread_queue() -> ThreadQueue[Any]:
-    return _SocketQueue() if is_uwsgi_master() else _queue.SimpleQueue()
+    return _SocketQueue() if sys.version_info >= (3, 13) and hasattr(os, "fork") else _queue.SimpleQueue()
 
 
 class _SocketQueue(Generic[T]):
@@ -211,7 +211,8 @@ class _SocketQueue(Generic[T]):
 
     def get(self, *, timeout: float | None = None) -> T:
         """Return the next item. Raise queue.Empty after the timeout."""
-        self._reader.settimeout(timeout)
+        if timeout != self._reader.gettimeout():  # Setting it costs a system call.
+            self._reader.settimeout(timeout)
         with suppress(TimeoutError, BlockingIOError):
             while self._items.empty():
                 self._reader.recv(1024)

@@ -57,12 +57,13 @@ def fork_without_hooks():
     """Such a fork is only safe while no other thread runs, so the client's thread is held meanwhile."""
 
     def create_child():
-        held, released = queue.SimpleQueue(), queue.SimpleQueue()
-        client._background.loop.call_soon_threadsafe(lambda: held.put(None) or released.get())
+        held = queue.SimpleQueue()
+        released, release = os.pipe()  # A thread that waits on a queue would crash the child since Python 3.13.
+        client._background.loop.call_soon_threadsafe(lambda: held.put(None) or os.read(released, 1))
         held.get()
         let_threads_fall_asleep()
         if child := ctypes.PyDLL(None).fork():
-            released.put(None)
+            os.write(release, b"x")
         return child
 
     fork(create_child)

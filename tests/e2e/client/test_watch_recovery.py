@@ -24,7 +24,7 @@ from tests.support.etcd import EtcdCluster
 from tests.support.http_client import Client
 from tests.support.mirrors import BOUND_S, assert_reaches, texts
 from tests.support.repository import ROOT
-from tests.support.tiers import before_python_313, extended
+from tests.support.tiers import extended
 
 
 @dataclass
@@ -278,7 +278,7 @@ def test_paused_mirror_is_never_stale_even_if_a_restore_reuses_its_version(backe
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("situation", ["fork", before_python_313("fork_without_hooks"), "fork_with_async_client"])
+@pytest.mark.parametrize("situation", ["fork", "fork_without_hooks", "fork_with_async_client"])
 def test_mirror_works_in_the_child_and_the_parent_of_a_fork(backend: Backend, situation: str) -> None:
     with mirroring_process(backend, situation):
         pass

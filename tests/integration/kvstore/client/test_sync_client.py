@@ -32,7 +32,7 @@ from tests.support.scripted_node import (
     problem,
     reserve_unreachable_url,
 )
-from tests.support.tiers import before_python_313, quick_first
+from tests.support.tiers import quick_first
 
 THREADS = 16
 
@@ -231,7 +231,7 @@ assert works(client)
 
 FORKS = pytest.mark.parametrize(
     "fork",
-    ["os.fork", before_python_313("(lambda: let_threads_fall_asleep() or ctypes.PyDLL(None).fork())")],
+    ["os.fork", "(lambda: let_threads_fall_asleep() or ctypes.PyDLL(None).fork())"],
     ids=["with Python's hooks", "without them, as in uWSGI"],
 )
 
@@ -262,12 +262,13 @@ def test_forked_child_takes_its_own_locks_and_leaves_those_of_its_parent(tmp_pat
     locked = """
 lock = client.lock("l", ttl=60)
 lock.acquire()
-assert succeeds_in_child(lambda: client.put("k", "v", fence=lock) and not lock.release() and works(client) and closes())
+held = lock.fenced
+assert succeeds_in_child(lambda: client.put("k", "v", fence=held) and not lock.release() and works(client) and closes())
 if (child := FORK()) == 0:
     with client.lock("of the child"):
         sys.exit(0)
 assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 0
-assert [held.name for held in client.locks()] == ["l"]
+assert [each.name for each in client.locks()] == ["l"]
 lock.release()
 """
     program = (FORKING_PROGRAM + locked).replace("FORK", fork)
