@@ -66,7 +66,7 @@ class LeaseRenewer:
 
     @property
     def is_held(self) -> bool:
-        """True if the lease has certainly not expired. A forked child cannot know that, as its parent may release it."""
+        """True if the lease has certainly not expired. In a forked child, the parent may have released it."""
         return not self._lost_because and self.left_s > 0 and not self.is_inherited
 
     @property
