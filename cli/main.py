@@ -27,7 +27,7 @@ with signals.handling_signals():  # The user may press Ctrl-C during these impor
     from kvstore.api.settings.platforms import IS_POSIX
     from kvstore.cli.common.errors import CommandFailed, ExitCode, advice_for, exit_code_of, not_on_windows
     from kvstore.cli.common.global_options import CliOptions
-    from kvstore.cli.common.options import ENDPOINTS_HELP, OUTPUT, OUTPUT_HELP, credentials_options, file_flag, option
+    from kvstore.cli.common.options import ENDPOINTS_HELP, OUTPUT, OUTPUT_HELP, credentials_options, file_option, option
     from kvstore.cli.common.terminal.output import OutputFailed, note, prepare_streams, sync_stdout
     from kvstore.errors import KvstoreError
     from kvstore.storage.output_files import NotSynced
@@ -138,7 +138,7 @@ def _windows_stub(name: str) -> click.Command:
     show_default=False,
     help=f"{ENDPOINTS_HELP} [default: the nodes of `kvstore dev`]",
 )
-@file_flag
+@file_option
 @credentials_options
 @option("-o", "--output", type=OUTPUT, help=OUTPUT_HELP)
 @click.version_option(package_name="kvstore")
@@ -164,7 +164,8 @@ def kvstore(context: click.Context, endpoints: str, output: str | None) -> None:
     """
     options = context.ensure_object(CliOptions)
     # `status` prints the problems of a file before it raises the same error.
-    if options.file is not None and context.invoked_subcommand not in (*COMMANDS_WITH_FILE_SUPPORT, "status"):
+    has_file_flag = options.file_source is ParameterSource.COMMANDLINE
+    if has_file_flag and context.invoked_subcommand not in (*COMMANDS_WITH_FILE_SUPPORT, "status"):
         raise click.UsageError(
             f"`kvstore {context.invoked_subcommand}` does not work on an embedded store; omit --file"
         )

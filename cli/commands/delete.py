@@ -5,13 +5,7 @@ from __future__ import annotations
 import click
 
 from kvstore.cli.common.global_options import CliOptions
-from kvstore.cli.common.keys.options import (
-    fence_option,
-    if_match_option,
-    ignore_file_variable,
-    parse_if_match,
-    resolve_fence,
-)
+from kvstore.cli.common.keys.options import fence_option, if_match_option, parse_if_match, resolve_fence
 from kvstore.cli.common.keys.requests import run_request, write_and_show
 from kvstore.cli.common.keys.results import key_count_progress
 from kvstore.cli.common.options import KEY, DashArgumentCommand, file_option, writing_options
@@ -41,7 +35,6 @@ def delete_command(
     Deleting a key that does not exist succeeds.
     """
     if key is not None and prefix is None and not everything:
-        ignore_file_variable(options)
         write_and_show(options, Delete(key, parse_if_match(if_match), resolve_fence(options, fence)))
     elif key is not None or prefix is None:
         raise click.UsageError("Give either KEY or --prefix; --all requires --prefix. Nothing was deleted.")

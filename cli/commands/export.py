@@ -17,6 +17,7 @@ from kvstore.backends import snapshots
 from kvstore.cli.common.connect import without_creating_file
 from kvstore.cli.common.errors import CommandFailed, ExitCode, not_on_windows
 from kvstore.cli.common.global_options import CliOptions
+from kvstore.cli.common.keys.options import warn_of_unfenced_listing
 from kvstore.cli.common.keys.value_files import refuse_to_overwrite_store
 from kvstore.cli.common.options import option
 from kvstore.cli.common.terminal.interruptible_output import InterruptibleOutput
@@ -62,6 +63,7 @@ def export_command(
     """
     if snapshot:
         snapshots.require_strong(options.consistency)
+    warn_of_unfenced_listing()
     if path in ("/dev/stdout", "/dev/fd/1"):  # If the shell appends the output to a file, that file must be kept.
         path = "-"
     is_directory = path != "-" and (os.path.isdir(path) or path.endswith(("/", os.sep)))

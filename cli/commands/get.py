@@ -2,11 +2,8 @@
 
 from __future__ import annotations
 
-import os
 from pathlib import Path
 
-import click
-from click.core import ParameterSource
 from msgspec.structs import replace
 
 from kvstore.backends.arguments import normalize_operation
@@ -14,7 +11,7 @@ from kvstore.backends.store import TIMEOUT_S, CallOptions, Store
 from kvstore.cli.common.connect import with_nodes
 from kvstore.cli.common.errors import CommandFailed, ExitCode
 from kvstore.cli.common.global_options import CliOptions
-from kvstore.cli.common.keys.options import ignore_file_variable, read_can_carry_fence, resolve_fence, value_file_option
+from kvstore.cli.common.keys.options import read_fence_option, resolve_fence, value_file_option
 from kvstore.cli.common.keys.requests import key_not_found, run_request, to_call_options
 from kvstore.cli.common.keys.results import entry_fields, show_receipt
 from kvstore.cli.common.keys.value_files import refuse_to_overwrite_store, write_file
@@ -26,12 +23,7 @@ from kvstore.values import Get, Value
 
 @key_command("get")
 @value_file_option("Save the value to this file, which is replaced atomically. - means stdout.")
-@option(
-    "--fence",
-    metavar="LOCK=NUMBER",
-    help="Fencing token. After this read, the key rejects fenced writes from earlier holders of the lock. "
-    "`kvstore lock run` sets this option for its command.",
-)
+@read_fence_option
 @option("--at-least", metavar="VERSION", help="Never return a value older than this version, at any consistency level.")
 @option("--newer-than", metavar="VERSION", help="Exit with code 4 unless the value is newer than this version.")
 @reading_options
@@ -44,12 +36,8 @@ def get_command(
     Exits with code 3 if the key does not exist.
     """
     path = None if file in {None, "-", "/dev/stdout", "/dev/fd/1"} else Path(str(file))
-    ignore_file_variable(options)
     if path is not None:
         refuse_to_overwrite_store(path)
-    is_inherited = click.get_current_context().get_parameter_source("fence") is ParameterSource.ENVIRONMENT
-    if is_inherited and not read_can_carry_fence(options.consistency, {} if options.chosen_file() else os.environ):
-        fence = None
     known_version = _unquote_version(newer_than)
     get = Get(key, resolve_fence(options, fence))
     call_options = replace(to_call_options(options), at_least=_unquote_version(at_least), newer_than=known_version)

@@ -14,6 +14,7 @@ import click
 
 from kvstore.cli.common.errors import CommandFailed, ExitCode
 from kvstore.cli.common.global_options import CliOptions
+from kvstore.cli.common.keys.options import refuse_inherited_fence
 from kvstore.cli.common.keys.value_files import TERMINAL_INPUT_NOTICE
 from kvstore.cli.common.signals import run
 from kvstore.cli.common.terminal.output import escape_unprintable, note, show_fields
@@ -119,6 +120,8 @@ def import_command(
     interruption. Symbolic links, special files, files whose names are not UTF-8 and files that are too large are
     skipped. The exit code is then 1.
     """
+    if not dry_run:
+        refuse_inherited_fence("An import")
     csv_options = CsvOptions(*map(flags.pop, ("key_column", "value_column", "no_header", "delimiter")))
     if csv_options != DEFAULT_OPTIONS:
         _check_csv_options(csv_options, flags["file_format"])

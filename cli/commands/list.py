@@ -13,10 +13,10 @@ from kvstore.backends import snapshots
 from kvstore.backends.arguments import to_list_options
 from kvstore.backends.store import CallOptions, Store
 from kvstore.cli.common.global_options import CliOptions
-from kvstore.cli.common.keys.options import ignore_file_variable
+from kvstore.cli.common.keys.options import warn_of_unfenced_listing
 from kvstore.cli.common.keys.requests import run_request
 from kvstore.cli.common.keys.results import entry_fields, show_receipt
-from kvstore.cli.common.options import KEY, DashArgumentCommand, file_flag, option, reading_options
+from kvstore.cli.common.options import KEY, DashArgumentCommand, file_option, option, reading_options
 from kvstore.cli.common.terminal.output import Row, RowStream
 from kvstore.values import Entry
 
@@ -31,7 +31,7 @@ from kvstore.values import Entry
 @option("--delimiter", type=KEY, metavar="TEXT", help="List one level: group the keys that contain TEXT after PREFIX.")
 @option("--values", is_flag=True, help="Include the values.")
 @option("--snapshot", is_flag=True, help="List the keys as they were at one moment.")
-@file_flag
+@file_option
 @reading_options
 @click.pass_obj
 def list_command(
@@ -41,7 +41,7 @@ def list_command(
 
     Without --snapshot, the keys are read page by page, so the listing may show only a part of a transaction.
     """
-    ignore_file_variable(options)
+    warn_of_unfenced_listing()
     columns = ["key", *(["is_prefix"] if view["delimiter"] else []), "version", "size", "content_type", "expires_in"]
     columns += ["value"] if values else []
 

@@ -10,7 +10,6 @@ from kvstore.cli.common.global_options import CliOptions
 from kvstore.cli.common.keys.options import (
     fence_option,
     if_match_option,
-    ignore_file_variable,
     parse_if_match,
     resolve_fence,
     value_file_option,
@@ -43,6 +42,5 @@ def put_command(
         raise click.UsageError(
             "Conflicting options: --create requires that the key does not exist, and --if-match requires that it does"
         )
-    ignore_file_variable(options)
     put = Put(key, read_value(value, file), parse_if_match(if_match), fence=resolve_fence(options, fence), **put_fields)
     write_and_show(options, put)

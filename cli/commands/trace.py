@@ -18,6 +18,7 @@ from kvstore.backends.store import TIMEOUT_S
 from kvstore.cli.common.connect import with_nodes
 from kvstore.cli.common.errors import CommandFailed
 from kvstore.cli.common.global_options import CliOptions
+from kvstore.cli.common.keys.options import fence_option, resolve_fence
 from kvstore.cli.common.keys.requests import to_call_options
 from kvstore.cli.common.keys.value_files import read_value
 from kvstore.cli.common.options import key_command, tracing_options
@@ -42,8 +43,9 @@ TIMELINE_COLUMNS_MAX = 60
     metavar="VALUE",
     help="Trace a real write of VALUE, which replaces the key's value. - is stdin, and @FILE is a file.",
 )
+@fence_option
 @tracing_options
-def trace_command(options: CliOptions, /, *, key: str, write: str | None) -> None:
+def trace_command(options: CliOptions, /, *, key: str, write: str | None, fence: str | None) -> None:
     """Read KEY and show where the request spent its time.
 
     The request goes to the first endpoint that responds, and its steps on each node are drawn as a waterfall chart. A
@@ -55,7 +57,8 @@ def trace_command(options: CliOptions, /, *, key: str, write: str | None) -> Non
 
     call_options = to_call_options(options)
     timeout_s = options.timeout or TIMEOUT_S
-    operation = Get(key) if write is None else Put(key, read_value(write, None))
+    token = resolve_fence(options, fence)
+    operation = Get(key, token) if write is None else Put(key, read_value(write, None), fence=token)
     untraced = request_of(normalize_operation(operation), call_options)
     query = {**untraced.query, "timeout": duration_text(timeout_s)}
     headers = {**untraced.headers, HEADER: "true"}

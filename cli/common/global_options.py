@@ -94,6 +94,8 @@ class CliOptions:
 
         The address is parsed only here, so an invalid one does not affect commands that contact no node.
         """
+        if self.chosen_file() is not None:
+            raise _cluster_only_error(self._file_origin if self._is_file_preferred else self._address_origin, "file")
         if self.kind != "cluster":
             raise _cluster_only_error(self._address_origin, self.members[0].partition(":")[0])
         return self._endpoints(self.credentials)
@@ -106,6 +108,15 @@ class CliOptions:
     def _address_origin(self) -> str:
         """Return the name of the option or environment variable that set `address`, for error messages."""
         return "KVSTORE_ENDPOINTS" if self.address_source is _ENVIRONMENT else "--endpoints"
+
+    @property
+    def _file_origin(self) -> str:
+        return "KVSTORE_FILE" if self.file_source is _ENVIRONMENT else "--file"
+
+    @property
+    def _is_file_preferred(self) -> bool:
+        """Return whether `file` is set, and `address` does not override it."""
+        return self.file is not None and SOURCE_PRECEDENCE[self.file_source] >= SOURCE_PRECEDENCE[self.address_source]
 
     @contextmanager
     def address_errors_as_usage(self) -> Iterator[None]:
@@ -120,18 +131,18 @@ class CliOptions:
     def chosen_file(self) -> str | None:
         """Return the path of the embedded store to use, or None if the command uses a cluster or an engine.
 
-        Raises UsageError if a file and endpoints are both given on the command line, or both in the environment.
+        Raises UsageError if `file` and `address` name different stores, and neither overrides the other.
         """
-        if self.file is None or SOURCE_PRECEDENCE[self.address_source] > SOURCE_PRECEDENCE[self.file_source]:
-            with self.address_errors_as_usage():
-                return parse_file_address(self.address) if self.kind == "file" else None
-        if self.address_source is not self.file_source:
+        if self._is_file_preferred and self.address_source is not self.file_source:
             return self.file
-        file_setting = "KVSTORE_FILE" if self.file_source is _ENVIRONMENT else "--file"
-        raise click.UsageError(
-            f"Conflicting options: {file_setting} selects a local file and {self._address_origin} selects nodes; "
-            "give only one of them"
-        )
+        with self.address_errors_as_usage():
+            file = parse_file_address(self.address) if self.kind == "file" else None
+        if self._is_file_preferred and (file is None or os.path.abspath(file) != os.path.abspath(str(self.file))):
+            raise click.UsageError(
+                f"Conflicting options: {self._file_origin} and {self._address_origin} select different stores; "
+                "give only one of them"
+            )
+        return file
 
 
 _ENVIRONMENT = ParameterSource.ENVIRONMENT

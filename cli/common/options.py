@@ -10,6 +10,7 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Callable
+from functools import cache
 from typing import Any, TypeVar
 
 import click
@@ -144,6 +145,10 @@ def output_option(help_text: str) -> Callable[[Decorated], Decorated]:
     return click.option("-o", "--output", type=OUTPUT, expose_value=False, callback=_store_in_options, help=help_text)
 
 
+_note_once = cache(note)
+"""The top-level group and a command can both read the same variable."""
+
+
 class NewPath(click.Path):
     """The type for the path of a file or directory that the command creates if it is missing.
 
@@ -161,7 +166,7 @@ class NewPath(click.Path):
         except ValueError as expected:
             self.fail(f"got {str(value)!r}, but {expected}", param, ctx)
         if (character := suspicious_path_part(path)) is not None:
-            note(f"kvstore: {path!r} does not exist yet; check that the {character!r} in the path is intended")
+            _note_once(f"kvstore: {path!r} does not exist yet; check that the {character!r} in the path is intended")
         return super().convert(path, param, ctx)
 
 
@@ -173,17 +178,17 @@ def _set_file(context: click.Context, parameter: click.Parameter, value: str | N
         options.file_source = source
 
 
-_FILE_SETTINGS: dict[str, Any] = {
-    "type": NewPath(),
-    "metavar": "PATH",
-    "expose_value": False,
-    "callback": _set_file,
-    "help": "Use the embedded store in this local file instead of a cluster.",
-}
-file_option = option("--file", **_FILE_SETTINGS)
-"""The `--file` option that selects an embedded store. KVSTORE_FILE can also set it."""
-file_flag = click.option("--file", **_FILE_SETTINGS)
-"""The `--file` option that selects an embedded store, for commands that ignore KVSTORE_FILE."""
+file_option = option(
+    "--file",
+    type=NewPath(),
+    metavar="PATH",
+    expose_value=False,
+    callback=_set_file,
+    help="Use the embedded store in this local file instead of a cluster.",
+)
+"""The `--file` option that selects an embedded store. The top-level group has it too, so that KVSTORE_FILE applies to
+every command.
+"""
 
 
 class ParsedType(click.ParamType):  # type: ignore[type-arg]  # generic from click 8.4 on; an older one will do

@@ -8,6 +8,7 @@ import click
 
 from kvstore.api.settings.addresses import HostPort, parse_address
 from kvstore.cli.common.global_options import CliOptions
+from kvstore.cli.common.keys.options import refuse_inherited_fence
 from kvstore.cli.common.options import (
     DURATION,
     KEY,
@@ -128,6 +129,8 @@ def copy_command(
         source, target = locations.add_encryption_keys(sides, files, credential_files)
         if source.overlaps(target):
             raise click.UsageError(locations.SAME_STORE_MESSAGE)
+        if target.kind != "backup" and not only_checks:
+            refuse_inherited_fence("A copy")
         if follow and "backup" in (source.kind, target.kind):
             raise click.UsageError("--follow cannot be used with a backup, which is a fixed snapshot")
         report = run.CopyJob(

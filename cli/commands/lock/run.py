@@ -67,7 +67,7 @@ def run_command(options: CliOptions, /, *, command: tuple[str, ...], owner: str 
     before, if that is shorter), and SIGKILL when it expires.
 
     COMMAND gets the lock's name in KVSTORE_LOCK and the fencing token in KVSTORE_FENCE, so `kvstore get`, `put` and
-    `delete` inside it are fenced automatically. KVSTORE_FENCE is not set if --permits allows several holders.
+    `delete` inside it are fenced automatically. A lock has no token if --permits allows several holders.
 
     \b
     The exit code is that of COMMAND, or one of these:
@@ -236,10 +236,13 @@ def command_environment(
     environment = {variable: value for variable, value in inherited.items() if variable not in removed}
     if file is None:
         environment |= {"KVSTORE_ENDPOINTS": ",".join(options.members), **options.credentials.as_environment()}
-    elif options.kind == "file":
-        environment["KVSTORE_ENDPOINTS"] = f"file:{Path(file).absolute()}"
     else:
-        environment["KVSTORE_FILE"] = str(Path(file).absolute())
+        environment["KVSTORE_ENDPOINTS"] = f"file:{Path(file).absolute()}"
+        if options.kind != "file":
+            environment["KVSTORE_FILE"] = str(Path(file).absolute())
+    is_same_store = environment["KVSTORE_ENDPOINTS"] == inherited.get("KVSTORE_ENDPOINTS")
     if fence is not None:  # With several holders there is no token, because a later one would fence off the others.
         environment["KVSTORE_FENCE"] = str(fence)
+    elif is_same_store and (outer := inherited.get("KVSTORE_FENCE")):  # A semaphore runs under an outer lock.
+        environment["KVSTORE_FENCE"] = outer if "=" in outer else f"{inherited.get('KVSTORE_LOCK', '')}={outer}"
     return {**environment, "KVSTORE_LOCK": name}

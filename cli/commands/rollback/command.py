@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from datetime import datetime
 
 import click
@@ -10,7 +9,7 @@ import click
 from kvstore.cli.common.connect import with_client
 from kvstore.cli.common.errors import ExitCode
 from kvstore.cli.common.global_options import CliOptions
-from kvstore.cli.common.keys.options import if_match_option, parse_if_match
+from kvstore.cli.common.keys.options import if_match_option, parse_if_match, refuse_inherited_fence
 from kvstore.cli.common.keys.results import write_result_fields
 from kvstore.cli.common.options import KEY, DashArgumentCommand, timed_store_options
 from kvstore.cli.common.terminal.confirmation import yes_option
@@ -53,10 +52,8 @@ def rollback_command(
     retries each request for 60s by default. It skips keys that change after the plan was made (exit code 4), and keys
     that it cannot restore (exit code 1). It leaves alone the keys of live registrations and Consul sessions.
     """
-    if os.environ.get("KVSTORE_FENCE") and not dry_run:
-        raise click.UsageError(
-            "A rollback cannot send a fencing token. Nothing was changed. Unset KVSTORE_FENCE for this command."
-        )
+    if not dry_run:
+        refuse_inherited_fence("A rollback")
     if prefix is not None and to is not None and key is None and if_match is None:
         from kvstore.cli.commands.rollback.prefix import roll_back_prefix  # noqa: PLC0415 - `--help` starts faster
 

@@ -46,10 +46,8 @@ def status_command(options: CliOptions) -> None:
     A file or etcd has no members. There, the command prints only the problems of quotas and a promotion, and exits
     with code 2.
     """
-    if options.file is not None or options.kind != "cluster":
+    if not options.targets_cluster:
         _print_store_problems(options)
-    if options.file is not None:
-        raise click.UsageError("`kvstore status` does not work on an embedded store; omit --file")
     discovered, change, found = with_nodes(options, _fetch_status)
     statuses = discovered.statuses
     newest = max(statuses, key=_recency).overview

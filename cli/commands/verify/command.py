@@ -170,6 +170,7 @@ def verify_command(
 
     if local:
         return run_and_check(None, options.output, **run_options)
+    options.chosen_file()  # This refuses a KVSTORE_FILE that conflicts with KVSTORE_ENDPOINTS.
     return run_and_check(options.members, options.output, credentials=options.credentials, **run_options)
 
 

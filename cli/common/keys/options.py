@@ -6,7 +6,6 @@ import os
 from collections.abc import Callable, Mapping
 
 import click
-from click.core import ParameterSource
 from msgspec import UNSET, UnsetType
 
 from kvstore.api.settings.durations import parse_seconds
@@ -22,6 +21,12 @@ fence_option = option(
     "--fence",
     metavar="LOCK=NUMBER",
     help="Fencing token. The request fails if the key has already seen a higher token of the same lock. "
+    "`kvstore lock run` sets this option for its command.",
+)
+read_fence_option = option(
+    "--fence",
+    metavar="LOCK=NUMBER",
+    help="Fencing token. After this read, the key rejects fenced writes from earlier holders of the lock. "
     "`kvstore lock run` sets this option for its command.",
 )
 value_options = combine_options(
@@ -84,27 +89,18 @@ def parse_fence(fence: str | None, environment: Mapping[str, str]) -> Fence | No
     return Fence(lock, int(number))
 
 
-def read_can_carry_fence(consistency: str | None, environment: Mapping[str, str]) -> bool:
-    """Return whether a read that runs under `kvstore lock run` should send that lock's fencing token.
-
-    The token cannot be used in two cases: the read is weak or eventual, or the read goes to nodes while the lock is
-    stored in a local file. The read then omits the token instead of failing, because a read does no harm and the user
-    did not explicitly ask for fencing.
-    """
-    return consistency in (None, "strong") and not environment.get("KVSTORE_FILE")
+def refuse_inherited_fence(writer: str) -> None:
+    """Raise UsageError under `lock run`. `writer` names work that writes keys without a token, such as "An import"."""
+    if os.environ.get("KVSTORE_FENCE"):
+        raise click.UsageError(
+            f"{writer} cannot send a fencing token. Nothing was changed. Unset KVSTORE_FENCE for this command."
+        )
 
 
-def ignore_file_variable(options: CliOptions) -> None:
-    """Make the command ignore KVSTORE_FILE, and warn if the command then falls back to the default endpoints.
-
-    A user may set KVSTORE_FILE to keep locks in a local file while the data is in a cluster. So `put`, `get`, `delete
-    KEY` and `list` call this function, and keep using the cluster. `--file` on the command line still selects an
-    embedded store.
-    """
-    if options.file_source is not ParameterSource.COMMANDLINE:
-        options.file = None
-        if os.environ.get("KVSTORE_FILE") and options.address_source is ParameterSource.DEFAULT:
-            note(
-                "kvstore: this command ignores KVSTORE_FILE and contacts nodes; to use the file, set "
-                'KVSTORE_ENDPOINTS=file:PATH instead, or run: kvstore --file "$KVSTORE_FILE" ...'
-            )
+def warn_of_unfenced_listing() -> None:
+    """Under `lock run`, say that a read of many keys does not fence off earlier holders of the lock."""
+    if os.environ.get("KVSTORE_FENCE"):
+        note(
+            "kvstore: this command sends no fencing token, so an earlier holder of the lock can still write these "
+            "keys; read the keys that the lock protects with `kvstore get` or `kvstore txn`"
+        )

@@ -64,15 +64,16 @@ def test_negative_number_is_a_value_and_other_dashed_arguments_are_rejected(cli:
     assert "put -- before the arguments: kvstore put -- KEY" in rejected.err
 
 
-def test_file_option_reads_and_replaces_whole_files(cli: Cli, tmp_path: Path) -> None:
+def test_file_option_reads_and_replaces_whole_files(tmp_path: Path, tmp_path_factory: pytest.TempPathFactory) -> None:
     """KVSTORE_FILE names an embedded store, so `get --file` must never write the value there."""
     source = tmp_path / "source"
     target = tmp_path / "target"
-    locks = tmp_path / "locks"
+    locks = tmp_path_factory.mktemp("store") / "locks"
     source.write_bytes(bytes(range(256)))
     target.write_bytes(b"before")
     target.chmod(0o640)
     (tmp_path / "link").symlink_to(target)
+    cli = Cli([f"file:{locks}"])
     assert cli("put", "file", "--file", str(source), KVSTORE_FILE=str(locks)).code == 0
     assert cli("get", "missing", "--file", str(target)).code == 3
     assert target.read_bytes() == b"before"

@@ -411,7 +411,7 @@ echo $$ > {runs.path("pid")}
 while [ ! -e {runs.path("go")} ]; do sleep 0.05; done
 {kvstore} put {name}/key 6; echo "$?" > {runs.path("code")}
 {kvstore} get {name}/key; echo "$?" > {runs.path("late")}
-{kvstore} get {name}/key --consistency weak > {runs.path("weak")}; touch {runs.path("done")}
+{kvstore} get {name}/key --consistency weak; echo "$?" > {runs.path("weak")}; touch {runs.path("done")}
 """
     run = runs.start(cluster_cli, name, "--ttl", "1s", "--", "sh", "-c", script)
     runs.pid_of("pid")
@@ -422,7 +422,7 @@ while [ ! -e {runs.path("go")} ]; do sleep 0.05; done
     wait_until(lambda: Path(runs.path("done")).exists(), "the late command")
     codes = [Path(runs.path(file)).read_text() for file in ("code", "late")]
     assert codes == ["4\n", "4\n"]
-    assert [Path(runs.path(file)).read_bytes() for file in ("read", "weak")] == [b"5", b"5"]
+    assert [Path(runs.path(file)).read_bytes() for file in ("read", "weak")] == [b"5", b"2\n"]
     run.send_signal(signal.SIGCONT)
     run.wait(30)
 

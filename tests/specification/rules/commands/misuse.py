@@ -53,7 +53,15 @@ INVALID = """
     policy update a
     policy update a --keep-versions=2 --unset=keep-versions
 """.strip().splitlines()
-INVALID_UNDER_A_LOCK = ("delete --prefix=a", "rollback --prefix=a --to=1s", "put {key} 1 --consistency=weak")
+INVALID_UNDER_A_LOCK = (
+    "delete --prefix=a",
+    "rollback --prefix=a --to=1s",
+    "put {key} 1 --consistency=weak",
+    "get {key} --consistency=weak",
+    "exists {key} --consistency=weak",
+    "import {path}",
+    "copy {address} {missing}",
+)
 """These cannot send the fencing token that `kvstore lock run` puts into the environment."""
 
 

@@ -42,7 +42,7 @@ def test_child_environment_has_the_absolute_path_of_the_file() -> None:
     options = CliOptions(NODES, None, DEFAULT, "app.db", COMMAND_LINE)
     found = command_environment({"KVSTORE_ENDPOINTS": "x"}, options, "report", 42)
     assert found["KVSTORE_FILE"] == os.path.abspath("app.db")
-    assert "KVSTORE_ENDPOINTS" not in found
+    assert found["KVSTORE_ENDPOINTS"] == f"file:{os.path.abspath('app.db')}"
 
 
 def test_semaphore_holder_gets_no_fencing_token() -> None:
@@ -50,6 +50,11 @@ def test_semaphore_holder_gets_no_fencing_token() -> None:
     found = command_environment({"KVSTORE_FENCE": "3"}, CliOptions(NODES, None), "l", None)
     assert found["KVSTORE_LOCK"] == "l"
     assert "KVSTORE_FENCE" not in found
+
+
+def test_semaphore_passes_on_the_token_of_an_outer_lock() -> None:
+    outer = command_environment({}, CliOptions(NODES, None), "outer", 3)
+    assert command_environment(outer, CliOptions(NODES, None), "slots", None)["KVSTORE_FENCE"] == "outer=3"
 
 
 def test_grace_period_is_at_most_a_third_of_the_lease() -> None:

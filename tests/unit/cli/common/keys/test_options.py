@@ -5,7 +5,7 @@ from __future__ import annotations
 import click
 import pytest
 
-from kvstore.cli.common.keys.options import parse_fence, read_can_carry_fence
+from kvstore.cli.common.keys.options import parse_fence
 from kvstore.values import Fence
 
 
@@ -43,19 +43,3 @@ def test_fence_without_a_lock_name_uses_the_lock_from_the_environment(
 def test_invalid_fence_is_a_usage_error(fence: str, environment: dict[str, str]) -> None:
     with pytest.raises(click.UsageError):
         parse_fence(fence, environment)
-
-
-@pytest.mark.parametrize(
-    ("consistency", "environment", "expected"),
-    [
-        (None, {"KVSTORE_LOCK": "report"}, True),
-        ("strong", {}, True),
-        ("weak", {}, False),
-        ("eventual", {}, False),
-        (None, {"KVSTORE_FILE": "app.db"}, False),
-    ],
-)
-def test_only_a_strong_read_from_a_cluster_can_carry_a_fence(
-    consistency: str | None, environment: dict[str, str], expected: bool
-) -> None:
-    assert read_can_carry_fence(consistency, environment) is expected
