@@ -12,9 +12,9 @@ from typing import IO, TYPE_CHECKING
 
 import click
 
+from kvstore.api.rules import validation
 from kvstore.api.settings.platforms import IS_POSIX
 from kvstore.backends import snapshots
-from kvstore.cli.common.connect import without_creating_file
 from kvstore.cli.common.errors import CommandFailed, ExitCode, not_on_windows
 from kvstore.cli.common.global_options import CliOptions
 from kvstore.cli.common.keys.options import warn_of_unfenced_listing
@@ -24,6 +24,7 @@ from kvstore.cli.common.terminal.interruptible_output import InterruptibleOutput
 from kvstore.cli.common.terminal.output import note, show_fields
 from kvstore.cli.common.terminal.progress import ProgressDisplay
 from kvstore.cli.common.transfer import run_transfer, show_transfer_report, transfer_options
+from kvstore.cluster.model.consistency import Level
 from kvstore.storage.output_files import NotSynced, replacing, sync_content
 from kvstore.tools.transfer.json_lines import write_json_lines
 
@@ -44,7 +45,7 @@ OTHER_FILE_SUFFIXES = (".json", ".csv", ".tsv", ".env", ".txt", ".gz")
     type=click.Choice(["jsonl", "directory"], case_sensitive=False),
     help="What to write. [default: jsonl for - and for a name that ends in .jsonl, otherwise directory]",
 )
-@option("--snapshot", is_flag=True, help="Export the keys as they were at one moment, by way of a temporary file.")
+@option("--snapshot", is_flag=True, help="Refuse a --consistency below strong, which would not show one moment.")
 @transfer_options
 @click.pass_obj
 def export_command(
@@ -56,14 +57,19 @@ def export_command(
     value, the content type and the expiry time. An existing FILE is replaced only when the export is complete.
 
     Any other name is a DIR. Keys that are not valid paths, unusual content types and expiry times are saved in
-    DIR/.kvstore-export, so copy that directory along with the files. Other files in DIR are kept. Files that already
-    have the right contents are not written again, so you can rerun the command to resume after an interruption.
+    DIR/.kvstore-export, so copy that directory along with the files. Files that already have the right contents are
+    not written again, so you can rerun the command to resume after an interruption. The command deletes no file, and
+    refuses a DIR with files that belong to no key, such as those of deleted keys.
 
-    Exits with code 1 if some keys could not be written.
+    A strong export shows the keys as they were at one moment, and needs room for them in TMPDIR. The access token must
+    be able to read all keys with the prefix. Exits with code 1 if some keys could not be written.
     """
     if snapshot:
         snapshots.require_strong(options.consistency)
     warn_of_unfenced_listing()
+    snapshot = validation.level(options.consistency or "strong") is Level.STRONG
+    if (store_file := options.chosen_file()) is not None and not os.path.exists(store_file):
+        raise click.UsageError(f"The store {store_file} does not exist. Nothing was exported.")
     if path in ("/dev/stdout", "/dev/fd/1"):  # If the shell appends the output to a file, that file must be kept.
         path = "-"
     is_directory = path != "-" and (os.path.isdir(path) or path.endswith(("/", os.sep)))
@@ -82,9 +88,9 @@ def export_command(
     from kvstore.tools.transfer.directory_export import export_keys  # noqa: PLC0415 - these modules need POSIX
     from kvstore.tools.transfer.target_directory import TargetDirectory  # noqa: PLC0415
 
-    with TargetDirectory(Path(path)) as target, without_creating_file(options) as source:
+    with TargetDirectory(Path(path)) as target:
         export = partial(export_keys, target, prefix=prefix, concurrency=concurrency, snapshot=snapshot)
-        report = run_transfer("export", source, export)
+        report = run_transfer("export", options, export)
     return show_transfer_report("export", report, options)
 
 
@@ -115,8 +121,7 @@ def _export_file(target: str, options: CliOptions, prefix: str, snapshot: bool) 
         except OSError as error:
             raise cannot_write(error) from error
 
-    with without_creating_file(options) as source:
-        count = run_transfer("export", source, export, lambda: state)
+    count = run_transfer("export", options, export, lambda: state)
     if not is_stream:
         show_fields({"written": count}, options.output)
     return ExitCode.DONE

@@ -46,7 +46,6 @@ LISTED_KEYS_MAX = 5
 RESUME_ADVICE = "Run the same command again to resume."
 _WARNING_BY_FIELD = {
     "expired": "import: these keys have expired and were not stored",
-    "others": "export: these existing files are not part of this export and were kept (an import would store them too)",
 }
 
 

@@ -100,7 +100,7 @@ class MemorySink:
         if self._size > LISTING_BYTES_MAX:
             raise TooLarge(
                 f"Range too large: the snapshot listing needs more than {LISTING_BYTES_MAX >> 20} MiB of memory. "
-                "Use a narrower prefix or a limit, list without values, or run `kvstore export --snapshot`, which "
+                "Use a narrower prefix or a limit, list without values, or run `kvstore export`, which "
                 "keeps the listing on disk.",
                 limit=LISTING_BYTES_MAX,
             )

@@ -15,18 +15,18 @@ _RENEWAL = CallOptions("strong", is_renewal=True)
 
 async def get_for_renewal(client: AsyncClient, key: str) -> Value | None:
     """Read a key with a TTL in order to renew it, even if the token's rate is used up."""
-    return await (await _store_of(client)).read(normalize_operation(Get(key)), _RENEWAL)
+    return await (await store_of(client)).read(normalize_operation(Get(key)), _RENEWAL)
 
 
 async def put_as_renewal(client: AsyncClient, key: str, value: str, ttl_s: float) -> None:
     """Write the value that a key with a TTL already has, even if the token's rate is used up."""
-    await (await _store_of(client)).write(normalize_operation(Put(key, value, ttl=ttl_s)), _RENEWAL)
+    await (await store_of(client)).write(normalize_operation(Put(key, value, ttl=ttl_s)), _RENEWAL)
 
 
 async def touch_as_renewal(client: AsyncClient, key: str, ttl_s: float) -> bool:
     """Restart the TTL of a key, even if the token's rate is used up. Return False if the key does not exist."""
     try:
-        await (await _store_of(client)).edit(normalize_operation(Touch(key, ttl_s)), _RENEWAL)
+        await (await store_of(client)).edit(normalize_operation(Touch(key, ttl_s)), _RENEWAL)
     except NotFound:
         return False
     return True
@@ -43,13 +43,14 @@ async def change_holders(
         return await client.txn(writes, conditions)
     except QuotaExceeded:
         comparisons, steps = [*map(normalize_comparison, conditions)], [normalize_operation(each) for each in writes]
-        return await (await _store_of(client)).txn(comparisons, steps, CallOptions("strong", is_registration=True))
+        return await (await store_of(client)).txn(comparisons, steps, CallOptions("strong", is_registration=True))
 
 
 async def exists_without_waiting(client: AsyncClient, key: str) -> bool:
     """Return whether a key exists. Raise Overloaded at once if the token's rate is used up."""
-    return await (await _store_of(client)).exists(key, CallOptions("strong", waits_for_rate_limit=False))
+    return await (await store_of(client)).exists(key, CallOptions("strong", waits_for_rate_limit=False))
 
 
-async def _store_of(client: AsyncClient) -> Store:
+async def store_of(client: AsyncClient) -> Store:
+    """Return the open store of a client, for the tools that need more than its public methods."""
     return await client._open_store()  # noqa: SLF001 - these calls must not become public methods of the client

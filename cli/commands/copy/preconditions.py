@@ -6,15 +6,19 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 from functools import partial
 
-from kvstore.api.paths import WHOAMI
+from kvstore.api.bodies.snapshot_pages import UNRESTORED_KEYS
+from kvstore.backends.cluster.store import HttpStore
 from kvstore.cli.common.errors import CommandFailed, ExitCode, exit_code_of
 from kvstore.cli.common.locations import CopyLocation, addresses_where
 from kvstore.client.stores import member_addresses
 from kvstore.errors import KvstoreError, NotAllowed, Unsupported
-from kvstore.server.auth.permissions import NameRange, Permission, PermissionGrant, PermissionSet
+from kvstore.server.auth.permissions import NameRange, Permission
+from kvstore.tools.backup.file import Backup
+from kvstore.tools.backup.prefix_filter import covers_prefix, own_policies, policies_under
 from kvstore.tools.copy.endpoint import StoreEndpoint
 from kvstore.tools.copy.source_guard import SourceGuard
 from kvstore.tools.errors import is_token_rejected
+from kvstore.tools.hidden_keys import missing_read_access, permissions_of
 
 
 @asynccontextmanager
@@ -27,13 +31,9 @@ async def guarding_source(guard: SourceGuard, source: CopyLocation, store: Store
             "Nothing was copied. List only the nodes of one store",
             ExitCode.CONDITION_FAILED,
         )
-    if source.kind == "cluster" and source.credentials.token_file:
-        guard.check_access = _ReadAccess(source, store.prefix).check
-    await store.retry(guard.check_access)
     await guard.start()
     try:
         yield
-        await store.retry(guard.check_access)
     except KvstoreError:
         if source.is_local:  # Replacing an open file makes reads fail, and the guard's error explains why.
             with suppress(KvstoreError):
@@ -41,35 +41,59 @@ async def guarding_source(guard: SourceGuard, source: CopyLocation, store: Store
         raise
 
 
-class _ReadAccess:
-    """Stops a copy whose token file gets a token that may read fewer keys.
+class ReadAccess:
+    """Stops a copy whose access token may not read all keys under the prefix.
 
-    A cluster hides the other keys without an error, so the copy would miss their changes, or delete them.
+    A cluster hides the other keys without an error, so the copy would miss them, or delete them from the target.
     """
 
-    def __init__(self, source: CopyLocation, prefix: str) -> None:
-        self._source = source
-        self._prefix = prefix.encode()
+    def __init__(self, location: CopyLocation, endpoint: StoreEndpoint) -> None:
+        self._location = location
+        self._endpoint = endpoint
+        self._is_checked = False
         self._secret: str | None = None
-        self._readable: list[NameRange] = []
 
     async def check(self) -> None:
-        if (secret := self._source.credentials.current_secret()) == self._secret:
+        """Raise CommandFailed if keys are hidden. The store is asked again only if the token file has changed."""
+        if self._location.kind != "cluster":
             return
-        readable = (await _permissions(self._source)).permitted_ranges(Permission.READ, self._prefix)
-        if not all(any(now.contains(before) for now in readable) for before in self._readable):
+        secret = self._location.credentials.current_secret()
+        if self._is_checked and secret == self._secret:
+            return
+        if problem := await missing_read_access(self._endpoint.store, self._endpoint.prefix):
+            token = "new access token" if self._is_checked else "access token"
+            state = "TO still has the hidden keys that were copied" if self._is_checked else "Nothing was copied"
             raise CommandFailed(
-                "Permission denied: the new access token for FROM may not read all the keys that were being copied. "
-                "TO still has them. Give the copy a token that may read them, and start it again.",
-                ExitCode.NOT_ALLOWED,
+                f"Permission denied: the {token} for {self._location.role} {problem}. {state}.", ExitCode.NOT_ALLOWED
             )
-        self._secret, self._readable = secret, readable
+        self._is_checked, self._secret = True, secret
 
 
-async def _permissions(location: CopyLocation) -> PermissionSet:
-    async with location.nodes() as nodes:
-        token = await nodes.get_json(WHOAMI)
-    return PermissionSet(map(PermissionGrant.parse, token["allow"]))
+def require_all_keys_in_backup(backup: Backup, prefix: str) -> None:
+    """Raise CommandFailed if --delete would remove keys only because the backup has left them out."""
+    omitted = backup.trailer.omitted
+    if UNRESTORED_KEYS in omitted or not covers_prefix(omitted, prefix):
+        raise CommandFailed(
+            "Partial backup: --delete would remove the keys that the backup lacks from TO. Nothing was copied. "
+            "Leave out --delete, or pass a --prefix for which the backup is complete.",
+            ExitCode.USAGE,
+        )
+
+
+async def require_known_policy(source: StoreEndpoint, target: StoreEndpoint) -> None:
+    """Raise CommandFailed if --delete would remove a policy that the source may inherit from a hidden one."""
+    if not isinstance(source.store, HttpStore):
+        return
+    if (await source.retry(partial(permissions_of, source.store))).allows(Permission.ADMIN, b""):
+        return
+    prefix = source.prefix.encode()
+    if prefix in own_policies(prefix, await target.policies()).keys() - policies_under(prefix, await source.policies()):
+        raise CommandFailed(
+            f"Permission denied: --delete would remove the policy of {source.prefix!r} from TO, but the access token "
+            "for FROM cannot see whether a shorter prefix sets it. Nothing was copied. Use a token with the `admin` "
+            "permission for all keys, or remove that policy from TO yourself.",
+            ExitCode.NOT_ALLOWED,
+        )
 
 
 async def require_policy_access(location: CopyLocation, store: StoreEndpoint, warn: Callable[[str], None]) -> None:
@@ -88,8 +112,8 @@ async def require_policy_access(location: CopyLocation, store: StoreEndpoint, wa
             "To copy only the keys, leave out --policies.",
             exit_code_of(error),
         ) from None
-    if location.kind == "cluster":
-        permissions = await store.retry(partial(_permissions, location))
+    if isinstance(store.store, HttpStore):
+        permissions = await store.retry(partial(permissions_of, store.store))
         prefix = store.prefix.encode()
         if permissions.permitted_ranges(Permission.ADMIN, prefix) != [NameRange(prefix)]:
             scope = f"all keys that start with {store.prefix!r}" if prefix else "all keys"

@@ -9,7 +9,7 @@ from kvstore.tools.copy.report import CopyReport, Differences
 
 
 def show_copy_report(report: CopyReport, output: str | None, *, only_checks: bool) -> None:
-    """Print the differences and totals of a copy. Raises CommandFailed if anything differs or was rejected."""
+    """Print the differences and totals of a copy. Raises CommandFailed if anything differs or is missing."""
     different = report.different
     kept = report.kept
     rejected = report.refused
@@ -32,6 +32,14 @@ def show_copy_report(report: CopyReport, output: str | None, *, only_checks: boo
         fields |= {"policies": report.policies, "different_policies": len(policy_problems)}
         fields |= {"policy_problems": policy_problems} if wants_json(output) else {}
     show_fields(fields, output)
+    if report.invalid_keys:
+        raise CommandFailed(
+            f"Keys left out: FROM has {report.invalid_keys}, which kvstore cannot read. Rename or delete them, or "
+            "choose a --prefix without them.",
+            ExitCode.VIOLATION,
+        )
+    if report.lost_data:
+        raise CommandFailed(f"Incomplete backup: it lacks {' and '.join(report.lost_data)}", ExitCode.VIOLATION)
     if rejected:
         are_all_denied = all(isinstance(error, NotAllowed) for error in rejected.values())
         raise CommandFailed(

@@ -17,7 +17,14 @@ from kvstore.api.settings.addresses import HostPort
 from kvstore.backends.file.store import FileStore
 from kvstore.cli.commands.copy import advice
 from kvstore.cli.commands.copy.outages import OutageNotices
-from kvstore.cli.commands.copy.preconditions import guarding_source, rejects_token, require_policy_access
+from kvstore.cli.commands.copy.preconditions import (
+    ReadAccess,
+    guarding_source,
+    rejects_token,
+    require_all_keys_in_backup,
+    require_known_policy,
+    require_policy_access,
+)
 from kvstore.cli.common import signals
 from kvstore.cli.common.backups.files import check_backups, summarize_backup
 from kvstore.cli.common.backups.snapshot import save_snapshot
@@ -27,7 +34,15 @@ from kvstore.cli.common.locations import SAME_STORE_MESSAGE, CopyLocation
 from kvstore.cli.common.terminal.progress import ProgressDisplay
 from kvstore.errors import KvstoreError, NotAllowed
 from kvstore.tools.backup.chain import load_chain
-from kvstore.tools.copy.backup_source import BackupSource, CopySource, merge, restore_into_file, save, save_file
+from kvstore.tools.copy.backup_source import (
+    BackupSource,
+    CopySource,
+    lost_data,
+    merge,
+    restore_into_file,
+    save,
+    save_file,
+)
 from kvstore.tools.copy.checkpoint import CopyCheckpoint
 from kvstore.tools.copy.copier import Copier, check
 from kvstore.tools.copy.copy_back import allow_reverse_copy
@@ -39,6 +54,7 @@ from kvstore.tools.copy.source_guard import SourceChanged, SourceGuard
 from kvstore.tools.copy.source_records import SourceRecords
 from kvstore.tools.copy.target_guard import TargetGuard
 from kvstore.tools.errors import describe_error, is_token_rejected, without_outcome
+from kvstore.tools.hidden_keys import InvalidKeys
 
 COMPLETE_STATUS = "the copy is complete"
 UNFINISHED_COPY_STATUS = "the copy is not complete; run the same command again to resume"
@@ -98,6 +114,8 @@ class CopyJob:
         """
         with ProgressDisplay() as self._progress:
             self._report = CopyReport(self._progress.show, self._progress.print_line, follows=self.follows)
+            self._read_access: dict[str, ReadAccess] = {}
+            """The checks of the stores whose keys must all be readable, by role."""
             self._outage_checks: list[Callable[[], Awaitable[None]]] = []
             try:
                 signals.run(self._run())
@@ -132,6 +150,7 @@ class CopyJob:
                 await check(source, target, self._report)
                 if self.with_policies:
                     await compare_policies(source, target, self._report)
+                await self._find_hidden_keys(source, target)
             elif self.target.kind == "backup":
                 await self._copy_to_backup(source, Path(self.target.address))
             else:
@@ -151,6 +170,9 @@ class CopyJob:
         chain = load_chain([Path(location.address)], location.encryption_key)
         check_backups(chain, self._progress)
         summarize_backup(chain[-1])  # This warns about data that the backup omits.
+        self._report.lost_data = lost_data(chain[-1])
+        if self.deletes and self.target.kind != "backup":
+            require_all_keys_in_backup(chain[-1], self.prefix)
         return BackupSource(chain, self.prefix)
 
     async def _open_store(self, location: CopyLocation, stack: AsyncExitStack) -> StoreEndpoint:
@@ -161,6 +183,8 @@ class CopyJob:
         endpoint = StoreEndpoint(store, self.prefix, self.timeout_s, notices.on_retry)
         self._outage_checks.append(partial(notices.check, endpoint))
         stack.push_async_callback(endpoint.store.close)
+        if location is self.source:
+            self._report.invalid_keys = InvalidKeys(store, self.prefix)
         try:
             with no_response_as_unreachable():
                 await endpoint.store.open()
@@ -171,7 +195,22 @@ class CopyJob:
             ) from None
         if self.with_policies and (self.only_checks or self.target.kind != "backup" or location.kind == "engine"):
             await require_policy_access(location, endpoint, self._progress.print_line)
+        if location is self.source or self.only_checks or self.deletes:
+            self._read_access[location.role] = ReadAccess(location, endpoint)
+        await self._check_visibility(location, endpoint)
         return endpoint
+
+    async def _check_visibility(self, location: CopyLocation, endpoint: StoreEndpoint) -> None:
+        if access := self._read_access.get(location.role):
+            await endpoint.retry(access.check)
+        if location is self.source and self._report.invalid_keys is not None:
+            await endpoint.retry(self._report.invalid_keys.find_unlisted)
+
+    async def _find_hidden_keys(self, source: CopySource, target: CopySource) -> None:
+        """Repeat the checks from the start of the copy, because a token file or the keys may have changed since."""
+        for location, endpoint in ((self.source, source), (self.target, target)):
+            if isinstance(endpoint, StoreEndpoint):
+                await self._check_visibility(location, endpoint)
 
     async def _copy_to_backup(self, source: CopySource, path: Path) -> None:
         """Write a backup file by merging a chain of backups, taking a snapshot, or reading an engine's keys."""
@@ -201,6 +240,7 @@ class CopyJob:
             await check(source, BackupSource([backup], self.prefix), report)
         signals.state.change_status = COMPLETE_STATUS
         summarize_backup(backup)  # This warns about data that the backup omits.
+        report.lost_data = lost_data(backup)
         report.keys = report.written = report.checked = backup.trailer.keys
 
     async def _copy_to_store(self, source: CopySource, target: StoreEndpoint) -> None:
@@ -208,6 +248,8 @@ class CopyJob:
 
         If the copy is complete, delete the checkpoint file that is kept for resuming it.
         """
+        if self.with_policies and self.deletes and isinstance(source, StoreEndpoint):
+            await require_known_policy(source, target)
         target_guard = TargetGuard(target, self._names, ignores_promotion=self.into_promoted)
         await target_guard.start()
         if isinstance(source, StoreEndpoint) and self.source.kind == self.target.kind != "file":
@@ -225,6 +267,7 @@ class CopyJob:
             else:
                 await target_guard.run(copier.run, self._start_over)
                 self._report.written += restored
+                await self._find_hidden_keys(source, target)
             if self._report.is_complete:
                 checkpoint.delete()
                 signals.state.change_status = COMPLETE_STATUS
@@ -254,6 +297,7 @@ class CopyJob:
         reads_file_once = self.source.kind == "file" and not self.follows
         records = SourceRecords(copier.target, self.target.identifiers, report.print_line)
         guard = SourceGuard(source, self.source.identifiers, records, report, reads_file_once=reads_file_once)
+        guard.check_access = self._read_access[self.source.role].check
 
         async def on_caught_up() -> None:
             if report.is_complete:
@@ -277,6 +321,7 @@ class CopyJob:
                     await self._follow(follower, checking_during(lambda: follower.run(start_over), checks))
             else:
                 await target_guard.run(copier.run, start_over)
+            await self._find_hidden_keys(source, copier.target)
         await on_caught_up()
         if report.is_complete:
             await guard.finish()

@@ -19,7 +19,7 @@ from msgspec.structs import replace
 from kvstore import values
 from kvstore.api.headers.rate_limits import is_rate_limited
 from kvstore.api.limits import LIST_LIMIT_MAX
-from kvstore.api.paths import BATCH, EXEMPT_POLICIES, HELD_LOCKS, LISTING, is_generated_key
+from kvstore.api.paths import BATCH, EXEMPT_POLICIES, HELD_LOCKS, LISTING, WHOAMI, is_generated_key
 from kvstore.api.rules import validation
 from kvstore.api.settings.addresses import is_behind_proxy, parse_endpoints
 from kvstore.api.settings.durations import duration_text
@@ -134,6 +134,11 @@ class HttpStore:
     def identity(self) -> StoreIdentity:
         credentials = self._credentials
         return StoreIdentity(tuple(sorted(set(self._endpoints))), credentials.token_file or credentials.token)
+
+    async def permissions(self) -> list[str]:
+        """Return the permissions of the access token, such as `read:app/`."""
+        token = await self._nodes.get_json(WHOAMI, timeout_s=self.timeout_s)
+        return list(token["allow"])
 
     async def open(self) -> None:
         """Prepare the store for use on the running event loop. Nothing is sent before the first call."""

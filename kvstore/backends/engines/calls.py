@@ -64,6 +64,8 @@ class EngineCall:
     clock: RunningClock | None = None
     """Measures the timeouts of a stream, which do not include the pauses of this process."""
     tenant_cache: TenantCache = field(default_factory=TenantCache)
+    on_invalid_key: Callable[[bytes, bool], None] | None = None
+    """Is called with each invalid key that a listing or a watch skips, and with whether the key still exists."""
 
     def __post_init__(self) -> None:
         self.is_outcome_unknown = False

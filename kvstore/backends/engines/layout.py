@@ -105,6 +105,10 @@ def key_range(prefix: bytes) -> tuple[bytes, bytes]:
     return prefix or b"\x01", end_of_prefix(prefix) or b"\xff"
 
 
+UNLISTED_RANGES = (b"\0", b"\x01"), (b"\xff", b"\xff" * 4096)
+"""The ranges before and after that of the empty prefix. All their keys are invalid."""
+
+
 def unreserved_ranges(first: bytes, end: bytes) -> list[tuple[bytes, bytes]]:
     """Return the parts of a key range that lie before and after the reserved prefix, unless they are empty."""
     reserved, after_reserved = key_range(RESERVED)

@@ -226,7 +226,10 @@ class PageScanner:
         """
         cursor = self._cursor
         visible = [cell for cell in found.cells if layout.is_visible(cell.key)]
-        if skipped := len(found.cells) - len(visible):
+        if (skipped := len(found.cells) - len(visible)) and self._call.on_invalid_key:
+            for key in (cell.key for cell in found.cells if not layout.is_visible(cell.key)):
+                self._call.on_invalid_key(key, True)
+        elif skipped:
             message = "Skipped %d keys in %s that are not valid UTF-8, are too long, or contain a NUL byte"
             log.warning(message, skipped, self._call.name)
         now_ms = self._moment.now_ms if self._moment else self._call.now_ms()

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import secrets
-from collections.abc import AsyncGenerator, Sequence
-from contextlib import AsyncExitStack
+from collections.abc import AsyncGenerator, Callable, Sequence
+from contextlib import AsyncExitStack, suppress
 from copy import copy
 from functools import partial
 from itertools import zip_longest
@@ -88,6 +88,8 @@ class EngineStore(LocalStore):
         self._promotion: PromotionCondition | None = None
         self._floor = locks.TokenFloor()
         self._sweeper = EngineSweeper(self._call, self.cleanups)
+        self.on_invalid_key: Callable[[bytes, bool], None] | None = None
+        """See EngineCall.on_invalid_key. Without it, a listing logs a warning."""
 
     def __reduce__(self) -> tuple[Any, ...]:
         """Pickle only the constructor arguments, so that another process opens its own connections."""
@@ -141,6 +143,16 @@ class EngineStore(LocalStore):
         scanner = await self._scanner(ListCursor(prefix, after), options)
         keys, next_after = await scanner.keys()
         return len(keys), next_after
+
+    async def unlisted_keys(self) -> list[bytes]:
+        """Return the first keys outside the range that listings and watches read, if the user may see them."""
+        call = self._call(None, is_read=True)
+        keys: list[bytes] = []
+        for first, end in layout.UNLISTED_RANGES:
+            with suppress(errors.NotAllowed):
+                found = await call.retry(partial(call.engine.scan, first, end, LIST_LIMIT_MAX, with_values=False))
+                keys += [cell.key for cell in found.cells]
+        return keys
 
     async def usage_page(self, query: UsageQuery, *, timeout_s: float | None) -> UsagePage:
         return await read_usage_page(self._call(timeout_s, is_read=True), query)
@@ -385,6 +397,7 @@ class EngineStore(LocalStore):
             self._promotion,
             self._sweeper.note_commit,
             tenant_cache=self._tenant_cache,
+            on_invalid_key=self.on_invalid_key,
         )
 
     def _consistency_level(self, options: CallOptions) -> Level:

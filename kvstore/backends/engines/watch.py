@@ -140,6 +140,10 @@ class _Cursor:
     async def advance(self, batch: list[Change]) -> list[Event]:
         """Convert changes to events and move the cursor past them. The cursor does not move if the method raises."""
         call = self._call
+        if call.on_invalid_key:
+            for change in batch:
+                if not (layout.is_visible(change.key) or change.key.startswith(layout.RESERVED)):
+                    call.on_invalid_key(change.key, change.value is not None)
         visible = await with_previous_values(call, [change for change in batch if layout.is_visible(change.key)])
         deleted = [(change.revision, change.before) for change in visible if change.value is None]
         leased = {revision: before.lease for revision, before in deleted if before and before.lease}

@@ -10,6 +10,18 @@ from kvstore.cluster.model.history import POLICY_AND_HISTORY_KEYS
 from kvstore.cluster.model.policies import NO_POLICY, POLICIES_KEY, Policy, PolicyTable
 from kvstore.cluster.model.snapshot_entries import SnapshotEntry
 
+_OTHER_KEYS = "all but the keys that begin with "
+
+
+def _other_keys_note(prefix: str) -> str:
+    return f"{_OTHER_KEYS}{prefix!r}"
+
+
+def covers_prefix(omitted: Sequence[str], prefix: str) -> bool:
+    """Return False if these notes of a backup's trailer say that a filter has left out keys with the prefix."""
+    harmless = {_other_keys_note(prefix[:length]) for length in range(len(prefix) + 1)}
+    return all(note in harmless for note in omitted if note.startswith(_OTHER_KEYS))
+
 
 def own_policies(prefix: bytes, table: PolicyTable) -> dict[bytes, Policy]:
     """Return the policies within a prefix, except the empty ones that release 0.3 leaves when it drops a quota."""
@@ -54,6 +66,6 @@ class PrefixFilter:
     @property
     def omitted(self) -> tuple[str, ...]:
         """The notes for a backup's trailer that say what apply() has left out."""
-        keys = (f"all but the keys that begin with {self._prefix!r}",) if self._prefix else ()
+        keys = (_other_keys_note(self._prefix),) if self._prefix else ()
         history = ("history, which only a backup without a prefix has",) if self._has_dropped_history else ()
         return keys + history

@@ -11,6 +11,7 @@ from math import inf
 from pathlib import Path
 from time import monotonic
 
+from kvstore.api.bodies.snapshot_pages import UNRESTORED_KEYS
 from kvstore.api.limits import LIST_LIMIT_MAX
 from kvstore.api.rules import validation
 from kvstore.backends.file.store import FileStore
@@ -28,6 +29,13 @@ from kvstore.tools.backup.file import FRAME_BYTES, Backup, BackupHeader, BackupW
 from kvstore.tools.copy.endpoint import StoreEndpoint
 from kvstore.tools.copy.pairs import KeyState, Pages
 from kvstore.tools.copy.report import CopyReport
+
+_CORRUPT_RECORDS = "records of policies or history, which are corrupt in the file"
+
+
+def lost_data(backup: Backup) -> list[str]:
+    """Return the notes of a backup's trailer that say that keys, policies or history were missing in its source."""
+    return [note for note in backup.trailer.omitted if note.endswith((UNRESTORED_KEYS, _CORRUPT_RECORDS))]
 
 
 class BackupSource:
@@ -109,7 +117,7 @@ async def save_file(
                 report.advance("copying", writer.trailer.keys)
                 await asyncio.sleep(0)  # The event loop must handle Ctrl-C.
             if count := snapshot.corrupt_records:
-                writer.trailer.omitted = (f"{count:,} records of policies or history, which are corrupt in the file",)
+                writer.trailer.omitted = (f"{count:,} {_CORRUPT_RECORDS}",)
             return writer.finish()
 
 

@@ -146,6 +146,8 @@ class Follower:
             report.print_line(f"{kept:,} keys exist only in the target and were kept; --delete removes them")
         if kept := len(report.kept_policies):
             report.print_line(f"{kept:,} policies exist only in the target and were kept; --delete removes them")
+        if report.invalid_keys:
+            report.print_line(f"this copy will fail unless you rename or delete the {report.invalid_keys} in FROM")
         if report.has_refusals:
             count = f"{'more than ' if report.unlisted_refusal else ''}{len(report.refused):,}"
             report.print_line(f"caught up except for {count} refused keys; retrying them and following new changes")

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from kvstore.api.failures.space_advice import describe_quota
 from kvstore.errors import KvstoreError, QuotaExceeded, TooLarge
 from kvstore.tools.copy.pairs import KeyPair
+from kvstore.tools.hidden_keys import InvalidKeys
 
 EXAMPLES_MAX = 100
 REFUSED_MAX = 10_000
@@ -59,6 +60,10 @@ class CopyReport:
     """The keys that the target still refuses, with the most recently tried one last."""
     unlisted_refusal: KvstoreError | None = None
     """The error for a key that did not fit into `refused`. Only a comparison of all keys finds such keys again."""
+    invalid_keys: InvalidKeys | None = None
+    """The keys of the source that cannot be copied, or None if the source is a backup."""
+    lost_data: list[str] = field(default_factory=list)
+    """What a backup that the copy has read or written lacks, although nobody chose to leave it out."""
     policies: int | None = None
     """The number of policies in the source, or None if the copy leaves them out."""
     different_policies: dict[str, str] = field(default_factory=dict)
@@ -68,8 +73,8 @@ class CopyReport:
 
     @property
     def is_complete(self) -> bool:
-        """Whether no key or policy is known to differ, and the target has refused no key."""
-        return not (self.different.count or self.has_refusals or self.different_policies)
+        """Whether no key or policy is known to differ, and no key was refused or left out."""
+        return not (self.different.count or self.has_refusals or self.different_policies or self.invalid_keys)
 
     @property
     def has_refusals(self) -> bool:

@@ -9,6 +9,7 @@ from threading import Event
 from kvstore.client.async_client import AsyncClient
 from kvstore.cluster.runtime.workers import for_each_concurrently
 from kvstore.tools.errors import ToolFailed
+from kvstore.tools.hidden_keys import NAMED_KEYS_MAX
 from kvstore.tools.progress import Progress
 from kvstore.tools.transfer.export_source import Item, open_source
 from kvstore.tools.transfer.report import SkippedFile, TransferReport
@@ -25,9 +26,10 @@ async def export_keys(
     """Write each key that starts with `prefix` to a file whose path omits the prefix, and return the report.
 
     A problem with a single key goes into the report. A problem that affects all keys raises KvstoreError or
-    ToolFailed. Keys that are created after the first listing are not exported.
+    ToolFailed, as does a file that belongs to no key. Without `snapshot`, keys that are created after the first listing
+    are not exported.
     """
-    report = TransferReport({"written": 0, "unchanged": 0, "gone": 0}, "others")
+    report = TransferReport({"written": 0, "unchanged": 0, "gone": 0})
     must_stop = Event()
     total = 0
 
@@ -66,13 +68,17 @@ async def export_keys(
             report.counts["gone"] += 1
             progress.advance()
 
-    async with open_source(client, prefix, snapshot) as pages:
+    unrelated = target.unrelated_files()
+    async with open_source(client, progress, prefix, snapshot) as pages:
         with closing(ListedKeys()) as listed:
             # Whether a key can have its own path depends on later keys, so a first listing finds all the directories.
             async for page in pages(False):
                 target.reserve_directories(key for key, _ in page)
                 listed.append([key for key, _ in page])
                 total += len(page)
+                for key, _ in page:
+                    unrelated.pop(key, None)
+            _reject_unrelated_files(target, unrelated, "Nothing was written")
             listed.rewind()
             progress.start(total)
             async for page in pages(True):
@@ -81,5 +87,17 @@ async def export_keys(
                 blocks = (items[start : start + BLOCK_KEYS] for start in range(0, len(items), BLOCK_KEYS))
                 await for_each_concurrently(blocks, export_block, concurrency)
             count_gone(report.counts["gone"] + total - progress.done)  # The other keys were not listed again.
-    report.warning_keys = target.unrelated_keys()
+    if not report.failed:  # The old file of a failed key is unmatched too.
+        _reject_unrelated_files(target, target.unrelated_files(), "The other files are up to date")
     return report
+
+
+def _reject_unrelated_files(target: TargetDirectory, path_by_key: dict[str, str], state: str) -> None:
+    """Raise ToolFailed if there are such files. They are not deleted, because nothing records who wrote a file."""
+    if paths := sorted(path_by_key.values()):
+        names = ", ".join(map(repr, paths[:NAMED_KEYS_MAX]))
+        more = f" and {len(paths) - NAMED_KEYS_MAX:,} more" if len(paths) > NAMED_KEYS_MAX else ""
+        raise ToolFailed(
+            f"Directory has other files: an import of {target.path} would store {names}{more}, which belong to no "
+            f"exported key. {state}. Remove those files, or export to a new directory."
+        )

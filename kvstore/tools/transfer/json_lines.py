@@ -38,7 +38,7 @@ async def write_json_lines(
     """Write the keys that start with `prefix`, and return their number. Raises KvstoreError, ToolFailed or OSError."""
     count = 0
     with gzip.GzipFile("", "wb", GZIP_LEVEL, file) if compress else nullcontext(file) as out:
-        async with open_source(client, prefix, snapshot) as pages:
+        async with open_source(client, progress, prefix, snapshot) as pages:
             async for page in pages(True):
                 out.writelines(starmap(_line_for, page))
                 out.flush()

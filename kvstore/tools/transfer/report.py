@@ -21,12 +21,8 @@ class TransferReport:
     the same value, content type and expiry time. "gone" is the number of keys that an export listed at its start, but
     that were deleted or expired before it read their values.
     """
-    warning_field: Literal["expired", "others"]
+    warning_field: Literal["expired"] = "expired"
     """The output field under which `warning_keys` are reported."""
     warning_keys: list[str] = field(default_factory=list)
-    """The keys that the final report warns about.
-
-    For an import, these keys had already expired. For an export, they stand for files in the directory that the export
-    did not produce.
-    """
+    """The keys that an import has left out, because they had already expired."""
     failed: list[SkippedFile] = field(default_factory=list)

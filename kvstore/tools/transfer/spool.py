@@ -31,7 +31,7 @@ class Spool(Generic[T]):
             self._file.flush()
         except OSError as error:
             raise ToolFailed(
-                f"Cannot write the list of keys to a temporary file: {error.strerror}. Set TMPDIR to another directory."
+                f"Cannot write the keys to a temporary file: {error.strerror}. Set TMPDIR to another directory."
             ) from error
         self._page_count += 1
 

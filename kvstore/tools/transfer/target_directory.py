@@ -159,19 +159,19 @@ class TargetDirectory:
         """Return whether an error from `store()` would occur for every other key too, as with a full disk."""
         return error.errno in DISK_ERRORS or not os.access(self.path, os.W_OK | os.X_OK)
 
-    def unrelated_keys(self) -> list[str]:
-        """Find the files in the export directory that this export did not produce.
+    def unrelated_files(self) -> dict[str, str]:
+        """Find the files that this export has not produced so far, except for those of a Git repository in `.git`.
 
-        Return the keys that they would become if the directory were imported.
+        Return their paths by the keys that they would become if the directory were imported.
         """
         now = datetime.now(UTC)
-        keys = []
-        for path in sorted(self._unrelated_files):
+        paths = {}
+        for path in self._unrelated_files:
             record = self._records.get(path, ManifestRecord(path))
             key = path if record.key is None else record.key
-            if (key != path or _is_safe_path(path)) and not record.is_expired(now):
-                keys.append(key)
-        return keys
+            if (key != path or _is_safe_path(path)) and not record.is_expired(now) and path.split("/")[0] != ".git":
+                paths[key] = path
+        return paths
 
     def _can_use_key_as_path(self, key: str) -> bool:
         return _is_safe_path(key) and (key not in self._reserved_directories or key in self._files)

@@ -216,6 +216,6 @@ def test_follower_stops_if_its_new_token_may_read_fewer_keys(tmp_path: Path) -> 
         cli = Cli(node.endpoints, {"XDG_STATE_HOME": str(tmp_path)})
         with following(cli, node.endpoints[0], standby, "--delete", f"--from-token-file={tmp_path / 'from'}") as copy:
             (tmp_path / "narrow").replace(tmp_path / "from")
-            wait_for_stderr(copy, b"may not read all the keys")
+            wait_for_stderr(copy, b"the new access token for FROM may not read all keys")
             assert copy.wait() == 7
         assert contents(standby).keys() == {"b/1"}

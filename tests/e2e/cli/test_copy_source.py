@@ -237,7 +237,7 @@ def test_token_that_reads_one_prefix_is_enough_to_notice_an_older_state(cli: Cli
         main = source_of(cluster)
         root = Cli(cluster.endpoints, {"KVSTORE_TOKEN": ROOT_TOKEN})
         assert root("token", "create", "copy", "--allow", "read:app/", "--out", f"{tmp_path}/token").code == 0
-        command = ("copy", main.address, standby, "--delete", "--from-token-file", f"{tmp_path}/token")
+        command = ("copy", main.address, standby, "--prefix=app/", "--delete", f"--from-token-file={tmp_path}/token")
         assert cli(*command).code == 0
         main.save()
         assert root("put", "app/lost", "1").code == 0

@@ -177,9 +177,12 @@ def test_expired_keys_unrelated_files_and_a_corrupt_manifest_are_reported(
     cli("put", f"{prefix}brief", "1", "--ttl", "1h")
     cli("put", f"{prefix}lasting", "2")
     (tmp_path / "mine").write_bytes(b"3")
-    exported = cli("export", str(tmp_path), "--prefix", prefix)
-    assert (exported.code, exported.json()["written"], exported.json()["others"]) == (0, 2, 1)
-    assert "were kept (an import would store them too): mine" in exported.err
+    refused = cli("export", str(tmp_path), "--prefix", prefix)
+    assert (refused.code, contents(tmp_path)) == (1, {"mine": b"3"})
+    assert "would store 'mine'" in refused.err
+    (tmp_path / "mine").unlink()
+    assert cli("export", str(tmp_path), "--prefix", prefix).json()["written"] == 2
+    (tmp_path / "mine").write_bytes(b"3")
     manifest = tmp_path / MANIFEST_PATH
     manifest.write_text(re.sub('"expires_at":"20', '"expires_at":"19', manifest.read_text()))
     imported = cli("import", str(tmp_path), "--prefix", f"{prefix}new/")

@@ -23,8 +23,10 @@ class Copy:
     has_policies: bool
 
     def check_permissions(self) -> None:
-        require_allowed(self.source.may_any("read", self.prefix))
+        require_allowed(self.source.may_all("read", self.prefix))
         require_allowed(not self.has_policies or self.source.may_all("admin", self.prefix))
+        if self.has_policies and self.deletes and self.prefix in self.target.state.policies:
+            require_allowed(self.source.may_all("admin", "") or self.prefix in self._source_policies())
 
     def different_keys(self) -> list[str]:
         """Return the keys that the source has, and that are missing or different in the target."""

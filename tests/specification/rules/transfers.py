@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 from tests.specification.comparison import require
 from tests.specification.machine import step
 from tests.specification.model.keys import Operation
-from tests.specification.model.state import BYTES, Change, Refused
+from tests.specification.model.state import BYTES, Change, Refused, require_allowed
 from tests.specification.rules.writes import WriteRules
 from tests.specification.world import KEYS
 
@@ -42,9 +42,13 @@ class TransferRules(WriteRules):
         self._export("", "")
         self.import_keys()
 
+    def _exported(self, prefix: str) -> dict[str, Change]:
+        require_allowed(self.model.may_all("read", prefix))
+        return self.model.readable(prefix)
+
     def _export(self, prefix: str, suffix: str) -> None:
         self.settle(quiet_s=COMMAND_S)
-        path, values = self.environment.new_path(suffix), self.predict(lambda: self.model.readable(prefix))
+        path, values = self.environment.new_path(suffix), self.predict(lambda: self._exported(prefix))
         command = (
             "export",
             path,

@@ -164,7 +164,7 @@ def test_files_of_unrelated_keys_are_kept_and_reported(directory: Path) -> None:
     )
     with TargetDirectory(directory) as target:
         target.store("a", binary_value(b"1"))
-        assert target.unrelated_keys() == ["..", "b"]
+        assert target.unrelated_files().keys() == {"..", "b"}
     assert read_export(directory) == {
         **{"a": binary_value(b"1"), "b": binary_value(b"2"), "..": StoredValue(b"3", "text/css", None)},
         "over": expired,
