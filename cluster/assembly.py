@@ -253,7 +253,7 @@ class NodeComponents(ABC):
         """
         services = self.services
         self.preimages = SnapshotPreimages(services, self.data_directory)
-        self.marks = RangeMarks(services)
+        self.marks = RangeMarks(services, self.data_directory)
         self.snapshots = SnapshotService(services)
         self.restore_status = RestoreStatus(services)
         self.heartbeats = Heartbeats(

@@ -2,14 +2,17 @@
 
 From the mark on, the replica saves the preimage of each key in the range that changes or is purged. The seal, or the
 first read if that arrives earlier, checks that no key has changed since the mark. If one has, the replica drops the
-snapshot and has no vote in the listing. Nothing pauses, and nothing is written to disk.
+snapshot and has no vote in the listing. Nothing pauses. The preimages go to an anonymous temporary file, which ends
+with the snapshot.
 """
 
 from __future__ import annotations
 
+from bisect import bisect_left, insort
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from io import BytesIO
+from operator import attrgetter
+from tempfile import SpooledTemporaryFile
 
 from msgspec.structs import replace
 
@@ -37,10 +40,14 @@ MARKS_MAX = 512
 """The most snapshot listings that may be open on a replica. Each one slows down the writes to its range a little."""
 IDLE_S_MAX = 20.0
 """A replica drops the snapshot of a listing that has not been read for this long."""
-SAVED_BYTES_MAX = 64 << 20
-"""The memory limit for the preimages of one listing. All listings together may use twice as much."""
+INDEX_BYTES_MAX = 128 << 20
+"""The memory limit for the changed keys of all listings together, which is enough for about half a million."""
+SAVED_BYTES_MAX = 1 << 30
+"""The disk limit for the preimages of all listings together."""
 KEY_OVERHEAD_BYTES = 250
-"""How much a preimage counts towards the limit besides its key and value."""
+"""How much a changed key counts towards both limits besides its name and its value."""
+BUFFER_BYTES = 128 << 10
+"""A listing whose preimages fit into this much memory needs no file."""
 PURGED_KEYS_AT_ONCE = 32
 """How many rows are loaded at once before a purge deletes them. An expired value may be large."""
 DROPPED_NAMES_MAX = 4_096
@@ -49,8 +56,8 @@ _GONE = MarkRefused(MarkRefusal.GONE)
 
 
 class _Mark(ReplicaSnapshot):
-    def __init__(self, services: NodeServices, ranges: Sequence[KeyRange]) -> None:
-        super().__init__(services, BytesIO())
+    def __init__(self, services: NodeServices, ranges: Sequence[KeyRange], data_directory: str | None) -> None:
+        super().__init__(services, SpooledTemporaryFile(BUFFER_BYTES, dir=data_directory))  # noqa: SIM115
         self.ranges = ranges
         self.keys = KeySet(ranges)
         self.watermarks = dict(services.watermarks.gc_watermarks)
@@ -62,22 +69,34 @@ class _Mark(ReplicaSnapshot):
         """The time by which the listing judges TTLs, or None until the seal."""
         self.refusal = _GONE
         """The reply to all requests once the mark is no longer valid."""
-        self.size_bytes = 0
+        self.index_bytes = 0
+        self.saved_bytes = 0
+        self._changed: list[bytes] = []
+        """The keys of `extents` in order, so that the cost of a page does not grow with the changes to other pages."""
+
+    def save(self, key: bytes, before: Record | None) -> None:
+        if key not in self.extents and not self.is_closed:
+            insort(self._changed, key)
+        super().save(key, before)
+
+    def changed_in(self, keys: KeyRange) -> list[bytes]:
+        return self._changed[bisect_left(self._changed, keys.start) : bisect_left(self._changed, keys.end)]
 
     def may_have_changed(self, keys: KeyRange) -> bool:
-        """Ignore changes to keys that were already listed. The size limit keeps this search short."""
-        return any(key in keys for key in self.extents)
+        return bisect_left(self._changed, keys.start) < bisect_left(self._changed, keys.end)
 
     def close(self) -> None:
         super().close()
-        self.size_bytes = 0
+        self._changed.clear()
+        self.index_bytes = self.saved_bytes = 0
 
 
 class RangeMarks(OpenSnapshots[_Mark]):
     """Holds the marked key ranges of one replica, and handles the requests that mark, seal, read and drop them."""
 
-    def __init__(self, services: NodeServices) -> None:
+    def __init__(self, services: NodeServices, data_directory: str | None) -> None:
         super().__init__(services, IDLE_S_MAX)
+        self._data_directory = data_directory
         self._marked: KeySet | None = None
         """The union of all marked ranges, or None if it must be computed again."""
         self._dropped: dict[str, None] = {}
@@ -109,7 +128,7 @@ class RangeMarks(OpenSnapshots[_Mark]):
             return _GONE
         if len(self._snapshots) >= MARKS_MAX:
             return MarkRefused(MarkRefusal.TOO_MANY)
-        self._add(request.snapshot, mark := _Mark(services, request.ranges))
+        self._add(request.snapshot, mark := _Mark(services, request.ranges, self._data_directory))
         self._marked = None
         lacking = services.replica.states.displaced.lacking_in(mark.keys, request.wants_deferred)
         return SnapshotAck(lacking=first_lacking(lacking))
@@ -170,12 +189,16 @@ class RangeMarks(OpenSnapshots[_Mark]):
             for key, before in records.items():
                 if key not in mark.extents and key in mark.keys and not mark.is_closed:
                     unsaved.append((mark, key, before))
-                    mark.size_bytes += KEY_OVERHEAD_BYTES + len(key) + (len(before.value or b"") if before else 0)
-            if mark.size_bytes > SAVED_BYTES_MAX:
-                mark.refusal = MarkRefused(MarkRefusal.TOO_LARGE)
-                mark.close()
-        while sum(mark.size_bytes for mark in self._snapshots.values()) > 2 * SAVED_BYTES_MAX:
-            max(self._snapshots.values(), key=lambda mark: mark.size_bytes).close()
+                    mark.index_bytes += KEY_OVERHEAD_BYTES + len(key)
+                    mark.saved_bytes += KEY_OVERHEAD_BYTES + (len(before.value or b"") if before else 0)
+        marks = self._snapshots.values()
+        limits = (attrgetter("index_bytes"), INDEX_BYTES_MAX), (attrgetter("saved_bytes"), SAVED_BYTES_MAX)
+        for size_of, limit in limits:
+            while sum(map(size_of, marks)) > limit:
+                largest = max(marks, key=size_of)
+                if size_of(largest) > limit:
+                    largest.refusal = MarkRefused(MarkRefusal.TOO_LARGE)
+                largest.close()
         for mark, key, before in unsaved:
             mark.save(key, before and before.without_fences())  # A listing shows no fencing tokens or request logs.
 
@@ -184,7 +207,7 @@ class RangeMarks(OpenSnapshots[_Mark]):
     async def _serve(self, mark: _Mark, query: RangeQuery, respond: Respond, token: int) -> None:
         try:
             reply = await self._read(mark, query) if mark.keys.covers(query.keys) else _GONE
-        except StorageError as error:
+        except (StorageError, OSError) as error:
             reply = Unhealthy(str(error))
         respond(token, reply)
 
@@ -197,7 +220,7 @@ class RangeMarks(OpenSnapshots[_Mark]):
         if (refusal := self._refusal(mark)) or isinstance(reply, Unhealthy):
             return refusal or reply
         covered = query.keys if reply.block.last is None else query.keys.through(reply.block.last)
-        mark.apply_preimages(reply.block, [key for key in mark.extents if key in covered], query)
+        mark.apply_preimages(reply.block, mark.changed_in(covered), query)
         return reply
 
     def _drop(self, name: str) -> None:

@@ -256,7 +256,7 @@ async def test_listing_keeps_no_request_logs_of_old_records() -> None:
 
 
 async def test_one_large_change_is_copied_only_for_the_listings_that_stay(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(marks, "SAVED_BYTES_MAX", 150_000)
+    monkeypatch.setattr(marks, "SAVED_BYTES_MAX", 300_000)
     node = (await cluster_with_keys()).nodes[0]
     for _ in range(20):
         await snapshot_page(node, REQUEST)
@@ -271,8 +271,29 @@ async def test_one_large_change_is_copied_only_for_the_listings_that_stay(monkey
     assert 200_000 < peak_bytes < 600_000
 
 
-async def test_listing_fails_once_its_old_records_exceed_the_limit(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(marks, "SAVED_BYTES_MAX", 3 * (marks.KEY_OVERHEAD_BYTES + len(KEYS[0]) + 1))
+async def test_listing_keeps_old_values_out_of_memory() -> None:
+    cluster = await cluster_with_keys()
+    first = await snapshot_page(cluster.nodes[0], REQUEST)
+    old, new = Record(1, 1, False, bytes(1 << 20)), Record(2, 2, False, None)
+    tracemalloc.start()
+    try:
+        for node in cluster.nodes[:2]:
+            (on_change,) = node.hooks.on_change
+            on_change([(b"in/~%d" % number, old, new) for number in range(70)])
+        held_bytes, _ = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert held_bytes < 500_000
+    assert_written(await put_all(cluster, KEYS[2:4], None, needed=3))
+    second = await snapshot_page(cluster.nodes[0], REQUEST, first)
+    assert [(row.key, row.value) for row in second.entries] == [(key, b"0") for key in KEYS[2:4]]
+
+
+@pytest.mark.parametrize(("limit", "size"), [("INDEX_BYTES_MAX", len(KEYS[0])), ("SAVED_BYTES_MAX", 1)])
+async def test_listing_fails_once_its_old_records_exceed_the_limit(
+    monkeypatch: pytest.MonkeyPatch, limit, size
+) -> None:
+    monkeypatch.setattr(marks, limit, 3 * (marks.KEY_OVERHEAD_BYTES + size))
     cluster = await cluster_with_keys()
     first = await snapshot_page(cluster.nodes[0], REQUEST)
     assert_written(await put_all(cluster, KEYS[:3], None, needed=3))

@@ -22,7 +22,7 @@ from kvstore.cluster.model.listing_snapshot import ListingSnapshot
 from kvstore.cluster.model.requests import ListOk, ListOutcome, ListRequest, ReplicasUnavailable, TimedOut
 from kvstore.cluster.protocol.limits import SCAN_VALUE_BYTES_MAX
 from kvstore.cluster.snapshots.errors import ListingTooLarge, OlderMembers, SnapshotGone, TooFewReplicas
-from kvstore.cluster.snapshots.marks import SAVED_BYTES_MAX
+from kvstore.cluster.snapshots.marks import INDEX_BYTES_MAX, SAVED_BYTES_MAX
 from kvstore.server.auth.permissions import Permission
 from kvstore.server.http.access.cors import cors_headers
 from kvstore.server.http.admission.bulk_pacing import BUSY_PAGE_KEYS
@@ -152,8 +152,8 @@ async def _snapshot_page(context: RequestContext, request: ListRequest, ranges: 
         raise Problem("snapshot-gone", detail) from None
     except ListingTooLarge:
         detail = (
-            f"Too large: more than {SAVED_BYTES_MAX >> 20} MiB of the range changed while it was listed. "
-            "List a smaller range, or leave out `snapshot`."
+            f"Too large: more than {INDEX_BYTES_MAX >> 20} MiB of keys or {SAVED_BYTES_MAX >> 20} MiB of values "
+            "changed while the range was listed. List a smaller range, or leave out `snapshot`."
         )
         raise Problem("too-large", detail, limit=SAVED_BYTES_MAX) from None
     except OlderMembers as names:
