@@ -36,7 +36,7 @@ GRACE_S = 5.0
 @option("--values", is_flag=True, help="Include the values.")
 @option("--initial", is_flag=True, help="Start with a put event for every existing key.")
 @option("--snapshot", is_flag=True, help="Read the initial state, and the state after missed changes, at one moment.")
-@option("--after", metavar="ID", help="Resume after the event with this id.")
+@option("--after", metavar="ID", help="Resume after the event with this id. Fails if changes since then are lost.")
 @option("--max-outage", type=DURATION, help="Exit with code 5 after being disconnected this long. [default: no limit]")
 @store_options
 @click.pass_obj

@@ -108,7 +108,7 @@ class EventBatch(msgspec.Struct, frozen=True):
     is_current: bool = False
     """True once the watch has caught up with every write that was acknowledged before its stream was opened.
 
-    Only backends that give their batches an `id` set this field.
+    On an engine, a resumed stream may not know this until its next change arrives.
     """
     reuses_versions: bool = False
     """True if the store was restored to an earlier state, so a version seen before may now name a different value.

@@ -235,7 +235,8 @@ class AsyncClient(AsyncHistory, AsyncBatches, AsyncPrefixes):
             snapshot: If True, the initial state is that of one moment, as in `list()`, and no later event is older than
                 that moment. The same holds when the watch lists the keys again after a reset. The errors of `list()`
                 that a retry cannot fix, such as `TooLarge`, end the watch.
-            after: The `id` of an earlier watch's event, after which to resume.
+            after: The `id` of an earlier watch's event, after which to resume. If the store cannot tell what has
+                changed since then, reading the watch raises `ConditionFailed` with the code `position-lost`.
             max_outage: The seconds that the watch may stay disconnected before it raises `Unavailable`. By default the
                 watch keeps reconnecting forever.
 
@@ -243,11 +244,14 @@ class AsyncClient(AsyncHistory, AsyncBatches, AsyncPrefixes):
             The watch, which is an iterator of events and a context manager.
 
         Raises:
-            BadRequest: `max_outage` is not above 0, or both `prefix` and `key` are given.
+            BadRequest: `max_outage` is not above 0, or `prefix` is combined with `key`, or `after` with `initial`.
             KvstoreError: A synchronous watch could not be started.
         """
         prefix = to_text("prefix", prefix)
         after = optional(to_text, "after", after)
+        if after and initial:
+            detail = "Invalid watch: after and initial cannot be combined. Either resume, or load all keys again."
+            raise BadRequest(detail, code="bad-parameter", parameter="after")
         if (limit_s := optional(to_seconds, "max_outage", max_outage)) is not None and limit_s <= 0:
             detail = "Invalid max_outage: it must be above 0 seconds, or None for no limit."
             raise BadRequest(detail, code="bad-parameter", parameter="max_outage")

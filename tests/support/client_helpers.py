@@ -5,7 +5,9 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
-from kvstore import AsyncClient, Client, Event, Session, Value, Watch
+import pytest
+
+from kvstore import AsyncClient, Client, ConditionFailed, Event, Session, Value, Watch
 from kvstore.backends.cluster.nodes import Nodes
 from tests.support.lock_waiters import until
 
@@ -24,6 +26,13 @@ def next_events(watch: Watch, count: int = 1) -> list[Event]:
         events.append(watch.next(30))
         assert events[-1] is not None, events
     return events
+
+
+def assert_position_is_lost(watch: Watch) -> None:
+    """Check that a resumed watch fails before it delivers an event."""
+    with watch, pytest.raises(ConditionFailed) as raised:
+        watch.next(timeout=30)
+    assert raised.value.code == "position-lost"
 
 
 def next_changes(watch: Watch, count: int = 1) -> set[tuple[str, str]]:

@@ -124,7 +124,10 @@ class _EventStreamParser:
         is_reset = False
         for block in blocks.split(b"\n\n"):
             fields = dict(line.partition(b": ")[::2] for line in block.split(b"\n"))
+            is_resuming = bool(last_id) and last_id == self._first_id
             last_id = fields.get(b"id", b"").decode() or last_id
+            if is_resuming and b"retry" in fields:  # The start of a stream repeats the id in the node's own spelling.
+                self._first_id = last_id
             if fields.get(b"event") == b"reset":
                 is_reset = True
             elif fields.get(b"event") == b"intent":

@@ -52,7 +52,8 @@ async def changes(
     """Stream the changes to the keys with a prefix, as Store.changes() specifies."""
     call = replace(call, clock=pauses.running_clock())
     cursor = _Cursor(call, prefix, with_values) if freshness is None else _MirrorCursor(call, prefix, freshness, feed)
-    yield EventBatch((), is_reset=not await cursor.start(after), compare=cursor.compare, boundaries="batches")
+    is_reset = not await cursor.start(after)
+    yield EventBatch((), is_reset, is_current=cursor.has_caught_up, compare=cursor.compare, boundaries="batches")
     reset: EventBatch | None = None
     has_failed = False
     is_stream_failing = False
@@ -72,7 +73,7 @@ async def changes(
                 async for batch in stream:
                     is_stream_failing = False
                     call.reset_deadline()
-                    yield EventBatch(await cursor.advance(batch))
+                    yield EventBatch(await cursor.advance(batch), is_current=cursor.has_caught_up)
                     if expired := await cursor.overdue():
                         yield EventBatch(expired)
         except Compacted:
@@ -95,17 +96,22 @@ class _Cursor:
         self._prefix_digest = layout.digest(prefix)[:6]
         self.revision = 0
         """The stream continues after this revision."""
+        self._revision_at_start = 0
         self._fingerprint = PrefixFingerprint(0)
         self._resumed_at = ""
         """The revision and key part of the event id at which the watch resumed. Events up to that one are skipped."""
         self._expiries = ExpiryTracker(call, prefix, 0)
+
+    @property
+    def has_caught_up(self) -> bool:
+        return self.revision >= self._revision_at_start
 
     async def start(self, after: str | None) -> bool:
         """Move the cursor to the event id `after`, or to the current revision if there is no id.
 
         If the id is invalid or its history is gone, move to the current revision and return False.
         """
-        now = await _current_revision(self._call)
+        now = self._revision_at_start = await _current_revision(self._call)
         self._expiries = ExpiryTracker(self._call, self._prefix, now)
         if after and (parts := _EVENT_ID.fullmatch(after)):
             revision = int(parts["revision"])

@@ -4,6 +4,9 @@ A backend's event stream can repeat events, deliver them late, or report that it
 version of each key under its prefix. It uses these versions to drop duplicate and outdated events, and to report the
 differences from a fresh listing after events were missed.
 
+A resumed watch does not know the keys that the application has. It lists the prefix and then opens its stream, so once
+the stream has caught up, each of those keys has been listed or has had an event. A reset before that ends the watch.
+
 A key that a snapshot lacks has no version to compare with, although the stream may still hold an older put of it. On a
 file or an engine, the snapshot's last version identifies such puts. On a cluster, the watch resumes from its position
 before the snapshot, which makes a node send the current state of each key that has changed since.
@@ -28,6 +31,7 @@ from kvstore.backends.events import Event, EventBatch, Freshness
 from kvstore.backends.scheduling import pauses, timers
 from kvstore.backends.store import CallOptions, Store, StoreOpener
 from kvstore.client.watches.outage import Outage
+from kvstore.errors import ConditionFailed
 from kvstore.process.redaction import redact_key
 from kvstore.storage.ballot import version_text
 from kvstore.values import Entry
@@ -40,7 +44,7 @@ DELETED_KEYS_MAX = 100_000
 A node's change log has fewer entries than this, so puts older than these deletions can no longer arrive.
 """
 NO_ID = "0"
-"""The id of a watch event that came from listing the keys. A watch that resumes from this id lists them again."""
+"""The id of a watch event that came from listing the keys. No watch can resume from it."""
 RETRY_S = 0.2
 """The pause before a watch retries a listing that failed during an outage."""
 log = logging.getLogger("kvstore.client")
@@ -82,15 +86,18 @@ class WatchedKeys:
         store = await self._open_store()
         if self._is_one_key:  # A stream and a listing hide a key that the token may not read, whereas a read fails.
             await store.exists(self._prefix, CallOptions("strong"))
+        if is_catching_up := bool(after):
+            self._unreported = await self._listed_versions(store)
         changes = store.changes(self._prefix, after, with_values=self._values, freshness=freshness)
         try:
             batch = await anext(changes)
-            if not initial:
-                versions = self._unreported if after else self._present
-                async for entries in self._pages(store, with_values=False, retry=False):
-                    versions.update((entry.key, entry.version) for entry in entries)
+            if not (initial or after):
+                self._present = await self._listed_versions(store)
             yield EventBatch((), boundaries=batch.boundaries)
             while True:
+                if is_catching_up and batch.is_reset:
+                    raise _position_lost()
+                is_catching_up &= not batch.is_current
                 events = [] if initial else await self._filter_new(store, batch.events)
                 if batch.is_reset:
                     self._was_reset = True
@@ -116,6 +123,10 @@ class WatchedKeys:
     def versions_by_suffix(self) -> dict[str, str]:
         versions = {key: known.version for key, known in self._unchanged.items()} | self._present
         return {key.removeprefix(self._prefix): version for key, version in versions.items()}
+
+    async def _listed_versions(self, store: Store) -> dict[str, str]:
+        pages = self._pages(store, with_values=False, retry=False)
+        return {entry.key: entry.version async for entries in pages for entry in entries}
 
     async def _initial_state(self, store: Store) -> AsyncIterator[EventBatch]:
         """Yield the existing keys. Each page is held back until it is known whether more keys follow."""
@@ -274,6 +285,14 @@ class WatchedKeys:
             pass
         self.outage.succeeded()
         return result[0]
+
+
+def _position_lost() -> ConditionFailed:
+    detail = (
+        "Position lost: the store cannot tell what has changed since the event id at which the watch resumed. Discard "
+        "your copy of the keys, and start a watch with initial=True (--initial) instead of the id."
+    )
+    return ConditionFailed(detail, code="position-lost")
 
 
 def _rank(event: Event) -> tuple[str, bool]:

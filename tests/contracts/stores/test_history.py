@@ -16,6 +16,7 @@ from kvstore import Append, Client, Delete, Get, Incr, Policy, Put
 from kvstore.cluster.model.policy_settings import SETTINGS
 from kvstore.tools.consul.store.state_keys import StateKeys
 from tests.support.cli_runner import Cli
+from tests.support.client_helpers import assert_position_is_lost
 from tests.support.cluster_harness import wait_until
 
 pytestmark = pytest.mark.quick_on("file")
@@ -540,8 +541,10 @@ def test_resumed_watch_does_not_deliver_an_erased_value(db: Client, address: str
     erase(db, key)
 
     with db.watch(key, values=True, after=after) as watch:
-        assert watch.next(timeout=30).value == b"replaced"
-        assert watch.resets == address.startswith("file:")  # A cluster resumes with only the latest states.
+        if address.startswith("file:"):
+            assert_position_is_lost(watch)
+        else:  # A cluster resumes with only the latest states.
+            assert watch.next(timeout=30).value == b"replaced"
     with db.watch(other, values=True, after=after) as watch:
         assert (watch.next(timeout=30).value, watch.resets) == (b"1", 0)
     with db.watch(key, after=after) as watch:

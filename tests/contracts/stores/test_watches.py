@@ -12,7 +12,7 @@ import kvstore
 from kvstore import Client, Compare, Delete, Event, Get, Incr, Put
 from kvstore.client.stores import backend_kind
 from kvstore.client.watches import watched_keys
-from tests.support.client_helpers import next_changes, next_events
+from tests.support.client_helpers import assert_position_is_lost, next_changes, next_events
 from tests.support.cluster_harness import wait_until
 
 
@@ -60,7 +60,7 @@ def test_expiry_produces_an_event_without_a_read(db: Client, short_ttl: float) -
         assert (event.kind, event.version) == ("delete", deleted.version)
 
 
-def test_watch_resumes_after_an_event_id_and_resets_after_an_invalid_one(db: Client) -> None:
+def test_watch_resumes_after_an_event_id_and_fails_after_an_invalid_one(db: Client) -> None:
     with db.watch("d/") as watch:
         for _ in range(2):  # an overwrite is part of the history, too
             db.put("d/1", "")
@@ -69,10 +69,13 @@ def test_watch_resumes_after_an_event_id_and_resets_after_an_invalid_one(db: Cli
     db.delete("d/1")
     with db.watch("d/", after=last.id) as watch:
         assert (next_changes(watch, 2), watch.resets) == ({("put", "d/2"), ("delete", "d/1")}, 0)
-    with db.watch("d/", after="no id\n") as watch:
-        assert (next_changes(watch), watch.resets) == ({("put", "d/2")}, 1)
     with db.watch("d/", initial=True) as watch:
-        assert next_changes(watch) == {("put", "d/2")}
+        (listed,) = watch.initial_events()
+    assert listed.key == "d/2"
+    for after in ("no id\n", listed.id):
+        assert_position_is_lost(db.watch("d/", after=after))
+    with pytest.raises(kvstore.BadRequest, match="after and initial"):
+        db.watch("d/", after=last.id, initial=True)
 
 
 def test_a_timeout_of_zero_polls_for_events(db: Client) -> None:

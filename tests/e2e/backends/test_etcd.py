@@ -19,7 +19,7 @@ from kvstore.backends.engines.address import resolve_engine
 from kvstore.backends.engines.etcd import Etcd
 from kvstore.client.stores import store_for_address
 from kvstore.tls.authority import Authority
-from tests.support.client_helpers import get_existing, next_changes, next_events
+from tests.support.client_helpers import assert_position_is_lost, get_existing, next_events
 from tests.support.cluster_harness import wait_until
 from tests.support.etcd import EtcdCluster, tenant_permissions, to_base64
 from tests.support.ports import PortBlock
@@ -170,15 +170,14 @@ def test_listing_keeps_its_range_narrow_when_a_page_ends_at_a_range_boundary(
     assert (after, sum(keys_scanned) < 5_000) == ("k111111111", True)  # 10,000 if the range is reset each time
 
 
-def test_watch_resumes_inside_a_transaction_and_resets_after_compaction(etcd: EtcdCluster, db: Client) -> None:
+def test_watch_resumes_inside_a_transaction_and_fails_after_compaction(etcd: EtcdCluster, db: Client) -> None:
     with db.watch() as watch:
         db.txn([Put("a", ""), Put("b", "")])
         first, last = next_events(watch, 2)
     with db.watch(after=first.id) as watch:
         assert next_events(watch) == [last]
     etcd.call("kv/compaction", revision=int(db.delete("a").version, 16), physical=True)
-    with db.watch(after=last.id) as watch:
-        assert (next_changes(watch), watch.resets) == ({("put", "b")}, 1)
+    assert_position_is_lost(db.watch(after=last.id))
 
 
 @pytest.mark.parametrize(("fault", "recovery"), [("kill", "start"), extended("pause", "resume")])

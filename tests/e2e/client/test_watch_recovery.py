@@ -18,7 +18,7 @@ import pytest
 
 import kvstore
 from tests.support.cli_runner import Cli, wait_for_stderr
-from tests.support.client_helpers import next_events
+from tests.support.client_helpers import assert_position_is_lost, next_events
 from tests.support.cluster_harness import ClusterHarness, clean_environment, wait_until
 from tests.support.etcd import EtcdCluster
 from tests.support.http_client import Client
@@ -123,8 +123,23 @@ def test_rollback_resets_watches_and_fails_sessions(backend: Backend, snapshot: 
             follow(watch, mirror, good | {"app/added": "again"})
         for _ in range(3):  # etcd passes the revision in the saved id
             db.put("other", "")
-        with db.watch("app/", values=True, after=last.id, snapshot=snapshot) as resumed:
-            follow(resumed, {}, mirror)
+        assert_position_is_lost(db.watch("app/", values=True, after=last.id, snapshot=snapshot))
+
+
+@pytest.mark.quick_on("file")
+def test_resumed_watch_survives_a_reset_once_it_has_caught_up(backend: Backend) -> None:
+    with kvstore.connect(backend.address, timeout=30) as db:
+        db.put("app/kept", "1")
+        backend.save()
+        with db.watch("app/") as watch:
+            db.put("app/lost", "1")
+            (last,) = next_events(watch)
+        copy = {"app/kept": "1", "app/lost": "1"}
+        with db.watch("app/", values=True, after=last.id) as resumed:
+            db.put("app/new", "1")
+            follow(resumed, copy, copy | {"app/new": "1"})
+            backend.roll_back()
+            follow(resumed, copy, {"app/kept": "1"})
             assert resumed.resets == 1
 
 
@@ -144,8 +159,7 @@ def test_watch_resets_when_a_restored_etcd_reuses_a_version(backend: Backend) ->
             assert db.put("app/key", "other").version == lost.version
             db.put("app/key", "newest")
             assert [change.text for change in next_events(watch, 2)] == ["unread", "newest"]
-        with db.watch("app/", values=True, after=event.id) as resumed:
-            assert (next_events(resumed)[0].text, resumed.resets) == ("newest", 1)
+        assert_position_is_lost(db.watch("app/", values=True, after=event.id))
         with db.watch("app/", values=True, after=event.id.partition("-")[0]) as from_older_release:
             assert (next_events(from_older_release)[0].text, from_older_release.resets) == ("newest", 0)
 

@@ -178,7 +178,9 @@ def test_watch_resets_if_a_majority_was_ahead_and_one_of_its_clocks_is_corrected
         wait_until(lambda: "clock is off" in unready_reasons(clients["n2"]), "n2 to be outvoted")
         wait_until(lambda: not unready_reasons(clients["n3"]), "n3 to be ready")
         with kvstore.connect(cluster.url("n3"), timeout=TIMEOUT) as db, db.watch("", after=last_id) as watch:
-            wait_until(lambda: (event := watch.next(1)) and event.key == "expiring", "the watch to report the value")
+            with pytest.raises(kvstore.ConditionFailed, match="Position lost"):
+                list(watch)
+            assert db.exists("expiring")
 
 
 @pytest.mark.extended

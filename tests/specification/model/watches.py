@@ -31,8 +31,6 @@ class Subscription:
         self._reported: set[str] = set()
         self.has_reconnected = False
         """Such a watch may skip any event but the last of a key, and repeat the last."""
-        self.misses_deletes = False
-        """A resumed watch that was reset cannot report the keys that disappeared."""
         self.takes_snapshots = False
         self._read_before_listing: dict[str, int] = {}
         """The earlier count of each key whose last event was a delete with the version of the value before it.
@@ -54,7 +52,7 @@ class Subscription:
             if self.covers(key) and (read := max(self._read[key], self._may_have_read.get(key, 0))) < len(events):
                 was_absent = not read or events[read - 1].kind != "put"
                 skips_all = was_absent and all(self._may_skip(events, index) for index in range(read, len(events) - 1))
-                if events[-1].kind == "put" or not (skips_all or self.misses_deletes):
+                if events[-1].kind == "put" or not skips_all:
                     owed.append(events[-1])
         return owed
 
@@ -85,10 +83,6 @@ class Subscription:
         if read - 1 in matches:  # A store may remove a value long after it has expired.
             return None if self.has_reconnected or (is_first and was_absent) else "repeated an event"
         return "skipped an event" if ahead else "went backwards" if matches else f"invented a {kind} event"
-
-    def caught_up(self) -> None:
-        self._read |= {key: len(events) for key, events in self._model.events.items() if self.misses_deletes}
-        self.misses_deletes = False
 
     def _matches(self, events: list[Event], index: int, kind: str, version: str, value: Any) -> bool:
         event = events[index]

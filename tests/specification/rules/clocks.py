@@ -211,7 +211,8 @@ class ClockRules(WatchRules):
             self._jump(overshoot_s)
             has_expired = self.succeed(client.get, "key") is None
             self.succeed((watch := client.watch("", after=last_id)).begin)
-            event = self.succeed(watch.next, PAUSE_S)
+            event = self.call(watch.next, PAUSE_S)
+            require(not isinstance(event, Exception) or event.code == "position-lost", "a watch failed", event)
             require(event or watch.resets or not has_expired, "a resumed watch missed an expiry")
             self.succeed(watch.close)
 

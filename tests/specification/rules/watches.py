@@ -160,6 +160,16 @@ class WatchRules(WriteRules):
         self.seen["change during a gap"] += len(watcher.subscription.owed())
         self._catch_up(watcher)
 
+    @step("Client.watch", weight=0.5)
+    def resume_watch_at_unknown_position(self) -> None:
+        if self.model.may("read", ""):
+            watch = self._start(after="unknown")
+            require(not isinstance(watch, Exception), "a watch could not be resumed", watch)
+            failure = self.call(watch.next, EVENT_TIMEOUT_S)
+            require(getattr(failure, "code", None) == "position-lost", "a watch hid its lost position", failure)
+            self.succeed(watch.close)
+            self.settle()
+
     def _catch_up(self, watcher: Watcher) -> None:
         """Read until the watch has delivered what it owes, and then check that nothing else follows."""
         while True:
@@ -170,24 +180,42 @@ class WatchRules(WriteRules):
                 has_event = self._read_one(watcher, EVENT_TIMEOUT_S)
                 self._note_resets(watcher)
                 require(has_event or not watcher.subscription.owed(), f"a watch missed a {owed[0].kind}", owed)
-        watcher.subscription.caught_up()
 
     def _note_resets(self, watcher: Watcher) -> None:
         if watcher.watch.resets:
             require(watcher.may_reset, "a watch was reset without a reason")
-            watcher.subscription.misses_deletes = watcher.is_resumed
             self.seen["reset"] += 1
 
     def _read_one(self, watcher: Watcher, timeout_s: float) -> bool:
         erased = (key for key, history in self.model.histories.items() if history.erased_before > watcher.opened_at)
         if not self.store.is_cluster and watcher.options["values"] and any(erased):  # It may need an erased value.
             watcher.may_reset = watcher.subscription.has_reconnected = True
-        event = self.succeed(watcher.watch.next, timeout_s)
+        event = self.call(watcher.watch.next, timeout_s)
+        if watcher.is_resumed and getattr(event, "code", None) == "position-lost":
+            require(watcher.may_reset, "a resumed watch lost its position without a reason")
+            self._start_again(watcher)
+            return True
+        require(not isinstance(event, Exception), "a watch failed", event)
         if self.is_late() or (event is not None and event.kind == "expire"):
             self.settle()
         if event is not None:
             self._deliver(watcher, event)
         return event is not None
+
+    def _start_again(self, watcher: Watcher) -> None:
+        """Replace a watch that has lost its position with one that reports the initial state."""
+        caller, options = self.caller, watcher.options
+        self.become(caller._replace(token=watcher.caller.token))
+        name = options.get("key", options.get("prefix"))
+        watcher.subscription = Subscription(
+            self.model, name, is_exact="key" in options, has_values=options["values"], is_initial=True
+        )
+        watcher.watch, watcher.is_resumed = self._start(**options, initial=True), False
+        for event in self.succeed(watcher.watch.initial_events):
+            self._deliver(watcher, event)
+        watcher.last_id = ""
+        self.seen["reset"] += 1
+        self.become(caller)
 
     def _deliver(self, watcher: Watcher, event: Any) -> None:
         problem = watcher.subscription.deliver(event.key, event.kind, event.version, event.value)
