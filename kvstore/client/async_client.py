@@ -278,7 +278,7 @@ class AsyncClient(AsyncHistory, AsyncBatches, AsyncPrefixes):
         max_bytes: int = BYTES_MAX,
         initial: bool = False,
         cache_file: str | os.PathLike[str] | None = None,
-        atomic: bool = False,
+        atomic: bool = True,
     ) -> AsyncMirror:
         """Keep the keys that start with a prefix in memory, where a read takes about as long as in a dict.
 
@@ -297,8 +297,8 @@ class AsyncClient(AsyncHistory, AsyncBatches, AsyncPrefixes):
                 Loading the mirror waits up to a second for these calls.
             cache_file: The path of a file in which the mirror saves its state. If the store is unavailable, the mirror
                 starts from that file within about two seconds, and catches up later. Processes can share the file.
-            atomic: Show all the changes of a transaction at once. By default they arrive one key at a time. Use
-                `snapshot()` to read several keys from the same state.
+            atomic: If True, show all the changes of a transaction at once. Use `snapshot()` to read several keys from
+                the same state. If False, changes arrive one key at a time, and slightly sooner on a cluster.
 
         Returns:
             The mirror, which is a read-only mapping and a context manager.

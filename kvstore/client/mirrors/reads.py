@@ -213,7 +213,7 @@ class MirrorReads(_Lookups):
         """Return the current state, for several reads that must agree. Calls share it until the mirror changes.
 
         Returns:
-            A mapping that never changes. It can have a part of a transaction, unless the mirror has `atomic=True`.
+            A mapping that never changes. It has only whole transactions, unless the mirror has `atomic=False`.
 
         Raises:
             KvstoreError: The read failed, as for `get()`.

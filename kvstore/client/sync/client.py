@@ -419,7 +419,7 @@ class Client(SyncKeys):
         max_bytes: int = BYTES_MAX,
         initial: bool = False,
         cache_file: str | os.PathLike[str] | None = None,
-        atomic: bool = False,
+        atomic: bool = True,
     ) -> Mirror:
         """Keep the keys that start with a prefix in memory. See AsyncClient.mirror()."""
         on_change = None if on_change is None else OnOwnThread(on_change)

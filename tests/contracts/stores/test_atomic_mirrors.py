@@ -29,13 +29,22 @@ def test_snapshot_never_changes_and_is_shared_until_the_mirror_does(db: Client, 
         mirror.snapshot()
 
 
+def test_on_change_sees_whole_transactions_by_default(db: Client, key: str) -> None:
+    seen = []
+    with db.mirror(key, on_change=lambda *_: seen.append(mirror.snapshot())) as mirror:
+        for number in range(5):
+            db.txn([Put(f"{key}/{index}", str(number)) for index in range(10)])
+        wait_until(lambda: seen and seen[-1].get_json(f"{key}/9") == 4, "the last transaction")
+    assert {(len(each), len({found.text for found in each.values()})) for each in seen} == {(10, 1)}
+
+
 @pytest.mark.extended
 def test_mirror_loads_and_advances_under_overlapping_transactions(db: Client, key: str) -> None:
     seen = []
     space = db.namespace(f"{key}/")
     with constant_transfers(space, ""):
         loaded = []
-        with space.mirror(atomic=True, on_change=lambda *_: seen.extend(each.snapshot() for each in loaded)) as mirror:
+        with space.mirror(on_change=lambda *_: seen.extend(each.snapshot() for each in loaded)) as mirror:
             loaded.append(mirror)
             follow_transfers(mirror)
             wait_until(lambda: seen, "a call of on_change")
@@ -50,7 +59,7 @@ def test_large_transactions_arrive_whole_and_may_replace_a_full_mirror(db: Clien
         return [f"{key}/{number}/{index:02}" for index in range(18)]
 
     db.txn([Put(name, "1") for name in names(9)])
-    with db.mirror(f"{key}/", atomic=True, max_bytes=18 * (406 + len(key.encode()))) as mirror:
+    with db.mirror(f"{key}/", max_bytes=18 * (406 + len(key.encode()))) as mirror:
         for number in range(8, 0, -1):
             outside = Put(f"{key}-outside", "1")
             db.txn([*(Put(name, "1") for name in names(number)), *map(Delete, names(number + 1)), outside])
@@ -66,7 +75,7 @@ def test_large_transactions_arrive_whole_and_may_replace_a_full_mirror(db: Clien
 
 @pytest.mark.extended
 def test_put_that_overwrites_one_key_does_not_overtake_the_transaction(db: Client, key: str) -> None:
-    with db.mirror(key, atomic=True) as mirror:
+    with db.mirror(key) as mirror:
         for number in range(1, 15):
             db.txn([Put(f"{key}/a", str(number)), Put(f"{key}/b", str(number))])
             db.put(f"{key}/a", str(-number))

@@ -133,6 +133,14 @@ def test_file_is_not_used_with_a_rejected_token(cluster: ClusterHarness, path: P
     assert not calls
 
 
+def test_default_mirror_starts_from_the_file_of_one_that_was_not_atomic(cluster: ClusterHarness, path: Path) -> None:
+    with Relay(cluster.url("n1")) as relay, connect(relay.address) as client:
+        client.put("plain/key", "saved")
+        client.mirror("plain/", cache_file=path, atomic=False).close()
+        relay.fail_all(http_error(503))
+        assert texts(client.mirror("plain/", cache_file=path)) == {"plain/key": "saved"}
+
+
 def test_file_survives_a_rotated_secret(cluster: ClusterHarness, path: Path) -> None:
     with Relay(cluster.url("n1")) as relay:
         save_and_change(relay.address, path, token_command(cluster, "create", "rotated", "--allow=read:app/"))

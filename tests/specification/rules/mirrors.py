@@ -124,7 +124,7 @@ class MirrorRules(WriteRules):
     def mirror_transaction(self) -> None:
         """A snapshot keeps its state, and an atomic mirror goes from that state to the next in one step."""
         is_atomic = self.dice.chance(0.6)
-        if not (each := self._open(self.client, "", None, atomic=is_atomic)):
+        if not (each := self._open(self.client, "", None, **({} if is_atomic else {"atomic": False}))):
             return
         self.settle(quiet_s=1)
         before = self.succeed(each.mirror.snapshot)

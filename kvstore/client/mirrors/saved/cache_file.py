@@ -94,12 +94,9 @@ class CacheFile:
         else:
             values = self.saved.log.values
             size = sum(BYTES_PER_KEY + len(key.encode()) + len(each.value) for key, each in values.items())
-            if size > self._settings.bytes_max:
-                reason = "its keys exceed max_bytes"
-            elif self._settings.is_atomic and not self.saved.log.stamp.is_atomic:
-                reason = "a mirror without atomic=True saved it"
-            else:
+            if size <= self._settings.bytes_max:
                 return values.copy()
+            reason = "its keys exceed max_bytes"
         log.warning(
             "Ignoring the cache file %s of the mirror of %s: %s", self._path, redact_key(self._settings.prefix), reason
         )
@@ -108,6 +105,8 @@ class CacheFile:
     def load_if_newer(self, values: dict[str, MirroredValue], stamp: Stamp) -> dict[str, MirroredValue] | None:
         """Return a saved state that may replace `values` without asking the store which keys the token may read."""
         if (saved := self.load()) is None or saved == values:
+            return None
+        if self._settings.is_atomic and not self.saved.log.stamp.is_atomic:
             return None
         has_same_access = self.saved.log.stamp.token_digest == self._token_digest or saved.keys() == values.keys()
         return saved if has_same_access and self.saved.is_newer_than(values, stamp) else None

@@ -13,6 +13,7 @@ Only times from the same monotonic clock are compared. The last rule also holds 
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Mapping
+from math import inf
 
 from kvstore.client.mirrors.contents import MirroredValue
 from kvstore.client.mirrors.fallbacks import earlier_values, restore_earlier_values
@@ -76,7 +77,9 @@ class SavedState:
                 may_be_behind = True
         if stamp.is_atomic and may_be_behind:
             return None
-        return newer if newer or (stamp.is_atomic and not self.log.stamp.is_atomic) else None
+        # A state that the store has not confirmed may have come from a log that is not atomic.
+        makes_log_atomic = stamp.is_atomic and not self.log.stamp.is_atomic and stamp.current_at_s > -inf
+        return newer if newer or makes_log_atomic else None
 
     def append(self, descriptor: int, changes: Mapping[str, MirroredValue | None], stamp: Stamp) -> None:
         self.log.append(descriptor, changes, stamp)

@@ -45,7 +45,7 @@ class _Auditor:
     async def run(self) -> None:
         client = self._worker.client
         while True:
-            self._mirror = client.mirror(self._prefix, atomic=True, max_bytes=sys.maxsize, on_change=self._on_change)
+            self._mirror = client.mirror(self._prefix, max_bytes=sys.maxsize, on_change=self._on_change)
             with suppress(KvstoreError):
                 async with self._mirror:
                     self._has_loaded.set()

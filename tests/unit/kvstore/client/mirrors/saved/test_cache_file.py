@@ -83,15 +83,15 @@ def test_restored_state_replaces_higher_versions(path: Path) -> None:
     assert Worker(path).state == {"a": 1}
 
 
-def test_atomic_state_is_saved_and_used_only_as_a_whole(path: Path) -> None:
+def test_atomic_state_is_saved_only_as_a_whole(path: Path) -> None:
     Worker(path).save(a=1, b=1)
     atomic = Worker(path, is_atomic=True)
-    assert atomic.state is None
+    assert atomic.state == {"a": 1, "b": 1}
     atomic.save(a=1, b=1)
     assert Worker(path, is_atomic=True).state == {"a": 1, "b": 1}
     Worker(path).save(a=3, b=1)
     atomic.save(a=2, b=2)
-    assert (Worker(path).state, Worker(path, is_atomic=True).state) == ({"a": 3, "b": 1}, None)
+    assert Worker(path).state == {"a": 3, "b": 1}
 
 
 def test_atomic_worker_that_skipped_a_state_saves_the_next_one(path: Path) -> None:
