@@ -48,7 +48,8 @@ def encode_model(model: Any) -> bytes:
 
 def _readable_text(model: Any, with_aliases: str, with_names: str) -> str:
     """Choose the text from which pydantic gives each field its own value. Raise TypeError if there is none."""
-    misread_aliases, misread_names = _misread_fields(type(model))
+    kind: Any = type(model)
+    misread_aliases, misread_names = _misread_fields(kind)
     if not misread_aliases:
         return with_aliases
     for text in (with_aliases, with_names):  # The misread fields can be absent, or a validator can move them.
