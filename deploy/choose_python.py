@@ -20,7 +20,7 @@ FASTER_RATIO = 0.92
 SYSTEM_DIRECTORIES = ("/usr/bin", "/usr/local/bin", "/opt/homebrew/bin")
 """The directories that are searched for interpreters in addition to PATH."""
 TIMEOUT_S = 20.0
-SQLITE_MIN = (3, 31)
+SQLITE_MIN = (3, 34)
 """The oldest SQLite version that a node accepts."""
 PASSES = 11
 """The interpreters take turns this often, because the speed of a shared machine changes from moment to moment."""

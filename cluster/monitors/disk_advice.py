@@ -14,7 +14,10 @@ def describe_shortage(free_bytes: int, resume_bytes: float) -> str:
     """Say how much space is free and how much is needed. The rounding never makes the two look equal."""
     free = mebibytes(math.floor(free_bytes / _SHOWN_STEP_BYTES) * _SHOWN_STEP_BYTES)
     if free_bytes >= resume_bytes:
-        return f"Disk full: this node has {free} free, which is too little for the writes that are waiting"
+        return (
+            f"Disk full: this node has {free} free, which is too little for the writes that are waiting, "
+            "or it has reached a disk quota"
+        )
     needed = mebibytes(math.ceil(resume_bytes / _SHOWN_STEP_BYTES) * _SHOWN_STEP_BYTES)
     return f"Disk full: this node has {free} free, and accepts writes again when {needed} are free"
 

@@ -31,13 +31,15 @@ from kvstore.storage.shared_file.direct import DirectReadDeclined, DirectReader
 from kvstore.storage.shared_file.errors import EntryCorrupt, FileBusy, FileFailed, FileReplaced, FileUnusable
 from kvstore.storage.shared_file.rows import file_checksum
 from kvstore.storage.shared_file.transaction import CommitState, ReadTransaction, WriteTransaction
-from kvstore.storage.sqlite.errors import is_malformed, primary_code
-from kvstore.storage.sqlite.pragmas import apply_settings, connect
+from kvstore.storage.sqlite.errors import is_disk_full, is_malformed, primary_code
+from kvstore.storage.sqlite.pragmas import apply_settings, connect, require_supported_sqlite
 
 T = TypeVar("T")
 Transaction = TypeVar("Transaction", bound=ReadTransaction)
 
 _BUSY = (sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED)
+QUOTA_PROBE_BYTES = 48 << 20
+"""The space that a large transaction needs with its journal. The rollback has freed it when the quota is probed."""
 IDENTIFY_ATTEMPTS_MAX = 40
 """How many times to re-read the header of an unrecognised file that another process may still be creating."""
 IDENTIFY_RETRY_S = 0.05
@@ -193,6 +195,10 @@ class SharedFile:
         return self._connection
 
     def _connect(self) -> sqlite3.Connection:
+        try:
+            require_supported_sqlite()
+        except DataDirectoryUnusable as error:
+            raise FileUnusable(f"Cannot use {self.path}. {error}") from None
         directory = os.path.dirname(self.path)
         if not os.path.isdir(directory):
             raise FileUnusable(f"The directory {directory} does not exist. Create it, or choose another path.")
@@ -335,9 +341,9 @@ class SharedFile:
                 transaction.commit_state = CommitState.COMMITTED
                 return
             except sqlite3.Error as error:
-                # SQLite reports BUSY (readers remain) and FULL before the commit point, so both can be rolled back.
+                # SQLite reports remaining readers and a full disk before the commit point, so both can be rolled back.
                 code = primary_code(error)
-                if code == sqlite3.SQLITE_FULL or connection is not self._connection:
+                if connection is not self._connection or self._is_disk_full(error):
                     transaction.commit_state = CommitState.NOT_APPLIED
                     raise
                 if code not in _BUSY:
@@ -357,12 +363,18 @@ class SharedFile:
                 transaction.commit_state = CommitState.COMMITTED if is_committed else CommitState.UNKNOWN
                 raise
 
+    def _is_disk_full(self, error: sqlite3.Error) -> bool:
+        return is_disk_full(error, Path(self.path).parent, QUOTA_PROBE_BYTES)
+
     def _translate_error(self, error: sqlite3.Error) -> StorageError:
         code = primary_code(error)
         if code in _BUSY:
             return FileBusy(f"File locked: another process is using {self.path}. Nothing was read or written.")
-        if code == sqlite3.SQLITE_FULL:
-            return OutOfDiskSpace(f"Disk full: there is no space left for {self.path}. Nothing was written.")
+        if self._is_disk_full(error):
+            return OutOfDiskSpace(
+                f"Disk full: there is no space left for {self.path} on its disk or in its disk quota. "
+                "Nothing was written."
+            )
         if code in _UNUSABLE:
             return FileUnusable(
                 f"Cannot use {self.path}: {error}. Nothing was written. Check that it is a kvstore file, "

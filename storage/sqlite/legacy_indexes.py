@@ -58,14 +58,14 @@ def migrate_indexes(connection: sqlite3.Connection, directory: Path, free_bytes:
         quoted = str(directory.absolute()).replace("'", "''")
         connection.execute(f"PRAGMA temp_store_directory = '{quoted}'")
     try:
-        return _replace_indexes(connection, free_bytes)
+        return _replace_indexes(connection, directory, free_bytes)
     finally:
         if not connection.in_transaction:
             connection.execute("PRAGMA temp_store_directory = ''")
             connection.execute(f"PRAGMA temp_store = {temp_store}")
 
 
-def _replace_indexes(connection: sqlite3.Connection, free_bytes: int) -> str | None:
+def _replace_indexes(connection: sqlite3.Connection, directory: Path, free_bytes: int) -> str | None:
     try:
         (rows,) = connection.execute("SELECT count(*) FROM records").fetchone()
         needed = FREE_BYTES_MIN + rows * FREE_BYTES_PER_ROW
@@ -79,7 +79,7 @@ def _replace_indexes(connection: sqlite3.Connection, free_bytes: int) -> str | N
     try:
         connection.execute("COMMIT")
     except sqlite3.OperationalError as error:
-        if roll_back(connection, error) is None:
+        if roll_back(connection, error, directory) is None:
             raise
         return str(error)
     return None

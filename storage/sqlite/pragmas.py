@@ -14,12 +14,25 @@ from kvstore.storage.engine import DataDirectoryUnusable
 from kvstore.storage.sqlite.rows import SqlRow, decode_text
 from kvstore.storage.sqlite.schema import PragmaSetting
 
+SQLITE_MIN = (3, 34)
+"""The oldest supported SQLite, which is that of RHEL 9. deploy/choose_python.py repeats it."""
+
+
+def require_supported_sqlite() -> None:
+    """Raise DataDirectoryUnusable if Python's SQLite is older than SQLITE_MIN."""
+    if sqlite3.sqlite_version_info < SQLITE_MIN:
+        raise DataDirectoryUnusable(
+            f"Unsupported SQLite: this Python uses SQLite {sqlite3.sqlite_version}, but kvstore needs "
+            f"{SQLITE_MIN[0]}.{SQLITE_MIN[1]} or newer. Upgrade the system's SQLite, or use another build of Python."
+        )
+
 
 def connect(database: str | Path, settings: Iterable[PragmaSetting] = (), **options: Any) -> sqlite3.Connection:
     """Open a connection in autocommit mode, and apply the settings. `options` are passed to sqlite3.connect().
 
     Raises DataDirectoryUnusable or sqlite3.Error.
     """
+    require_supported_sqlite()
     connection: sqlite3.Connection = sqlite3.connect(database, isolation_level=None, **options)
     try:
         connection.text_factory = decode_text
@@ -44,7 +57,7 @@ def verify_setting(setting: PragmaSetting, rows: Sequence[SqlRow]) -> None:
         raise DataDirectoryUnusable(
             f"Unsupported SQLite setting: SQLite {sqlite3.sqlite_version} ignored PRAGMA {setting.name} = "
             f"{setting.value} (the value is {actual}). kvstore needs this setting because {setting.reason}. "
-            "Use a local file system and SQLite 3.31 or newer."
+            "Use a local file system and a standard build of SQLite."
         )
 
 

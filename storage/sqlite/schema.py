@@ -476,5 +476,9 @@ KEYS_AND_THEIR_ROWS = f"""SELECT looked_at.key, (SELECT 1 FROM records AS found 
 KEY_IN_INDEX = f"SELECT key FROM records INDEXED BY {_KEY_INDEX} WHERE rowid = ?"
 SCRUB_DISPLACED = f"""SELECT rowid, key, 0, {_HEADER_AFTER_PROMISE}, value
     FROM kept_aside NOT INDEXED WHERE rowid > ? ORDER BY rowid LIMIT ?"""
-DELETE_RECORD = "DELETE FROM records WHERE rowid = ?"
+ADD_RECORDS_WITHOUT_INDEXES = """INSERT INTO sqlite_master
+    SELECT 'table', 'unindexed', 'unindexed', rootpage, 'CREATE TABLE unindexed (key)'
+    FROM sqlite_master WHERE name = 'records'"""
+DELETE_WITHOUT_INDEXES = "DELETE FROM unindexed WHERE rowid = ?"
+REMOVE_RECORDS_WITHOUT_INDEXES = "DELETE FROM sqlite_master WHERE name = 'unindexed'"
 SET_KEY_HASH = "UPDATE records SET place = ? WHERE rowid = ?"

@@ -14,6 +14,7 @@ from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
 from itertools import pairwise
 from operator import attrgetter
+from pathlib import Path
 from typing import Any, NamedTuple
 
 from kvstore.process.redaction import key_for_error
@@ -29,9 +30,10 @@ from kvstore.storage.engine import (
 )
 from kvstore.storage.keyspace import hash_of
 from kvstore.storage.sqlite import schema
-from kvstore.storage.sqlite.errors import is_corruption, is_malformed
+from kvstore.storage.sqlite.errors import is_corruption, is_disk_full, is_malformed
 from kvstore.storage.sqlite.indexes import RESET_INVALID_SHARD, has_column
 from kvstore.storage.sqlite.legacy_indexes import for_legacy_indexes, has_legacy_indexes
+from kvstore.storage.sqlite.pragmas import read_pragma
 from kvstore.storage.sqlite.rows import SIZE, SqlRow, find_row_corruption, hint_of, state_of
 
 ROWS_PER_STEP = 16
@@ -261,7 +263,9 @@ async def _try_fetch(fetch: Fetch, sql: str, *parameters: object) -> list[SqlRow
         return error
 
 
-def repair_rows(connection: sqlite3.Connection, rowids: Sequence[int], count_commit: schema.Statement) -> bool:
+def repair_rows(
+    connection: sqlite3.Connection, directory: Path, rowids: Sequence[int], count_commit: schema.Statement
+) -> bool:
     """Delete the given rows if they are still corrupt and rebuild the indexes. Return False if none were corrupt.
 
     The repair is one transaction. It includes `count_commit`, the statement that increments the database's commit
@@ -275,7 +279,7 @@ def repair_rows(connection: sqlite3.Connection, rowids: Sequence[int], count_com
             _delete_and_reindex(connection, corrupt)
             connection.execute(*count_commit)
     except (RepairFailed, sqlite3.DatabaseError) as error:
-        if getattr(error, "sqlite_errorcode", None) == sqlite3.SQLITE_FULL:
+        if is_disk_full(error, directory):
             raise
         connection.rollback()
         error_type = RepairHitCorruption if is_malformed(error) else RepairFailed
@@ -313,12 +317,12 @@ def _delete_and_reindex(connection: sqlite3.Connection, corrupt: Sequence[_Check
     kept = {checked.rowid for checked in latest}
     to_delete = [checked for checked in corrupt if checked.rowid not in kept]
     new_hashes = [(hash_of(checked.key), checked.rowid) for checked in latest if not checked.has_correct_hash]
-    with _ignore_missing_index_entries(connection):
-        connection.executemany(schema.DELETE_RECORD, [(checked.rowid,) for checked in to_delete])
-        connection.executemany(schema.SET_KEY_HASH, new_hashes)
-        if has_column(connection, "shard"):
-            connection.executemany(RESET_INVALID_SHARD, [(rowid,) for rowid in kept])
-        connection.execute("REINDEX records")
+    with _records_without_indexes(connection):
+        connection.executemany(schema.DELETE_WITHOUT_INDEXES, [(checked.rowid,) for checked in to_delete])
+    connection.execute("REINDEX records")
+    connection.executemany(schema.SET_KEY_HASH, new_hashes)
+    if has_column(connection, "shard"):
+        connection.executemany(RESET_INVALID_SHARD, [(rowid,) for rowid in kept])
     if any(not isinstance(size := checked.row[SIZE], int) or size >= OVERFLOW_BYTES_MIN for checked in to_delete):
         # If a row's overflow pointer was corrupt, deleting the row has freed pages that belong to other rows.
         result = connection.execute("PRAGMA quick_check(1)").fetchone()[0]
@@ -335,13 +339,22 @@ def _was_rewritten(connection: sqlite3.Connection, checked: _CheckedRow) -> bool
 
 
 @contextmanager
-def _ignore_missing_index_entries(connection: sqlite3.Connection) -> Iterator[None]:
-    """Allow rows to be deleted although their index entries are missing, which SQLite normally rejects as corruption.
+def _records_without_indexes(connection: sqlite3.Connection) -> Iterator[None]:
+    """Give the table of records a second name that has no indexes. After an error, the caller must roll back.
 
-    SQLite skips that check while `writable_schema` is on. The schema itself is not modified.
+    SQLite 3.32 to 3.36 cannot delete a row whose index entries are missing, and have no setting that allows it.
     """
+    _edit_schema(connection, schema.ADD_RECORDS_WITHOUT_INDEXES)
+    yield
+    _edit_schema(connection, schema.REMOVE_RECORDS_WITHOUT_INDEXES)
+
+
+def _edit_schema(connection: sqlite3.Connection, sql: str) -> None:
+    """Change sqlite_master, and make SQLite read it again. See https://sqlite.org/lang_altertable.html#otheralter"""
     connection.execute("PRAGMA writable_schema = 1").fetchall()
     try:
-        yield
+        connection.execute(sql)
+        connection.execute(f"PRAGMA schema_version = {read_pragma(connection, 'schema_version') + 1}")
     finally:
         connection.execute("PRAGMA writable_schema = 0").fetchall()
+    connection.execute("SELECT count(*) FROM sqlite_master").fetchall()  # A query notices the new schema version.

@@ -78,8 +78,7 @@ def is_well_formed(directory: Path) -> bool:
     if not read_file(directory / DATABASE_NAME, HEADER_BYTES).startswith(_HEADER_PREFIX):
         return False
     try:
-        with open_read_only(directory) as connection:
-            connection.execute("PRAGMA writable_schema = RESET")
+        with open_read_only(directory, is_strict=True) as connection:
             return connection.execute("PRAGMA integrity_check(1)").fetchall() == [("ok",)]
     except (sqlite3.DatabaseError, UnicodeDecodeError, MemoryError):
         return False
@@ -115,7 +114,7 @@ def _check_database_file(database: Path, *, has_log: bool) -> Iterator[Corruptio
 
 
 @contextmanager
-def open_read_only(directory: Path) -> Iterator[sqlite3.Connection]:
+def open_read_only(directory: Path, *, is_strict: bool = False) -> Iterator[sqlite3.Connection]:
     """Open a node's database, including the commits in its write-ahead log, without changing any file.
 
     `mode=ro` alone is not enough, because SQLite would create a missing log and write to the log's index. Raises
@@ -136,7 +135,8 @@ def open_read_only(directory: Path) -> Iterator[sqlite3.Connection]:
                 options = ""
             uri = f"{database.absolute().as_uri()}?mode=ro&{options}"
             connection = stack.enter_context(closing(connect(uri, uri=True)))
-            connection.execute("PRAGMA writable_schema = 1")  # Tolerate a truncated file or a corrupt schema.
+            if not is_strict:
+                connection.execute("PRAGMA writable_schema = 1")  # Tolerate a truncated file or a corrupt schema.
             connection.execute("BEGIN")
             read_pragma(connection, "user_version")
         apply_settings(connection, (*schema.SHARED_SETTINGS, schema.cache_setting(CACHE_BYTES)))

@@ -253,7 +253,9 @@ class Inspection:
         self._connection.set_progress_handler(
             lambda: self._on_progress("pages and indexes", 0, None), PROGRESS_INSTRUCTIONS
         )
-        self._connection.execute("PRAGMA writable_schema = RESET")  # Check as strictly as a running node does.
+        # Check as strictly as a running node does. SQLite 3.34 takes RESET for OFF, and keeps the schema that it has
+        # read, which _check_header() has verified.
+        self._connection.execute("PRAGMA writable_schema = RESET")
         for (errors,) in self._connection.execute(f"PRAGMA integrity_check({INTEGRITY_ERRORS_MAX})"):
             for line in errors.splitlines():
                 if line != "ok" and not line.startswith("***"):

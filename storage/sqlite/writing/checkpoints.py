@@ -10,7 +10,7 @@ from kvstore.storage.disk_usage import RESERVE_FILE_BYTES
 from kvstore.storage.engine import OutOfDiskSpace, RetryableWriteError
 from kvstore.storage.sqlite import schema
 from kvstore.storage.sqlite.data_directory import DataDirectory
-from kvstore.storage.sqlite.errors import primary_code, rollback_on_error
+from kvstore.storage.sqlite.errors import is_disk_full, rollback_on_error
 from kvstore.storage.sqlite.writing.reserve import DiskReserve
 
 
@@ -81,7 +81,7 @@ class Checkpointer:
         try:
             is_blocked, pages, copied = connection.execute(f"PRAGMA wal_checkpoint({mode})").fetchone()
         except sqlite3.Error as error:
-            if primary_code(error) == sqlite3.SQLITE_FULL:
+            if is_disk_full(error, self._directory.path):
                 raise OutOfDiskSpace from error
             self._directory.forget_copied_pages()
             raise
@@ -119,7 +119,7 @@ class Checkpointer:
 
         If another program holds the lock, those bytes are its transaction in progress.
         """
-        with suppress(RetryableWriteError), rollback_on_error(connection):
+        with suppress(RetryableWriteError), rollback_on_error(connection, self._directory.path):
             connection.execute("BEGIN IMMEDIATE")
             self._directory.trim_log_file()
             connection.execute("ROLLBACK")

@@ -100,6 +100,6 @@ class LostCommitCheck:
         """
         for name, reason in self._findings.items():
             metadata[name] = reason.encode()
-            with suppress(RetryableWriteError), rollback_on_error(connection):
+            with suppress(RetryableWriteError), rollback_on_error(connection, self._directory.path):
                 connection.execute(*metadata_statement(name, metadata[name]))
                 self._directory.clear_marker(_MARKERS[name])

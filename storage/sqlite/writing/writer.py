@@ -280,8 +280,10 @@ class SqliteWriter:
         """Remove corrupt rows as described in StorageEngine.repair_rows, and return the database's commit count."""
         with self._guard as connection:
             wait_for_disk()
-            with rollback_on_error(connection):
-                was_repaired = repair_rows(connection, rows, self._count_commit(self.commit_sequence + 1))
+            with rollback_on_error(connection, self._directory.path):
+                was_repaired = repair_rows(
+                    connection, self._directory.path, rows, self._count_commit(self.commit_sequence + 1)
+                )
             if was_repaired:
                 self._note_commit()
                 self._checkpointer.checkpoint(connection)
@@ -291,7 +293,7 @@ class SqliteWriter:
         """Copy the log into the database. `close` does that too, but ignores errors. Raises CommitFailed."""
         with self._guard as connection:
             if self._moved_pages_at == self.commit_sequence:  # stale_log.py recognises an earlier log by its count.
-                with suppress(RetryableWriteError), rollback_on_error(connection):
+                with suppress(RetryableWriteError), rollback_on_error(connection, self._directory.path):
                     connection.execute(*self._count_commit(self.commit_sequence + 1))
                     self._note_commit()
             self._checkpointer.checkpoint(connection)
@@ -348,7 +350,7 @@ class SqliteWriter:
         """Start counting commits, and record that in the database file itself, where it outlasts a lost log."""
         is_recorded = self.metadata.pop(COUNT_FILE_METADATA, None) is not None
         if self._count_file.open(count) and not is_recorded:
-            with suppress(RetryableWriteError), rollback_on_error(connection):
+            with suppress(RetryableWriteError), rollback_on_error(connection, self._directory.path):
                 connection.execute(*metadata_statement(COUNT_FILE_METADATA, b""))
                 self._checkpointer.checkpoint(connection)
 
@@ -372,7 +374,7 @@ class SqliteWriter:
                     _run_despite_corrupt_rows(connection, transaction)
                     return
                 except sqlite3.OperationalError as error:
-                    if (retryable := roll_back(connection, error)) is None:
+                    if (retryable := roll_back(connection, error, self._directory.path)) is None:
                         raise
                     is_full = isinstance(retryable, OutOfDiskSpace)
                     was_full |= is_full

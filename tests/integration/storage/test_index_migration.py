@@ -14,6 +14,7 @@ from kvstore.storage.keyspace import hash_of
 from kvstore.storage.record import Record, ReplicaState
 from kvstore.storage.sqlite import legacy_indexes
 from kvstore.storage.sqlite.checking.inspection import Inspection
+from kvstore.storage.sqlite.indexes import SHARD_COLUMN
 from tests.integration.storage.database_files import (
     TABLE_LEAF,
     flip_bit_in_pages,
@@ -36,7 +37,14 @@ async def database(tmp_path: Path) -> Path:
     for name, definition in legacy_indexes.LEGACY_INDEXES.items():
         run_sql(database, f"DROP INDEX {name}")
         run_sql(database, definition)
-    run_sql(database, "ALTER TABLE records DROP COLUMN shard")
+    with closing(sqlite3.connect(database)) as connection:  # SQLite 3.34 has no DROP COLUMN.
+        definitions = connection.execute("SELECT sql FROM sqlite_master WHERE tbl_name = 'records' AND sql NOT NULL")
+        script = ";".join(sql for (sql,) in definitions).replace(f", {SHARD_COLUMN}", "")
+        columns = ", ".join(row[1] for row in connection.execute("PRAGMA table_info(records)") if row[1] != "shard")
+        connection.executescript(
+            f"CREATE TEMP TABLE copied AS SELECT {columns} FROM records; DROP TABLE records; {script};"
+            "INSERT INTO records SELECT * FROM copied"
+        )
     run_sql(database, "DROP TABLE sqlite_stat1")
     return database
 
