@@ -35,6 +35,11 @@ class MessageTooLarge(errors.TooLarge):
 _LOGIN_ADVICE = "Use the address etcd://USER:PASSWORD@HOST, or set ETCDCTL_USER to USER:PASSWORD."
 _QUORUM_ADVICE = "Check that a majority of the etcd members are up and connected."
 _REQUEST_TOO_LARGE = errors.TooLarge, "Send a smaller request, or raise etcd's --max-request-bytes."
+_NO_GATEWAY = (
+    errors.Unsupported,
+    "kvstore needs the JSON gateway of etcd 3.4 or later. Start etcd with --enable-grpc-gateway, or set "
+    "`enable-grpc-gateway: true` in its configuration file.",
+)
 _NOT_APPLIED_ERRORS: dict[str, tuple[type[errors.NotApplied], str]] = {
     # A proxy may use the next two phrases after it has forwarded a request, so they need etcd's prefix.
     "etcdserver: no leader": (errors.QuorumUnavailable, _QUORUM_ADVICE),
@@ -62,7 +67,8 @@ _NOT_APPLIED_ERRORS: dict[str, tuple[type[errors.NotApplied], str]] = {
         "which the etcd guide lists.",
     ),
     "CommonName of client": (errors.NotAllowed, "Use a client certificate without a common name."),
-    "Not Found": (errors.Unsupported, "Use etcd 3.4 or later, and run it with --enable-grpc-gateway."),
+    "Not Found": _NO_GATEWAY,
+    "404 page not found": _NO_GATEWAY,
 }
 """The etcd error messages which guarantee that the request was not applied, with the error type and advice for each.
 
