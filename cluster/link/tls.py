@@ -145,8 +145,12 @@ class TlsLayer(asyncio.Transport, asyncio.Protocol):
         has_peer_closed = self._decrypt(data, chunks)
         if chunks and self._is_open and not self._socket.is_closing():
             self._upper.data_received(b"".join(chunks))
-        if has_peer_closed:
+        if has_peer_closed and not self.eof_received():
             self.close()
+
+    def eof_received(self) -> bool:
+        """Return True if the upper protocol keeps the connection open, although the other side will send no more."""
+        return (self._is_open or self._is_plain) and bool(self._upper.eof_received())
 
     def _decrypt(self, data: bytes, chunks: list[bytes]) -> bool:
         """Append the plaintext of all complete records to `chunks`. Return True if the other side has closed TLS."""

@@ -14,7 +14,7 @@ from prometheus_client.registry import Collector
 
 from kvstore.cluster.runtime.tasks import Tasks
 from kvstore.tools.copy.follower import Follower
-from kvstore.tools.web_application import create_application
+from kvstore.tools.web_application import ApplicationRunner, create_application
 
 SHUTDOWN_TIMEOUT_S = 0.1
 """How long a scrape may delay the end of the copy. It is short, because applications are waiting to switch."""
@@ -53,7 +53,7 @@ async def serving_metrics(listener: socket.socket, follower: Follower) -> AsyncI
 
     application = create_application()
     application.router.add_get("/metrics", scrape)
-    runner = web.AppRunner(application, access_log=None, shutdown_timeout=SHUTDOWN_TIMEOUT_S)
+    runner = ApplicationRunner(application, access_log=None, shutdown_timeout=SHUTDOWN_TIMEOUT_S)
     await runner.setup()
     tasks = Tasks()
     try:

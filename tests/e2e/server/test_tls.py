@@ -230,6 +230,28 @@ def test_slow_reader_gets_all_responses_while_the_node_buffers_only_one(node: Cl
         assert connection.makefile("rb").read().count(0) == 30 << 20
 
 
+@pytest.mark.parametrize("sends_close_notify", [True, False])
+def test_client_that_closes_its_sending_side_gets_its_response(node: ClusterHarness, sends_close_notify: bool) -> None:
+    incoming, outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+    host, port = node.http_address("n1").split(":")
+    session = node.tls.wrap_bio(incoming, outgoing, server_hostname=host)
+    with socket.create_connection((host, int(port)), 30) as connection:
+        while session.version() is None:
+            try:
+                session.do_handshake()
+            except ssl.SSLWantReadError:
+                connection.sendall(outgoing.read())
+                incoming.write(connection.recv(1 << 16))
+        session.write(encode_request("PUT /v1/kv/half", b"value"))
+        if sends_close_notify:
+            with suppress(ssl.SSLWantReadError):
+                session.unwrap()
+        connection.sendall(outgoing.read())
+        connection.shutdown(socket.SHUT_WR)
+        incoming.write(connection.makefile("rb").read())
+    assert session.read().startswith(b"HTTP/1.1 200 ")
+
+
 def test_lock_waiter_that_disconnects_leaves_the_queue(node: ClusterHarness) -> None:
     with https(node) as connection:
         assert exchange(connection, encode_request("POST /v1/locks/one", b'{"owner": "a", "ttl": "600s"}'))[0] == 201

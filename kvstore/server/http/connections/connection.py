@@ -21,6 +21,8 @@ from typing import Any, cast
 import structlog
 from aiohttp import web
 
+from kvstore.api.connections.half_close import HalfCloseHandler
+from kvstore.api.connections.slow_readers import StalledReaderTimer
 from kvstore.api.headers.user_agent import USER_AGENT
 from kvstore.server.http.admission.intake import ARRIVAL_COST, PARSER_COST, kind_of
 from kvstore.server.http.connections.framing import request_size, split_pipelined
@@ -42,7 +44,7 @@ LINGER_S = 2.0
 STALLED_S = 1.0
 """A connection whose request body has made no progress for this long may be closed to admit a new connection."""
 SLOW_READER_S = 30.0
-"""A client that leaves a response unread for this long is disconnected, so that it cannot pin values in memory."""
+"""A client that reads nothing of a response for this long is disconnected, so that it cannot pin values in memory."""
 WAITING_BYTES_MAX = 8 << 10
 """A larger request does not wait for its turn, because only the limit on request bodies accounts for its memory."""
 NEVER_S = 1e8
@@ -53,7 +55,7 @@ its requests bypass aiohttp.
 log = structlog.get_logger()
 
 
-class ServerConnection(web.RequestHandler):
+class ServerConnection(HalfCloseHandler):
     """The asyncio protocol of one client connection.
 
     It extends aiohttp's RequestHandler with timeouts, and with a fast path that serves common requests without
@@ -135,7 +137,7 @@ class ServerConnection(web.RequestHandler):
         self.idle_since_s: float | None = None
         """When the last response was sent, or None before the first response."""
         self.idle_timer: asyncio.TimerHandle | None = None
-        self.slow_reader_timer: asyncio.TimerHandle | None = None
+        self.slow_reader_timer: StalledReaderTimer | None = None
         self.on_writable: Callable[[], None] | None = None
         """If the connection streams a watch, the function to call when its full write buffer has drained."""
 
@@ -183,6 +185,15 @@ class ServerConnection(web.RequestHandler):
         self.release_fast_path()
         if self.waiting_client is not None:
             self.waiting_client.notify_disconnect()
+
+    def owes_response(self) -> bool:
+        """Return whether a client that has closed its sending side may still be waiting for a response.
+
+        A lock waiter or a watcher counts as gone. So does the Python client, which closes only when it has given up.
+        """
+        if self.waiting_client is not None or self.is_python_client or USER_AGENT.encode() in self.waiting_bytes:
+            return False
+        return self.fast_path_busy or bool(self.waiting_bytes) or (self.has_started_aiohttp and super().owes_response())
 
     def data_received(self, data: bytes) -> None:
         """Handle received bytes, or keep them until their turn. aiohttp also passes no data, to resume parsing."""
@@ -232,7 +243,7 @@ class ServerConnection(web.RequestHandler):
         for piece in split_pipelined(data):
             super().data_received(piece)
         if self.waiting_client is not None:
-            self.close_if_reading_paused()
+            self.close_if_not_reading()
 
     def pause_writing(self) -> None:
         """Handle a full write buffer: count its bytes against the node's limit, and start the slow client timeout."""
@@ -240,7 +251,7 @@ class ServerConnection(web.RequestHandler):
         if self.raw_transport is not None:
             self.send_buffers.add(self.raw_transport)
             timeout_s = SLOW_READER_S if self.on_writable is None else NEVER_S
-            self.slow_reader_timer = asyncio.get_running_loop().call_later(timeout_s, self.raw_transport.abort)
+            self.slow_reader_timer = StalledReaderTimer(self.raw_transport, timeout_s)
 
     def resume_writing(self) -> None:
         """Resume sending, because the client has read nearly all buffered response bytes."""
@@ -290,12 +301,13 @@ class ServerConnection(web.RequestHandler):
         else:
             self.force_close()
 
-    def close_if_reading_paused(self) -> None:
-        """Close the connection if aiohttp has stopped reading it while its request waits for a lock or watches keys.
+    def close_if_not_reading(self) -> None:
+        """Close the connection if nothing more is read from it while its request waits for a lock or watches keys.
 
-        aiohttp stops reading when the client sends too much further data. The node would then not notice a disconnect.
+        The node would not notice a disconnect. Reading stops when the client sends too much further data, or closes its
+        sending side.
         """
-        if self.transport is not None and not self.transport.is_reading():
+        if self.transport is not None and (self.has_input_ended or not self.transport.is_reading()):
             self.force_close()
 
     # -- The fast path -----------------------------------------------------------------------------------------------
@@ -403,7 +415,7 @@ class ClientTracker:
         if self._waits:
             self._connection.waiting_client = self._client
             enable_tcp_keepalive(self._connection.transport)
-            self._connection.close_if_reading_paused()
+            self._connection.close_if_not_reading()
         return self._client
 
     def __exit__(self, *_: object) -> None:

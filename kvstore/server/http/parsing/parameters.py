@@ -280,7 +280,7 @@ def _atomic_parser(spec: OperationSpec[Any], common: tuple[str, ...]) -> QueryPa
 def _split(query: str) -> dict[str, str]:
     """Split a query string into its decoded parameters. Raises BadRequest."""
     fields: dict[str, str] = {}
-    for part in query.split("&") if query else ():
+    for part in filter(None, query.split("&")):
         name, equals, text = part.partition("=")
         if not equals:
             raise invalid_parameter(_printable_name(name), "the parameter has no value; write name=value")
@@ -294,7 +294,7 @@ def _split(query: str) -> dict[str, str]:
 
 
 def _printable_name(name: str) -> str:
-    return name if len(name) <= 64 and name.isprintable() and name.isascii() else "?"
+    return name if 0 < len(name) <= 64 and name.isprintable() and name.isascii() else "?"
 
 
 def parse_field(name: str, parse: Callable[[str], T], text: str, advice: str = "") -> T:

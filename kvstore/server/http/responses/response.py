@@ -98,6 +98,15 @@ class Response:
         return f"{status_line}{self.headers}{length}{connection}{self.common_headers}\r\n".encode("ascii")
 
 
+class HeadOfStream(Response):
+    """The response to a HEAD request for a stream, which has no Content-Length (RFC 9110, section 8.6)."""
+
+    __slots__ = ()
+
+    def _header_block(self, request: AnyRequest) -> bytes:
+        return super()._header_block(request).replace(b"\r\nContent-Length: 0\r\n", b"\r\n", 1)
+
+
 class PrebuiltResponse(Response):
     """An HTTP response that is already serialized to bytes, and that keeps its connection open."""
 

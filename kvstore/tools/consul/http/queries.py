@@ -21,6 +21,7 @@ from kvstore.tools.consul.http import parsing, responses
 from kvstore.tools.consul.http.watches import POLL_S, Scope, Watches
 from kvstore.tools.consul.store.quorum import Quorum
 from kvstore.tools.consul.store.write_queue import is_outage
+from kvstore.tools.web_application import long_wait
 from kvstore.values import Consistency
 
 T = TypeVar("T")
@@ -75,7 +76,7 @@ class Queries:
         known_index = parsing.uint_parameter(request, "index") if request.query.get("index") else 0
         wait_s = parsing.duration_ns("wait time", request.query.get("wait") or "0") / 1e9
         wait_s = min(wait_s, WAIT_S_MAX) if wait_s > 0 else WAIT_S_DEFAULT
-        result = await self._read_when_changed(query, known_index, wait_s)
+        result = await self._read_when_changed(request, query, known_index, wait_s)
         age_s = self._quorum.last_contact_s if result.is_stale else 0
         mode = "stale" if "stale" in request.query else "consistent" if "consistent" in request.query else "leader"
         headers = {
@@ -86,7 +87,7 @@ class Queries:
         }
         return responses.response(result.body, result.content_type, result.status, headers)
 
-    async def _read_when_changed(self, query: Query, known_index: int, wait_s: float) -> Result:
+    async def _read_when_changed(self, request: web.Request, query: Query, known_index: int, wait_s: float) -> Result:
         """Return the result once its index differs from `known_index`, or when the waiting time has passed."""
         now = asyncio.get_running_loop().time
         deadline = now() + wait_s
@@ -94,7 +95,7 @@ class Queries:
         result = await self._read(query)
         if result.index != known_index:
             return result
-        with self._watches.subscribe(query.scope) as watch:
+        with long_wait(request), self._watches.subscribe(query.scope) as watch:
             changed = changed or watch.opened
             while result.index == known_index and now() < deadline and not self._watches.is_stopping:
                 with suppress(TimeoutError):

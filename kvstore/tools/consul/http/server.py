@@ -26,7 +26,7 @@ from kvstore.tools.consul.store.sessions import Sessions
 from kvstore.tools.consul.store.state_keys import StateKeys
 from kvstore.tools.consul.store.sweeper import Sweeper
 from kvstore.tools.consul.store.writer import Writer
-from kvstore.tools.web_application import create_application
+from kvstore.tools.web_application import ApplicationRunner, create_application
 
 REQUESTS_MAX = 2_048
 """The most requests in progress, not counting blocking queries that wait. This bounds the memory for request bodies."""
@@ -90,7 +90,7 @@ class Gateway:
         app = create_application()
         app.router.add_route("*", r"/{path:[\s\S]*}", self._handle)
         # Cancelling a handler when its caller disconnects frees the place of a blocking query.
-        runner = web.AppRunner(
+        runner = ApplicationRunner(
             app,
             handler_cancellation=True,
             access_log=None,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import http.client
 import socket
 import ssl
@@ -84,7 +85,7 @@ def test_a_malformed_request_is_rejected_and_not_logged(gateway):
 @pytest.mark.extended
 async def test_unread_responses_are_bounded_and_their_callers_are_disconnected(monkeypatch):
     monkeypatch.setattr(sending, "UNSENT_BYTES_MAX", 1)
-    monkeypatch.setattr(sending, "CHUNK_TIMEOUT_S", 3600)
+    monkeypatch.setattr(sending, "SLOW_READER_S", 3600)
     sender = sending.Sender()
 
     async def handle(request):
@@ -97,9 +98,26 @@ async def test_unread_responses_are_bounded_and_their_callers_are_disconnected(m
         unread = await caller.get("/a")
         assert (await caller.get("/b")).status == 429
         assert await (await caller.get("/a")).read() == await unread.read() == b"/a" * (16 << 20)
-        monkeypatch.setattr(sending, "CHUNK_TIMEOUT_S", 0)
+        monkeypatch.setattr(sending, "SLOW_READER_S", 0)
+        stalled = await caller.get("/b")
+        await asyncio.to_thread(wait_until, lambda: not sender._bodies, "the caller is disconnected")
         with pytest.raises(ClientError):
-            await (await caller.get("/b")).read()
+            await stalled.read()
+
+
+def test_caller_that_closes_its_sending_side_gets_a_response_unless_its_query_blocks(endpoints):
+    def response_to(request):
+        with socket.create_connection(("127.0.0.1", gateway.port), 30) as caller:
+            caller.sendall(request)
+            caller.shutdown(socket.SHUT_WR)
+            return caller.makefile("rb").read()
+
+    with GatewayProcess(endpoints) as gateway:
+        put = b"PUT /v1/kv/half?&flags=1& HTTP/1.1\r\nHost: localhost\r\nContent-Length: 5\r\n\r\nvalue"
+        assert response_to(put[:-1]) == b""
+        assert response_to(put).startswith(b"HTTP/1.1 200 ")
+        index = gateway.get("kv/half").index
+        assert response_to(b"GET /v1/kv/half?index=%d HTTP/1.1\r\nHost: localhost\r\n\r\n" % index) == b""
 
 
 def test_web_pages_cannot_use_the_gateway(endpoints):

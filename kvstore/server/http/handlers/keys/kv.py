@@ -291,18 +291,16 @@ def _read_response(
             context.session.record_change(read.key, found.change_version)
     elif record is not None and context.session is not None:
         context.session.record(read.key, record.version)
-    version = record.version if record is not None and record.value is not None else None
-    try:
-        if record is not None and record.value is not None:  # 406 takes precedence over conditional headers
-            require_acceptable(context.request.headers, record.content_type)
-        if condition is not None and not condition.is_met(version):
-            raise _precondition_failed(version)
+    try:  # 404 and 406 take precedence over conditional headers (RFC 9110, section 13.2.1).
         if record is None or record.value is None:
             deleted_header = "" if record is None else f"KV-Deleted: {version_text(record.version)}\r\n"
             raise Problem("not-found", "Not found: the key does not exist.", outcome="none", headers=deleted_header)
+        require_acceptable(context.request.headers, record.content_type)
+        if condition is not None and not condition.is_met(record.version):
+            raise _precondition_failed(record.version)
         if not found.is_estimate and (
             record.version <= context.params.newer_than
-            or (condition is not None and condition.client_has_version(version))
+            or (condition is not None and condition.client_has_version(record.version))
         ):
             return Response(304, f"{_version_headers(view, record)}KV-Receipt: {receipt}\r\n", b"")
     except Problem as problem:
@@ -341,8 +339,7 @@ def _parse_write_headers(context: RequestContext) -> _WriteHeaders:
     return _WriteHeaders(condition, preconditions, fence, content_type, ticket, context.author, COPY in headers)
 
 
-def _precondition_failed(version: int | None) -> Problem:
-    current = None if version is None else version_text(version)
-    state = "does not exist" if current is None else f"has version {current}"
-    detail = f"Precondition failed: the key {state}, so the conditional headers of the request are not met."
+def _precondition_failed(version: int) -> Problem:
+    current = version_text(version)
+    detail = f"Precondition failed: the key has version {current}, so the request's conditional headers are not met."
     return Problem("version-mismatch", detail, outcome="none", version=current)

@@ -23,7 +23,7 @@ from kvstore.server.http.connections.connection import ClientTracker, ServerConn
 from kvstore.server.http.pipeline.context import RequestContext
 from kvstore.server.http.pipeline.event_source import STREAM_HEADERS
 from kvstore.server.http.responses.problems import Problem, overloaded
-from kvstore.server.http.responses.response import Response
+from kvstore.server.http.responses.response import HeadOfStream, Response
 
 WATCHERS_MAX = 20_000
 """The upper limit for the number of open streams on one node."""
@@ -69,7 +69,7 @@ class EventStreams:
     ) -> Response:
         """Handle GET and HEAD of a stream. For GET, open a stream and return it as the response."""
         if context.request.method == "HEAD":
-            return Response(200, STREAM_HEADERS, b"")
+            return HeadOfStream(200, STREAM_HEADERS, b"")
         if len(self.open) >= self._count_max:
             raise overloaded(f"Too many watches: this node is at its limit of {self._count_max:,}. Use another node.")
         service = context.service

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import socket
+import struct
 from typing import NamedTuple
 
 from tests.integration.kvstore.server.http.in_process_node import HttpNode
@@ -60,6 +62,13 @@ async def send_and_hold(node: HttpNode, request: bytes) -> Stream:
     stream[1].write(request)
     await node.operations.wait_for_calls(1)
     return stream
+
+
+def reset(writer: asyncio.StreamWriter) -> None:
+    """Disconnect with a TCP reset. An ordinary close looks to the node as if only the sending side had closed."""
+    peer: socket.socket = writer.get_extra_info("socket")
+    peer.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+    writer.transport.abort()
 
 
 async def exchange(port: int, data: bytes) -> bytes:

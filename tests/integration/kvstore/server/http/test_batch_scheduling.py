@@ -24,7 +24,7 @@ from tests.integration.kvstore.server.http.batch_requests import post_batch
 from tests.integration.kvstore.server.http.fault_injector import OnOutcome
 from tests.integration.kvstore.server.http.in_process_node import STORED_VERSION, HttpNode
 from tests.integration.kvstore.server.http.probes import body_bytes, in_flight, is_live, record_tasks, wait_until
-from tests.integration.kvstore.server.http.raw_http import connect
+from tests.integration.kvstore.server.http.raw_http import connect, reset
 
 BOTH_LOOPS = True
 WRITTEN = WriteOk(STORED_VERSION, 1, ("n1",))
@@ -281,7 +281,7 @@ async def test_batch_completes_and_frees_its_resources_after_the_client_disconne
     node.pause_commits()
     stream[1].write(raw_headers % len(body) + body)
     await node.operations.wait_for_calls(2)
-    stream[1].transport.abort()
+    reset(stream[1])
     await run_ticks(20)
     assert (in_flight(node), body_bytes(node)) == (1, len(body))
     node.resume()

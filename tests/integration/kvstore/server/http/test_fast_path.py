@@ -34,6 +34,7 @@ from tests.integration.kvstore.server.http.raw_http import (
     exchange,
     put,
     read_response,
+    reset,
     send,
     send_and_hold,
     status_of,
@@ -104,7 +105,7 @@ async def test_pipelined_requests_wait_for_a_first_request_on_the_fast_path(node
     await node.operations.wait_for_calls(call_count + 1)
     stream[1].write(GET + LIVEZ)
     if disconnects:
-        stream[1].transport.abort()
+        reset(stream[1])
         await wait_until(lambda: connections(node) == 1)
         node.resume()
         await wait_until(lambda: in_flight(node) == 0)
@@ -343,7 +344,7 @@ async def test_write_completes_and_frees_its_resources_after_the_client_disconne
 ) -> None:
     stream = await send_and_hold(node, put(b"k", b"hello"))
     assert (in_flight(node), body_bytes(node), connections(node)) == (1, 5, 1)
-    stream[1].transport.abort()
+    reset(stream[1])
     await wait_until(lambda: connections(node) == 0)
     assert (in_flight(node), body_bytes(node)) == (1, 5)
     node.resume()
@@ -525,11 +526,9 @@ async def test_client_that_reads_late_gets_the_whole_response(node: HttpNode, he
     await node.session.close()
     await wait_until(lambda: connections(node) == 1)
     server_connection = only_connection(node)
-    timer = server_connection.slow_reader_timer
-    assert timer is not None
+    assert server_connection.slow_reader_timer is not None
     assert (await read_response(stream)).body == LARGE
-    await wait_until(timer.cancelled)
-    assert server_connection.slow_reader_timer is None
+    await wait_until(lambda: server_connection.slow_reader_timer is None)
     if headers:
         async with asyncio.timeout(10):
             assert await stream[0].read() == b""

@@ -22,6 +22,7 @@ from tests.integration.kvstore.server.http.raw_http import (
     connect,
     put,
     read_response,
+    reset,
     send,
 )
 
@@ -161,7 +162,7 @@ async def test_delayed_rejection_is_dropped_when_the_client_disconnects(saturate
     _, writer = await connect(saturated_node)
     writer.write(PUT)
     await wait_until(lambda: rejection_delay.delayed_count == 1)
-    writer.transport.abort()
+    reset(writer)
     await wait_until(lambda: rejection_delay.delayed_count == 0)
     saturated_node.resume()
     assert (await send(await connect(saturated_node), GET)).status == 200

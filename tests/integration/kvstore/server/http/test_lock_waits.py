@@ -6,7 +6,6 @@ import asyncio
 import contextlib
 import json
 import socket
-import struct
 from collections.abc import Callable
 from typing import Any, cast
 
@@ -18,7 +17,7 @@ from kvstore.server.http.connections.connection import ServerConnection
 from kvstore.server.http.connections.waiting_client import TCP_KEEPALIVE_OPTIONS, WaitingClient
 from tests.integration.kvstore.server.http.in_process_node import HttpNode, HttpResponse, StartNode
 from tests.integration.kvstore.server.http.probes import metric, wait_until
-from tests.integration.kvstore.server.http.raw_http import Stream, status_of
+from tests.integration.kvstore.server.http.raw_http import Stream, reset, status_of
 
 
 def waiting_clients(node: HttpNode) -> list[WaitingClient]:
@@ -56,12 +55,6 @@ async def read_json_response(reader: asyncio.StreamReader) -> tuple[int, Any]:
 
 def close(writer: asyncio.StreamWriter) -> None:
     writer.close()
-
-
-def reset(writer: asyncio.StreamWriter) -> None:
-    peer: socket.socket = writer.get_extra_info("socket")
-    peer.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
-    writer.transport.abort()
 
 
 def half_close(writer: asyncio.StreamWriter) -> None:
