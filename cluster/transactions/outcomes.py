@@ -45,10 +45,17 @@ class TxnIdempotencyKey(Struct, frozen=True):
     """A hash that tells a retry from a different request. It covers only what the caller sent, and no node settings."""
     created_ms: int = 0
     """The time at which the client generated the key, if the key contains it (first_ballots.py)."""
+    earlier_record_id: bytes | None = None
+    """The record id of the request's first attempt, if it is known. That attempt may have had another `name`."""
+
+    @property
+    def record_id(self) -> bytes:
+        """The hash from which the key of the request's idempotency record is made."""
+        return self.earlier_record_id or blake2b(self.name, digest_size=16).hexdigest().encode()
 
     def record_key(self, first_key: bytes, partitions: int) -> bytes:
         """Return the key of the request's idempotency record. `first_key` is the lowest key in the request."""
-        record_key = TXN_RECORD_PREFIX + blake2b(self.name, digest_size=16).hexdigest().encode()
+        record_key = TXN_RECORD_PREFIX + self.record_id
         return in_partition_of(first_key, record_key, partitions) if self.is_unique else record_key
 
 

@@ -76,6 +76,7 @@ ONLY_ON_NODES = {
     "outlive_token",
     "renew_token",
     "rotate_during_lock_wait",
+    "retry_after_rotation",
     "abandon_token",
     "follow_across_restore",
     "restore_revoked_token",

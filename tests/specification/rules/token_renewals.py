@@ -143,6 +143,21 @@ class TokenRenewalRules(TokenRules):
                 self.succeed(client.close)
             self.command("token", "revoke", name, "-o", "json")
 
+    @step(when=has_tokens, weight=0.5, has_caller=False)
+    def retry_after_rotation(self) -> None:
+        """An idempotency key belongs to the token, and not to one of its secrets."""
+        with self.as_root():
+            name = self._create({("read", ""), ("write", "")})
+            del self.model.tokens[name]
+            secret, key = self.subject.secrets.pop(name), f"retried/{name}"
+            for _ in range(2):
+                self.settle(CACHE_S)
+                result = self.command("incr", key, f"--idempotency-key={key}", "-o", "json", KVSTORE_TOKEN=secret)
+                require(result.json["value"] == 1, "a retry after a rotation was applied again")
+                secret = self.command("token", "rotate", name, "--grace=0", "-o", "json").json["token"]
+            self.command("delete", key)
+            self.command("token", "revoke", name, "-o", "json")
+
     def _change(self, name: str, secrets: Secrets) -> None:
         self._wait_until_clear(secrets, 0)
         now = self.environment.now()

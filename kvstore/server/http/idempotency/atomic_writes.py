@@ -20,7 +20,7 @@ from kvstore.cluster.model.intents import TxnApplied, txn_record_of
 from kvstore.cluster.model.operations import AtomicOperation
 from kvstore.cluster.protocol.versions import OUTCOME_LOOKUP_PROTOCOL
 from kvstore.cluster.transactions.outcomes import TxnCompleted, TxnKeyReused
-from kvstore.server.http.idempotency import keys
+from kvstore.server.http.idempotency import keys, record_pointers
 from kvstore.server.http.idempotency.replays import NoRecord, RecordUnreadable, read_record
 from kvstore.server.http.idempotency.replication import replicate_keys
 from kvstore.server.http.parsing.conditions import IDEMPOTENCY_KEY, Preconditions
@@ -77,6 +77,7 @@ async def read(context: RequestContext, first_key: bytes) -> TxnKeyReused:
 
     Raises NoRecord or RecordUnreadable.
     """
+    await record_pointers.follow(context)
     record_key = keys.idempotency_key_of(context).record_key(first_key, context.service.view.topology.partitions)
     found = await read_record(context, record_key)
     if (stored := txn_record_of(found.record).outcome) is None:  # the record lists only aborted attempts

@@ -34,22 +34,30 @@ def has_key(context: RequestContext) -> bool:
     return IDEMPOTENCY_KEY in context.request.headers or bool(context.params.idempotency)
 
 
-def idempotency_key_of(context: RequestContext, fingerprints: Fingerprints = _NO_FINGERPRINTS) -> TxnIdempotencyKey:
-    """Return the idempotency key of a request, scoped to the caller's access token. Raises BadRequest."""
+def key_in_header(context: RequestContext) -> str:
+    """Return the value of the Idempotency-Key header. Raises BadRequest."""
     keys = context.request.headers.getall(IDEMPOTENCY_KEY, ())
     if len(keys) != 1 or not _KEY.fullmatch(key := keys[0].strip('"')):
         raise invalid_parameter(
             IDEMPOTENCY_KEY, "send this header once, with 1 to 255 ASCII characters, such as a UUID"
         )
+    return key
+
+
+def idempotency_key_of(context: RequestContext, fingerprints: Fingerprints = _NO_FINGERPRINTS) -> TxnIdempotencyKey:
+    """Return the idempotency key of a request, scoped to the caller's access token. Raises BadRequest.
+
+    To find the record of an attempt with another secret, call a function of record_pointers.py first.
+    """
+    key = key_in_header(context)
     is_unique = context.params.idempotency == "auto" or key.startswith(GENERATED_KEY_PREFIX)
     # Use the token's secret, not its name, so that a node with authentication still off computes the same key.
     secret = secret_from_authorization(context.request.headers.get("Authorization", ""))
     if context.request.raw_path.startswith(GETSET.path) and request_ids.parse(key, 0) is not None:
         secret = ""  # A request id does not depend on the token, so its retry may come with a renewed one.
     name = msgpack.encode((key, secret))
-    return TxnIdempotencyKey(
-        name, fingerprints.legacy, is_unique, fingerprints.versioned, request_ids.creation_time_of(key)
-    )
+    created_ms, record_id = request_ids.creation_time_of(key), context.idempotency.record_id
+    return TxnIdempotencyKey(name, fingerprints.legacy, is_unique, fingerprints.versioned, created_ms, record_id)
 
 
 def request_id_of(context: RequestContext, operation: bytes, value: bytes | None = None) -> RequestId | None:

@@ -17,7 +17,6 @@ import secrets
 import zlib
 from collections.abc import Awaitable, Callable
 from functools import partial
-from hashlib import blake2b
 from typing import Any
 
 from msgspec import Struct, msgpack
@@ -33,7 +32,7 @@ from kvstore.cluster.model.intents import OUTCOME_RETENTION_MS, TXN_RECORD_TYPE
 from kvstore.cluster.model.keys import REGISTER_PREFIX
 from kvstore.cluster.transactions.outcomes import RECORD_NEEDS_SPACE
 from kvstore.errors import KvstoreError
-from kvstore.server.http.idempotency import erased_values
+from kvstore.server.http.idempotency import erased_values, record_pointers
 from kvstore.server.http.idempotency.keys import has_key, idempotency_key_of, reject_weak_automatic_key
 from kvstore.server.http.idempotency.replays import Replay, read_record
 from kvstore.server.http.idempotency.replication import FirstAttempt
@@ -102,6 +101,7 @@ def idempotent(serve: Handler, body_bytes_max: int, replicate: Replicate | None 
             return await serve(context)
         body = context.body = await context.read_body(body_bytes_max)
         reject_weak_automatic_key(context)
+        await record_pointers.create_or_follow(context)
         run = _IdempotentRun(context, body, replicate)
         if context.request.raw_path.startswith(BATCH):  # only a batch records a large response, which a retry loads
             await context.service.budget.reserve_key(context, run.key)
@@ -118,6 +118,7 @@ def idempotent(serve: Handler, body_bytes_max: int, replicate: Replicate | None 
 async def look_up_recorded(body_bytes_max: int, context: RequestContext, replicate: Replicate | None = None) -> Replay:
     """Find the stored response to a request whose handler is wrapped in idempotent()."""
     context.body = await context.read_body(body_bytes_max)
+    await record_pointers.follow(context)
     run = _IdempotentRun(context, context.body, replicate)
     return partial(run.replay, await read_record(context, run.key))
 
@@ -142,8 +143,7 @@ class _IdempotentRun:
         self._replicate = replicate
         self._fingerprints = fingerprints = _fingerprints_of(context, body)
         self._cluster = context.service.cluster
-        digest = blake2b(idempotency_key_of(context).name, digest_size=16).hexdigest()
-        self.key = REGISTER_PREFIX + b"answer/" + digest.encode()
+        self.key = REGISTER_PREFIX + b"answer/" + idempotency_key_of(context).record_id
         context.traced_keys = (self.key,)
         run_id = secrets.token_bytes(8) + context.service.view.node_id.to_bytes(2)
         self._running = _ResponseRecord(fingerprints.legacy, run_id, versioned_fingerprint=fingerprints.versioned)

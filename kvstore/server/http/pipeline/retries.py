@@ -31,3 +31,5 @@ class IdempotencyState:
         """
         self.has_record = False
         """True once the node has found or stored an outcome under the request's idempotency key or change id."""
+        self.record_id: bytes | None = None
+        """The id of the request's idempotency record, once a record pointer has named it."""

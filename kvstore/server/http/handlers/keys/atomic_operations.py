@@ -47,7 +47,7 @@ from kvstore.cluster.model.requests import (
 from kvstore.cluster.protocol.writes.retries import RETENTION_MS
 from kvstore.cluster.transactions.outcomes import NotYetSupported, TransactionRequest, TxnCompleted, TxnKeyReused
 from kvstore.server.http.handlers.copies import reject_copy_if_promoted
-from kvstore.server.http.idempotency import atomic_writes, erased_values, keys
+from kvstore.server.http.idempotency import atomic_writes, erased_values, keys, record_pointers
 from kvstore.server.http.idempotency.atomic_writes import Edits
 from kvstore.server.http.idempotency.replays import Replay
 from kvstore.server.http.parsing.conditions import (
@@ -211,11 +211,15 @@ async def transact(
     keys.reject_weak_automatic_key(context)
     context.upgrade_to_strong()
     needed = context.params.writes_needed
-    idempotency_key = None if fingerprints is None else keys.idempotency_key_of(context, fingerprints)
+    idempotency_key, pointer_s = None, 0.0
+    if fingerprints is not None:
+        began_s = monotonic()
+        await record_pointers.create_or_follow(context)
+        idempotency_key, pointer_s = keys.idempotency_key_of(context, fingerprints), monotonic() - began_s
     too_large, sizes, left_s = await context.service.budget.reserve_transaction(context, edits, idempotency_key)
     began_s = monotonic()
     recorded = await atomic_writes.read_if_likely_retry(context, edits) if idempotency_key else None
-    left_s = min(left_s, timeout_s) - (monotonic() - began_s)
+    left_s = min(left_s, timeout_s) - pointer_s - (monotonic() - began_s)
     protocol = max((spec_of_action(edit.action).protocol for _, edit in edits if edit.action is not None), default=0)
     request = TransactionRequest(edits, needed, left_s, idempotency_key, [], too_large, sizes, protocol)
     context.traced_keys = chain((key for key, _ in edits), request.record_keys)
