@@ -130,8 +130,9 @@ class LockProxy:
         self._last_number += 1
         ticket = max(1, self._clock.wall_ms() - round(waited_s * 1000)) * TICKETS_PER_MS if waited_s else 0
         entry = WaiterEntry(key, self._services.node_id, self._last_number, ticket, request)
+        partition = partition_of(key, self._topology().partitions)
         while True:
-            waiter = LockWaiter(entry, client, wait_s > 0, self._clock.monotonic_s())
+            waiter = LockWaiter(entry, partition, client, wait_s > 0, self._clock.monotonic_s())
             left_s = deadline_s - waiter.confirmed_s if waiter.waits else timeout_s
             outcome = await self._wait_for_outcome(waiter, left_s, timeout_s, reply_by_s)
             if isinstance(outcome, Unknown):
@@ -400,6 +401,5 @@ class LockProxy:
         return self._was_delivered(number, granted) if waiter is None else self._deliver(waiter, granted)
 
     def _waiters_in_partition(self, partition: int) -> list[WaiterEntry]:
-        partitions = self._topology().partitions
-        entries = (waiter.entry for waiter in self._waiters.values() if not waiter.outcome.done())
-        return [entry for entry in entries if partition_of(entry.key, partitions) == partition]
+        waiters = self._waiters.values()
+        return [waiter.entry for waiter in waiters if waiter.partition == partition and not waiter.outcome.done()]

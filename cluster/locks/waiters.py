@@ -31,8 +31,9 @@ ANNOUNCED_MAX = 1_000
 class LockWaiter:
     """Tracks one client's request to acquire a lock, on the node that the client is connected to."""
 
-    def __init__(self, entry: WaiterEntry, client: WaiterConnection, waits: bool, now_s: float) -> None:
+    def __init__(self, entry: WaiterEntry, partition: int, client: WaiterConnection, waits: bool, now_s: float) -> None:
         self.entry = entry
+        self.partition = partition
         self.client = client
         self.waits = waits
         self.outcome: asyncio.Future[LockStepOutcome | None] = asyncio.get_running_loop().create_future()
@@ -56,7 +57,8 @@ class LockWaiter:
 
     def set_ticket(self, ticket: int) -> None:
         """Remember the waiter's ticket (its place in the lock's queue), so that the place survives a failover."""
-        self.entry = replace(self.entry, ticket=ticket)
+        if ticket != self.entry.ticket:
+            self.entry = replace(self.entry, ticket=ticket)
 
 
 class WaiterAnnouncer:
@@ -84,11 +86,12 @@ class WaiterAnnouncer:
         """Report a waiting client to its lock manager if the manager has changed or ANNOUNCE_INTERVAL_S has passed."""
         context = self._services.context
         now_s = context.clock.monotonic_s()
-        keys = {waiter.entry.key for waiter in self._waiters.values()}
-        managers = {key: context.peer_health.primary_of(self._services.topology().replicas_of(key)) for key in keys}
+        replica_ids = self._services.topology().replica_ids
+        partitions = {waiter.partition for waiter in self._waiters.values()}
+        managers = {partition: context.peer_health.primary_of(replica_ids[partition]) for partition in partitions}
         due: defaultdict[int, list[LockWaiter]] = defaultdict(list)
         for waiter in self._waiters.values():
-            manager_id = managers[waiter.entry.key]
+            manager_id = managers[waiter.partition]
             is_due = manager_id != waiter.manager_id or now_s - waiter.announced_s >= ANNOUNCE_INTERVAL_S
             if manager_id is not None and is_due:
                 waiter.manager_id = manager_id
