@@ -89,6 +89,13 @@ class PolicyTable(Struct, frozen=True):
     def decode(cls, value: bytes | None) -> PolicyTable:
         return msgpack.decode(value, type=cls) if value else cls()
 
+    @classmethod
+    def starting_at(cls, now_ms: int, by_prefix: dict[bytes, Policy]) -> PolicyTable:
+        """Return the table that results from setting these policies in an empty one."""
+        changed_ms = {prefix: now_ms for prefix, policy in by_prefix.items() if policy.without_quota() != NO_POLICY}
+        since_ms = {prefix: now_ms for prefix, policy in by_prefix.items() if policy.keep_versions}
+        return cls(dict(sorted(by_prefix.items())), changed_ms, since_ms)
+
     def encode(self) -> bytes:
         return msgpack.encode(self)
 

@@ -110,9 +110,14 @@ class _Account:
     def merge(self, prefix: bytes, reports: Iterable[QuotaUsage], partitions: int) -> None:
         """Take the median of each partition's replicas, which ignores one that lags. Without any, keep the figure."""
         complete: defaultdict[int, list[Usage]] = defaultdict(list)
+        reports = [report for report in reports if prefix in report.by_prefix]
+        used = set(self.by_partition).union(*(report.by_prefix[prefix] for report in reports))
+        covered: set[int] = set()
         for report in reports:
             is_counting = prefix in report.counting
-            for partition in report.partitions if prefix in report.by_prefix else ():
+            if self.wait_until_s and not is_counting:
+                covered.update(report.partitions)
+            for partition in used.intersection(report.partitions) if used else ():
                 usage = report.by_prefix[prefix].get(partition, NOTHING)
                 if is_counting:
                     self.by_partition[partition] = usage.at_least(self.by_partition.get(partition, NOTHING))
@@ -122,7 +127,7 @@ class _Account:
             keys, sizes = [each.keys for each in found], [each.size for each in found]
             self.by_partition[partition] = Usage(median_high(keys), median_high(sizes))
         self.counted = sum(self.by_partition.values(), NOTHING)
-        if len(complete) == partitions:
+        if len(covered) == partitions:
             self.wait_until_s = 0.0
 
 
@@ -135,25 +140,30 @@ class QuotaLedger:
         self._accounts: dict[bytes, _Account] = {}
         self._waiting: dict[asyncio.Future[Charge | OverQuota], Growth] = {}
         self._wants_exchange = asyncio.Event()
+        self.quotas: dict[bytes, Policy] = {}
+        self._regular_exchange_s = self._now_s()
         self.adopt(policies.table)
 
     def adopt(self, table: PolicyTable) -> None:
         self.table = table
-        self.quotas: dict[bytes, Policy] = table.quotas()
+        earlier, self.quotas = self.quotas, table.quotas()
         self.prefixes = tuple(self.quotas)
         self._accounts = {
             prefix: self._accounts.get(prefix) or _Account(self._now_s() + FIRST_COUNT_WAIT_S) for prefix in self.quotas
         }
-        self._regular_exchange_s = self._now_s()
+        for prefix, _ in self.quotas.items() - earlier.items():
+            self._accounts[prefix].wants_exchange = True
+            self._accounts[prefix].refusals = 0
         self._wants_exchange.set()
 
     def usage(self) -> dict[bytes, Usage]:
         """Return the usage of each quota at the last exchange."""
         return {prefix: account.counted for prefix, account in self._accounts.items()}
 
-    async def current_usage(self, timeout_s: float) -> dict[bytes, Usage]:
+    async def current_usage(self, timeout_s: float, prefixes: Iterable[bytes] | None = None) -> dict[bytes, Usage]:
+        """Return the usage of each quota, after an exchange for those with these prefixes, or else for all."""
         if self.quotas:
-            await self._after_exchange(dict.fromkeys(self.quotas, NOTHING), timeout_s)
+            await self._after_exchange(dict.fromkeys(self.quotas if prefixes is None else prefixes, NOTHING), timeout_s)
         return self.usage()
 
     def note_refusal(self, refusal: OverQuota) -> None:

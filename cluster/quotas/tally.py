@@ -69,22 +69,25 @@ class Tally:
         self._expiring: dict[int, defaultdict[int, Usage]] = {}
         self._expiry_heap: list[int] = []
         self._disruptions = self._current_disruptions()
+        self._has_earlier_limits = False
 
     def _current_disruptions(self) -> tuple[int, int]:
         """Identify the last membership change and repair, which remove rows without reporting their records."""
         return self._services.topology().epoch, self._services.replica.restorer.changes
 
-    def is_outdated(self, table: PolicyTable) -> bool:
+    def note_history_limits(self, changed_prefixes: tuple[bytes, ...]) -> None:
+        """Note that the limits of the histories under these prefixes have changed."""
+        if self._prefix.startswith(changed_prefixes) or any(each.startswith(self._prefix) for each in changed_prefixes):
+            self._has_earlier_limits = True
+
+    def is_outdated(self) -> bool:
         services = self._services
         now_ms = self._cluster_time_ms()
         is_calm = services.topology().change is None and not services.health.recovering
         return (
             not self._now_ms - EXPIRY_STEP_MS <= now_ms < self._first_unknown_expiry_ms - RECOUNT_LEAD_MS
             or (is_calm and self._disruptions != self._current_disruptions())
-            or (
-                table is not self._table
-                and table.history_limits_under(self._prefix) != self._table.history_limits_under(self._prefix)
-            )
+            or self._has_earlier_limits
         )
 
     def note_change(self, key: bytes, before: Record | None, after: Record | None) -> None:
@@ -179,7 +182,12 @@ class Tallies:
 
     def update(self, table: PolicyTable) -> None:
         """Drop the tallies of removed quotas, and start to count those that are missing or outdated."""
-        self._table = table
+        if table is not self._table:
+            changes = table.history_limits_under(b"").items() ^ self._table.history_limits_under(b"").items()
+            changed_prefixes = tuple(prefix for prefix, _ in changes)
+            for tally in (*self._complete.values(), *self._counting.values()) if changes else ():
+                tally.note_history_limits(changed_prefixes)
+            self._table = table
         quotas = table.quotas()
         for prefix in sorted(self._tasks.keys() - quotas.keys()):
             self._tasks.pop(prefix).cancel()
@@ -187,7 +195,7 @@ class Tallies:
             self._counting.pop(prefix, None)
         for prefix in quotas:
             is_idle = prefix not in self._tasks or self._tasks[prefix].done()
-            if is_idle and (prefix not in self._complete or self._complete[prefix].is_outdated(table)):
+            if is_idle and (prefix not in self._complete or self._complete[prefix].is_outdated()):
                 self._tasks[prefix] = self._services.tasks.spawn(self._count(prefix), "count the usage of a quota")
         hooks = self._services.hooks.on_change
         if bool(quotas) != bool(self._ranges):

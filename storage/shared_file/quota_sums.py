@@ -7,7 +7,7 @@ trigger only marks a changed one as due, and the caller supplies its size.
 from __future__ import annotations
 
 import sqlite3
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Mapping
 
 _END = b"\xff"
 """A prefix followed by this byte sorts after all its keys, which are UTF-8."""
@@ -48,8 +48,11 @@ class QuotaSums:
             return set()
         return {prefix for (prefix,) in self._execute("SELECT prefix FROM quota_sums").fetchall()}
 
-    def track(self, history_prefixes: Mapping[bytes, bytes]) -> None:
-        """Keep sums for exactly these prefixes. Each maps to the prefix of the names of its histories."""
+    def track(self, history_prefixes: Mapping[bytes, bytes], history_root: bytes) -> None:
+        """Keep sums for exactly these prefixes. Each maps to the prefix of the names of its histories.
+
+        That is `history_root` followed by the prefix, unless the prefix is so long that it is cut short.
+        """
         tracked = self.prefixes()
         for table, event in _TRIGGERS:
             self._execute(f"DROP TRIGGER IF EXISTS quota_{event}_{table}")
@@ -59,14 +62,17 @@ class QuotaSums:
             return
         for statement in _TABLES:
             self._execute(statement)
-        for prefix in tracked - history_prefixes.keys():
-            self._execute("DELETE FROM quota_sums WHERE prefix = ?", (prefix,))
-        self._execute(f"DELETE FROM quota_histories WHERE NOT ({_has_prefix('name', history_prefixes.values())})")
+        is_tracked_history = _is_history_under(history_prefixes, history_root)
+        if removed := tracked - history_prefixes.keys():
+            for prefix in removed:
+                self._execute("DELETE FROM quota_sums WHERE prefix = ?", (prefix,))
+            self._execute(f"DELETE FROM quota_histories WHERE NOT ({is_tracked_history.format('name')})")
         for prefix in history_prefixes.keys() - tracked:
             self._count(prefix, history_prefixes[prefix])
+        may_be_tracked = _is_in_span(history_prefixes.keys())
         for (table, event), body in _TRIGGERS.items():
-            prefixes = history_prefixes.values() if table == "registers" else history_prefixes
-            condition = _has_prefix("OLD.key" if event == "DELETE" else "NEW.key", prefixes)
+            template = is_tracked_history if table == "registers" else may_be_tracked
+            condition = template.format("OLD.key" if event == "DELETE" else "NEW.key")
             self._execute(
                 f"CREATE TRIGGER quota_{event}_{table} AFTER {event} ON {table} WHEN {condition} BEGIN {body} END"
             )
@@ -105,6 +111,18 @@ class QuotaSums:
         self._execute(update, (key, size, due_ms, name))
 
 
-def _has_prefix(column: str, prefixes: Iterable[bytes]) -> str:
-    """Return an SQL condition with literals, because a trigger cannot have parameters."""
-    return " OR ".join(f"{column} BETWEEN x'{prefix.hex()}' AND x'{(prefix + _END).hex()}'" for prefix in prefixes)
+def _is_in_span(prefixes: Collection[bytes]) -> str:
+    """Return an SQL condition that the column {0} lies in the smallest range that covers all prefixes.
+
+    It has literals, because a trigger cannot have parameters. Listing every prefix would make each change of a quota
+    compile all the others again.
+    """
+    return f"{{0}} BETWEEN x'{min(prefixes).hex()}' AND x'{max(prefix + _END for prefix in prefixes).hex()}'"
+
+
+def _is_history_under(history_prefixes: Mapping[bytes, bytes], root: bytes) -> str:
+    """Return an SQL condition that the column {0} is the name of a history under a prefix in `quota_sums`."""
+    key = f"substr({{0}}, {len(root) + 1})"
+    is_listed = f"EXISTS (SELECT 1 FROM quota_sums WHERE prefix <= {key} AND {key} < bound)"
+    shortened = [_is_in_span([name]) for prefix, name in history_prefixes.items() if name != root + prefix]
+    return f"{_is_in_span(history_prefixes.values())} AND ({' OR '.join([is_listed, *shortened])})"

@@ -220,7 +220,7 @@ class FileHistory:
     async def policies(self) -> list[values.Policy]:
         def read(file: ReadTransaction) -> list[values.Policy]:
             policies = read_policies(file)
-            usage = read_usage(file, policies, self._now_ms())
+            usage = read_usage(file, policies, policies.quotas, self._now_ms())
             listed = policies.table.by_prefix.items()
             return [to_public_policy(prefix.decode(), policy, usage.get(prefix)) for prefix, policy in listed]
 
@@ -259,7 +259,7 @@ class FileHistory:
             ):
                 file.quota_sums.mark_due(history_prefix(prefix))
             update_sums(file, policies := read_policies(file), self._now_ms())
-            return table, changed, read_usage(file, policies, self._now_ms()).get(prefix)
+            return table, changed, read_usage(file, policies, [prefix], self._now_ms()).get(prefix)
 
         until_s = monotonic() + self._call.timeout_s * TIDY_SHARE
         result = await self._call.write(apply)

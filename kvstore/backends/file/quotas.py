@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 
 from kvstore.api.failures.error_mapping import quota_error
 from kvstore.backends.file.policies import FilePolicies, read_history
 from kvstore.cluster.model.coverage import FOREVER
-from kvstore.cluster.model.history import Author, History, history_prefix
+from kvstore.cluster.model.history import HISTORY_PREFIX, Author, History, history_prefix
 from kvstore.cluster.model.quotas import Usage, change_of, excess_of, growth_of, history_parts
 from kvstore.storage.record import Record
 from kvstore.storage.shared_file.errors import EntryCorrupt
@@ -34,11 +34,12 @@ def check_quotas(
             raise quota_error(excess)
 
 
-def read_usage(file: ReadTransaction, policies: FilePolicies, now_ms: int) -> dict[bytes, Usage]:
-    """Return the usage of each quota. After a restore by an older release, it is missing until the next write."""
-    usage = {
-        prefix: _live_usage(file, prefix, now_ms) for prefix in file.quota_sums.prefixes() & policies.quotas.keys()
-    }
+def read_usage(
+    file: ReadTransaction, policies: FilePolicies, prefixes: Iterable[bytes], now_ms: int
+) -> dict[bytes, Usage]:
+    """Return the usage of these quotas. After a restore by an older release, it is missing until the next write."""
+    counted_prefixes = file.quota_sums.prefixes() & policies.quotas.keys() & set(prefixes)
+    usage = {prefix: _live_usage(file, prefix, now_ms) for prefix in counted_prefixes}
     for name, counted in file.quota_sums.due_histories(now_ms) if usage else ():
         key, size, _ = _measure_history(file, policies, name, now_ms)
         for prefix in filter(key.startswith, usage) if key else ():
@@ -53,7 +54,7 @@ def _live_usage(file: ReadTransaction, prefix: bytes, now_ms: int) -> Usage:
 def update_sums(file: WriteTransaction, policies: FilePolicies, now_ms: int) -> None:
     """Count new quotas, and the histories that have changed or aged."""
     if file.quota_sums.prefixes() != policies.quotas.keys():
-        file.quota_sums.track({prefix: history_prefix(prefix) for prefix in policies.quotas})
+        file.quota_sums.track({prefix: history_prefix(prefix) for prefix in policies.quotas}, HISTORY_PREFIX)
     for name, _ in file.quota_sums.due_histories(now_ms) if policies.quotas else ():
         file.quota_sums.set_history(name, *_measure_history(file, policies, name, now_ms))
 

@@ -55,9 +55,7 @@ class PrefixFilter:
                 kept.append(entry)
             elif entry.key == POLICIES_KEY:
                 if policies := policies_under(prefix, PolicyTable.decode(entry.value)):
-                    table = PolicyTable()
-                    for name, policy in policies.items():  # The history is left out, so it begins with the backup.
-                        table = table.with_policy(name, policy, self._moment_ms)
+                    table = PolicyTable.starting_at(self._moment_ms, policies)  # The backup has no earlier history.
                     kept.append(replace(entry, value=table.encode()))
             elif entry.key.startswith(POLICY_AND_HISTORY_KEYS):
                 self._has_dropped_history = True

@@ -277,7 +277,7 @@ async def _describe_with_usage(context: RequestContext, policies: dict[bytes, Po
     described = {prefix: _describe_policy(prefix, policy) for prefix, policy in policies.items()}
     if limited := [prefix for prefix, policy in policies.items() if policy.has_quota]:
         context.exclude_from_latency()
-        usage = await context.service.cluster.quota_usage(context.params.timeout_s / 4)
+        usage = await context.service.cluster.quota_usage(context.params.timeout_s / 4, limited)
         for prefix in limited:
             used = usage.get(prefix)
             described[prefix] |= {"keys_used": used and used.keys, "bytes_used": used and used.size}
