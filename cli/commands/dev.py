@@ -21,7 +21,7 @@ import click
 
 from kvstore.api.paths import CLUSTER
 from kvstore.api.settings.durations import parse_seconds
-from kvstore.api.settings.text_files import redact_path
+from kvstore.api.settings.text_files import read_text, redact_path
 from kvstore.backends.credentials import VARIABLES
 from kvstore.cli.common.admin.local_ports import NODES_MAX, base_port_option, refuse_busy_ports
 from kvstore.cli.common.admin.overview import ClusterOverview
@@ -70,12 +70,14 @@ def resolve_layout(data_dir: Path, layout_options: Mapping[str, Any], new_cluste
     """
     requested = {name: value for name, value in layout_options.items() if value is not None}
     try:
-        saved = json.loads((data_dir / "dev.json").read_text())
+        saved = json.loads(read_text(data_dir / "dev.json"))
+        layout = Layout(saved["nodes"], saved["base_port"], saved["replicas"], tuple(saved["zones"]))
     except FileNotFoundError:
         return replace(Layout(), **requested)
     except (OSError, ValueError) as error:
         raise CommandFailed(f"Cannot read {data_dir / 'dev.json'}: {error}") from error
-    layout = Layout(saved["nodes"], saved["base_port"], saved["replicas"], tuple(saved["zones"]))
+    except (KeyError, TypeError, RecursionError):
+        raise CommandFailed(f"Cannot read {data_dir / 'dev.json'}: `kvstore dev` did not write this file") from None
     if new_cluster:
         layout = replace(layout, base_port=requested.get("base_port", layout.base_port))
     differing = [name for name, value in requested.items() if getattr(layout, name) != value]

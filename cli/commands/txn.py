@@ -26,6 +26,8 @@ from kvstore.cli.common.terminal.output import escape_unprintable, show_rows
 from kvstore.errors import KvstoreError
 from kvstore.values import Compare, Get, TxnStep
 
+UNCHECKED_BYTES_MAX = 1 << 20
+"""JSON up to this size is cheap to parse, whatever it contains."""
 _HELP = """Run a transaction on several keys atomically.
 
 The transaction is read as JSON from JSON_FILE or from stdin. For example:
@@ -81,13 +83,29 @@ def _read_document(source: str) -> _TxnDocument:
     The text may be UTF-8, with or without a byte order mark, or UTF-16 as PowerShell writes it. A top-level list is
     shorthand for a transaction that has only operations.
     """
+    source_name = "standard input" if source == "-" else repr(source)
     try:
-        document = json.loads(read_file(source, BATCH_BODY_BYTES_MAX), object_pairs_hook=_reject_duplicates)
+        content = read_file(source, BATCH_BODY_BYTES_MAX)
+        if len(content) > UNCHECKED_BYTES_MAX:
+            _check_size(content, source_name)
+        document = json.loads(content, object_pairs_hook=_reject_duplicates)
         return msgspec.convert({"operations": document} if isinstance(document, list) else document, _TxnDocument)
     except (ValueError, RecursionError, msgspec.ValidationError) as error:
-        source_name = "standard input" if source == "-" else repr(source)
         reason = "the text is not valid UTF-8" if isinstance(error, UnicodeError) else error
+        reason = "it is nested too deeply" if isinstance(error, RecursionError) else reason
         raise click.UsageError(f"Invalid transaction JSON in {source_name}: {reason}. Nothing was changed.") from None
+
+
+def _check_size(content: bytes, source_name: str) -> None:
+    """Raise UsageError for JSON that a node would refuse as too large, because parsing it could fill the memory."""
+    from kvstore.server.http.parsing.json_outline import outline_of  # noqa: PLC0415 - only needed for large input
+    from kvstore.server.http.responses.problems import Problem  # noqa: PLC0415
+
+    encoding = json.detect_encoding(content)
+    try:
+        outline_of(content if encoding.startswith("utf-8") else content.decode(encoding).encode())
+    except Problem as error:
+        raise click.UsageError(f"Invalid transaction JSON in {source_name}. {error.detail}") from None
 
 
 def _reject_duplicates(members: list[tuple[str, Any]]) -> dict[str, Any]:

@@ -22,11 +22,13 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric.types import PrivateKeyTypes
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
-from kvstore.api.settings.text_files import read_text, redact_path
+from kvstore.api.settings.text_files import NotText, read_binary_chunks, read_text, redact_path
 
 SERVER_AUTH = ExtendedKeyUsageOID.SERVER_AUTH
 CLIENT_AUTH = ExtendedKeyUsageOID.CLIENT_AUTH
-_BLOCK = re.compile(r"-----BEGIN ([A-Z0-9 ]+)-----.*?-----END \1-----", re.DOTALL)
+FILE_BYTES_MAX = 4 << 20
+"""The maximum size of a PEM file. A system's bundle of all public CAs has about a tenth of it."""
+_BLOCK = re.compile(r"-----BEGIN ([A-Z0-9 ]+)-----(?>.*?-----)END \1-----", re.DOTALL)
 MALFORMED = (ValueError, x509.DuplicateExtension, x509.UnsupportedGeneralNameType)
 """The exceptions that `cryptography` raises when the extensions of a malformed certificate are first accessed."""
 
@@ -83,10 +85,12 @@ def _read_blocks(path: Path, kind: str) -> list[bytes]:
         text = "\n".join(line.strip() for line in _text_of(path).split("\n"))
     except OSError as error:
         raise ValueError(f"{redact_path(str(path))} cannot be read ({error.strerror})") from None
-    except ValueError:
+    except NotText:
         raise ValueError(
             f"{path} is not in PEM format (text with -----BEGIN). Use openssl to convert a DER or PKCS#12 file"
         ) from None
+    except ValueError as error:
+        raise ValueError(f"{path} cannot be used: {error}") from None
     blocks = list(_BLOCK.finditer(text))
     if len(blocks) != text.count("-----BEGIN"):
         raise ValueError(f"{path} is truncated: an -----END line is missing. Copy the file again")
@@ -99,9 +103,10 @@ def _read_blocks(path: Path, kind: str) -> list[bytes]:
 def _text_of(path: Path) -> str:
     """Read a PEM file as text. Comments between the blocks, such as those written by Windows, may use any encoding."""
     try:
-        return read_text(path)
-    except ValueError:
-        text = path.read_text("ascii", "replace")
+        return read_text(path, FILE_BYTES_MAX)
+    except NotText:
+        text = b"".join(read_binary_chunks(path, FILE_BYTES_MAX)).decode("ascii", "replace")
+        text = re.sub(r"\r\n?", "\n", text)
         if "-----BEGIN" not in text:
             raise
         return text

@@ -22,6 +22,8 @@ from kvstore.cli.common.options import (
     timed_store_options,
 )
 
+TOKEN_LINE_CHARACTERS_MAX = 4096
+"""The longest line of standard input that can hold a lock token."""
 OWNER_BYTES_MAX = 256
 """The maximum length of an owner name. The store rejects a longer one."""
 PERMITS_MAX = 100
@@ -111,9 +113,13 @@ def read_token(argument: str) -> str:
     `-` reads a line from stdin, which keeps the token out of the process list and the shell history.
     """
     try:
-        token = sys.stdin.readline().strip() if argument == "-" else argument
+        token = sys.stdin.readline(TOKEN_LINE_CHARACTERS_MAX + 1) if argument == "-" else argument
     except OSError as error:
         raise click.UsageError(f"Cannot read the lock token from standard input: {error.strerror}") from error
-    if not token:
+    except UnicodeError:
+        raise click.UsageError("Invalid lock token: standard input is not text") from None
+    if len(token) > TOKEN_LINE_CHARACTERS_MAX:
+        raise click.UsageError(f"Invalid lock token: it is longer than {TOKEN_LINE_CHARACTERS_MAX:,} characters")
+    if not (token := token.strip()):
         raise click.UsageError("Missing lock token; use the token that `lock acquire` or `elect campaign` printed")
     return token

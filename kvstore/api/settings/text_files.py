@@ -9,11 +9,14 @@ from __future__ import annotations
 
 import codecs
 import gzip
+import io
 import json
 import os
 import re
 import tomllib
 import zlib
+from collections.abc import Iterable, Iterator
+from itertools import chain
 from pathlib import Path
 from typing import Any
 
@@ -22,27 +25,88 @@ from kvstore.api.settings.text_values import BYTE_ORDER_MARK, SECRET_BYTES_MIN, 
 _GZIP = b"\x1f\x8b"
 TOKEN_CHARACTERS_MAX = 512
 """The maximum length of an access token in a token file."""
+TEXT_BYTES_MAX = 1 << 20
+"""The maximum size of a file with settings, a token or a key, after decompression."""
+NESTING_MAX = 100
+"""The most levels of tables in TOML, and of arrays and objects in a history."""
+TOO_DEEP = f"more than {NESTING_MAX} levels are nested in each other"
+_CHUNK_BYTES = 1 << 16
+_LONG_DOTTED_KEY = rf"""(?:\.[ \t]*+(?:[\w-]++|"(?:[^"\\\n]|\\.)*+"|'[^'\n]*+')[ \t]*+){{{NESTING_MAX}}}"""
+"""Matches a TOML key with too many parts. The memory that tomllib needs grows with the square of their number."""
 
 
-def read_text(path: Path) -> str:
-    """Return the text of a file, with Unix line endings and without byte order marks. A gzip file is decompressed.
+class NotText(ValueError):
+    """The file has bytes that are invalid in its encoding."""
 
-    A truncated last character is dropped. Raise OSError if the file cannot be read, and ValueError if it is not text.
+
+def read_text(path: Path, bytes_max: int = TEXT_BYTES_MAX) -> str:
+    """Return the whole text of a file. See read_chunks()."""
+    return "".join(read_chunks(path, bytes_max))
+
+
+def read_chunks(path: Path, bytes_max: int | None = None) -> Iterator[str]:
+    """Yield the text of a file in pieces, with Unix line endings and without byte order marks.
+
+    A gzip file is decompressed, and a truncated last character is dropped. Raise OSError if the file cannot be read,
+    and ValueError if it is not text or has more than `bytes_max` bytes.
     """
-    content = path.read_bytes()
-    if content.startswith(_GZIP):
+    contents = read_binary_chunks(path, bytes_max)
+    start = next(contents, b"")
+    decoder = codecs.getincrementaldecoder(json.detect_encoding(start))()
+    newlines = io.IncrementalNewlineDecoder(None, translate=True)
+    line, previous = 1, "\n"
+    for content in chain([start], contents, [b""]):
         try:
-            content = gzip.decompress(content)
-        except (OSError, EOFError, zlib.error) as error:
+            text = newlines.decode(decoder.decode(content), final=not content)
+        except UnicodeDecodeError as error:
+            line += content.count(b"\n", 0, error.start)
+            raise NotText(f"line {line} has a character that is not UTF-8; save the file as UTF-8") from None
+        # Concatenated files can have a byte order mark in the middle.
+        if text := re.sub(f"\n{BYTE_ORDER_MARK}+", "\n", previous + text)[1:]:
+            line, previous = line + text.count("\n"), text[-1]
+            yield text
+
+
+def read_binary_chunks(path: Path, bytes_max: int | None) -> Iterator[bytes]:
+    """Yield the decompressed content of a file in pieces. Raise OSError or ValueError."""
+    with path.open("rb") as file:
+        stream = gzip.GzipFile(fileobj=file) if file.peek(len(_GZIP)).startswith(_GZIP) else file
+        size = 0
+        try:
+            while content := stream.read(_CHUNK_BYTES):
+                size += len(content)
+                if bytes_max is not None and size > bytes_max:
+                    raise ValueError(f"the file is larger than the limit of {bytes_max:,} bytes; check the path")
+                yield content
+        except (gzip.BadGzipFile, EOFError, zlib.error) as error:
             raise ValueError(f"the file is a corrupt gzip file ({error}); copy it again") from None
-    decoder = codecs.getincrementaldecoder(json.detect_encoding(content))()
-    try:
-        text = decoder.decode(content)
-    except UnicodeDecodeError as error:
-        line = content.count(b"\n", 0, error.start) + 1
-        raise ValueError(f"line {line} has a character that is not UTF-8; save the file as UTF-8") from None
-    # Concatenated files can have a byte order mark in the middle.
-    return text.replace("\r\n", "\n").replace("\r", "\n").replace(f"\n{BYTE_ORDER_MARK}", "\n").lstrip(BYTE_ORDER_MARK)
+
+
+def split_lines(chunks: Iterable[str], characters_max: int) -> Iterator[str]:
+    """Split text as `str.split("\\n")` does. Raise ValueError for a line of more than `characters_max` characters."""
+    pending: list[str] = []
+    number, length = 1, 0
+    for chunk in chunks:
+        first, *others = chunk.split("\n")
+        pending.append(first)
+        length += len(first)
+        if length > characters_max:
+            raise ValueError(f"line {number} is longer than the limit of {characters_max:,} characters")
+        if others:
+            yield "".join(pending)
+            yield from others[:-1]
+            pending, number, length = others[-1:], number + len(others), len(others[-1])
+    yield "".join(pending)
+
+
+def is_nested_too_deeply(value: list[Any] | dict[str, Any]) -> bool:
+    """Return whether a parsed document has more than NESTING_MAX levels of lists and dictionaries."""
+    level = [value]
+    for _ in range(NESTING_MAX):
+        children = chain.from_iterable(each.values() if isinstance(each, dict) else each for each in level)
+        if not (level := [child for child in children if isinstance(child, list | dict)]):
+            return False
+    return True
 
 
 def read_token(path: Path) -> str:
@@ -65,13 +129,20 @@ def redact_path(text: str) -> str:
 def read_toml(path: Path) -> dict[str, Any]:
     """Parse a TOML file. Raise OSError if the file cannot be read, and ValueError if it is not valid TOML."""
     text = read_text(path)
+    if re.search(_LONG_DOTTED_KEY, text):
+        raise ValueError(TOO_DEEP)
     try:
-        return tomllib.loads(text)
+        table = tomllib.loads(text)
+    except RecursionError:
+        raise ValueError(TOO_DEEP) from None
     except tomllib.TOMLDecodeError as error:
         number = re.search(r"\(at line (\d+)", str(error))
         line = text.split("\n")[int(number[1]) - 1] if number else text.rstrip().rpartition("\n")[2]
-        line = re.sub(r"(?i)((?:token|secret|key)[\w-]*\W+).*", r"\1...", line)
+        line = re.sub(r"(?i)((?:token|secret|key)[\w-]*\W+).*", r"\1...", line.strip()[:200])
         raise ValueError(
-            f'the file is not valid TOML: {error}, in {line.strip()!r}. Strings need quotes, as in name = "n1", and a '
+            f'the file is not valid TOML: {error}, in {line!r}. Strings need quotes, as in name = "n1", and a '
             "boolean is true or false"
         ) from None
+    if is_nested_too_deeply(table):
+        raise ValueError(TOO_DEEP)
+    return table

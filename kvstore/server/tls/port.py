@@ -209,6 +209,6 @@ class PortTls:
         """Return the contents of the readable TLS files. Comparing only times and sizes would miss some changes."""
         contents = []
         for path in filter(None, (self._files.cert, self._files.key, self._files.ca)):
-            with suppress(OSError):
-                contents.append(path.read_bytes())
+            with suppress(OSError), path.open("rb") as file:
+                contents.append(file.read(pem.FILE_BYTES_MAX + 1))
         return contents

@@ -55,10 +55,10 @@ def read_key_file(path: Path) -> EncryptionKey:
 
     Raises OSError, or a ValueError whose message never quotes the file's content.
     """
-    if path.is_char_device() or path.stat().st_size > KEY_FILE_BYTES_MAX:
+    if path.is_char_device():
         raise ValueError(_NOT_A_KEY)
     try:
-        lines = [strip_quotes(line) for line in read_text(path).splitlines()]
+        lines = [strip_quotes(line) for line in read_text(path, KEY_FILE_BYTES_MAX).splitlines()]
     except ValueError:
         raise ValueError(_NOT_A_KEY) from None
     text = "\n".join(line for line in lines if line and not line.startswith("#"))

@@ -356,6 +356,8 @@ class Backup:
             decoded: Frame = _decode(zlib.decompressobj().decompress(content, FRAME_BYTES_MAX))
         except (zlib.error, DecodeError, ValueError) as error:
             raise self._corrupt(f"the frame at byte {frame.begin:,} cannot be decoded: {error}") from None
+        except RecursionError:
+            raise self._corrupt(f"the frame at byte {frame.begin:,} is nested too deeply") from None
         return decoded
 
     def _stored_frames(self) -> Iterator[_StoredFrame]:

@@ -15,6 +15,7 @@ from typing import TypeVar
 from msgspec import MsgspecError, Struct, json
 from msgspec.structs import replace
 
+from kvstore.api.limits import VALUE_BYTES_CEILING
 from kvstore.api.bodies.copy_state import decode_records, with_record
 from kvstore.errors import DiskFull
 from kvstore.storage.file_modes import make_private_directory
@@ -92,7 +93,7 @@ class SourceRecords:
         texts: list[str] = []
         with suppress(OSError):
             if self._path.exists() and await self.store.sample_keys():  # An empty store loses nothing.
-                texts += _decode(decode_records, self._path.read_bytes(), self._path).values()
+                texts += _decode(decode_records, _read(self._path), self._path).values()
         try:
             texts += (await self.store.retry(self.store.copy_state.records)).values()
         except REJECTIONS:
@@ -130,7 +131,7 @@ class SourceRecords:
         try:
             make_private_directory(path.parent)
             with replacing(path) as file:
-                file.write(with_record(copy_id, text, path.read_bytes() if path.exists() else None))
+                file.write(with_record(copy_id, text, _read(path) if path.exists() else None))
         except OSError as error:
             if not self._has_warned:
                 self._warn(
@@ -138,6 +139,12 @@ class SourceRecords:
                     "after a restart, this copy may not notice that FROM was replaced"
                 )
             self._has_warned = True
+
+
+def _read(path: Path) -> bytes:
+    """Return the local file of records. A file beyond the limit is cut, so that it cannot be decoded."""
+    with path.open("rb") as file:
+        return file.read(VALUE_BYTES_CEILING)
 
 
 def _decode_record(data: bytes) -> SourceRecord:
@@ -150,7 +157,7 @@ def _decode_record(data: bytes) -> SourceRecord:
 def _decode(decode: Callable[[bytes], T], data: bytes, name: object) -> T:
     try:
         return decode(data)
-    except MsgspecError as error:
+    except (MsgspecError, RecursionError) as error:
         raise UnknownCheckpointVersion(
             f"Unsupported format: this release of kvstore cannot read {name} ({error}). Nothing was copied. "
             "Run the copy with the release that last ran it"

@@ -21,13 +21,14 @@ import re
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
+from itertools import chain, pairwise
 from pathlib import Path, PurePosixPath
 from typing import Annotated
 
 import msgspec
 
 from kvstore.api.limits import DEFAULT_CONTENT_TYPE
-from kvstore.api.settings.text_files import read_text
+from kvstore.api.settings.text_files import TEXT_BYTES_MAX, read_chunks, split_lines
 from kvstore.tools.errors import ToolFailed
 from kvstore.values import Entry, Value
 
@@ -147,23 +148,22 @@ def encode_manifest(records: Iterable[ManifestRecord]) -> bytes:
     return MANIFEST_HEADER.encode() + encode_records(records)
 
 
-def parse_manifest(text: str, *, allow_truncated: bool = False) -> dict[str, ManifestRecord]:
+def parse_manifest(chunks: Iterable[str], *, allow_truncated: bool = False) -> dict[str, ManifestRecord]:
     """Parse an export's manifest, and return its records by file path. If a path occurs twice, the last line applies.
 
     `allow_truncated` accepts an empty manifest or an incomplete last line, which a power failure can leave behind.
     Raises ValueError if the manifest is invalid.
     """
-    if not text and not allow_truncated:
-        raise ValueError("the manifest file is empty")
-    lines = text.split("\n")
     records = {}
-    for number, line in enumerate(lines, 1):
-        if not line.strip() or line.startswith("#"):
+    for number, (line, following) in enumerate(pairwise(chain(split_lines(chunks, TEXT_BYTES_MAX), [None])), 1):
+        if number == 1 and not line and following is None and not allow_truncated:
+            raise ValueError("the manifest file is empty")
+        if not line or line.isspace() or line.startswith("#"):
             continue
         try:
             record = msgspec.json.decode(line, type=ManifestRecord)
         except (msgspec.MsgspecError, UnicodeError) as error:
-            if allow_truncated and number == len(lines):
+            if allow_truncated and following is None:
                 break
             raise ValueError(f"line {number} cannot be parsed: {error}") from None
         records[record.file] = record
@@ -177,7 +177,7 @@ def read_manifest(directory: Path, *, allow_truncated: bool = False) -> dict[str
     """
     path = directory / MANIFEST_PATH
     try:
-        return parse_manifest(read_text(path), allow_truncated=allow_truncated) if path.is_file() else None
+        return parse_manifest(read_chunks(path), allow_truncated=allow_truncated) if path.is_file() else None
     except OSError as error:
         problem = f"Cannot read the export manifest {path}: {error.strerror}"
         advice = "Make the file readable"

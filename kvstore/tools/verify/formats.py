@@ -9,15 +9,18 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Callable, Iterator, Mapping
+from itertools import chain, pairwise
 from pathlib import Path
 from typing import Any, Final
 
-from kvstore.api.settings.text_files import read_text
+from kvstore.api.settings.text_files import NESTING_MAX, TOO_DEEP, is_nested_too_deeply, read_chunks, split_lines
 from kvstore.tools.verify.event_validation import validate_event
 from kvstore.tools.verify.history import History, HistoryBuilder, HistoryError
 
 ETCD_KEY: Final = "register"
 """The key used for all operations in a Jepsen etcd log, which covers a single register and does not name it."""
+EVENT_CHARACTERS_MAX: Final = 8 << 20
+"""The longest event. The file is read piece by piece, so a wrong file is refused at its first event."""
 QUOTED_CHARS_MAX: Final = 80
 """An error message quotes at most this many characters of an invalid line."""
 
@@ -28,6 +31,8 @@ _ETCD_PAIR: Final = re.compile(r"\[\s*(-?\d+|nil)[\s,]+(-?\d+|nil)\s*\]")
 _KV_FIELD: Final = re.compile(r'[\s,]*:(\w+)\s+(?::([\w-]+)|"((?:[^"\\]|\\.)*)"|(-?\d+)|(nil))(?=[\s,}])')
 
 RawEvent = dict[str, Any]
+_Pieces = Iterator[tuple[int, Any, bool]]
+"""For each event: the line on which it starts, its text or JSON value, and whether nothing follows it in the file."""
 
 
 def read_history(path: Path, format_name: str) -> History:
@@ -36,14 +41,22 @@ def read_history(path: Path, format_name: str) -> History:
     Two things are skipped and mentioned in the history's notes. One is a truncated last event, whose operation then has
     an unknown outcome. The other is the events of Jepsen's fault injector (the nemesis).
     """
-    text = _read_file(path)
+    try:
+        return _parse_history(path, format_name)
+    except ValueError as error:
+        raise HistoryError(f"cannot read {path}: {error}") from None
+
+
+def _parse_history(path: Path, format_name: str) -> History:
     split, parse, example = FORMATS[format_name]
     collector = HistoryBuilder()
     notes = []
     nemesis_events = 0
-    for line, piece in split(text):
+    may_be_cut = False
+    for line, piece, ends_file in split(read_chunks(path)):
         event = parse(piece, line)
-        if event is None and isinstance(piece, str) and text.endswith(piece) and not piece.endswith("}"):
+        may_be_cut = ends_file and isinstance(piece, str) and not piece.endswith("}")
+        if event is None and may_be_cut:
             notes.append(f"the last event, on line {line}, is truncated and was ignored")
             continue
         if event is not None and event.get("process") in ("nemesis", ":nemesis"):
@@ -55,7 +68,7 @@ def read_history(path: Path, format_name: str) -> History:
             collector.add(validate_event(event, collector))
         except HistoryError as error:
             raise HistoryError(f"{path}, line {line}: {error}") from None
-    if not notes and text[-1:].isalnum():
+    if not notes and may_be_cut and piece[-1:].isalnum():
         notes.append("the last line has no newline: if the file was truncated, its last value may be incomplete")
     if nemesis_events:
         notes.append(f"{nemesis_events:,} events of Jepsen's nemesis (its fault injector) were ignored")
@@ -64,41 +77,62 @@ def read_history(path: Path, format_name: str) -> History:
 
 def guess_format(path: Path) -> str:
     """Return the name of a history file's format, guessed from its first line."""
-    first = _read_file(path).lstrip().partition("\n")[0]
+    try:
+        start = next(filter(None, map(str.lstrip, read_chunks(path))), "")
+    except ValueError as error:
+        raise HistoryError(f"cannot read {path}: {error}") from None
+    first = start.partition("\n")[0]
     if "jepsen.util" in first:
         return "etcd"
     return "kv" if re.match(r"\{\s*:", first) else "jsonl"
 
 
-def _read_file(path: Path) -> str:
-    try:
-        return read_text(path)
-    except ValueError as error:
-        raise HistoryError(f"cannot read {path}: {error}") from None
+def _lines(chunks: Iterator[str]) -> _Pieces:
+    lines = pairwise(chain(split_lines(chunks, EVENT_CHARACTERS_MAX), [None]))
+    for number, (line, following) in enumerate(lines, 1):
+        if line and (text := line.strip()):
+            yield number, text, following is None and line.endswith(text)
 
 
-def _lines(text: str) -> Iterator[tuple[int, str]]:
-    return ((number, line.strip()) for number, line in enumerate(text.split("\n"), 1) if line.strip())
+def _json_values(chunks: Iterator[str]) -> _Pieces:
+    """Yield each JSON value. Values may be one per line, span several lines, or be elements of an array.
 
-
-def _json_values(text: str) -> Iterator[tuple[int, Any]]:
-    """Yield each JSON value in `text` with the number of the line on which it starts.
-
-    Values may be one per line, span several lines, or be elements of an array. For invalid JSON, the rest of the line
-    is yielded as a string.
+    For invalid JSON, the rest of the line is yielded as a string.
     """
     decode = json.JSONDecoder(parse_float=_parse_float, parse_constant=_reject_constant).raw_decode
-    line = 1
-    end = 0
-    while (start := _JSON_SEPARATOR.match(text, end).end()) < len(text):  # type: ignore[union-attr]  # Always matches.
+    text, line, end, has_more = "", 1, 0, True
+    while True:
+        start = _JSON_SEPARATOR.match(text, end).end()  # type: ignore[union-attr]  # Always matches.
         line += text.count("\n", end, start)
+        if has_more and len(text) - start <= EVENT_CHARACTERS_MAX:
+            (text, has_more), end = _read_ahead(text[start:], chunks), 0
+            continue
+        if start == len(text):
+            return
         try:
             value, end = decode(text, start)
-        except (ValueError, RecursionError):
-            value, _, _ = text[start:].partition("\n")
-            end = start + len(value)
-        yield line, value
+        except RecursionError:
+            raise ValueError(f"in line {line}, {TOO_DEEP}") from None
+        except ValueError:
+            end = newline if (newline := text.find("\n", start)) >= 0 else len(text)
+            value = text[start:end]
+        if end - start > EVENT_CHARACTERS_MAX:
+            raise ValueError(f"line {line} is longer than the limit of {EVENT_CHARACTERS_MAX:,} characters")
+        if end - start > 2 * NESTING_MAX and isinstance(value, dict) and is_nested_too_deeply(value):
+            raise ValueError(f"in line {line}, {TOO_DEEP}")
+        yield line, value, end == len(text)
         line += text.count("\n", start, end)
+
+
+def _read_ahead(text: str, chunks: Iterator[str]) -> tuple[str, bool]:
+    """Extend `text` until the longest event fits into it with room to spare. Also return whether more may follow."""
+    pieces, length = [text], len(text)
+    for chunk in chunks:
+        pieces.append(chunk)
+        length += len(chunk)
+        if length > EVENT_CHARACTERS_MAX * 9 // 8:
+            return "".join(pieces), True
+    return "".join(pieces), False
 
 
 def _parse_float(text: str) -> int | float:
@@ -176,7 +210,7 @@ def _unescaped(text: str) -> str:
     return re.sub(r"\\(.)", lambda match: {"n": "\n", "t": "\t", "r": "\r"}.get(match[1], match[1]), text)
 
 
-_Format = tuple[Callable[[str], Iterator[tuple[int, Any]]], Callable[[Any, int], RawEvent | None], str]
+_Format = tuple[Callable[[Iterator[str]], _Pieces], Callable[[Any, int], RawEvent | None], str]
 FORMATS: Final[Mapping[str, _Format]] = {
     "jsonl": (_json_values, _json_event, '{"process": 1, "type": "invoke", "op": "put", "key": "k", "value": "v"}'),
     "etcd": (_lines, _etcd_event, "INFO  jepsen.util - 1 :invoke :write 2 (or :cas [1 2])"),
