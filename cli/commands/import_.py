@@ -22,7 +22,7 @@ from kvstore.cli.common.terminal.progress import ProgressDisplay
 from kvstore.cli.common.transfer import run_transfer, show_transfer_report, transfer_options
 from kvstore.tools.transfer.directory_import import check_files, import_files
 from kvstore.tools.transfer.formats.csv_layout import DEFAULT_OPTIONS, CsvOptions, column_name
-from kvstore.tools.transfer.formats.detection import READERS
+from kvstore.tools.transfer.formats.detection import FORMATS
 from kvstore.tools.transfer.formats.records import InvalidInput
 from kvstore.tools.transfer.loader import FileOptions, Loader
 
@@ -64,7 +64,7 @@ def _check_csv_options(options: CsvOptions, file_format: str | None) -> None:
 @click.option(
     "--format",
     "file_format",
-    type=click.Choice([*READERS], case_sensitive=False),
+    type=click.Choice(FORMATS, case_sensitive=False),
     help="Format of FILE. [default: detected from its contents and its name]",
 )
 @click.option(
@@ -89,6 +89,14 @@ def _check_csv_options(options: CsvOptions, file_format: str | None) -> None:
 @click.option("--dry-run", is_flag=True, help="Check the input without contacting the store.")
 @click.option("--skip-invalid", is_flag=True, help="Report the invalid records of FILE and continue, with exit code 1.")
 @click.option("--allow-empty", is_flag=True, help="Accept an etcd dump in which no key has a value.")
+@click.option("--allow-repeated", is_flag=True, help="Accept several values for a key, and keep the last one.")
+@click.option(
+    "--ignore-field",
+    "ignored_fields",
+    metavar="NAME",
+    multiple=True,
+    help="Leave out this JSON field or CSV column of each record. Can be repeated.",
+)
 @click.option(
     "--exclude",
     metavar="PATTERN",
@@ -111,8 +119,9 @@ def import_command(
 
     FILE is JSON Lines, a JSON object of names and values, CSV, a Markdown table, a .env or Java .properties file, or
     the output of `etcdctl get -w json`, `consul kv export` or `kvstore list --values`. Use - for standard input.
-    Existing keys are overwritten, and the last record of a repeated key wins. An invalid record stops the import with
-    exit code 2, after the records before it have been written.
+    Existing keys are overwritten. A record that is invalid, or of which a part would be lost, stops the import with
+    exit code 2, after the records before it have been written. If a key has several values, the last one is stored,
+    and the exit code is 1, except in .env and .properties files.
 
     In DIR, each file's path is its key. Files that `kvstore export` wrote get their original keys, content types and
     expiry times back, and are not stored if they have expired. For other files, the extension determines the content
@@ -133,8 +142,8 @@ def import_command(
         return _import_file(path, options, file_options, prefix, concurrency, dry_run)
     if file_options != FileOptions():
         raise click.UsageError(
-            f"{path!r} is a directory, but --format, --encoding, --skip-invalid, --allow-empty and the CSV options "
-            "apply only to a file. Nothing was written."
+            f"{path!r} is a directory, but --format, --encoding, --skip-invalid, --allow-empty, --allow-repeated, "
+            "--ignore-field and the CSV options apply only to a file. Nothing was written."
         )
     if dry_run:
         report = check_files(Path(path), ProgressDisplay(), prefix, exclude)
@@ -170,7 +179,9 @@ def _import_file(
         note(escape_unprintable(f"import: warning: {name} has no records"))
     counts = {"valid" if dry_run else "stored": loader.stored, "expired": loader.expired, "skipped": loader.skipped}
     show_fields({"format": loader.file_format, **counts}, options.output)
-    return ExitCode.UNEXPECTED if loader.skipped else ExitCode.DONE
+    if loader.lost:
+        note(f"import: repeated keys lose {loader.lost:,} of the values; remove them, or pass --allow-repeated")
+    return ExitCode.UNEXPECTED if loader.skipped or loader.lost else ExitCode.DONE
 
 
 def _open(path: str) -> io.FileIO:

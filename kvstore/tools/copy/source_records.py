@@ -10,13 +10,14 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from hashlib import blake2b
+from pathlib import Path
 from typing import TypeVar
 
 from msgspec import MsgspecError, Struct, json
 from msgspec.structs import replace
 
-from kvstore.api.limits import VALUE_BYTES_CEILING
 from kvstore.api.bodies.copy_state import decode_records, with_record
+from kvstore.api.limits import VALUE_BYTES_CEILING
 from kvstore.errors import DiskFull
 from kvstore.storage.file_modes import make_private_directory
 from kvstore.storage.output_files import replacing

@@ -22,6 +22,7 @@ from kvstore.tools.transfer.formats.csv_layout import DEFAULT_OPTIONS, CsvOption
 from kvstore.tools.transfer.formats.detection import detect_format, read_records
 from kvstore.tools.transfer.formats.records import InvalidInput, Position, Record, Records
 from kvstore.tools.transfer.formats.text_source import TextSource
+from kvstore.tools.transfer.repeated_keys import RepeatedKeys
 from kvstore.values import Put
 
 if TYPE_CHECKING:
@@ -31,8 +32,8 @@ PARALLEL_BATCHES_MAX = 4
 """The most batches in flight. This many keep a cluster busy while the next batch is read."""
 CLOCK_SKEW_S_MAX = 60.0
 """How far an expiry time may exceed the longest TTL, because the clock of the exporting machine may be ahead."""
-REMEMBERED_KEYS_MAX = 100_000
-"""The number of keys for which a repetition is noticed. Their hashes take about 8 MB."""
+OVERRIDING_FORMATS = ("env", "properties")
+"""The formats whose own rule is that a later line replaces an earlier one."""
 
 
 _Batch = list[Record] | Record | InvalidInput
@@ -47,6 +48,8 @@ class FileOptions:
     encoding: str | None = None
     skip_invalid: bool = False
     allow_empty: bool = False
+    allow_repeated: bool = False
+    ignored_fields: tuple[str, ...] = ()
     csv: CsvOptions = DEFAULT_OPTIONS
 
 
@@ -58,14 +61,22 @@ class Loader:
         self._source = source = TextSource(file, options.encoding)
         self.warnings = source.warnings
         self.file_format = options.file_format or detect_format(source, name)
-        self._records = read_records(source, self.file_format, allow_empty=options.allow_empty, csv_options=options.csv)
+        self._records = read_records(
+            source,
+            self.file_format,
+            allow_empty=options.allow_empty,
+            csv_options=options.csv,
+            ignored_fields=options.ignored_fields,
+        )
         self._prefix = prefix
         self._concurrency = concurrency
         self._skip_invalid = options.skip_invalid
         self._read_error: InvalidInput | None = None
         """The error after which the rest of the file could not be read."""
         self._in_flight: deque[tuple[asyncio.Task[None], set[str], Position]] = deque()
-        self._key_hashes: set[int] = set()
+        self._repeated_keys = None if options.allow_repeated else RepeatedKeys()
+        self.lost = 0
+        """The number of values that a later record of the same key has replaced, in a format without that rule."""
         self.stored = 0
         """The number of records that were stored, or that a dry run would store. A repeated key counts each time."""
         self.expired = 0
@@ -139,10 +150,9 @@ class Loader:
             return _too_large(record, f"no store accepts more than {VALUE_BYTES_CEILING:,}")
         if (record.ttl_s() or 0) > TTL_S_MAX + CLOCK_SKEW_S_MAX:
             return InvalidInput(record.position, "the expiry time is more than ten years away")
-        if hash(record.key) in self._key_hashes:
+        if self._repeated_keys is not None and self._repeated_keys.add(record):
             self.warnings.add(record.position, "the key is repeated, and only its last value is kept")
-        elif len(self._key_hashes) < REMEMBERED_KEYS_MAX:
-            self._key_hashes.add(hash(record.key))
+            self.lost += self.file_format not in OVERRIDING_FORMATS
         return record
 
     async def _start(self, records: list[Record]) -> None:

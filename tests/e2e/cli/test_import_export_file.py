@@ -50,36 +50,48 @@ def test_real_etcdctl_dump_is_imported_with_identical_keys_and_values(cli: Cli, 
     assert contents(store) == expected
 
 
-def test_export_and_listing_are_imported_with_their_ttls(cli: Cli, store: Path, tmp_path: Path) -> None:
+def test_export_keeps_expiry_times_and_a_listing_with_them_is_refused(cli: Cli, store: Path, tmp_path: Path) -> None:
     with kvstore.open(store) as db:
         db.put("old/k", b"\xff", ttl=3_600, content_type="image/png")
     target = tmp_path / "keys.jsonl.gz"
     assert cli("export", str(target), "--prefix", "old/").json() == {"written": 1}
-    assert cli("import", "-", "--prefix", "listed/", stdin=cli("list", "--values").out).code == ExitCode.DONE
+    assert cli("import", "-", "--prefix", "listed/", stdin=cli("list", "--values").out).code == ExitCode.USAGE
     assert cli("import", str(target), "--prefix", "new/").code == ExitCode.DONE
     with kvstore.open(store) as db:
-        for key in ("new/k", "listed/old/k"):
-            found = db.get(key)
-            assert (found.value, found.content_type) == (b"\xff", "image/png")
-            assert 3_000 < found.expires_in <= 3_600
+        found = db.get("new/k")
+        assert (found.value, found.content_type, db.get("listed/old/k")) == (b"\xff", "image/png", None)
+        assert 3_000 < found.expires_in <= 3_600
+
+
+def test_key_with_a_lease_becomes_permanent_only_on_request(cli: Cli, store: Path) -> None:
+    dump = b'{"kvs":[{"key":"YQ==","value":"eA==","lease":7},{"key":"Yg==","value":"eQ=="}]}'
+    assert (cli("import", "-", stdin=dump).code, contents(store)) == (ExitCode.USAGE, {})
+    assert (cli("import", "-", "--skip-invalid", stdin=dump).code, contents(store)) == (1, {"b": b"y"})
+    assert cli("import", "-", "--ignore-field=lease", stdin=dump).code == ExitCode.DONE
+    assert contents(store) == {"a": b"x", "b": b"y"}
+
+
+@pytest.mark.parametrize(("text", "code"), [("key,value\na,1\na,2", 1), ("key,value\na,2\na,2", 0), ("a=1\na=2", 0)])
+def test_repeated_key_fails_the_import_if_a_value_is_lost(cli: Cli, store: Path, text: str, code: int) -> None:
+    assert (cli("import", "-", stdin=text.encode()).code, contents(store)) == (code, {"a": b"2"})
 
 
 def test_last_record_of_a_key_wins_across_batches(cli: Cli, store: Path) -> None:
     rows = "".join(f"k{number % 700},{number}\n" for number in range(3_500))
     result = cli("import", "-", stdin=f"key,value\n{rows}".encode())
-    assert result.json()["stored"] == 3_500
+    assert result.code == ExitCode.UNEXPECTED
     assert "line 702 and 2,799 more: the key is repeated" in result.err
+    assert cli("import", "-", "--allow-repeated", stdin=f"key,value\n{rows}".encode()).json()["stored"] == 3_500
     assert contents(store) == {f"k{number % 700}": b"%d" % number for number in range(2_800, 3_500)}
 
 
 @pytest.mark.parametrize(
     ("options", "text"),
     [
-        ((), "key,value," + ",".join(f"c{number}" for number in range(30)) + ("\na,1" + ",x" * 30) * 2),
-        (("--no-header", "--key-column=1", "--value-column=2"), ("a,1" + ",x" * 30 + "\n") * 2),
-        ((), (json.dumps({"key": "a", "value": "1"} | {f"f{number}": 0 for number in range(30)}) + "\n") * 2),
+        (("--key-column=key",), "key,value," + ",".join(f"c{n}" for n in range(30)) + "\na,1" + ",x" * 30 + "\na,2"),
+        (("--no-header", "--key-column=1", "--value-column=2"), "a,1" + ",x" * 30 + "\na,2"),
     ],
-    ids=["columns", "cells", "fields"],
+    ids=["columns", "cells"],
 )
 def test_many_ignored_columns_hide_no_other_warning(cli: Cli, options: tuple[str, ...], text: str) -> None:
     warnings = cli("import", "-", *options, stdin=text.encode()).err

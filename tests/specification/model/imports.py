@@ -24,18 +24,22 @@ class Import(NamedTuple):
     exit_code: int
 
 
-def read_records(records: list[Record], prefix: str, *, skips_invalid: bool) -> Import:
+def read_records(records: list[Record], prefix: str, *, skips_invalid: bool, may_repeat: bool) -> Import:
     stored, expired, skipped = [], 0, 0
+    latest, is_lost = {}, False
     for record in records:
         if len((prefix + record.key).encode()) > KEY_BYTES_MAX:
             if not skips_invalid:
                 return Import(stored, expired, skipped, 2)
             skipped += 1
-        elif record.ttl and record.ttl < 0:
+            continue
+        is_lost |= not may_repeat and latest.get(record.key, record) != record
+        latest[record.key] = record
+        if record.ttl and record.ttl < 0:
             expired += 1
         else:
             stored.append(record)
-    return Import(stored, expired, skipped, 1 if skipped else 0)
+    return Import(stored, expired, skipped, 1 if skipped or is_lost else 0)
 
 
 def is_excluded(path: str, pattern: str) -> bool:

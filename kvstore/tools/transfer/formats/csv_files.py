@@ -7,12 +7,13 @@ import re
 from collections.abc import Iterator
 from itertools import chain
 
-from kvstore.api.limits import VALUE_BYTES_CEILING
 from kvstore.api.settings.text_values import BYTE_ORDER_MARK
 from kvstore.tools.transfer.formats.csv_layout import (
+    COMMENT_ERROR,
     DEFAULT_OPTIONS,
     CsvOptions,
     Layout,
+    RowLines,
     column_name,
     quoting_error,
     read_layout,
@@ -26,11 +27,9 @@ from kvstore.tools.transfer.formats.records import (
     Warnings,
     record_from_fields,
 )
-from kvstore.tools.transfer.formats.text_source import TextSource
+from kvstore.tools.transfer.formats.text_source import RECORD_CHARACTERS_MAX, TextSource
 from kvstore.tools.transfer.formats.text_tables import Rows, is_text_table, split_text_table
 
-CELL_CHARACTERS_MAX = 2 * VALUE_BYTES_CEILING
-"""The longest cell, which has room for the largest value in base64. It limits the memory for an unclosed quote."""
 _TOTAL_LABELS = ("total", "totals", "subtotal", "grand total", "sum")
 _RULE = re.compile(r" *(:?-{3,}[-+]*:?)? *")
 """Matches each cell of the line of dashes under the header of a database's output."""
@@ -44,7 +43,7 @@ def read_csv(source: TextSource, options: CsvOptions = DEFAULT_OPTIONS) -> Recor
     """Read a table with a key column and a value column, and optionally the other fields of a JSON Lines record."""
     if not source.head.strip():
         return
-    csv.field_size_limit(CELL_CHARACTERS_MAX)
+    csv.field_size_limit(RECORD_CHARACTERS_MAX)
     layout, lines = read_layout(source.lines(), options, source.warnings)
     first_line = next(lines, "")
     split = split_text_table if is_text_table(layout, first_line) else _split_csv
@@ -64,8 +63,9 @@ def _split_csv(lines: Iterator[str], layout: Layout, warnings: Warnings) -> Rows
     if layout.has_leading_spaces or layout.is_aligned:
         cause = "the header has spaces around its names, so such spaces are ignored in all rows"
         warnings.add(Position(layout.line), cause)
+    row_lines = RowLines(lines, layout.delimiter, Position(layout.line + 1))
     rows = csv.reader(
-        _warn_of_literal_quotes(lines, layout, warnings),
+        row_lines,
         delimiter=layout.delimiter,
         quotechar=layout.quote,
         skipinitialspace=layout.has_leading_spaces,
@@ -73,6 +73,7 @@ def _split_csv(lines: Iterator[str], layout: Layout, warnings: Warnings) -> Rows
     )
     while True:
         position = Position(layout.line + rows.line_num + 1)
+        row_lines.start_row(position)
         try:
             row = next(rows, None)
         except csv.Error as error:
@@ -82,6 +83,9 @@ def _split_csv(lines: Iterator[str], layout: Layout, warnings: Warnings) -> Rows
         if rows.line_num == 1 and layout.header and "-" in "".join(row) and all(map(_RULE.fullmatch, row)):
             warnings.add(position, "the row of dashes is ignored")
             continue
+        if (ambiguity := _ambiguity_of(row_lines.first, row, layout)) is not None:
+            yield InvalidInput(position, ambiguity)
+            continue
         if any(cell.endswith("\\") for cell in row[:-1]):
             warnings.add(position, "a backslash does not escape the delimiter; if it should, use double quotes instead")
         if layout.delimiter == "\t" and any(map(_DATABASE_ESCAPE.search, row)):
@@ -89,14 +93,26 @@ def _split_csv(lines: Iterator[str], layout: Layout, warnings: Warnings) -> Rows
         yield position, [cell.rstrip(" ") for cell in row] if layout.is_aligned else row
 
 
-def _warn_of_literal_quotes(lines: Iterator[str], layout: Layout, warnings: Warnings) -> Iterator[str]:
-    """Yield the lines, and warn of needless quotes between tabs or bars, where many programs write quotes as data."""
-    may_be_literal = layout.delimiter in "\t|" and '"' not in layout.header and layout.quote == '"'
-    for number, line in enumerate(lines, layout.line + 1):
-        cells = line.split(layout.delimiter) if may_be_literal and '"' in line else ()
-        if any(re.fullmatch(r'\s*"[^"]*"\s*', cell) for cell in cells):
-            warnings.add(Position(number), 'the quotes around a cell are removed; to keep them, write """text"""')
-        yield line
+def _ambiguity_of(line: str, row: list[str], layout: Layout) -> str | None:
+    """Return the error for a row whose first line may have been meant in another way than CSV reads it."""
+    if line.startswith("#"):
+        return COMMENT_ERROR
+    if '"' not in line:
+        return None
+    if layout.is_aligned and any(
+        field and cell.endswith(" ") and f'{cell}"' in line for field, cell in zip(layout.fields, row, strict=False)
+    ):
+        return "the spaces at the end of a quoted cell would be lost; remove the spaces around the header's names"
+    # Between tabs or bars, many programs write quotes as data.
+    if layout.delimiter in "\t|" and '"' not in layout.header and layout.quote == '"':
+        written = line.split(layout.delimiter, len(row))
+        cells = zip(layout.fields, written, strict=False) if len(written) == len(row) else ()
+        if any(field and re.fullmatch(r'\s*"[^"]+"\s*', cell) for field, cell in cells):
+            return (
+                'the quotes around a cell may be part of it; write """text""" to keep them, or to drop them, remove '
+                "them or quote the header's names too"
+            )
+    return None
 
 
 def _record_of(row: list[str], layout: Layout, position: Position, warnings: Warnings) -> Record:
@@ -113,10 +129,15 @@ def _record_of(row: list[str], layout: Layout, position: Position, warnings: War
             f"{layout.delimiter!r}"
         )
     if len(row) > width:
-        warnings.add(position, f"the {layout.delimiter!r} at the end of the row is ignored; quote the cell to keep it")
+        raise ValueError(f"the {layout.delimiter!r} at the end of the row may be data; remove it, or quote its cell")
     if "" in layout.names:
         for number, (name, field, cell) in enumerate(zip(layout.names, layout.fields, row, strict=False), 1):
             if cell.strip() and not (name or field):
+                if not layout.has_chosen_columns:
+                    raise ValueError(
+                        f"the cell in column {number} would be lost; to import without it, choose two columns with "
+                        "--key-column and --value-column"
+                    )
                 warnings.add_ignored(position, "cells", f"the cell in column {number} is ignored")
     _check_for_header(row, layout, position, warnings)
     _check_key(fields["key"], position, warnings)
@@ -145,7 +166,5 @@ def _check_key(key: str, position: Position, warnings: Warnings) -> None:
         raise ValueError("the key is empty; fill in the cell, or remove the row")
     if key != key.strip().strip(BYTE_ORDER_MARK):
         warnings.add(position, "the key starts or ends with a space, which is kept")
-    if key.startswith("#"):
-        warnings.add(position, "the row looks like a comment, but it is taken as a key")
     if key[:1].isupper() and key.lower().rstrip(": ") in _TOTAL_LABELS:
         warnings.add(position, "the row looks like a spreadsheet's total, but it is taken as a key")

@@ -6,7 +6,7 @@ import csv
 import re
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import chain, islice, product, tee
 
 from kvstore.api.settings.text_values import BYTE_ORDER_MARK
@@ -17,12 +17,18 @@ from kvstore.tools.transfer.formats.records import (
     Position,
     Warnings,
     field_name,
+    would_be_lost,
 )
-from kvstore.tools.transfer.formats.text_source import CHUNK_BYTES
+from kvstore.tools.transfer.formats.text_source import CHUNK_BYTES, RECORD_CHARACTERS_MAX, RECORD_LINES_MAX
 
 DELIMITERS = ",;\t|"
+CELLS_MAX = 100_000
 HEADER_LINE_MAX = 50
 """The last line that can be the header. A title is shorter, and a later match is more likely to be data."""
+COMMENT_ERROR = (
+    "the line looks like a comment, but CSV has no comments; remove such lines, for example with grep -v '^#', or put "
+    "double quotes around the first cell if it is data"
+)
 _DELIMITER_LINE = re.compile(r'"?sep=(.)"?[\r\n]*', re.IGNORECASE)
 """Matches the first line with which a file tells Excel its delimiter."""
 _QUOTED_CELL = re.compile(f'(?<![^{DELIMITERS}])"(?:[^"]++|"")*+"?')
@@ -36,6 +42,12 @@ class CsvOptions:
     value_column: str | None = None
     no_header: bool = False
     delimiter: str | None = None
+    ignored: frozenset[str] = frozenset()
+    """The columns that are left out on purpose."""
+
+    @property
+    def has_chosen_columns(self) -> bool:
+        return self.key_column is not None or self.value_column is not None
 
     def field_of(self, column: str) -> str | None:
         """Return the field of a record that a column holds, or None if the column is not imported."""
@@ -43,7 +55,7 @@ class CsvOptions:
             if chosen is not None and column == column_name(chosen):
                 return field
         is_replaced = (column == "key" and self.key_column) or (column in VALUE_FIELDS and self.value_column)
-        return column if column in IMPORTED_FIELDS and not is_replaced else None
+        return column if column in IMPORTED_FIELDS and not is_replaced and column not in self.ignored else None
 
 
 DEFAULT_OPTIONS = CsvOptions()
@@ -67,6 +79,10 @@ class Layout:
     is_aligned: bool = False
     """Whether a space precedes the delimiter. Spaces after the other cells are then taken as padding too."""
     has_title: bool = False
+    row_above_header: int | None = None
+    """The first line above the header that has a key and a value, and so may be data instead of a title."""
+    has_chosen_columns: bool = False
+    """Whether the user has named the columns to import, and so has left out the others on purpose."""
 
 
 def column_name(cell: str) -> str:
@@ -74,13 +90,39 @@ def column_name(cell: str) -> str:
     return field_name(cell.strip(BYTE_ORDER_MARK + " \t\"'"))
 
 
-def quoting_error(position: Position, error: csv.Error) -> InvalidInput:
+def quoting_error(position: Position, error: csv.Error | str) -> InvalidInput:
     """Describe an error of the standard library's CSV reader."""
     return InvalidInput(
         position,
         f"a cell is too large or its quotes do not match ({error}); end a quoted cell with a quote, and write each "
         'quote inside it as ""',
     )
+
+
+class RowLines:
+    """Passes lines to a CSV reader, and raises InvalidInput before one row can fill the memory."""
+
+    def __init__(self, lines: Iterator[str], delimiter: str, position: Position) -> None:
+        self._lines = lines
+        self._delimiter = delimiter
+        self.start_row(position)
+
+    def start_row(self, position: Position) -> None:
+        self._position = position
+        self._count = self._characters = 0
+        self.first = ""
+        """The first line of the current row."""
+
+    def __iter__(self) -> Iterator[str]:
+        for line in self._lines:
+            self.first = self.first or line
+            self._count += 1
+            self._characters += len(line)
+            if self._count > RECORD_LINES_MAX or self._characters > RECORD_CHARACTERS_MAX:
+                raise quoting_error(self._position, "the row does not end")
+            if self._count == 1 and len(line) > CELLS_MAX and line.partition('"')[0].count(self._delimiter) > CELLS_MAX:
+                raise InvalidInput(self._position, f"the row has more than {CELLS_MAX:,} cells")
+            yield line
 
 
 def read_layout(lines: Iterator[str], options: CsvOptions, warnings: Warnings) -> tuple[Layout, Iterator[str]]:
@@ -97,14 +139,20 @@ def read_layout(lines: Iterator[str], options: CsvOptions, warnings: Warnings) -
             "pass --no-header if there is none, or pass --delimiter for an unusual delimiter",
         )
     position = Position(layout.line if layout.header else layout.line + 1)
+    if layout.row_above_header is not None:
+        cause = f"this row would be lost, because the header is in line {layout.line}; move it down, or remove it"
+        raise InvalidInput(Position(layout.row_above_header), cause)
     if layout.has_title:
         warnings.add(position, "this line is the header, and the text above it is ignored")
     for name, field in zip(layout.names, layout.fields, strict=True):
         if field and layout.fields.count(field) > 1:
             raise InvalidInput(position, f'the column "{name}" appears twice')
-        if name and not field:
+        if name and not field and name not in options.ignored:
+            if not options.has_chosen_columns:
+                cause = f"{would_be_lost('column', name)}, or choose two columns with --key-column and --value-column"
+                raise InvalidInput(position, cause)
             warnings.add_ignored(position, "columns", f"the column {name!r:.40} is ignored")
-    return layout, lines
+    return replace(layout, has_chosen_columns=options.has_chosen_columns), lines
 
 
 def find_header(lines: Iterable[str], options: CsvOptions = DEFAULT_OPTIONS) -> Layout | None:
@@ -142,7 +190,17 @@ def _parse_header(lines: list[str], start: int, delimiter: str, options: CsvOpti
         has_leading_spaces=any(cell.startswith(" ") for cell in used),
         is_aligned=any(cell.endswith(" ") for cell in used),
         has_title=any(not _is_blank(line) and not _DELIMITER_LINE.match(line) for line in lines[:start]),
+        row_above_header=next((n for n, line in enumerate(lines[:start], 1) if _is_row(line, delimiter, fields)), None),
     )
+
+
+def _is_row(line: str, delimiter: str, fields: list[str | None]) -> bool:
+    """Return whether a line has text in the columns of the key and the value, and is not a comment."""
+    with suppress(csv.Error):
+        cells = next(csv.reader([line], delimiter=delimiter), [])
+        filled = {field for field, cell in zip(fields, cells, strict=False) if cell.strip()}
+        return "key" in filled and not filled.isdisjoint(VALUE_FIELDS) and not line.startswith("#")
+    return False
 
 
 def _is_blank(line: str) -> bool:
@@ -161,6 +219,8 @@ def _layout_of_first_row(lines: Iterator[str], options: CsvOptions) -> tuple[Lay
             break
         skipped += 1
     position = Position(skipped + 1)
+    if first_line.startswith("#"):
+        raise InvalidInput(position, COMMENT_ERROR)
     unquoted = _QUOTED_CELL.sub("", first_line)
     found = [delimiter for delimiter in delimiters if delimiter in unquoted or len(delimiters) == 1]
     if len(found) != 1:
@@ -168,7 +228,7 @@ def _layout_of_first_row(lines: Iterator[str], options: CsvOptions) -> tuple[Lay
         raise InvalidInput(position, f"the first row {cause}; check the row, or name the delimiter with --delimiter")
     lines, preview = tee(chain([first_line], lines))
     try:
-        row = next(csv.reader(preview, delimiter=found[0], strict=True))
+        row = next(csv.reader(RowLines(preview, found[0], position), delimiter=found[0], strict=True))
     except csv.Error as error:
         raise quoting_error(position, error) from None
     return _numbered_columns(position, found[0], row, options), lines

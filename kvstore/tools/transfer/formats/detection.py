@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import io
 import re
-from collections.abc import Callable
+from collections.abc import Iterable
+from dataclasses import replace
 
 from kvstore.tools.transfer.formats import json_files
 from kvstore.tools.transfer.formats.csv_files import read_csv
@@ -12,20 +13,12 @@ from kvstore.tools.transfer.formats.csv_layout import DEFAULT_OPTIONS, CsvOption
 from kvstore.tools.transfer.formats.env_files import ASSIGNMENT, SECTION, SECTION_ERROR, read_env
 from kvstore.tools.transfer.formats.json_detection import detect_json_format
 from kvstore.tools.transfer.formats.properties_files import read_properties
-from kvstore.tools.transfer.formats.records import InvalidInput, Position, Records
+from kvstore.tools.transfer.formats.records import InvalidInput, Position, Records, field_name
 from kvstore.tools.transfer.formats.text_source import TextSource
 
-READERS: dict[str, Callable[[TextSource], Records]] = {
-    "jsonl": json_files.read_json_lines,
-    "json-object": json_files.read_json_object,
-    "csv": read_csv,
-    "env": read_env,
-    "properties": read_properties,
-    "etcd": json_files.read_etcd,
-    "consul": json_files.read_consul,
-    "list": json_files.read_listing,
-}
-"""The reader for each value of `--format`."""
+FORMATS = ("jsonl", "json-object", "csv", "env", "properties", "etcd", "consul", "list")
+"""The values of `--format`."""
+_READERS_WITHOUT_FIELDS = {"json-object": json_files.read_json_object, "env": read_env, "properties": read_properties}
 
 _FORMAT_BY_NAME = {
     "csv": r"\.(csv|tsv)$",
@@ -37,14 +30,30 @@ _JSON_START = re.compile(r'\s*(\{\s*["}]|\[\s*[{\]])')
 
 
 def read_records(
-    source: TextSource, file_format: str, *, allow_empty: bool, csv_options: CsvOptions = DEFAULT_OPTIONS
+    source: TextSource,
+    file_format: str,
+    *,
+    allow_empty: bool,
+    csv_options: CsvOptions = DEFAULT_OPTIONS,
+    ignored_fields: Iterable[str] = (),
 ) -> Records:
     """Return the records of a file. `allow_empty` accepts an etcd dump in which no key has a value."""
-    if file_format == "csv":
-        return read_csv(source, csv_options)
-    if file_format == "etcd":
-        return json_files.read_etcd(source, allow_empty=allow_empty)
-    return READERS[file_format](source)
+    ignored = frozenset(map(field_name, ignored_fields))
+    match file_format:
+        case "csv":
+            return read_csv(source, replace(csv_options, ignored=ignored))
+        case "etcd":
+            return json_files.read_etcd(source, ignored, allow_empty=allow_empty)
+        case "jsonl":
+            return json_files.read_json_lines(source, ignored)
+        case "consul":
+            return json_files.read_consul(source, ignored)
+        case "list":
+            return json_files.read_listing(source, ignored)
+        case _ if ignored:
+            raise InvalidInput(Position(1), f"the format {file_format} has no fields; omit --ignore-field")
+        case _:
+            return _READERS_WITHOUT_FIELDS[file_format](source)
 
 
 def detect_format(source: TextSource, name: str) -> str:

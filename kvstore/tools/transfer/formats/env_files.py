@@ -1,14 +1,16 @@
-"""Reads `.env` files, and warns of each value that python-dotenv, Docker Compose and a shell read in different ways."""
+"""Reads `.env` files, about some of whose values python-dotenv, Docker Compose and a shell disagree.
+
+Such a value causes a warning if it is stored as written, and is invalid if the import would have to change it.
+"""
 
 from __future__ import annotations
 
 import re
 from collections.abc import Iterator
 
-from kvstore.api.limits import VALUE_BYTES_CEILING
 from kvstore.api.settings.text_values import BYTE_ORDER_MARK
 from kvstore.tools.transfer.formats.records import WINDOWS_PATH, InvalidInput, Position, Record, Records
-from kvstore.tools.transfer.formats.text_source import TextSource
+from kvstore.tools.transfer.formats.text_source import RECORD_CHARACTERS_MAX, RECORD_LINES_MAX, TextSource
 
 ASSIGNMENT = re.compile(r"""\s*(?:(?i:export)\s+)?([^\s=#'"]+)\s*=(.*)""", re.DOTALL)
 """Matches a line that sets a variable. The groups are the name and everything after the equals sign."""
@@ -17,12 +19,18 @@ SECTION_ERROR = "the sections of INI and TOML files are not supported; convert t
 
 _UP_TO_QUOTE = {
     '"': re.compile(r'(?:[^"\\]++|\\.)*+(?=")', re.DOTALL),
-    "'": re.compile(r"(?:\\'(?!\s*$|\s+#)|[^'])*+(?=')"),
+    "'": re.compile(r"(?:\\'(?!\s*$|\s+#)|[^'\\]++|\\)*+(?=')"),
 }
 """Matches the text before a closing quote. In single quotes, a backslash escapes only a quote within a line."""
 _NO_OPEN_QUOTE = re.compile(r"""(?:[^'"\\]++|\\.|'[^']*+'|"(?:[^"\\]++|\\.)*+")*+|(["']).*(?!\1).\1\s*""")
 """Matches a value with misplaced quotes that still clearly ends in its line."""
-_ESCAPES = {"n": "\n", "r": "\r", "t": "\t", '"': '"', "\\": "\\", "$": "$"}
+_ESCAPES = {
+    "n": "\n",
+    "r": "\r",
+    "t": "\t",
+    '"': '"',
+    "\\": "\\",
+}
 _SECOND_COMMAND = re.compile(r"\s[A-Za-z_]\w*=|;$")
 """Matches the text at which a shell would end the value in an `export` line, although dotenv libraries would not."""
 _CONTINUED_VALUE = re.compile(r"`[^`]*|-----BEGIN [A-Z0-9 ]+-----(?:\s+#.*)?")
@@ -65,16 +73,14 @@ _WARNINGS = {
             r"an escape such as \b, \' or \u00e9 is stored as written, although some programs decode it; write the "
             r"character itself, or \\ for a backslash",
         ),
-        (r"(?<!\\)(?:\\\\)*+\\\$", r"\$ is stored as $, although python-dotenv keeps the backslash; use single quotes"),
     ],
 }
 """The patterns that cause a warning, for each kind of quote. They apply to a value before its escapes are decoded."""
-_EXPORT_WARNINGS = {
-    "": [(r"""[\s"'`;&|<>()]|(?:\A|:)~""", "the value is stored as written, although a shell would interpret it")],
-    "'": [],
-    '"': [(r"(?<!\\)(?:\\\\)*+\\[nrt]", r"\n, \r and \t are decoded, although a shell keeps them as written")],
-}
-"""The further patterns for a line that starts with `export`, and so is probably meant for a shell."""
+_EXPORT_WARNING = (
+    r"""[\s"'`;&|<>()]|(?:\A|:)~""",
+    "the value is stored as written, although a shell would interpret it",
+)
+"""The further pattern for an unquoted value in a line that starts with `export`, and so is probably for a shell."""
 
 
 def read_env(source: TextSource) -> Records:
@@ -112,13 +118,30 @@ def _read_variable(text: str, lines: Iterator[tuple[int, str]], position: Positi
         raise ValueError(bad_name)
     if is_export and not quote and _SECOND_COMMAND.search(value):
         raise ValueError("a shell would end the value early; put quotes around it, or split the line")
-    patterns = _WARNINGS[quote] + _EXPORT_WARNINGS[quote] if is_export else _WARNINGS[quote]
+    if quote:
+        _check_quoted(value, quote, comment, is_export=is_export)
+    patterns = [*_WARNINGS[quote], _EXPORT_WARNING] if is_export and not quote else _WARNINGS[quote]
     warnings = [message for pattern, message in patterns if re.search(pattern, value)]
-    if comment.startswith("#") or (comment and not quote):
+    if comment and not quote:
         warnings.append("the text from '#' on is taken as a comment; put quotes around the whole value to keep it")
     if "\\" in name or name.startswith("!"):
         warnings.append("the name is stored as written; pass --format properties for a Java file")
     return Record(position, name, _unescape(value, quote).encode()), warnings
+
+
+def _check_quoted(text: str, quote: str, comment: str, *, is_export: bool) -> None:
+    """Raise ValueError if the import would drop or decode something in a quoted value that another program keeps."""
+    if comment.startswith("#"):
+        raise ValueError("a shell keeps the '#' after the quote; put a space before it, or move it into the quotes")
+    if quote == "'" and text.endswith("\\") and "'" in comment:
+        raise ValueError(r"the value may end at \' or at the next quote; use double quotes")
+    escaped = {escape[1] for escape in re.finditer(r"\\(.)", text)} if quote == '"' else set()
+    if "$" in escaped:
+        raise ValueError(r"a shell reads \$ as $, but python-dotenv keeps the backslash; use single quotes")
+    if is_export and not escaped.isdisjoint("nrt"):
+        raise ValueError(
+            r"a shell keeps \n, \r and \t as written; remove `export` to decode them, or use single quotes"
+        )
 
 
 def _unquoted_text(text: str, position: Position) -> tuple[str, str]:
@@ -139,11 +162,11 @@ def _quoted_text(start: str, lines: Iterator[tuple[int, str]], position: Positio
     parts = []
     length = 0
     number = position.line
-    while (last := _UP_TO_QUOTE[quote].match(text)) is None:
+    while quote not in text or (last := _UP_TO_QUOTE[quote].match(text)) is None:
         parts.append(text)
         length += len(text) + 1
         following = next(lines, None)
-        if following is None or length > 2 * VALUE_BYTES_CEILING:
+        if following is None or length > RECORD_CHARACTERS_MAX or len(parts) >= RECORD_LINES_MAX:
             raise InvalidInput(position, f"the value has no closing {quote}")
         number, text = following
     comment = text[last.end() + 1 :].rstrip()

@@ -52,7 +52,7 @@ def _dump_format(position: Position, fields: _Fields) -> str | None:
         raise InvalidInput(
             position,
             f"this looks like a dump of keys, but a dump has no field {unknown[0]!r:.40}; pass --format json-object "
-            f"to store each field as a key, or --format {file_format} to ignore that field",
+            f"to store each field as a key, or --format {file_format} and --ignore-field to leave that field out",
         )
     return file_format
 

@@ -7,43 +7,46 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable
+from itertools import chain
 from tempfile import SpooledTemporaryFile
 from typing import Any
 
 import msgspec
 
-from kvstore.tools.transfer.formats.json_scanner import JsonScanner
+from kvstore.tools.transfer.formats.json_scanner import TOO_DEEP, JsonScanner
 from kvstore.tools.transfer.formats.records import (
     KNOWN_FIELDS,
     InvalidInput,
     Position,
     Record,
     Records,
-    Warnings,
     decode_base64,
     field_name,
     record_from_fields,
+    would_be_lost,
 )
-from kvstore.tools.transfer.formats.text_source import TextSource
+from kvstore.tools.transfer.formats.text_source import TOO_LONG, TextSource, room_in_record
 
 HELD_BYTES_MAX = 1 << 20
 """How many bytes of the keys that wait for the first value of an etcd dump stay in memory. The rest go to disk."""
+FIELDS_MAX = 10_000
+"""The most fields of a large record."""
 ETCD_DUMP_FIELDS = frozenset(("header", "kvs", "more", "count"))
 LISTING_FIELDS = frozenset(("keys", "next"))
 
-_ETCD_KEY_FIELDS = frozenset(("key", "value", "lease", "version", "create_revision", "mod_revision"))
-_CONSUL_KEY_FIELDS = frozenset(
-    ("key", "value", "flags", "namespace", "partition", "session", "lockindex", "createindex", "modifyindex")
-)
-"""The fields of a key in Consul's export and in its HTTP API."""
+_ETCD_KEY_FIELDS = frozenset(("key", "value", "version", "create_revision", "mod_revision"))
+_CONSUL_KEY_FIELDS = frozenset(("key", "value", "lockindex", "createindex", "modifyindex"))
+"""The fields of a key in Consul's export and in its HTTP API that are imported, or that only count its changes."""
+_CONSUL_DEFAULTS = {"flags": (0, "0"), "namespace": ("default",), "partition": ("default",)}
+_Names = frozenset[str]
 _Fields = dict[str, Any]
-_Converter = Callable[[Warnings, Position, _Fields], Record]
+_Converter = Callable[[Position, _Fields], Record]
 """Converts the fields of one JSON object to a record, or raises ValueError."""
 
 
-def read_json_lines(source: TextSource) -> Records:
+def read_json_lines(source: TextSource, ignored: _Names = frozenset()) -> Records:
     """Read objects with a key and a value. An object may span several lines, and objects may be in an array."""
-    return _read_objects(source, _plain_record)
+    return _read_objects(source, _plain_record, ignored)
 
 
 def read_json_object(source: TextSource) -> Records:
@@ -58,36 +61,41 @@ def read_json_object(source: TextSource) -> Records:
         try:
             if not name:
                 raise ValueError("the name is empty, so it cannot be a key")
-            yield _plain_record(source.warnings, position, fields)
-        except ValueError as error:
+            yield _plain_record(position, fields)
+        except (ValueError, RecursionError) as error:
             yield _invalid_record(position, error)
     if scanner.peek():
         raise InvalidInput(scanner.position, "more text follows the object; put each object in a file of its own")
 
 
-def read_consul(source: TextSource) -> Records:
+def read_consul(source: TextSource, ignored: _Names = frozenset()) -> Records:
     """Read the output of `consul kv export`."""
-    return _read_objects(source, _consul_record)
+    return _read_objects(source, _consul_record, ignored)
 
 
-def read_listing(source: TextSource) -> Records:
+def read_listing(source: TextSource, ignored: _Names = frozenset()) -> Records:
     """Read the output of `kvstore list --values`."""
     scanner = JsonScanner(source)
+    has_more = False
     while scanner.peek():
         start = scanner.position
-        has_keys = False
+        has_keys = has_more = False
         for name in map(field_name, scanner.members()):
-            _warn_of_ignored(source.warnings, scanner.position, {name} - LISTING_FIELDS)
             if name == "keys":
                 has_keys = True
-                yield from (_read_record(scanner, source.warnings, _plain_record) for _ in scanner.elements())
-            elif scanner.value()[0] and name == "next":
-                source.warnings.add(scanner.position, "this is one page of a listing, and the store had more keys")
+                yield from (_read_record(scanner, _listed_record, ignored) for _ in scanner.elements())
+            elif (value := scanner.value()[0]) and name == "next":
+                has_more = True
+            elif name not in LISTING_FIELDS | ignored and value not in (None, ""):
+                yield InvalidInput(scanner.position, would_be_lost("field", name))
         if not has_keys:
             raise InvalidInput(start, 'the field "keys" is missing, so this is not the output of `kvstore list`')
+    if has_more:
+        cause = "the listing ends before the store's last key; use `kvstore export`, or list without --limit"
+        yield InvalidInput(scanner.position, cause)
 
 
-def read_etcd(source: TextSource, *, allow_empty: bool = False) -> Records:
+def read_etcd(source: TextSource, ignored: _Names = frozenset(), *, allow_empty: bool = False) -> Records:
     """Read the output of `etcdctl get -w json`. With `allow_empty`, accept a dump in which no key has a value."""
     scanner = JsonScanner(source)
     summary: _Fields = {}
@@ -95,13 +103,14 @@ def read_etcd(source: TextSource, *, allow_empty: bool = False) -> Records:
         start = scanner.position
         summary = {}
         for name in map(field_name, scanner.members()):
-            _warn_of_ignored(source.warnings, scanner.position, {name} - ETCD_DUMP_FIELDS)
             if name == "kvs":
                 summary[name] = True
-                records = (_read_record(scanner, source.warnings, _etcd_record) for _ in scanner.elements())
+                records = (_read_record(scanner, _etcd_record, ignored) for _ in scanner.elements())
                 yield from records if allow_empty else _require_a_value(records)
             elif (value := scanner.value()[0]) is not None and name in ("header", "count", "more"):
                 summary[name] = value
+            elif name not in ETCD_DUMP_FIELDS | ignored and value not in (None, ""):
+                yield InvalidInput(scanner.position, would_be_lost("field", name))
         if "kvs" not in summary and "header" not in summary:
             raise InvalidInput(start, 'the field "kvs" is missing, so this is not the output of `etcdctl get -w json`')
         if "kvs" not in summary and summary.get("count"):
@@ -121,43 +130,68 @@ def _require_a_value(records: Records) -> Records:
         first = None
         for record in records:
             if isinstance(record, Record) and record.value:
+                records = chain([record], records)
                 break
-            first = first or record.position
+            first = first or (record.position if isinstance(record, Record) else None)
             entry = {"key": record.key} if isinstance(record, Record) else {"error": str(record)}
             held.write(json.dumps([record.position, entry]) + "\n")
         else:
-            if first is None:
-                return
-            raise InvalidInput(
-                first,
-                "no key in the dump has a value; run etcdctl without --keys-only, or pass --allow-empty if all values "
-                "really are empty",
-            )
+            if first is not None:
+                raise InvalidInput(
+                    first,
+                    "no valid key in the dump has a value; run etcdctl without --keys-only, or pass --allow-empty if "
+                    "all values really are empty",
+                )
         held.seek(0)
         for numbers, entry in map(json.loads, held):
             position = Position(*numbers)
             yield Record(position, entry["key"], b"") if "key" in entry else InvalidInput(position, entry["error"])
-    yield record
     yield from records
 
 
-def _read_objects(source: TextSource, convert: _Converter) -> Records:
+def _read_objects(source: TextSource, convert: _Converter, ignored: _Names) -> Records:
     scanner = JsonScanner(source)
     while start := scanner.peek():
         for _ in scanner.elements() if start == "[" else [scanner.position]:
-            yield _read_record(scanner, source.warnings, convert)
+            yield _read_record(scanner, convert, ignored)
 
 
-def _read_record(scanner: JsonScanner, warnings: Warnings, convert: _Converter) -> Record | InvalidInput:
+def _read_record(scanner: JsonScanner, convert: _Converter, ignored: _Names) -> Record | InvalidInput:
     position = scanner.position
-    pairs, text = scanner.value()
+    pairs, text = scanner.small_value() or (_read_large_record(scanner), "")
     try:
-        return convert(warnings, position, _fields_of(pairs, text))
-    except ValueError as error:
+        fields = _fields_of(pairs, text)
+        for name in ignored:
+            fields.pop(name, None)
+        return convert(position, fields)
+    except (ValueError, RecursionError) as error:
         return _invalid_record(position, error)
 
 
-def _invalid_record(position: Position, error: ValueError) -> InvalidInput:
+def _read_large_record(scanner: JsonScanner) -> object:
+    """Read an object field by field, and return its pairs. Its "value" is a string, None or msgspec.Raw."""
+    position = scanner.position
+    if scanner.peek() != "{":
+        return scanner.value()[0]
+    pairs = []
+    characters = backslashes = 0
+    for name in scanner.members():
+        value, text = scanner.value()
+        if isinstance(value, list | tuple) or (field_name(name) == "value" and isinstance(value, int | float)):
+            value = msgspec.Raw(text.encode())
+        pairs.append((name, value))
+        characters, backslashes = characters + len(name) + len(text), backslashes + text.count("\\")
+        if room_in_record(characters, backslashes) < 0:
+            raise InvalidInput(position, TOO_LONG)
+        if len(pairs) > FIELDS_MAX:
+            cause = f"the record has more than {FIELDS_MAX:,} fields; if they are keys, pass --format json-object"
+            raise InvalidInput(position, cause)
+    return tuple(pairs)
+
+
+def _invalid_record(position: Position, error: Exception) -> InvalidInput:
+    if isinstance(error, RecursionError):
+        return InvalidInput(position, TOO_DEEP)
     if isinstance(error, msgspec.DecodeError):  # The scanner has already found all other syntax errors.
         return InvalidInput(position, "a string in the value has a lone surrogate, which is not valid text")
     return InvalidInput(position, error)
@@ -172,58 +206,61 @@ def _fields_of(pairs: object, text: str) -> _Fields:
         if (name := field_name(original_name)) in fields:
             raise ValueError(f"the field {name!r:.40} appears twice")
         fields[name] = value
-        if name == "value" and not isinstance(value, str | None):  # The original text has every digit of a number.
+        if name == "value" and not isinstance(value, str | msgspec.Raw | None):  # The text has a number's every digit.
             fields[name] = msgspec.json.decode(text, type=dict[str, msgspec.Raw])[original_name]
     return fields
 
 
-def _plain_record(warnings: Warnings, position: Position, fields: _Fields) -> Record:
+def _plain_record(position: Position, fields: _Fields) -> Record:
     if isinstance(value := fields.get("value"), msgspec.Raw):
         fields["value"] = msgspec.json.format(bytes(value), indent=-1).decode()
         fields["content_type"] = fields.get("content_type") or "application/json"
     record = record_from_fields(position, fields)
-    _warn_of_ignored(warnings, position, fields.keys() - KNOWN_FIELDS)
-    if fields.get("expires_in"):
-        warnings.add(position, '"expires_in" counts from the import, because the file does not say when it was made')
+    _reject_unknown_fields(fields, KNOWN_FIELDS)
     return record
 
 
-def _etcd_record(warnings: Warnings, position: Position, fields: _Fields) -> Record:
+def _listed_record(position: Position, fields: _Fields) -> Record:
+    record = _plain_record(position, fields)
+    if fields.get("expires_in"):
+        raise ValueError(
+            "the key would expire too late, because a listing does not say when it was made; use `kvstore export`, or "
+            'rename "expires_in" to "ttl" to count from the import'
+        )
+    return record
+
+
+def _etcd_record(position: Position, fields: _Fields) -> Record:
     key = decode_base64("key", fields.get("key"))
     try:
         record = Record(position, key.decode(), _base64_value(fields))
     except UnicodeDecodeError:
         raise ValueError(f"the key {repr(key)[1:]:.80} is not UTF-8, which kvstore requires") from None
-    _warn_of_ignored(warnings, position, fields.keys() - _ETCD_KEY_FIELDS)
-    if fields.get("lease") not in (None, 0, "0"):
-        warnings.add(position, "the key had a lease in etcd, but it will not expire, because the dump has no TTLs")
+    if fields.pop("lease", None) not in (None, 0, "0"):
+        raise ValueError(
+            f"the key {record.key!r:.80} has a lease, but would never expire, because the dump has no TTLs; pass "
+            "--skip-invalid to leave such keys out, or --ignore-field lease to store them permanently"
+        )
+    _reject_unknown_fields(fields, _ETCD_KEY_FIELDS)
     return record
 
 
-def _consul_record(warnings: Warnings, position: Position, fields: _Fields) -> Record:
+def _consul_record(position: Position, fields: _Fields) -> Record:
     if not isinstance(key := fields.get("key"), str):
         raise ValueError('the field "key" is missing or is not a string')
     if "value" not in fields:
         raise ValueError('the field "value" is missing')
-    for name in sorted(fields.keys() - _CONSUL_KEY_FIELDS):
-        warnings.add_ignored(
-            position,
-            "fields",
-            f"the field {name!r:.40} is ignored, and the value is decoded from base64 as in a Consul export; pass "
-            "--format jsonl if the values are text",
-        )
-    if fields.get("flags") not in (None, 0, "0"):
-        warnings.add(position, "the key's Consul flags are ignored, because kvstore has no flags")
-    for name in ("namespace", "partition"):
-        if fields.get(name) not in (None, "", "default"):
-            warnings.add(position, f"the key's Consul {name} is ignored; use --prefix to keep {name}s apart")
-    return Record(position, key, _base64_value(fields))
+    record = Record(position, key, _base64_value(fields))
+    defaults = {name for name, values in _CONSUL_DEFAULTS.items() if fields.get(name) in values}
+    _reject_unknown_fields(fields, _CONSUL_KEY_FIELDS | defaults)
+    return record
 
 
 def _base64_value(fields: _Fields) -> bytes:
     return b"" if fields.get("value") is None else decode_base64("value", fields["value"])
 
 
-def _warn_of_ignored(warnings: Warnings, position: Position, names: set[str]) -> None:
-    for name in sorted(names):
-        warnings.add_ignored(position, "fields", f"the field {name!r:.40} is ignored")
+def _reject_unknown_fields(fields: _Fields, known: _Names) -> None:
+    for name in sorted(fields.keys() - known):
+        if fields[name] not in (None, ""):
+            raise ValueError(would_be_lost("field", name))

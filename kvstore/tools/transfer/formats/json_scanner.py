@@ -1,6 +1,7 @@
 """Walks through JSON text that may be larger than memory.
 
 The scanner itself handles only the brackets and commas around the records. The standard library parses each record.
+A large array or object stays text, because parsing it takes up to 30 bytes of memory for each character.
 """
 
 from __future__ import annotations
@@ -10,11 +11,17 @@ import re
 from collections.abc import Iterator
 from typing import Any
 
+import msgspec
+
+from kvstore.api.limits import VALUE_BYTES_CEILING
 from kvstore.tools.transfer.formats.records import InvalidInput, Position
-from kvstore.tools.transfer.formats.text_source import RECORD_CHARACTERS_MAX, TOO_LONG, TextSource
+from kvstore.tools.transfer.formats.text_source import TOO_LONG, TextSource, room_in_record
 
 LOOKAHEAD_CHARACTERS = 16
 """A value or an error this close to the end of the buffer may be the result of a cut number, keyword or escape."""
+PARSED_CHARACTERS_MAX = 1 << 19
+"""The most text from which an array or an object is parsed."""
+TOO_DEEP = "the JSON is nested too deeply"
 
 _NOT_SPACE = re.compile("[^ \t\r\n\ufeff]")
 """Matches the start of a token. Concatenated files can have a byte order mark in the middle."""
@@ -67,9 +74,16 @@ class JsonScanner:
         return found[0]
 
     def value(self) -> tuple[Any, str]:
-        """Consume the next value, and return it together with its text. An object is a tuple of pairs."""
-        self.peek()
-        while True:
+        """Consume the next value, and return it together with its text. See small_value() for its type.
+
+        An array or an object that may be large is returned as msgspec.Raw.
+        """
+        return self.small_value() or self._unparsed_value()
+
+    def small_value(self) -> tuple[Any, str] | None:
+        """Consume the next value, unless it is an array or an object that may be large. An object becomes pairs."""
+        is_nested = self.peek() in ("[", "{")
+        while not is_nested or len(self._buffer) - self._offset <= PARSED_CHARACTERS_MAX:
             try:
                 value, end = _DECODER.raw_decode(self._buffer, self._offset)
             except json.JSONDecodeError as error:
@@ -77,13 +91,46 @@ class JsonScanner:
                 if is_cut and self._read_more():
                     continue
                 raise self._syntax_error(error) from None
-            except (ValueError, RecursionError) as error:
+            except RecursionError:
+                raise InvalidInput(self.position, TOO_DEEP) from None
+            except ValueError as error:
                 raise InvalidInput(self.position, f"the JSON cannot be read: {error}") from None
             if not (self._is_near_end(end) and self._read_more()):
-                text = self._buffer[self._offset : end]
-                self._source.check_decoded(self.position, text)
-                self._advance(end)
-                return value, text
+                return value, self._consume(end)
+        return None
+
+    def _unparsed_value(self) -> tuple[msgspec.Raw, str]:
+        """Consume an array or an object. msgspec checks it without building it, and tells where other text follows."""
+        size = 4 * LOOKAHEAD_CHARACTERS
+        while True:
+            while len(self._buffer) - self._offset < size and self._read_more():
+                pass
+            is_all = len(self._buffer) - self._offset < size
+            data = self._buffer[self._offset : self._offset + size].encode(errors="replace")
+            try:
+                raw = msgspec.json.decode(data, type=msgspec.Raw)
+            except RecursionError:
+                raise InvalidInput(self.position, TOO_DEEP) from None
+            except msgspec.DecodeError as error:
+                found = re.search(r"\(byte (\d+)\)", str(error))
+                end = int(found[1]) if found else len(data)
+                if "trailing characters" in str(error):
+                    raw = msgspec.json.decode(data[: end - 1], type=msgspec.Raw)
+                elif is_all or end + LOOKAHEAD_CHARACTERS < len(data):
+                    cause = str(error).removeprefix("JSON is malformed: ").lower()
+                    raise InvalidInput(self.position, f"invalid JSON in the value that starts here: {cause}") from None
+                elif size > VALUE_BYTES_CEILING:
+                    raise InvalidInput(self.position, TOO_LONG) from None
+                else:
+                    size = min(4 * size, VALUE_BYTES_CEILING + 1)
+                    continue
+            return raw, self._consume(self._offset + len(str(raw, "utf-8")))
+
+    def _consume(self, end: int) -> str:
+        text = self._buffer[self._offset : end]
+        self._source.check_decoded(self.position, text)
+        self._advance(end)
+        return text
 
     def elements(self) -> Iterator[Position]:
         """Consume an array, and yield the position of each element. The caller must consume the element."""
@@ -144,14 +191,14 @@ class JsonScanner:
         Return False and leave the buffer unchanged at the end of the text.
         """
         unread = len(self._buffer) - self._offset
-        if unread > RECORD_CHARACTERS_MAX:
+        if (room := room_in_record(unread, self._buffer.count("\\", self._offset))) < 0:
             raise InvalidInput(self.position, TOO_LONG)
         pieces = []
         added = 0
         for chunk in self._chunks:
             pieces.append(chunk)
             added += len(chunk)
-            if added > min(unread, RECORD_CHARACTERS_MAX - unread):
+            if added > min(unread, room):
                 break
         if added:
             self._buffer = "".join([self._buffer[self._offset :], *pieces])

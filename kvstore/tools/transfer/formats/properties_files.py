@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 from kvstore.api.settings.text_values import BYTE_ORDER_MARK
 from kvstore.tools.transfer.formats.records import WINDOWS_PATH, InvalidInput, Position, Record, Records
-from kvstore.tools.transfer.formats.text_source import RECORD_CHARACTERS_MAX, TOO_LONG, TextSource
+from kvstore.tools.transfer.formats.text_source import RECORD_LINES_MAX, TOO_LONG, TextSource, room_in_record
 
 _SPACES = " \t\f"
 _PROPERTY = re.compile(r"((?:[^\\=: \t\f]++|\\.)*+)([ \t\f]*[=:]?[ \t\f]*)(.*)", re.DOTALL)
@@ -25,11 +25,11 @@ def read_properties(source: TextSource) -> Records:
             if not key:
                 raise ValueError("the key is empty; put a name in front of the separator")
             record = Record(position, _unescape(key), _unescape(value).encode())
+            if WINDOWS_PATH.match(value) or not all(_is_intended_escape(found[1]) for found in _ESCAPE.finditer(line)):
+                raise ValueError(f"a single backslash is an escape, and would be removed; {_BACKSLASH_FIX}")
         except ValueError as error:
             yield InvalidInput(position, error)
             continue
-        if WINDOWS_PATH.match(value) or not all(map(_is_intended_escape, _ESCAPE.findall(line))):
-            source.warnings.add(position, f"a single backslash is an escape, and is removed; {_BACKSLASH_FIX}")
         if not separator.strip():
             source.warnings.add(position, "the line has no = or :, so its first word is the key")
         if re.fullmatch(r"""(["']).*\1""", value):
@@ -42,24 +42,24 @@ def read_properties(source: TextSource) -> Records:
 def _logical_lines(source: TextSource) -> Iterator[tuple[Position, str]]:
     """Skip comments and blank lines, and join each line that ends in an unescaped backslash with the next line."""
     parts: list[str] = []
-    start = length = 0
+    start = length = backslashes = 0
     for number, line in enumerate(source.lines(), 1):
         text = line.lstrip(BYTE_ORDER_MARK).rstrip("\r\n").lstrip(_SPACES)
         if not length:
             if text[:1] in ("", "#", "!"):
                 continue
-            start = number
+            start, parts = number, []
         continues = (len(text) - len(text.rstrip("\\"))) % 2
         parts.append(text[:-1] if continues else text)
         length += len(parts[-1])
-        if length > RECORD_CHARACTERS_MAX:
+        backslashes += parts[-1].count("\\")
+        if room_in_record(length, backslashes) < 0 or len(parts) > RECORD_LINES_MAX:
             raise InvalidInput(Position(start), TOO_LONG)
         if not continues:
             yield Position(start), "".join(parts)
-            parts, length = [], 0
+            length = backslashes = 0
     if length:
-        source.warnings.add(Position(start), f"the backslash at the end of the file is removed; {_BACKSLASH_FIX}")
-        yield Position(start), "".join(parts)
+        raise InvalidInput(Position(start), f"the file ends in a backslash, so it may be incomplete; {_BACKSLASH_FIX}")
 
 
 def _is_intended_escape(escape: str) -> bool:

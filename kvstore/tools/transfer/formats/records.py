@@ -21,9 +21,9 @@ EXPIRY_FIELDS = ("expires_at", "expires_in", "ttl")
 """The fields that can say when a record expires."""
 IMPORTED_FIELDS = frozenset(("key", "content_type", *VALUE_FIELDS, *EXPIRY_FIELDS))
 KNOWN_FIELDS = IMPORTED_FIELDS | {"version", "size", "last_modified"}
-"""The JSON fields that cause no warning. `list` and `get` print the additional ones, and the store sets them."""
+"""The fields that a JSON record may have. `list` and `get` print the additional ones, and the store sets them."""
 IGNORED_NAMES_MAX = 20
-"""The most ignored columns or fields that get a warning each. Ever new field names would fill the memory."""
+"""The most ignored columns that get a warning each."""
 WINDOWS_PATH = re.compile(r"[A-Za-z]:\\[^\\]|\\\\\w[\w.-]*\\[^\\]")
 """Matches the start of a Windows path whose backslashes are not escaped."""
 
@@ -78,14 +78,17 @@ Records = Iterator[Record | InvalidInput]
 
 
 class Warnings:
-    """Counts the places where a file says something that the import does not preserve, or that has two readings."""
+    """Counts the places where the author of a file may expect another result.
+
+    A warning leaves the exit code at 0. Data that would be dropped or changed is an InvalidInput instead.
+    """
 
     def __init__(self) -> None:
         self._found: dict[str, tuple[Position, int]] = {}
         self._ignored = Counter[str]()
 
     def add_ignored(self, position: Position, kind: str, text: str) -> None:
-        """Warn of an ignored column or field. Only these warnings are limited, because a file can have any number."""
+        """Warn of a column that the user did not choose. These warnings are limited, because a file can have many."""
         if text not in self._found:
             if self._ignored[kind] >= IGNORED_NAMES_MAX:
                 text = f"further {kind} are ignored too, and are not listed"
@@ -110,6 +113,11 @@ def field_name(text: str) -> str:
     if text in KNOWN_FIELDS:
         return text
     return _STANDARD_NAMES.get(_NAME_SEPARATORS.sub("", text).lower(), text.strip().lower())
+
+
+def would_be_lost(kind: str, name: str) -> str:
+    """Return the error message for a field or a column that kvstore cannot store."""
+    return f"the {kind} {name!r:.40} would be lost; to import without it, pass --ignore-field {name!r:.40}"
 
 
 def record_from_fields(position: Position, fields: Mapping[str, Any]) -> Record:

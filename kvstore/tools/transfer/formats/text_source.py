@@ -17,14 +17,23 @@ from kvstore.tools.transfer.formats.records import InvalidInput, Position, Warni
 
 CHUNK_BYTES = 1 << 16
 """The size of one read. The format is detected from the first chunk, so it must have room for a title and a header."""
-RECORD_CHARACTERS_MAX = 6 * VALUE_BYTES_CEILING + CHUNK_BYTES
-"""The longest line or JSON record. A JSON escape takes up to six characters for each byte of the largest value."""
+RECORD_CHARACTERS_MAX = 3 * VALUE_BYTES_CEILING // 2
+"""The longest line or JSON record, without its escapes. It has room for the largest value in base64."""
+ESCAPE_CHARACTERS_MAX = 5
+"""What an escape such as \\u0000 adds to the length of a character."""
+RECORD_LINES_MAX = 500_000
+"""The most lines of one record. It limits the time for an unclosed quote."""
 TOO_LONG = f"the record is too large: no node accepts a value of more than {VALUE_BYTES_CEILING:,} bytes"
 UNDECODABLE = "\udcff"
 """The character that replaces invalid bytes, so that a reader can report their line. Valid text never contains it."""
 
 _ERROR_HANDLER = "kvstore-import"
 codecs.register_error(_ERROR_HANDLER, lambda error: (UNDECODABLE, getattr(error, "end", 0)))
+
+
+def room_in_record(characters: int, backslashes: int) -> int:
+    """Return how many characters a record of this size may still grow by. The result is negative if it is too long."""
+    return RECORD_CHARACTERS_MAX + ESCAPE_CHARACTERS_MAX * min(backslashes, VALUE_BYTES_CEILING) - characters
 
 
 def _choose_encoding(start: bytes, requested: str | None) -> str:
@@ -42,7 +51,7 @@ def _choose_encoding(start: bytes, requested: str | None) -> str:
 
 
 def _is_utf_8(start: bytes) -> bool:
-    """Return whether the first bytes of a file are valid UTF-8 and not just ASCII."""
+    """Return whether a piece of a file is valid UTF-8 and not just ASCII."""
     text = codecs.getincrementaldecoder("utf-8")(_ERROR_HANDLER).decode(start)
     return UNDECODABLE not in text and not text.isascii()
 
@@ -81,10 +90,10 @@ class TextSource:
         start = self._read_bytes()
         self._encoding = _choose_encoding(start, encoding)
         self._decoder = codecs.getincrementaldecoder(self._encoding)(_ERROR_HANDLER)
+        self._may_be_misread = not codecs.lookup(self._encoding).name.startswith("utf")
+        """Whether the first text outside ASCII has yet to show that the file is not UTF-8."""
         self.head = self._decode(start).lstrip(BYTE_ORDER_MARK)
         """The first chunk of the text."""
-        if not codecs.lookup(self._encoding).name.startswith("utf") and _is_utf_8(start):
-            self.warnings.add(Position(1), f"the file looks like UTF-8, but it is read as {encoding}; omit --encoding")
 
     def chunks(self) -> Iterator[str]:
         """Yield the whole text in pieces."""
@@ -110,20 +119,29 @@ class TextSource:
 
     def _split_lines(self) -> Iterator[str]:
         pending: list[str] = []
-        count = 0
+        count = characters = backslashes = 0
+        held = ""
         for chunk in self.chunks():
-            pending.append(chunk)
-            if "\n" in chunk or "\r" in chunk:
-                # The last line may be incomplete. Even if it ends in CR, the next chunk may start with its LF.
-                *complete, last = io.StringIO("".join(pending), newline="")
-                pending = [last]
-                count += len(complete)
-                yield from complete
-            elif sum(map(len, pending)) > RECORD_CHARACTERS_MAX:
+            lines = io.StringIO(held + chunk, newline="").readlines()
+            last = lines.pop() if lines and not lines[-1].endswith("\n") else ""
+            if lines:
+                lines[0] = "".join([*pending, lines[0]])
+                pending, count, characters, backslashes = [], count + len(lines), 0, 0
+                yield from lines
+            held = "\r" if last.endswith("\r") else ""  # The next chunk may start with its LF.
+            pending.append(last.removesuffix("\r"))
+            characters, backslashes = characters + len(last), backslashes + last.count("\\")
+            if room_in_record(characters, backslashes) < 0:
                 raise InvalidInput(Position(count + 1), TOO_LONG)
-        yield from io.StringIO("".join(pending), newline="")
+        if last := "".join([*pending, held]):
+            yield last
 
     def _decode(self, data: bytes) -> str:
+        if self._may_be_misread and not data.isascii():
+            self._may_be_misread = False
+            if _is_utf_8(data):
+                cause = f"the file looks like UTF-8, which {self._encoding} would garble; omit --encoding"
+                raise InvalidInput(Position(self._newlines + 1), cause)
         try:
             text = self._decoder.decode(data, final=not data)
         except UnicodeError as error:  # The UTF-16 decoder raises this for a missing byte order mark.

@@ -74,8 +74,8 @@ def _cells(line: str, layout: Layout, position: Position, warnings: Warnings, *,
         raise ValueError(r"the row has more cells than the header; in Markdown, write a bar inside a cell as \|")
     if is_markdown and header.endswith("|") and line.endswith("\\|"):
         raise ValueError("the last bar may be escaped or may end the row; end the row with a space and a bar")
-    if header.endswith("|") and len(cells) == width and not cells[-1]:
-        warnings.add(position, "the row has fewer cells than the header, so the last column is empty")
+    if header.endswith("|") and len(cells) == width and not cells[-1] and layout.fields[width - 1]:
+        raise ValueError("the row has fewer cells than the header; add a bar for each empty cell")
     imported = [cell for field, cell in zip(layout.fields, cells, strict=False) if field]
     if is_markdown and any(map(_MARKUP.search, imported)):
         warnings.add(position, r"Markdown such as `code`, <br> or \_ is stored as written")

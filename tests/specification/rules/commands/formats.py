@@ -108,7 +108,9 @@ def _env(dice: Dice, records: list[Record], _now: float) -> Source:
         text = record.value.decode()
         forms = [json.dumps(text, ensure_ascii=False), *[f"'{text}'"] * (not text.endswith("\\"))]
         forms += [text, text, f"{text} # a comment"] * bool(re.fullmatch(r"\w[\w#=,:!%]*|\w+ \w+", text))
-        return f"{dice.one_of('', 'export ')}{record.key}={dice.choice(forms)}\n"
+        form = dice.choice(forms)
+        export = "" if re.search(r"\\[nrt]", form) else dice.one_of("", "export ")  # A shell has no such escapes.
+        return f"{export}{record.key}={form}\n"
 
     return Source("# a comment\n\n" + "".join(map(line, records)))
 
@@ -140,7 +142,7 @@ def _consul(_dice: Dice, records: list[Record], _now: float) -> Source:
 def _listing(_dice: Dice, records: list[Record], _now: float) -> Source:
     rows = [
         {"key": each.key, "version": "0379e39127c00001", "size": len(each.value)}
-        | present(content_type=each.content_type or BYTES, expires_in=each.ttl, **_value_field(each))
+        | present(content_type=each.content_type or BYTES, **_value_field(each))
         for each in records
     ]
     return Source(json.dumps({"keys": rows}))
@@ -154,5 +156,5 @@ FORMATS = {
     "properties": Format(".properties", _properties),
     "etcd": Format(".json", _etcd, ("binary",)),
     "consul": Format(".json", _consul, ("binary",)),
-    "list": Format(".json", _listing, ("binary", "content_type", "ttl")),
+    "list": Format(".json", _listing, ("binary", "content_type")),
 }

@@ -47,6 +47,8 @@ class ImportRules(CommandClient):
         if not self.model.state.history_policy(keys[0]) and self.dice.chance(0.5):
             keys.append(keys[0])
         records = [self._draw_record(form, prefix, key, is_plain=is_plain) for key in keys]
+        if form is FORMATS["list"]:  # A listing always names the content type.
+            records = [each._replace(content_type=each.content_type or BYTES) for each in records]
         if self.dice.chance(0.3):
             too_long = "k" * (KEY_BYTES_MAX + 1 - len(prefix))
             records.insert(self.dice.randint(0, len(records)), Record(too_long, b"1"))
@@ -61,7 +63,11 @@ class ImportRules(CommandClient):
         writable = [key for key in keys if self.model.may("write", key)]
         records = self._draw_records(form, prefix, writable or keys)
         is_dry, skips_invalid = self.dice.chance(0.15), self.dice.chance(0.5)
-        stored, expired, skipped, code = read_records(records, prefix, skips_invalid=skips_invalid)
+        allows_repeated = self.dice.chance(0.3)
+        may_repeat = allows_repeated or name in ("env", "properties")
+        stored, expired, skipped, code = read_records(
+            records, prefix, skips_invalid=skips_invalid, may_repeat=may_repeat
+        )
 
         source = form.write(self.dice, records, self.model.now)
         encoding = self.dice.one_of("utf-8", "utf-8", "utf-8-sig", "utf-16", "windows-1252")
@@ -69,7 +75,9 @@ class ImportRules(CommandClient):
         path = self.file_with(
             *((gzip.compress(contents), f"{form.suffix}.gz") if is_compressed else (contents, form.suffix))
         )
-        options = flags(prefix=prefix or None, dry_run=is_dry, skip_invalid=skips_invalid)
+        options = flags(
+            prefix=prefix or None, dry_run=is_dry, skip_invalid=skips_invalid, allow_repeated=allows_repeated
+        )
         options += flags(format=self.dice.chance(0.3) and name, encoding=encoding == "windows-1252" and encoding)
         if stored and not (writable or is_dry):
             self.command("import", path, *source.options, *options, code=Refused("NotAllowed"))

@@ -24,12 +24,12 @@ SAMPLES = {
     "spreadsheet": 'Settings;;\n;;\n"Value";"KEY";Owner\n"blü";a;me\n;;\n\n;b;\n',
     "tabs": "sep=\t\nkey\tvalue\na\tblü\nb\t",
     "padded": 'key , value\na   , "blü"\nb   , \n',
-    "wrapped": 'key,"Notes,\nold",value,"Owner\n(team), x"\na,,blü,\nb,,,\n',
+    "wrapped": 'key,"Owner\n",value,"note\n"\na,,blü,\nb,,,\n',
     "single quotes": "'key','value','ttl'\n'a','blü',' '\n'b','',''\n",
     "markdown": "| key | value |\n|---|:---|\n| a | blü |\n| b | |\n",
     "short markdown rule": "key | value\n:-: | -\n| a | blü\nb |\n",
     "psql": " note | key | value\n------+-----+-------\n      | a   | blü\n      | b   |\n",
-    "unnamed first column": "|key|value\n0|a|blü\n1|b|\n",
+    "unnamed first column": "|key|value\n|a|blü\n|b|\n",
     "object": '{\n  "a": "blü",\n  "b": ""\n}\n',
     "array": '[{"key": "a", "value": "blü"}, {"key": "b", "value": ""}]',
     "env": "# Settings\n\nexport a = 'blü' # colour\nb=\n",
@@ -37,15 +37,18 @@ SAMPLES = {
     "consul": '[\n{"key": "a", "flags": 0, "value": "YmzDvA=="},\n{"key": "b", "flags": 0, "value": ""}\n]\n',
     "list": '{"keys": [\n{"key": "a", "size": 4, "value": "blü"},\n{"key": "b", "size": 0, "value": ""}\n]}\n',
 }
+NOTES = ("Owner", "note", "Notes , old", "a\nb")
 
 
 def records_of(
-    path: Path, encoding: str | None = None, warnings: list[str] | None = None, **csv_options
+    path: Path, encoding: str | None = None, warnings: list[str] | None = None, ignored=NOTES, **csv_options
 ) -> Iterator[Record]:
     with io.FileIO(path) as file:
         source = text_source.TextSource(file, encoding)
         file_format = "csv" if csv_options else detect_format(source, path.name)
-        for record in read_records(source, file_format, allow_empty=False, csv_options=CsvOptions(**csv_options)):
+        ignored = () if ignored is NOTES and file_format != "csv" else ignored
+        options = {"allow_empty": False, "csv_options": CsvOptions(**csv_options), "ignored_fields": ignored}
+        for record in read_records(source, file_format, **options):
             if isinstance(record, InvalidInput):
                 raise record
             yield record
@@ -78,7 +81,7 @@ def test_utf_16_needs_no_byte_order_mark(tmp_path: Path, encoding: str, requeste
     ("text", "expected"),
     [
         ('[{"key":"a","value":"8080"},{"key":"b","value":"x-y"}]', [("a", "8080"), ("b", "x-y")]),
-        ('[{"key":"a","value":"x-y","flags":"new"}]', [("a", "x-y")]),
+        ('[{"key":"a","value":"x-y","flags":""}]', [("a", "x-y")]),
         ('{"Title":"x","header":{"logo": 1.50}}', [("Title", "x"), ("header", '{"logo":1.50}')]),
         ('{"header":"x"}', [("header", "x")]),
         ('{"keys":["a"],"kvs":[],"ttl":5}', [("keys", '["a"]'), ("kvs", "[]"), ("ttl", "5")]),
@@ -97,7 +100,7 @@ def test_file_is_not_mistaken_for_a_similar_format(tmp_path: Path, text: str, ex
     ("name", "text", "expected"),
     [
         ("a.csv", 'key,value,"Notes , old"\na, 1 ,\n', [("a", " 1 ")]),
-        ("a.env", "a='it\\'s \\'#1'\nb='C:\\x\\' # it's\n", [("a", "it's '#1"), ("b", "C:\\x\\")]),
+        ("a.env", "a='it\\'s \\'#1'\nb='C:\\x\\' # note\n", [("a", "it's '#1"), ("b", "C:\\x\\")]),
         ("a.csv", 'key,value\r\na,"1,\r\n""2"""\r\nb, 007 \r\n', [("a", '1,\r\n"2"'), ("b", " 007 ")]),
         ("a.env", 'a="1\r\n\\"2\\"\\n#"\nb=\'\\n$x\'\nc=x#y=z', [("a", '1\n"2"\n#'), ("b", "\\n$x"), ("c", "x#y=z")]),
         (
@@ -168,7 +171,6 @@ def test_values_are_exact_wherever_a_chunk_ends(
         ("table", "| key | value |\n|---|---|\n| a | || |\n", "line 3", "more cells"),
         ("table", "|key|value|\n|---|---|\n|a|C:\\|\n", "line 3", "may be escaped"),
         ("table", "| key | value |\n|---|---|\n\n| name | age |\n|---|---|\n", "line 4", "second table"),
-        ("table", "| a\\|b | key | value |\n", "line 1", "contains a bar"),
         ("a.ini", "[server]\nport=1\n", "line 1", "sections"),
         ("a.toml", "a=1\n[server]\n", "line 2", "sections"),
         ("a.properties", "a=1\\\n2\nb=C:\\users\n", "line 3", "four hexadecimal digits"),
@@ -188,42 +190,90 @@ def test_bad_or_ambiguous_input_is_rejected(
 @pytest.mark.parametrize(
     ("text", "warning"),
     [
-        ('{"kvs":[{"key":"YQ==","value":"eA==","lease":7}]}', "had a lease"),
-        ('[{"key":"a/","flags":7,"value":null}]', "flags are ignored"),
-        ('{"key":"a","value":"1","expiry":3}', "'expiry' is ignored"),
         ("Title\nkey,value\n", "text above it is ignored"),
         ("key,value\na,1\nTotal,1\n", "spreadsheet's total"),
-        ("key,value\n# a, b\n", "looks like a comment"),
-        ("key,value,size\n", "'size' is ignored"),
         ("a=1\\\n", "does not continue"),
         ("a=${HOME}\n", "not expanded"),
         ("a=1 #2\n", "taken as a comment"),
-        ("a='1'#2\n", "taken as a comment"),
         (r"a='D:\\data'", "python-dotenv reads one"),
-        (r"a='it\' #1'", "escaped quote"),
         (r'a="it\'s"', "some programs decode it"),
-        (r'a="\$5"', "python-dotenv keeps"),
         (r"a=http\://db", "--format properties"),
         ("a=pa$$1", "not expanded"),
         ("a=1\xa0", "invisible space"),
         ("export a=~/bin", "shell would interpret"),
-        (r'export a="1\n"', "shell keeps"),
         ("key,value\n---,---\n", "dashes is ignored"),
-        ("key,value\na,b,\n", "end of the row is ignored"),
         ("key,value,ttl\na,b\\,5\n", "does not escape"),
-        ('key\tvalue\na\t"b"\n', "quotes around a cell are removed"),
         ("key\tvalue\na\t\\N\n", "stored as written"),
         ("| key | value |\n|---|---|\n| a | `b` |\n", "stored as written"),
-        ("| key | value |\n|---|---|\n| a |\n", "fewer cells"),
         ("| key | value |\n|---|---|\n\nUse a | b\n", "apart from the table"),
-        ('{"kvs":[{"key":"YQ==","value":"eA==","ttl":7}]}', "'ttl' is ignored"),
-        ('[{"key":"a","flags":0,"value":"eA==","owner":"me"}]', "decoded from base64"),
     ],
 )
-def test_what_is_not_imported_causes_a_warning(tmp_path: Path, text: str, warning: str) -> None:
+def test_doubtful_text_causes_a_warning(tmp_path: Path, text: str, warning: str) -> None:
     warnings: list[str] = []
     read(tmp_path / "input", text, warnings=warnings)
     assert [warning in message for message in warnings] == [True]
+
+
+@pytest.mark.parametrize(
+    ("name", "text", "cause"),
+    [
+        ("a", '{"kvs":[{"key":"YQ==","value":"eA==","lease":7}]}', "'a' has a lease"),
+        ("a", '{"kvs":[{"key":"YQ==","value":"eA==","ttl":7}]}', "'ttl' would be lost"),
+        ("a", '[{"key":"a/","flags":7,"value":null}]', "'flags' would be lost"),
+        ("a", '[{"key":"a","flags":0,"value":"eA==","namespace":"shop"}]', "'namespace' would be lost"),
+        ("a", '[{"Key":"a","Flags":0,"Value":"eA==","Session":"adf4"}]', "'session' would be lost"),
+        ("a", '{"key":"a","value":"1","expiry":3}', "'expiry' would be lost"),
+        ("a", '{"keys":[{"key":"a","value":"1"}],"next":"b"}', "ends before the store's last key"),
+        ("a", '{"keys":[{"key":"a","value":"1","expires_in":5}]}', "expire too late"),
+        ("a", "key,value,expiry\n", "'expiry' would be lost"),
+        ("a", ",key,value\n0,a,1\n", "column 1 would be lost"),
+        ("a", "a,1\nkey,value\n", "row would be lost"),
+        ("a", "key,value\n# a, b\n", "looks like a comment"),
+        ("a", "key,value\na,b,\n", "may be data"),
+        ("a", 'key ,value\na,"b "\n', "quoted cell would be lost"),
+        ("a", 'key\tvalue\na\t"b"\n', "may be part of it"),
+        ("a", "| key | value |\n|---|---|\n| a |\n", "fewer cells"),
+        ("a", "a='1'#2\n", "shell keeps the '#'"),
+        ("a", r"a='it\' #1'", "next quote"),
+        ("a", r'a="\$5"', "python-dotenv keeps"),
+        ("a", r'export a="1\n"', "shell keeps"),
+        ("a.properties", r"path=C:\temp\dir", "would be removed"),
+        ("a.properties", "a=1\\", "may be incomplete"),
+    ],
+)
+def test_data_that_would_be_lost_or_changed_is_rejected(tmp_path: Path, name: str, text: str, cause: str) -> None:
+    with pytest.raises(InvalidInput, match=cause):
+        read(tmp_path / name, text)
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        '{"kvs":[{"key":"YQ==","value":"eA==","lease":7}]}',
+        '[{"key":"a","flags":0,"value":"eA==","lease":7}]',
+        '{"key":"a","value":"x","Lease":7}',
+        "key,LEASE,value\na,7,x\n",
+    ],
+)
+def test_field_can_be_left_out_on_purpose(tmp_path: Path, text: str) -> None:
+    assert read(tmp_path / "input", text, ignored=["lease"]) == [("a", "x")]
+
+
+def test_comment_above_a_table_without_a_header_is_named(tmp_path: Path) -> None:
+    with pytest.raises(InvalidInput, match="looks like a comment"):
+        read(tmp_path / "a.tsv", "# Codes\nAMS\tAmsterdam\n", no_header=True, delimiter="\t")
+    assert read(tmp_path / "a.csv", '"#fff",white\n', no_header=True) == [("#fff", "white")]
+
+
+@pytest.mark.parametrize("cut", range(8))
+def test_large_json_value_and_the_records_after_it_are_exact(tmp_path: Path, cut: int) -> None:
+    large = '["' + "x" * cut + '",' + '{"é]":[1.50e3,true,"\\ud83d\\ude00\\""]},' * 30_000 + "null]"
+    values = [large, "1.10", '{"a":[]}', "true"]
+    text = "".join(f'{{"key":"k{n}","value":{value} ,"ttl":5}}\n' for n, value in enumerate(values))
+    assert read(tmp_path / "a.jsonl", text) == [(f"k{n}", value) for n, value in enumerate(values)]
+    assert read(tmp_path / "a.json", f'{{"a":{large},"b":[]}}') == [("a", large), ("b", "[]")]
+    with pytest.raises(InvalidInput, match="invalid JSON"):
+        read(tmp_path / "a.jsonl", text.replace("null]", "nil]"))
 
 
 def test_value_that_all_programs_read_alike_causes_no_warning(tmp_path: Path) -> None:
@@ -239,14 +289,19 @@ def test_value_that_all_programs_read_alike_causes_no_warning(tmp_path: Path) ->
 
 def test_warnings_beyond_the_limit_are_counted(tmp_path: Path) -> None:
     warnings: list[str] = []
-    read(tmp_path / "a.csv", "key,value," + ",".join(f"c{number}" for number in range(30)), warnings=warnings)
+    read(
+        tmp_path / "a.csv",
+        "key,value," + ",".join(f"c{number}" for number in range(30)),
+        warnings=warnings,
+        key_column="key",
+    )
     assert warnings[-1].startswith("line 1 and 9 more: further columns")
 
 
-def test_utf_8_that_is_read_in_another_encoding_causes_a_warning(tmp_path: Path) -> None:
-    warnings: list[str] = []
-    read(tmp_path / "a.env", "a=blü", encoding="windows-1252", warnings=warnings)
-    assert ["looks like UTF-8" in message for message in warnings] == [True]
+@pytest.mark.parametrize("start", ["", "#" * 70_000 + "\n"], ids=len)
+def test_utf_8_is_not_read_in_another_encoding(tmp_path: Path, start: str) -> None:
+    with pytest.raises(InvalidInput, match="looks like UTF-8"):
+        read(tmp_path / "a.env", f"{start}a=blü", encoding="windows-1252")
 
 
 @pytest.mark.parametrize("value", ["`see #12`", "`a` #b", '"say "hi""', "'it's'", "'a'\\''b'", '"a" b'])
@@ -267,7 +322,7 @@ list = one, \
 
 spaced  value
 quoted="a" #b
-path=C:\temp\dir
+path=C:\\temp
 """
 PROPERTY_VALUES = {
     "url": "jdbc:postgresql://db",
@@ -276,7 +331,7 @@ PROPERTY_VALUES = {
     "list": "one, # two, ",
     "spaced": "value",
     "quoted": '"a" #b',
-    "path": "C:\tempdir",
+    "path": "C:\\temp",
 }
 PRINT_PROPERTIES = """class Print {
     public static void main(String[] paths) throws Exception {
@@ -291,7 +346,7 @@ PRINT_PROPERTIES = """class Print {
 def test_properties_are_decoded_and_surprising_lines_cause_warnings(tmp_path: Path) -> None:
     warnings: list[str] = []
     assert dict(read(tmp_path / "a.properties", PROPERTIES, warnings=warnings)) == PROPERTY_VALUES
-    assert [message.split(":")[0] for message in warnings] == ["line 6 and 1 more", "line 9", "line 11"]
+    assert [message.split(":")[0] for message in warnings] == ["line 6 and 1 more", "line 9"]
 
 
 @pytest.mark.extended
@@ -320,6 +375,7 @@ def test_csv_options_select_the_columns(tmp_path: Path, text: str, options: dict
 @pytest.mark.parametrize(
     ("text", "options", "cause"),
     [
+        ("| a\\|b | key | value |\n", {"key_column": "key"}, "contains a bar"),
         ("a;1,5\n", {"no_header": True}, "--delimiter"),
         ("a,1,5\n", {"no_header": True}, "first row has 3 cells"),
         ("a,1\nb,1,5\n", {"no_header": True}, "the first row has 2"),
