@@ -240,7 +240,7 @@ class CopyJob:
             await check(source, BackupSource([backup], self.prefix), report)
         signals.state.change_status = COMPLETE_STATUS
         summarize_backup(backup)  # This warns about data that the backup omits.
-        report.lost_data = lost_data(backup)
+        report.lost_data = lost_data(backup, needs_locks_and_tokens=self.source.kind == "cluster" and not self.prefix)
         report.keys = report.written = report.checked = backup.trailer.keys
 
     async def _copy_to_store(self, source: CopySource, target: StoreEndpoint) -> None:

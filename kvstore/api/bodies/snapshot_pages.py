@@ -10,8 +10,8 @@ from kvstore.cluster.model.intents import TXN_RECORD_PREFIX, TxnOutcome, intent_
 from kvstore.cluster.model.snapshot_entries import SnapshotEntry
 from kvstore.storage.record import INTENT_TYPE
 
-UNRESTORED_KEYS = "the keys that an unfinished restore had not written yet"
-"""One of the texts in `lacks`. Backups store it, and a copy looks for it, so it must not change."""
+NEEDS_PERMISSION = "for which the access token needs"
+"""Marks a text in `lacks` that is about locks, votes or tokens. Backups store it, so it must not change."""
 PACKED_SNAPSHOT_TYPE = "application/vnd.kvstore.snapshot+msgpack"
 """The media type of a SnapshotPage in MessagePack, which avoids the base64 encoding of keys and values in JSON."""
 

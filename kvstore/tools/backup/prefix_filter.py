@@ -11,10 +11,16 @@ from kvstore.cluster.model.policies import NO_POLICY, POLICIES_KEY, Policy, Poli
 from kvstore.cluster.model.snapshot_entries import SnapshotEntry
 
 _OTHER_KEYS = "all but the keys that begin with "
+_HISTORY_NOTE = "history, which only a backup without a prefix has"
 
 
 def _other_keys_note(prefix: str) -> str:
     return f"{_OTHER_KEYS}{prefix!r}"
+
+
+def is_filter_note(note: str) -> bool:
+    """Return True if a note of a backup's trailer only says what the user has left out with a prefix."""
+    return note.startswith(_OTHER_KEYS) or note == _HISTORY_NOTE
 
 
 def covers_prefix(omitted: Sequence[str], prefix: str) -> bool:
@@ -65,5 +71,5 @@ class PrefixFilter:
     def omitted(self) -> tuple[str, ...]:
         """The notes for a backup's trailer that say what apply() has left out."""
         keys = (_other_keys_note(self._prefix),) if self._prefix else ()
-        history = ("history, which only a backup without a prefix has",) if self._has_dropped_history else ()
+        history = (_HISTORY_NOTE,) if self._has_dropped_history else ()
         return keys + history

@@ -88,6 +88,16 @@ def test_copy_keeps_a_policy_that_its_token_cannot_see_in_the_source(node: Clust
 
 
 @pytest.mark.extended
+def test_copy_into_a_backup_fails_without_the_access_tokens(node: ClusterHarness, tmp_path: Path) -> None:
+    cli = Cli(node.endpoints, {"KVSTORE_TOKEN": ROOT_TOKEN, "XDG_STATE_HOME": str(tmp_path)})
+    token, backup = tmp_path / "token", f"{tmp_path}/all.kvb"
+    assert cli("token", "create", "reader", "--allow=read", f"--out={token}").code == 0
+    failed = cli("copy", node.url("n1", ""), backup, f"--token-file={token}")
+    assert (failed.code, "Incomplete backup: it lacks tokens" in failed.err) == (9, True), failed
+    assert cli("copy", backup, f"{tmp_path}/look.db").code == 0
+
+
+@pytest.mark.extended
 def test_backup_of_one_prefix_deletes_no_other_keys(tmp_path: Path) -> None:
     store, backup = tmp_path / "app.db", f"{tmp_path}/shop.kvb"
     cli = Cli([f"file:{store}"], {"XDG_STATE_HOME": str(tmp_path)})

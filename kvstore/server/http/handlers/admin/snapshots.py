@@ -9,7 +9,7 @@ from typing import Annotated
 
 from msgspec import Meta, MsgspecError, Struct, msgpack
 
-from kvstore.api.bodies.snapshot_pages import PACKED_SNAPSHOT_TYPE, UNRESTORED_KEYS, SnapshotPage
+from kvstore.api.bodies.snapshot_pages import NEEDS_PERMISSION, PACKED_SNAPSHOT_TYPE, SnapshotPage
 from kvstore.api.limits import BATCH_BYTES_MAX
 from kvstore.api.rules import validation
 from kvstore.cluster.history.policies import NotInForce
@@ -77,13 +77,13 @@ async def read(context: RequestContext) -> Response:
     omitted = [f"weak writes stored only on {name}, which did not take part in the snapshot" for name in page.absent]
     internal = page.entries[: bisect_left(page.entries, AFTER_INTERNAL_KEYS, key=key_of)]
     if any(entry.key == RESTORE_KEY and not RestoreMarker.decode(entry.value).is_done for entry in internal):
-        omitted.append(UNRESTORED_KEYS)
+        omitted.append("the keys that an unfinished restore had not written yet")
     permitted: tuple[bytes, ...] = ()
     for right, description, prefixes in BACKED_UP_REGISTERS:
         if context.caller.permissions.allows(right, b""):
             permitted += prefixes
         elif any(entry.key.startswith(prefixes) for entry in internal):
-            omitted.append(f"{description}, for which the access token needs `--allow {right}`")
+            omitted.append(f"{description}, {NEEDS_PERMISSION} `--allow {right}`")
     entries = [entry for entry in internal if _is_included(entry, permitted)] + page.entries[len(internal) :]
     result = SnapshotPage(entries, page.last, len(page.entries), omitted)
     if asks_for(context.request.headers, PACKED_SNAPSHOT_TYPE):
