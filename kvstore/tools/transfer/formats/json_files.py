@@ -79,7 +79,7 @@ def read_listing(source: TextSource, ignored: _Names = frozenset()) -> Records:
     has_more = False
     while scanner.peek():
         start = scanner.position
-        has_keys = has_more = False
+        has_keys = False
         for name in map(field_name, scanner.members()):
             if name == "keys":
                 has_keys = True
@@ -90,18 +90,18 @@ def read_listing(source: TextSource, ignored: _Names = frozenset()) -> Records:
                 yield InvalidInput(scanner.position, would_be_lost("field", name))
         if not has_keys:
             raise InvalidInput(start, 'the field "keys" is missing, so this is not the output of `kvstore list`')
-    if has_more:
-        cause = "the listing ends before the store's last key; use `kvstore export`, or list without --limit"
-        yield InvalidInput(scanner.position, cause)
+    if has_more and "next" not in ignored:
+        cause = "the listing ends before the store's last key; list without --limit"
+        yield InvalidInput(scanner.position, f"{cause}, or pass --ignore-field next if the file has all pages")
 
 
 def read_etcd(source: TextSource, ignored: _Names = frozenset(), *, allow_empty: bool = False) -> Records:
     """Read the output of `etcdctl get -w json`. With `allow_empty`, accept a dump in which no key has a value."""
     scanner = JsonScanner(source)
-    summary: _Fields = {}
+    has_more = False
     while scanner.peek():
         start = scanner.position
-        summary = {}
+        summary: _Fields = {}
         for name in map(field_name, scanner.members()):
             if name == "kvs":
                 summary[name] = True
@@ -115,9 +115,10 @@ def read_etcd(source: TextSource, ignored: _Names = frozenset(), *, allow_empty:
             raise InvalidInput(start, 'the field "kvs" is missing, so this is not the output of `etcdctl get -w json`')
         if "kvs" not in summary and summary.get("count"):
             raise InvalidInput(start, "the dump has a count but no keys; run etcdctl without --count-only")
-    if summary.get("more"):
-        cause = 'the dump ends with "more": true, so etcd has keys that are not in it; run etcdctl without --limit'
-        yield InvalidInput(scanner.position, cause)
+        has_more = has_more or bool(summary.get("more"))
+    if has_more and "more" not in ignored:
+        cause = 'the dump has "more": true, so it may lack keys; run etcdctl without --limit'
+        yield InvalidInput(scanner.position, f"{cause}, or pass --ignore-field more if the file has all pages")
 
 
 def _require_a_value(records: Records) -> Records:

@@ -225,6 +225,8 @@ def test_doubtful_text_causes_a_warning(tmp_path: Path, text: str, warning: str)
         ("a", '{"key":"a","value":"1","expiry":3}', "'expiry' would be lost"),
         ("a", '{"keys":[{"key":"a","value":"1"}],"next":"b"}', "ends before the store's last key"),
         ("a", '{"keys":[{"key":"a","value":"1","expires_in":5}]}', "expire too late"),
+        ("a", '{"keys":[{"key":"a","value":"1"}],"next":"b"}{"keys":[]}', "--ignore-field next"),
+        ("a", '{"kvs":[{"key":"YQ==","value":"eA=="}],"more":true}{"kvs":[]}', "--ignore-field more"),
         ("a", "key,value,expiry\n", "'expiry' would be lost"),
         ("a", ",key,value\n0,a,1\n", "column 1 would be lost"),
         ("a", "a,1\nkey,value\n", "row would be lost"),
@@ -252,11 +254,13 @@ def test_data_that_would_be_lost_or_changed_is_rejected(tmp_path: Path, name: st
         '{"kvs":[{"key":"YQ==","value":"eA==","lease":7}]}',
         '[{"key":"a","flags":0,"value":"eA==","lease":7}]',
         '{"key":"a","value":"x","Lease":7}',
+        '{"kvs":[{"key":"YQ==","value":"eA=="}],"more":true}',
+        '{"keys":[{"key":"a","value":"x"}],"next":"b"}',
         "key,LEASE,value\na,7,x\n",
     ],
 )
 def test_field_can_be_left_out_on_purpose(tmp_path: Path, text: str) -> None:
-    assert read(tmp_path / "input", text, ignored=["lease"]) == [("a", "x")]
+    assert read(tmp_path / "input", text, ignored=["lease", "more", "next"]) == [("a", "x")]
 
 
 def test_comment_above_a_table_without_a_header_is_named(tmp_path: Path) -> None:
