@@ -47,6 +47,10 @@ SLOW_READER_S = 30.0
 """A client that reads nothing of a response for this long is disconnected, so that it cannot pin values in memory."""
 WAITING_BYTES_MAX = 8 << 10
 """A larger request does not wait for its turn, because only the limit on request bodies accounts for its memory."""
+PENDING_BYTES_MAX = 2 << 20
+"""A connection stops tracking request boundaries beyond this many bytes that belong to no started request. The largest
+headers fit, but the parser also skips any number of blank lines before a request, and of spaces after a header's name.
+"""
 NEVER_S = 1e8
 """A timeout that never expires. It disables aiohttp's keep-alive timer, which would treat a connection as idle while
 its requests bypass aiohttp.
@@ -123,7 +127,7 @@ class ServerConnection(HalfCloseHandler):
         """True if aiohttp has received bytes to which it has not responded yet."""
         self.aiohttp_serving = False
         self.has_started_aiohttp = False
-        self.pending_bytes = b""
+        self.pending_bytes = bytearray()
         """The bytes that were passed to aiohttp and belong to requests that it has not started yet."""
         self.knows_boundaries = True
         """True while the connection knows where each request starts in the byte stream.
@@ -362,7 +366,10 @@ class ServerConnection(HalfCloseHandler):
             size = len(data)
             data = data[self.body_bytes_left :]
             self.body_bytes_left = max(0, self.body_bytes_left - size)
-        self.pending_bytes = self.pending_bytes + data if self.knows_boundaries else data
+        if not self.knows_boundaries or len(self.pending_bytes) > PENDING_BYTES_MAX:
+            self.knows_boundaries = False
+            self.pending_bytes.clear()
+        self.pending_bytes += data
 
     def aiohttp_request_started(self, request: web.BaseRequest) -> None:
         """Drop a request that aiohttp has started handling from `pending_bytes`, and cache its parsed headers."""
@@ -374,9 +381,9 @@ class ServerConnection(HalfCloseHandler):
                 self.knows_boundaries = False
                 return
             if size == len(pending) and self.header_cache is not None:
-                self.header_cache.learn(pending, request)
-            self.pending_bytes = pending[size:]
+                self.header_cache.learn(bytes(pending), request)
             self.body_bytes_left = max(0, size - len(pending))
+            del pending[:size]
             self.body_progress_s = self.loop_time()
 
     def aiohttp_request_finished(self, keep_alive: bool) -> None:
@@ -395,7 +402,7 @@ class ServerConnection(HalfCloseHandler):
             response = Response(400, "", b"")
         else:
             log.info("not an HTTP request", peer=str(self.peername), reason=parse_error_reason(exc))
-            response = self.dispatcher.respond_to_malformed(exc, self.pending_bytes)
+            response = self.dispatcher.respond_to_malformed(exc, bytes(self.pending_bytes))
         response.keep_alive = False
         return cast(web.StreamResponse, response)
 

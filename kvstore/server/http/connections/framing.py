@@ -13,7 +13,7 @@ SPLITS_MAX = 32
 """The most splits in one read, so that a body that looks like many requests costs little more than any other."""
 
 
-def request_size(data: bytes, request: web.BaseRequest) -> int | None:
+def request_size(data: bytearray, request: web.BaseRequest) -> int | None:
     """Return the size in bytes, including the body, of the request at the start of `data`.
 
     Return None if the size is uncertain, for example because the body is chunked.

@@ -11,6 +11,9 @@ from kvstore.api.rules import validation
 from kvstore.server.http.request_types import Headers
 from kvstore.server.http.responses.problems import Problem
 
+CACHED_CHARACTERS_MAX = 512
+"""A longer Accept header is not cached, because the repeated headers of one request can add up to 0.5 MB."""
+
 
 def require_acceptable(headers: Headers, media_type: str) -> None:
     """Raise a 406 error if the request's Accept header excludes the media type of the response."""
@@ -36,9 +39,12 @@ def has_accept_parameter(headers: Headers, media_type: str, parameter: str) -> b
     return any(name == media_type and parameter in parameters for name, *parameters in ranges)
 
 
-@lru_cache(1_024)
 def accepts(accept: str, media_type: str) -> bool:
     """Return whether an Accept header allows the media type. The most specific range decides (RFC 9110, 12.5.1)."""
+    return (_cached_accepts if len(accept) <= CACHED_CHARACTERS_MAX else _accepts)(accept, media_type)
+
+
+def _accepts(accept: str, media_type: str) -> bool:
     exact = media_type.partition(";")[0].strip().lower()
     ranges = (exact, exact.partition("/")[0] + "/*", "*/*")
     is_allowed: dict[str, bool] = {}
@@ -46,6 +52,9 @@ def accepts(accept: str, media_type: str) -> bool:
         name, *parameters = (piece.strip() for piece in part.split(";"))
         is_allowed.setdefault(name, not any(_is_zero_weight(parameter) for parameter in parameters))
     return next((is_allowed[name] for name in ranges if name in is_allowed), False)
+
+
+_cached_accepts = lru_cache(1_024)(_accepts)
 
 
 def _is_zero_weight(parameter: str) -> bool:
