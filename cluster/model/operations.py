@@ -177,15 +177,36 @@ def evaluate(operations: Iterable[AtomicOperation], base: Record | None, version
         version: The version for every value that the operations write.
     """
     record = base or _ABSENT
-    results = []
+    results: list[OperationResult] = []
+    suffixes: list[bytes] = []  # A series of appends is joined once, because each would copy the whole value.
+    follows_append = False
     for index, operation in enumerate(operations):
+        if follows_append and (suffix := _unconditional_suffix(operation, record, results[-1].size)) is not None:
+            suffixes.append(suffix)
+            results.append(replace(results[-1], size=results[-1].size + len(suffix)))
+            continue
+        if suffixes:
+            record, suffixes = _with_suffixes(record, suffixes), []
+        follows_append = type(operation.action) is AppendAction
         after = _check_conditions(operation, record) or _apply_action(operation, record, version)
         if not isinstance(after, Record):
             # A version that an earlier operation of the list has written will never exist.
             return OperationFailed(index, replace(after, version=live_version(base)) if index else after)
         results.append(_result(operation, record, after))
         record = after if operation.fence is None else after.with_fences({operation.fence.lock: operation.fence.number})
-    return Evaluated(record, results)
+    return Evaluated(_with_suffixes(record, suffixes) if suffixes else record, results)
+
+
+def _unconditional_suffix(operation: AtomicOperation, record: Record, size: int) -> bytes | None:
+    """Return the bytes of an append that cannot fail, and that only extends the record's value of `size` bytes."""
+    action = operation.action
+    if type(action) is not AppendAction or operation.condition.kind or operation.fence or operation.equals is not None:
+        return None
+    return action.value if record.content_type and size + len(action.value) <= action.bytes_max else None
+
+
+def _with_suffixes(record: Record, suffixes: list[bytes]) -> Record:
+    return replace(record, value=b"".join([record.value or b"", *suffixes]))
 
 
 def with_ancestry(record: Record, base: Record | None, operations: Sequence[AtomicOperation]) -> Record:

@@ -10,6 +10,7 @@ import ipaddress
 import os
 import re
 import sys
+from collections import Counter
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass
@@ -336,8 +337,7 @@ def parse_members(text: str) -> tuple[MemberAddress, ...]:
     """Parse a member list such as `n1=HOST:PORT,n2=HOST:PORT@zone`. Names and addresses must be unique."""
     members = tuple(_parse_member(part.strip()) for part in re.split("[,;]", text.removesuffix(";")))
     for field, values in (("name", [m.name for m in members]), ("address", [str(m.peer) for m in members])):
-        for duplicate in sorted({value for value in values if values.count(value) > 1}):
-            count = values.count(duplicate)
+        for duplicate, count in sorted(item for item in Counter(values).items() if item[1] > 1):
             raise ValueError(f"the member list must have each {field} once, but {duplicate} appears {count} times")
     return members
 
