@@ -36,7 +36,7 @@ from kvstore.values import LockInfo
 WAITER_LEASE_S = 4.0
 """The lease duration of a waiter's key in a lock's queue, which is how long a dead waiter can block the queue."""
 WAITER_RENEW_S = 1.0
-"""The interval at which a client that waits for a lock renews the lease of its queue key and rereads the lock."""
+"""The interval at which a client that waits for a lock renews its lease and rereads the keys that it waits for."""
 LEASES_MAX = 32
 """The maximum number of leases that a cancelled lock request revokes. Its older leases have no keys, and expire."""
 UNINDEXED_KEYS_MAX = 256
@@ -163,30 +163,23 @@ class EngineLockWaiter:
         self._leases: deque[int] = deque(maxlen=LEASES_MAX)
         self._last_revision = 0
         """The engine's revision when the lock was last read."""
-        self._changed_keys: asyncio.Queue[bytes] = asyncio.Queue()
-        self._watch_task: asyncio.Task[None] | None = None
 
     async def acquire(self) -> LockGrant:
         """Wait for the lock and return the grant. Raise LockHeld when the waiting time is used up.
 
         The caller must call cancel() after any exception.
         """
-        try:
-            with self._call.writing():
-                while True:
-                    try:
-                        if (outcome := await self._step()) is not None:
-                            break
-                    except WRITE_OUTAGES as error:
-                        self.was_reached |= not isinstance(error, NoNodeReachable)
-                        if not self.was_reached or self._remaining_s <= 0:
-                            raise
-                        await timers.sleep(BACKOFF.max_s)
-                        self._call.reset_deadline()
-        finally:
-            if self._watch_task is not None:
-                self._watch_task.cancel()
-                await asyncio.wait([self._watch_task])
+        with self._call.writing():
+            while True:
+                try:
+                    if (outcome := await self._step()) is not None:
+                        break
+                except WRITE_OUTAGES as error:
+                    self.was_reached |= not isinstance(error, NoNodeReachable)
+                    if not self.was_reached or self._remaining_s <= 0:
+                        raise
+                    await timers.sleep(BACKOFF.max_s)
+                    self._call.reset_deadline()
         if isinstance(outcome, LockHeld):
             raise outcome
         return outcome
@@ -218,8 +211,8 @@ class EngineLockWaiter:
         if self._remaining_s <= 0:
             return await self._lock_held_error(lock)
         if self._claim_key in lock.claims:
-            await self._call.retry(self._engine.renew, lock.claims[self._claim_key].lease)
-            await self._wait_for_change(ahead[-1:] or [*lock.held])
+            awaited = [lock.claims[key] for key in ahead[-1:] or lock.held]
+            await self._wait_for_change(lock.claims[self._claim_key], awaited)
         else:
             lease = await self._new_lease(WAITER_LEASE_S)
             await self._call.commit({self._claim_key: 0}, [Write(self._claim_key, WAITS, lease)])
@@ -260,23 +253,37 @@ class EngineLockWaiter:
         retry_after_s = min(holder.expires_in or 0 for holder in info.holders)
         return lock_held_error(info.holder, info.permits, permits, retry_after_s)
 
-    async def _wait_for_change(self, claim_keys: list[bytes]) -> None:
-        """Wait until the key of one of the given lock holders or waiters changes.
+    async def _wait_for_change(self, own: Cell, awaited: list[Cell]) -> None:
+        """Keep this waiter's claim alive until it or an awaited claim changes, or until the waiting time is used up.
 
-        Return after WAITER_RENEW_S at the latest, in case the watch has failed.
+        Only these claims are watched, so the length of the queue does not matter. They are also read at each renewal,
+        in case the watch has failed.
         """
-        if self._watch_task is None or self._watch_task.done():
-            self._watch_task = asyncio.get_running_loop().create_task(self._watch())
-        with suppress(TimeoutError):
-            async with timers.timeout(min(WAITER_RENEW_S, self._remaining_s)):
-                while await self._changed_keys.get() not in claim_keys:
-                    pass
-        self._call.reset_deadline()
+        revisions = {claim.key: claim.revision for claim in (own, *awaited)}
+        has_changed = asyncio.Event()
+        watch: asyncio.Task[None] | None = None
+        try:
+            while await self._call.retry(self._engine.renew, own.lease):
+                if watch is None or watch.done():
+                    watch = asyncio.create_task(self._watch({claim.key for claim in awaited}, has_changed))
+                with suppress(TimeoutError):
+                    async with timers.timeout(min(WAITER_RENEW_S, self._remaining_s)):
+                        await has_changed.wait()
+                self._call.reset_deadline()
+                if has_changed.is_set() or self._remaining_s <= 0:
+                    return
+                found = await self._call.retry(self._engine.read, [*revisions])
+                if {cell.key: cell.revision for cell in found.cells} != revisions:
+                    return
+                self._last_revision = found.revision
+        finally:
+            if watch is not None:
+                watch.cancel()
+                await asyncio.wait([watch])
 
-    async def _watch(self) -> None:
-        first, end = layout.key_range(self._state_key)
+    async def _watch(self, keys: set[bytes], has_changed: asyncio.Event) -> None:
         with suppress(KvstoreError):
-            async with aclosing(self._engine.changes(first, end, self._last_revision)) as stream:
+            async with aclosing(self._engine.changes(min(keys), max(keys) + b"\0", self._last_revision)) as stream:
                 async for changes in stream:
-                    for change in changes:
-                        self._changed_keys.put_nowait(change.key)
+                    if any(change.key in keys for change in changes):
+                        has_changed.set()

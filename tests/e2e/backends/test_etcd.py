@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import re
 from base64 import b64decode
@@ -15,6 +16,7 @@ import pytest
 import kvstore
 from kvstore import Client, Incr, Put
 from kvstore.backends.credentials import NO_CREDENTIALS
+from kvstore.backends.engines import layout
 from kvstore.backends.engines.address import resolve_engine
 from kvstore.backends.engines.etcd import Etcd
 from kvstore.client.stores import store_for_address
@@ -322,3 +324,30 @@ def test_tls_and_user_permissions_are_enforced(
                 pytest.raises(kvstore.NotAllowed, match="USER"),
             ):
                 unauthenticated.get("app/n")
+
+
+@pytest.mark.extended
+async def test_idle_waiter_learns_nothing_of_the_queue_but_its_predecessor(etcd: EtcdCluster, db: Client) -> None:
+    def queue_up(claim: str) -> bytes:
+        key = to_base64(layout.lock_key("busy", claim.encode() * 16).decode())
+        etcd.call("kv/put", key=key, value=to_base64('"waits"'))
+        return key.encode()
+
+    first, predecessor = queue_up("a"), queue_up("b")
+    with Relay(etcd.address) as relay:
+
+        async def renewals(count: int) -> None:
+            await asyncio.to_thread(wait_until, lambda: relay.from_clients.count(b"keepalive") >= count, "renewals")
+
+        async with kvstore.connect_async(relay.address, timeout=30) as client:
+            lock = client.lock("busy")
+            waiting = asyncio.create_task(lock.acquire())
+            await renewals(1)
+            relay.from_server.clear()
+            later = queue_up("c")
+            await renewals(3)
+            assert [key in relay.from_server for key in (first, predecessor, later)] == [False, True, False]
+            for key in (first, predecessor):
+                etcd.call("kv/deleterange", key=key.decode())
+            await asyncio.wait_for(waiting, 30)
+            await lock.release()
