@@ -15,9 +15,10 @@ from functools import partial
 from typing import TypeVar
 
 from kvstore.backends.scheduling import timers, waits
+from kvstore.backends.scheduling.blocking_call import forked_during_call
 from kvstore.backends.scheduling.threads import WorkerThread
 from kvstore.errors import KvstoreError
-from kvstore.process.forks import PerProcess
+from kvstore.process.forks import PerProcess, this_process
 from kvstore.process.unpatched import is_patched, monotonic
 from kvstore.storage.engine import OutOfDiskSpace
 from kvstore.storage.io_errors import log_failed_read
@@ -42,6 +43,12 @@ class _ProcessState:
     def __init__(self, file: SharedFile) -> None:
         self.writes = WriteQueue(file, (KvstoreError,))
         self.worker: WorkerThread | None = None
+        self._process = this_process()
+
+    def refuse_if_inherited(self) -> None:
+        """End a call that has resumed in a forked child, because that child runs its parent's event loop."""
+        if not self._process.is_current():
+            raise forked_during_call()
 
 
 class TransactionRunner:
@@ -107,7 +114,9 @@ class TransactionRunner:
                 waited_s = waits.now_s() - started_s
                 if waited_s >= timeout_s:
                     raise first_error from None
+                state = self._state.get()
                 await waits.sleep(min(self._pause_s(waited_s), timeout_s - waited_s))
+                state.refuse_if_inherited()
 
     def _pause_s(self, waited_s: float) -> float:
         longest_s = max(LONGEST_PAUSE_S * (1 - waited_s / PAUSE_DECAY_S), SHORTEST_PAUSE_S)
@@ -148,6 +157,7 @@ class TransactionRunner:
         finished = state.worker.submit(function)
         try:
             await timers.wait([finished], max(timeout_s, 0))
+            state.refuse_if_inherited()
             if not finished.done() and may_give_up():
                 raise busy_in_this_process()
             return await finished  # The transaction has started and will finish soon.

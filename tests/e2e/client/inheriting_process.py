@@ -17,15 +17,19 @@ import asyncio
 import gc
 import math
 import os
+import selectors
+import sqlite3
 import threading
 import time
 import traceback
 from contextlib import ExitStack
 from functools import partial
 
+import limits
 import pytest
 
 import kvstore
+from kvstore.integrations.limits import KvstoreStorage
 
 client = kvstore.connect(ADDRESS, timeout=60).namespace(f"{SITUATION}/")
 refused = partial(pytest.raises, match="parent process")
@@ -149,6 +153,23 @@ def async_listing():
     asyncio.run(parent())
 
 
+def inherited_loop():
+    """The child runs its parent's event loop, on which a write is waiting for the file."""
+
+    def child():
+        with refused(kvstore.OutcomeUnknown):
+            loop.run_until_complete(call)
+
+    loop = asyncio.SelectorEventLoop(selectors.PollSelector())  # Unlike epoll, it shares no state with the child.
+    db = kvstore.connect_async(ADDRESS, timeout=60)
+    loop.run_until_complete(db.put("opened", "v"))
+    other = sqlite3.connect(ADDRESS.removeprefix("file:"))
+    other.execute("BEGIN IMMEDIATE")
+    call = loop.create_task(db.incr(f"{SITUATION}/counter", timeout=2))
+    loop.run_until_complete(asyncio.sleep(0))
+    in_child(child)
+
+
 def greenlets():
     """Monkey-patching has turned each thread into a greenlet, which continues in the child."""
 
@@ -169,7 +190,7 @@ def greenlets():
 
     def child():
         may_update.set()
-        wait_until(lambda: len(outcomes) == 8)
+        wait_until(lambda: len(outcomes) == 10)
         for name, error in outcomes.items():
             assert isinstance(error, RuntimeError if name in ("watch", "observer") else kvstore.OutcomeUnknown), name
             assert "parent process" in str(error)
@@ -189,7 +210,11 @@ def greenlets():
     wait_until(lambda: len(began) == 5)
     for number in range(4):
         start(number, partial(client.incr, "counter"))
-    while len(began) < 9:
+    limiter = limits.strategies.MovingWindowRateLimiter(KvstoreStorage(f"kvstore+{ADDRESS}", timeout=60))
+    rate = limits.parse("10/hour")
+    for name in ("first hit", "queued hit"):
+        start(name, partial(limiter.hit, rate, SITUATION))
+    while len(began) < 11:
         time.sleep(0)
     assert not outcomes
     in_child(child)
@@ -197,9 +222,10 @@ def greenlets():
     holder.release()
     client.put("watched", "v")
     with client.election("election"):
-        wait_until(lambda: len(outcomes) == 8)
+        wait_until(lambda: len(outcomes) == 10)
     assert not [outcome for outcome in outcomes.values() if isinstance(outcome, Exception)]
     assert waiter.is_held
+    assert limiter.get_window_stats(rate, SITUATION).remaining == 8
     assert [client.get(key).text for key in ("counter", "updated", "of the child")] == ["4", "1", "1"]
 
 

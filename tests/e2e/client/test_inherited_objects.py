@@ -32,6 +32,15 @@ def address(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFac
     "situation", quick_first(2, ["sync_objects", "gevent", "eventlet", "async_objects", "async_listing"])
 )
 def test_child_leaves_inherited_work_to_its_parent(address: str, situation: str) -> None:
+    run(address, situation)
+
+
+@pytest.mark.extended
+def test_write_to_a_file_fails_in_a_child_that_runs_the_loop_of_its_parent(tmp_path: Path) -> None:
+    run(f"file:{tmp_path / 'app.db'}", "inherited_loop")
+
+
+def run(address: str, situation: str) -> None:
     command = [sys.executable, str(Path(__file__).with_name("inheriting_process.py")), address, situation]
     with process_tree(command, env=clean_environment(), stderr=subprocess.PIPE, text=True) as process:
         errors = process.communicate(timeout=120)[1]
