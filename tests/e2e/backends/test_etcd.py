@@ -351,3 +351,12 @@ async def test_idle_waiter_learns_nothing_of_the_queue_but_its_predecessor(etcd:
                 etcd.call("kv/deleterange", key=key.decode())
             await asyncio.wait_for(waiting, 30)
             await lock.release()
+
+
+def test_etcd_without_its_json_gateway_is_reported_as_unsupported(tmp_path: Path) -> None:
+    with (
+        EtcdCluster(tmp_path, 1, ["--enable-grpc-gateway=false"]) as etcd,
+        pytest.raises(kvstore.Unsupported, match="JSON gateway"),
+        kvstore.connect(etcd.address, timeout=30) as client,
+    ):
+        client.put("k", "v")
