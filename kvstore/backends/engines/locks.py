@@ -260,12 +260,13 @@ class EngineLockWaiter:
         in case the watch has failed.
         """
         revisions = {claim.key: claim.revision for claim in (own, *awaited)}
+        awaited_keys = {claim.key for claim in awaited}
         has_changed = asyncio.Event()
         watch: asyncio.Task[None] | None = None
         try:
             while await self._call.retry(self._engine.renew, own.lease):
                 if watch is None or watch.done():
-                    watch = asyncio.create_task(self._watch({claim.key for claim in awaited}, has_changed))
+                    watch = asyncio.get_running_loop().create_task(self._watch(awaited_keys, has_changed))
                 with suppress(TimeoutError):
                     async with timers.timeout(min(WAITER_RENEW_S, self._remaining_s)):
                         await has_changed.wait()
