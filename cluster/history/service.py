@@ -25,6 +25,7 @@ from kvstore.cluster.model.history import (
 )
 from kvstore.cluster.model.keys import REGISTER_PREFIX
 from kvstore.cluster.model.locks.register import MayBeChanged, NotChanged
+from kvstore.cluster.model.restoration import Restoration
 from kvstore.cluster.model.timeline import RollbackStep, Timeline, may_have_changed_unrecorded
 from kvstore.cluster.runtime.workers import batched
 from kvstore.storage.ballot import unix_ms_of
@@ -89,11 +90,11 @@ class HistoryService:
                 break  # The entry was removed during this read, and so were all older ones.
         return page, 0
 
-    async def is_owned(self, key: bytes, timeout_s: float) -> bool:
-        """Return True if a live registration or Consul session owns the key."""
+    async def restoration_of(self, key: bytes, entry: Entry, timeout_s: float) -> Restoration:
+        """Return how a rollback writes one of the key's entries back, or why it must not."""
         current = await self._keys.read(key, timeout_s)
         history, _ = await self._keys.read_history(key, timeout_s)
-        return (await self._timeline(history, current, timeout_s, history.last_ms)).is_owned
+        return (await self._timeline(history, current, timeout_s, history.last_ms)).restoration_of(entry)
 
     def is_covered(self, prefix: bytes, at_ms: int) -> bool:
         """Return True if the history knows every change under the prefix since this time."""

@@ -26,6 +26,7 @@ from kvstore.cluster.model.history import (
     span_before,
     span_between,
 )
+from kvstore.cluster.model.restoration import OWNED, OWNER_GONE, Restoration
 from kvstore.storage.ballot import unix_ms_of
 from kvstore.storage.record import Record
 
@@ -34,7 +35,7 @@ OLDER_TRANSACTION_MS = 60_000
 VERSION_LAG_MS = 60_000
 """How much older than its write the time in a version can be in a cluster, which reuses a prepared ballot that long."""
 
-Reason = Literal["owned", "before-policy", "older-release"]
+Reason = Literal["owned", "before-policy", "older-release", "wrong-clock"]
 
 
 class RollbackStep(NamedTuple):
@@ -91,6 +92,19 @@ class Timeline:
             or ownership.is_session_state(self.history.key)
         )
 
+    def restoration_of(self, entry: Entry) -> Restoration:
+        """Return how a rollback of this key alone writes an entry back, or why it must not."""
+        if self.is_owned:
+            return Restoration(refusal=OWNED)
+        if entry.size is None:
+            return Restoration()
+        if entry.is_registration or self._ends_with_session(entry):
+            return Restoration(refusal=OWNER_GONE)
+        return Restoration.of_value(entry.content_type, entry.expires_at_ms, self._now_ms)
+
+    def _ends_with_session(self, entry: Entry) -> bool:
+        return ownership.ends_with_session(entry.content_type) or ownership.is_session_state(self.history.key)
+
     def gap_since(self, since_ms: int) -> Gap | None:
         """Return the gap if entries from this time on may be gone. The pages must reach back to before that time.
 
@@ -118,7 +132,7 @@ class Timeline:
 
         `has_one_clock` is True in a file, where versions have exact times and release 0.2 did not split transactions.
         """
-        written_ms = _certainly_before_ms(at_ms, self._coverage, has_one_clock=has_one_clock)
+        written_ms = _certainly_before_ms(at_ms, has_one_clock=has_one_clock)
         state = self._state_at(at_ms, written_ms) if has_one_clock or not self._may_split_transaction(at_ms) else None
         current = None if self._current is None else Entry.of(self._current, 0)
         entry = state and state.entry
@@ -130,8 +144,10 @@ class Timeline:
         if ownership.is_session_state(key):
             return None
         if state is None:
-            return RollbackStep(key, version, "unknown")
-        if entry is None or not entry.is_restorable(self._now_ms) or ownership.ends_with_session(entry.content_type):
+            return RollbackStep(
+                key, version, "unknown", reason="wrong-clock" if self._shows_wrong_clock(at_ms) else None
+            )
+        if entry is None or not entry.is_restorable(self._now_ms) or self._ends_with_session(entry):
             if current is not None:
                 return RollbackStep(key, version, "delete", reason=state.doubt)
             return RollbackStep(key, version, "unknown") if state.doubt == "before-policy" else None
@@ -210,6 +226,14 @@ class Timeline:
             return False
         return min(clocks_ms) <= at_ms or min(self._now_ms, *clocks_ms) < clocks_ms[-1] - SET_BACK_MS
 
+    def _shows_wrong_clock(self, at_ms: int) -> bool:
+        """Return True if other keys may be misdated around the time too, although their histories do not show it.
+
+        That is not so while the next change is dated in the future, because theirs then are too.
+        """
+        next_ms = min((entry.time_ms for entry in self._stored if entry.time_ms > at_ms), default=at_ms)
+        return next_ms <= self._now_ms + SET_BACK_MS and self._may_be_misdated(at_ms)
+
     def _may_split_transaction(self, at_ms: int) -> bool:
         """Return True if release 0.2 may have put this key's part of a transaction after the time, and the rest before.
 
@@ -227,14 +251,10 @@ def may_have_changed_unrecorded(
     version: int, coverage: Coverage, at_ms: int, now_ms: int, *, has_one_clock: bool
 ) -> bool:
     """Return True if the plan must report a key as unknown that has this version and no history."""
-    is_newer = unix_ms_of(version) > _certainly_before_ms(at_ms, coverage, has_one_clock=has_one_clock)
+    is_newer = unix_ms_of(version) > _certainly_before_ms(at_ms, has_one_clock=has_one_clock)
     return is_newer and coverage.may_miss_changes(at_ms, now_ms)
 
 
-def _certainly_before_ms(at_ms: int, coverage: Coverage, *, has_one_clock: bool) -> int:
-    """Return the latest time in a version that shows that an unrecorded write had happened by `at_ms`.
-
-    Before the key's first policy, versions are the only evidence, and count as exact.
-    """
-    is_exact = has_one_clock or not coverage.recorded or at_ms < coverage.recorded[0][0]
-    return at_ms if is_exact else at_ms - VERSION_LAG_MS
+def _certainly_before_ms(at_ms: int, *, has_one_clock: bool) -> int:
+    """Return the latest time in a version that shows that an unrecorded write had happened by `at_ms`."""
+    return at_ms if has_one_clock else at_ms - VERSION_LAG_MS

@@ -4,15 +4,13 @@ from __future__ import annotations
 
 from typing import Protocol
 
-from msgspec.structs import replace
-
 from kvstore import values
 from kvstore.backends.store import Store
-from kvstore.cluster.model import ownership
 from kvstore.cluster.model.policies import Policy, PolicyUpdate
 from kvstore.cluster.model.policy_settings import SETTINGS
 from kvstore.cluster.model.quotas import Usage
-from kvstore.errors import ConditionFailed, Unsupported
+from kvstore.cluster.model.restoration import Restoration
+from kvstore.errors import Unsupported
 
 HistoryPage = tuple[list[values.HistoryEntry], str | None]
 """Entries of one key, newest first, and the `before` argument for the next page, which is None after the last page."""
@@ -20,6 +18,8 @@ ChangesPage = tuple[list[values.HistoryGap | values.HistoryChange], str | None]
 """Gaps and changes under a prefix, and the `after` argument for the next page, which is None after the last page."""
 PlanPage = tuple[list[values.RollbackStep], str | None]
 """Steps of a rollback, and the `after` argument for the next page, which is None after the last page."""
+Restorable = tuple[bytes | None, Restoration]
+"""The value of an entry, which is None for a deletion, and how to write it back."""
 PolicyResult = tuple[values.Policy, list[str]]
 """The policy after a change, and the warnings about its side effects."""
 
@@ -34,8 +34,8 @@ class HistoryStore(Protocol):
     async def entries(self, key: str, before: str | None) -> HistoryPage:
         """Return one page of the entries that are older than the version `before`."""
 
-    async def entry(self, key: str, version: str) -> values.HistoryEntry | None:
-        """Return an entry as a rollback writes it back. Raise owned_key_error() if the key must be left alone."""
+    async def restoration(self, key: str, version: str) -> Restorable | None:
+        """Return an entry's value and how a rollback writes it back, or None if the history lacks the version."""
 
     async def changes(self, prefix: str, since_ms: int, after: str | None) -> ChangesPage:
         """Return one page of the changes from a Unix time on, in the order of the keys and newest first.
@@ -77,19 +77,6 @@ def history_store_of(store: Store, timeout_s: float | None) -> HistoryStore:
         )
     history: HistoryStore = store.history_store(store.timeout_s if timeout_s is None else timeout_s)
     return history
-
-
-def to_write_back(entry: values.HistoryEntry) -> values.HistoryEntry:
-    """Return an entry without the Consul session that held it, so that a rollback never hands a lock back."""
-    return replace(entry, content_type=ownership.without_holder(entry.content_type))
-
-
-def owned_key_error(key: str) -> ConditionFailed:
-    detail = (
-        f"Key in use: a live registration or Consul session owns {key!r:.80}, so a rollback leaves it alone. "
-        "Nothing was written. Stop the owner first, or write the key with a put."
-    )
-    return ConditionFailed(detail, key=key)
 
 
 def to_public_policy(prefix: str, policy: Policy, usage: Usage | None = None) -> values.Policy:

@@ -116,13 +116,16 @@ class RollbackStep(msgspec.Struct, frozen=True):
     """The entry whose value to write, or None unless `action` is "put"."""
     ttl: float | None = None
     """The TTL that gave the value its original expiry time when the plan was made, or None if it never expires."""
-    reason: Literal["owned", "before-policy", "older-release"] | None = None
+    reason: Literal["owned", "before-policy", "older-release", "wrong-clock"] | None = None
     """What is special about the step, if anything.
 
-    With "owned", the action is "unknown" because a live registration or Consul session owns the key. The other two
-    mark a "delete" that rests on an assumption. With "before-policy", the time is before the key's first policy, when
-    it may have had a value that was deleted again. With "older-release", the history does not show whether an earlier
-    one was erased (see docs/reference/releases.md).
+    With "owned", the action is "unknown" because a live registration or Consul session owns the key. With
+    "wrong-clock", it is "unknown" because the key's history shows a wrong clock around that time, so the steps of other
+    keys may be wrong too.
+
+    The other two mark a "delete" that rests on an assumption. With "before-policy", the time is before the key's first
+    policy, when it may have had a value that was deleted again. With "older-release", the history does not show whether
+    an earlier one was erased (see docs/reference/releases.md).
     """
 
 

@@ -36,6 +36,11 @@ INTERVAL = ParsedType("duration", parse_duration)
 @option("--keep", type=click.IntRange(1), help=f"Number of backups to keep with --to. [default: {DEFAULT_KEEP}]")
 @option("--keep-days", type=click.IntRange(1), help="With --to, also keep every backup of this many last days.")
 @option("--every", type=INTERVAL, help="With --to, keep running and take a backup at this interval, such as 6h or 1d.")
+@click.option(  # This has no environment variable, because giving up data must be deliberate each time.
+    "--allow-incomplete",
+    is_flag=True,
+    help="Succeed even if the backup lacks data, because a member is down or the token lacks a permission.",
+)
 @encryption_key_option
 @common_options
 @click.pass_obj
@@ -47,6 +52,7 @@ def backup_command(
     keep: int | None,
     keep_days: int | None,
     every: float | None,
+    allow_incomplete: bool,
     encryption_key_file: str | None,
 ) -> None:
     """Save a consistent snapshot of a running cluster.
@@ -58,7 +64,8 @@ def backup_command(
       kvstore backup check FILE          verify an existing backup
       kvstore backup create-key FILE     create a key for --encryption-key-file
 
-    `backup check` needs no cluster, and exits with code 9 if the file is corrupt.
+    The exit code is 9 if the backup lacks data, although the file is saved. `backup check` needs no cluster, and also
+    exits with code 9 if the file is corrupt, or if a backup that it builds on is missing.
     """
     from kvstore.cli.commands.backup import check, save  # noqa: PLC0415 - `--help` starts faster
     from kvstore.cli.common.backups.encryption_keys import create_key, load_encryption_key  # noqa: PLC0415
@@ -73,9 +80,12 @@ def backup_command(
         _EXISTING_PATH.convert(since, None, None)
     if len(words) > 1 and words[0] == "check":
         for word in words[1:]:
-            check.check_backup(Path(str(_EXISTING_PATH.convert(word, None, None))), key, options.output)
+            path = Path(str(_EXISTING_PATH.convert(word, None, None)))
+            check.check_backup(path, key, options.output, allow_incomplete=allow_incomplete)
     elif to is not None and not words:
-        take_backup = partial(save.save_to_directory, options, to, keep or DEFAULT_KEEP, keep_days or 0, since, key)
+        take_backup = partial(
+            save.save_to_directory, options, to, keep or DEFAULT_KEEP, keep_days or 0, since, key, allow_incomplete
+        )
         if every is None:
             take_backup()
         else:
@@ -89,7 +99,7 @@ def backup_command(
     elif not (path := Path(words[0]).expanduser()).parent.is_dir():
         raise click.UsageError(f"The directory {path.parent} does not exist; create it first.")
     else:
-        save.save_to_file(options, path, since, key)
+        save.save_to_file(options, path, since, key, allow_incomplete)
 
 
 def _new_key_path(arguments: tuple[str, ...]) -> Path:

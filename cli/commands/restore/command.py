@@ -23,6 +23,11 @@ from kvstore.cli.common.options import common_options, encryption_key_option
     help="Let the backup's access tokens work, even those that were revoked or rotated after it was taken. "
     "By default they are restored as expired, and `kvstore token extend` renews each.",
 )
+@click.option(  # This has no environment variable, for the same reason as --accept-partial.
+    "--allow-incomplete",
+    is_flag=True,
+    help="Restore the backup even if it lacks data, such as one that was taken while a member was down.",
+)
 @encryption_key_option
 @common_options
 @click.pass_obj
@@ -31,6 +36,7 @@ def restore_command(
     files: tuple[Path, ...],
     accept_partial: bool,
     keep_tokens: bool,
+    allow_incomplete: bool,
     encryption_key_file: str | None,
 ) -> None:
     """Load a backup into a new, empty cluster of any size.
@@ -46,7 +52,7 @@ def restore_command(
       2  the encryption key is missing or wrong; nothing was written
       4  the cluster is not empty; nothing was written
       6  the restore was interrupted; run it again with the same backup
-      9  a backup file is corrupt; nothing was written
+      9  a backup file is corrupt or incomplete; nothing was written
     """
     from kvstore.cli.commands.restore import run  # noqa: PLC0415 - `--help` starts faster without it
 
@@ -59,6 +65,8 @@ def restore_command(
     if accept_partial:
         run.accept_partial_restore(options)
     elif files:
-        run.restore_from(options, files, encryption_key_file, keep_tokens=keep_tokens)
+        run.restore_from(
+            options, files, encryption_key_file, keep_tokens=keep_tokens, allow_incomplete=allow_incomplete
+        )
     else:
         raise click.UsageError("Missing argument 'FILE...'.")

@@ -10,7 +10,12 @@ from kvstore.backends.cluster.bulk_nodes import BulkNodes
 from kvstore.backends.cluster.nodes import Nodes
 from kvstore.cli.common import signals
 from kvstore.cli.common.backups.encryption_keys import load_encryption_key
-from kvstore.cli.common.backups.files import backup_errors_as_failures, check_backups, summarize_backup
+from kvstore.cli.common.backups.files import (
+    backup_errors_as_failures,
+    check_backups,
+    require_complete,
+    summarize_backup,
+)
 from kvstore.cli.common.errors import CommandFailed, ExitCode
 from kvstore.cli.common.global_options import CliOptions
 from kvstore.cli.common.terminal.output import note, show_fields
@@ -40,7 +45,9 @@ KEPT_TOKENS_NOTICE = (
 )
 
 
-def restore_from(options: CliOptions, files: Sequence[Path], key_file: str | None, *, keep_tokens: bool) -> None:
+def restore_from(
+    options: CliOptions, files: Sequence[Path], key_file: str | None, *, keep_tokens: bool, allow_incomplete: bool
+) -> None:
     """Verify the backup files, restore them into the cluster, and print a summary.
 
     Raises CommandFailed or KvstoreError on failure.
@@ -66,6 +73,8 @@ def restore_from(options: CliOptions, files: Sequence[Path], key_file: str | Non
     with backup_errors_as_failures(), ProgressDisplay() as progress:
         chain = load_chain(files, key)
         check_backups(chain, progress)
+        if not allow_incomplete:
+            require_complete(chain[-1], "Nothing was written.")
         total = chain[0].trailer.keys if len(chain) == 1 else sum(entry.is_user_value for entry in chain_entries(chain))
     try:
         # Use a new progress bar, because a bar that has been full no longer estimates the remaining time.

@@ -48,9 +48,10 @@ def rollback_command(
       kvstore rollback KEY VERSION           restore a version from `kvstore history`
       kvstore rollback --prefix P --to TIME  undo the changes since TIME
 
-    Old values are written as new versions. With --prefix, the command shows its plan, asks before it writes, and
-    retries each request for 60s by default. It skips keys that change after the plan was made (exit code 4), and keys
-    that it cannot restore (exit code 1). It leaves alone the keys of live registrations and Consul sessions.
+    Old values are written as new versions, with their original expiry times. With --prefix, the command shows its
+    plan, asks before it writes, and retries each request for 60s by default. It skips keys that change after the plan
+    was made, or that a live registration or Consul session owns (exit code 4). It exits with code 1 if it cannot
+    restore a key, or if the history may lack changes since TIME.
     """
     if not dry_run:
         refuse_inherited_fence("A rollback")

@@ -14,7 +14,7 @@ from kvstore.backends.arguments import to_unix_ms
 from kvstore.cli.commands.rollback.plan import SHOWN_KEYS_MAX, Plan, action_of
 from kvstore.cli.commands.rollback.writer import Writer
 from kvstore.cli.common.connect import without_creating_file
-from kvstore.cli.common.errors import ExitCode
+from kvstore.cli.common.errors import CommandFailed, ExitCode
 from kvstore.cli.common.global_options import CliOptions
 from kvstore.cli.common.keys.results import time_text
 from kvstore.cli.common.terminal.confirmation import confirm, require_terminal
@@ -57,6 +57,11 @@ def roll_back_prefix(options: CliOptions, prefix: str, to: datetime, *, dry_run:
         _summarize(plan, prefix, to)
         if dry_run:
             return ExitCode.DONE
+        if plan.keys_by_reason["wrong-clock"]:
+            raise CommandFailed(
+                "Wrong clock: the history cannot show which values the keys had at that time. Nothing was changed. "
+                "Choose another time, or roll single keys back by version."
+            )
         if not yes and plan.write_count:
             confirm("Apply this plan?")
         writer = Writer(plan, give_up_after_s)
@@ -89,6 +94,9 @@ def _summarize(plan: Plan, prefix: str, to: datetime) -> None:
             "remember erasures. A key may have existed at that time if its history was erased later."
         )
         _list_keys("delete", uncertain, len(uncertain))
+    if misdated := plan.keys_by_reason["wrong-clock"]:
+        note("kvstore: the history of these keys shows a wrong clock around that time, so the whole plan may be wrong")
+        _list_keys("unknown", misdated, len(misdated))
     if not plan.is_covered:
         note(
             "kvstore: the plan may be incomplete, because history was not on for the whole prefix ever since that "
@@ -113,7 +121,7 @@ def _report(plan: Plan, writer: Writer, fields: dict[str, Any], output: str | No
     skipped: dict[str, list[str]] = {}
     for name, keys, reason in (
         ("changed", writer.changed, "they changed after the plan was made"),
-        ("unknown", unknown, "their history does not reach back to that time, or was dated by a wrong clock"),
+        ("unknown", unknown, "their history does not reach back to that time"),
         ("unknown", before_policy, "history was not on yet at that time, so they may have existed then"),
         ("rejected", writer.rejected, f"the store rejected them: {writer.rejection}"),
         ("owned", owned, "a live registration or Consul session owns them"),
@@ -127,6 +135,9 @@ def _report(plan: Plan, writer: Writer, fields: dict[str, Any], output: str | No
     fields |= {"restored": writer.done["put"], "deleted": writer.done["delete"]}
     fields |= {name: keys if wants_json(output) else len(keys) for name, keys in skipped.items()}
     show_fields(fields | {"is_covered": plan.is_covered}, output)
-    if skipped["unknown"] or writer.rejected:
+    is_uncertain = not plan.is_covered or bool(plan.keys_by_reason["older-release"])
+    if is_uncertain:
+        note("kvstore: the rollback is not proven complete, so compare the prefix with a backup")
+    if skipped["unknown"] or writer.rejected or is_uncertain:
         return ExitCode.UNEXPECTED
-    return ExitCode.CONDITION_FAILED if writer.changed else ExitCode.DONE
+    return ExitCode.CONDITION_FAILED if writer.changed or owned else ExitCode.DONE

@@ -46,6 +46,16 @@ def check_progress(progress: ProgressDisplay, path: Path) -> OnProgress:
     return lambda fraction: progress.show(f"checking {path.name}: {fraction:.0%}", fraction, 1)
 
 
+def require_complete(backup: Backup, outcome: str) -> None:
+    """Raise CommandFailed if a verified backup omits data. `outcome` says what has happened to the data."""
+    if omitted := backup.trailer.omitted:
+        raise CommandFailed(
+            f"Incomplete backup: {backup.path.name} lacks {'; and '.join(omitted)}. {outcome} "
+            "To accept an incomplete backup, pass --allow-incomplete.",
+            ExitCode.VIOLATION,
+        )
+
+
 def summarize_backup(backup: Backup) -> dict[str, object]:
     """Return the output fields for a backup, and print a warning for each kind of data that the backup omits.
 

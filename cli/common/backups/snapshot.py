@@ -37,6 +37,8 @@ async def save_snapshot(
     progress: ProgressDisplay,
     prefix: str = "",
     key: EncryptionKey | None = None,
+    *,
+    allow_incomplete: bool = False,
 ) -> Backup:
     """Write a snapshot of the cluster to a backup file, and start over if the snapshot becomes invalid.
 
@@ -47,6 +49,7 @@ async def save_snapshot(
         progress: The display for progress and notices.
         prefix: Save only the keys that start with this prefix.
         key: The key with which to encrypt the file, or None for an unencrypted file.
+        allow_incomplete: Whether a backup that omits data counts for the nodes' last-backup metric.
 
     Raises:
         KvstoreError: A request to the cluster failed.
@@ -69,7 +72,7 @@ async def save_snapshot(
                     writer.add_block(block)
                 writer.trailer.omitted = tuple(sorted(download.omitted))
                 backup = writer.finish(check_progress(progress, path))
-            download.is_saved = not prefix
+            download.is_saved = not prefix and (allow_incomplete or not download.omitted)
         return backup
 
     for _ in range(SNAPSHOT_ATTEMPTS - 1):

@@ -19,9 +19,11 @@ from kvstore.backends.cluster.encoding.requests import JSON
 from kvstore.backends.cluster.encoding.responses import Result, decode_response, value_bytes_of
 from kvstore.backends.cluster.nodes import Nodes, Request
 from kvstore.backends.cluster.older_nodes import OLDER_MEMBER, send_skipping_older_nodes
-from kvstore.backends.history import ChangesPage, HistoryPage, PlanPage, PolicyResult, owned_key_error, to_write_back
+from kvstore.backends.history import ChangesPage, HistoryPage, PlanPage, PolicyResult, Restorable
 from kvstore.cluster.model.policies import Policy, PolicyUpdate
 from kvstore.cluster.model.policy_settings import SETTINGS
+from kvstore.cluster.model.restoration import OWNED, Restoration
+from kvstore.cluster.runtime.clock import SystemClock
 from kvstore.errors import KvstoreError, NotApplied, NotFound, Unsupported
 
 _LAST_KEY = "\U0010ffff" * 8
@@ -43,13 +45,8 @@ class HttpHistory:
         query = {} if before is None else {"before": before}
         return await self._send("GET", _path(key), query, lambda body: (_entries_of(key, body), body.get("next")))
 
-    async def entry(self, key: str, version: str) -> values.HistoryEntry | None:
-        found, is_owned = await self._send(
-            "GET", _path(key), {"version": version}, lambda body: (_entries_of(key, body), body.get("owned"))
-        )
-        if found and is_owned:
-            raise owned_key_error(key)
-        return to_write_back(found[0]) if found else None
+    async def restoration(self, key: str, version: str) -> Restorable | None:
+        return await self._send("GET", _path(key), {"version": version}, lambda body: _restorable_of(key, body))
 
     async def changes(self, prefix: str, since_ms: int, after: str | None) -> ChangesPage:
         query = _page_query(prefix, after) | {"since": rfc3339(since_ms)}
@@ -128,6 +125,18 @@ def _entry_of(key: str, item: Mapping[str, Any]) -> values.HistoryEntry:
     return convert(fields, values.HistoryEntry)
 
 
+def _restorable_of(key: str, body: Mapping[str, Any]) -> Restorable | None:
+    if not (entries := _entries_of(key, body)):
+        return None
+    entry = entries[0]
+    if "rollback" in body:
+        return entry.value, convert(body["rollback"], Restoration)
+    if body.get("owned"):  # A node before 0.7.0 says only this, and the time at which the value expires.
+        return entry.value, Restoration(refusal=OWNED)
+    expires_at_ms = round(entry.expires_at.timestamp() * 1000) if entry.expires_at else 0
+    return entry.value, Restoration.of_value(entry.content_type, expires_at_ms, SystemClock().wall_ms())
+
+
 def _changes_page_of(prefix: str, body: Mapping[str, Any]) -> ChangesPage:
     gaps = [values.HistoryGap("older-release", prefix, True, None)]
     if "gaps" in body:
@@ -137,7 +146,8 @@ def _changes_page_of(prefix: str, body: Mapping[str, Any]) -> ChangesPage:
 
 def _step_of(item: Mapping[str, Any]) -> values.RollbackStep:
     entry = _entry_of(item["key"], item["entry"]) if item.get("entry") else None
-    return convert({**item, "entry": entry}, values.RollbackStep)
+    reason = "wrong-clock" if item.get("wrong_clock") else item.get("reason")
+    return convert({**item, "entry": entry, "reason": reason}, values.RollbackStep)
 
 
 def _policy_of(item: Mapping[str, Any]) -> values.Policy:

@@ -19,15 +19,7 @@ from kvstore.backends.file.erasure import erase_copies
 from kvstore.backends.file.listing import PAGE_VALUE_BYTES_MAX
 from kvstore.backends.file.policies import read_history, read_policies, write_history
 from kvstore.backends.file.quotas import read_usage, update_sums
-from kvstore.backends.history import (
-    ChangesPage,
-    HistoryPage,
-    PlanPage,
-    PolicyResult,
-    owned_key_error,
-    to_public_policy,
-    to_write_back,
-)
+from kvstore.backends.history import ChangesPage, HistoryPage, PlanPage, PolicyResult, Restorable, to_public_policy
 from kvstore.backends.list_cursor import end_of_subtree
 from kvstore.cluster.model.gaps import Gap, prefix_gaps
 from kvstore.cluster.model.history import HISTORY_PREFIX, Entry, History, history_key, history_prefix
@@ -79,14 +71,12 @@ class FileHistory:
 
         return await self._call.read(read_page)
 
-    async def entry(self, key: str, version: str) -> values.HistoryEntry | None:
-        def read_entry(file: ReadTransaction) -> values.HistoryEntry | None:
+    async def restoration(self, key: str, version: str) -> Restorable | None:
+        def read_entry(file: ReadTransaction) -> Restorable | None:
             timeline = self._timeline_of(file, key.encode())
             for entry in timeline.entries:
                 if version_text(entry.version) == version:
-                    if timeline.is_owned:
-                        raise owned_key_error(key)
-                    return to_write_back(_to_public_entry(key, _with_value(file, timeline, entry)))
+                    return _with_value(file, timeline, entry).value, timeline.restoration_of(entry)
             return None
 
         return await self._call.read(read_entry)

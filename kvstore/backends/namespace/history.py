@@ -6,7 +6,7 @@ from msgspec.structs import replace
 
 from kvstore import values
 from kvstore.api.rules import validation
-from kvstore.backends.history import ChangesPage, HistoryPage, HistoryStore, PlanPage, PolicyResult
+from kvstore.backends.history import ChangesPage, HistoryPage, HistoryStore, PlanPage, PolicyResult, Restorable
 from kvstore.backends.namespace.names import Names, RelativeErrors
 from kvstore.cluster.model.keys import KEY_BYTES_MAX
 from kvstore.cluster.model.policies import Policy, PolicyUpdate
@@ -23,9 +23,9 @@ class NamespacedHistory:
             entries, cursor = await self._history.entries(self._full_key(key), before)
         return [self._names.relative_result(entry) for entry in entries], cursor
 
-    async def entry(self, key: str, version: str) -> values.HistoryEntry | None:
+    async def restoration(self, key: str, version: str) -> Restorable | None:
         with self._errors:
-            return self._names.relative_result(await self._history.entry(self._full_key(key), version))
+            return await self._history.restoration(self._full_key(key), version)
 
     async def changes(self, prefix: str, since_ms: int, after: str | None) -> ChangesPage:
         items, cursor = await self._history.changes(self._full_prefix(prefix), since_ms, after)

@@ -27,7 +27,7 @@ from kvstore.client.methods.keys import AsyncKeys
 from kvstore.client.methods.update import without_idempotency_key
 from kvstore.cluster.model.keys import KEY_BYTES_MAX
 from kvstore.cluster.model.policy_settings import SETTINGS, PolicySetting
-from kvstore.errors import KvstoreError, NotFound, OutcomeUnknown
+from kvstore.errors import ConditionFailed, KvstoreError, NotFound, OutcomeUnknown
 from kvstore.storage.ballot import parse_version
 from kvstore.values import (
     Delete,
@@ -122,7 +122,7 @@ class AsyncHistory(AsyncKeys):
         if_match: MaybeVersioned | str | UnsetType = UNSET,
         timeout: Duration | None = None,
     ) -> Written:
-        """Write a value from a key's history as a new version, with its old content type and without a TTL.
+        """Write a value from a key's history as a new version, with its old content type and expiry time.
 
         If the version is a deletion, the key is deleted. The write is strong, whatever the client's default level is.
 
@@ -139,7 +139,8 @@ class AsyncHistory(AsyncKeys):
         Raises:
             NotFound: The version is not in the key's history.
             VersionMismatch: The `if_match` condition does not hold.
-            ConditionFailed: A live registration or Consul session owns the key.
+            ConditionFailed: A live registration or Consul session owns the key or owned that version, or the version
+                has expired.
             KvstoreError: The read failed as for `history()`, or the write failed as for `put()`.
         """
         key, version = _to_key(key), to_version("version", version)
@@ -147,13 +148,16 @@ class AsyncHistory(AsyncKeys):
             parse_version(version)
         except ValueError as error:
             raise validation.invalid_parameter("version", str(error)) from None
-        entry = await (await self._history_store(timeout)).entry(key, version)
-        if entry is None:
+        found = await (await self._history_store(timeout)).restoration(key, version)
+        if found is None:
             detail = f"Not found: version {version} is not in the key's history. Nothing was written."
             raise NotFound(detail, code="not-found")
+        value, restoration = found
+        if restoration.refusal:
+            raise ConditionFailed(restoration.refusal, key=key)
         write: Put | Delete = Delete(key, if_match)
-        if entry.value is not None:
-            write = Put(key, entry.value, if_match, content_type=entry.content_type)
+        if value is not None:
+            write = Put(key, value, if_match, ttl=restoration.ttl, content_type=restoration.content_type)
         try:
             with without_idempotency_key():
                 return await self._write(write, "strong", None, None, timeout)
@@ -166,7 +170,7 @@ class AsyncHistory(AsyncKeys):
         """Iterate over the writes that would return the keys with a prefix to their state at an earlier time.
 
         The call changes nothing. To apply a step, check its `reason`, and write its key with `if_match=step.version`
-        and the part of `step.ttl` that is left.
+        and the part of `step.ttl` that is left. Apply no step if one has the reason "wrong-clock".
 
         Args:
             prefix: Plan for the keys that start with this text.

@@ -90,7 +90,13 @@ def can_build_on(directory: Path, keep: int, key: EncryptionKey | None = None) -
 
 
 def rotate(
-    directory: Path, newest: Backup, keep: int, key: EncryptionKey | None = None, keep_days: int = 0
+    directory: Path,
+    newest: Backup,
+    keep: int,
+    key: EncryptionKey | None = None,
+    keep_days: int = 0,
+    *,
+    allow_incomplete: bool = False,
 ) -> list[Path]:
     """Delete all but the newest `keep` backups and those of the last `keep_days` days, and return the deleted paths.
 
@@ -109,6 +115,9 @@ def rotate(
     # An empty backup must not push out backups that have keys, because the cluster may have lost its data.
     if not newest.header.base and not newest.trailer.keys:
         own = [backup for backup in own if _is_empty(backup, key)]
+    # An incomplete backup must not push out complete ones. A job that retries it must not fill the disk either.
+    if newest.trailer.omitted and not allow_incomplete:
+        own, keep_days = [backup for backup in own if _is_incomplete(backup, key)], 0
     removed = []
     for old in own[::-1][keep - 1 :]:
         if keep_days and newest.header.moment_ms - old.header.moment_ms < keep_days * DAY_MS:
@@ -118,6 +127,13 @@ def rotate(
             others.remove(old)
             removed.append(old.path)
     return removed
+
+
+def _is_incomplete(backup: Backup, key: EncryptionKey | None) -> bool:
+    with suppress(BackupError):
+        (opened := Backup(backup.path, key if backup.is_encrypted else None)).check(lambda _: None)
+        return bool(opened.trailer.omitted)
+    return False
 
 
 def _is_empty(backup: Backup, key: EncryptionKey | None) -> bool:

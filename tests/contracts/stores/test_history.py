@@ -165,7 +165,7 @@ async def test_rollback_writes_an_old_version_even_from_a_weak_client(db, addres
             await weak.rollback(prefix, first.version, if_match=first)
         written = await weak.rollback(prefix, first.version, if_match=None)
         found = db.get(prefix)
-        assert (found.value, found.content_type, found.expires_in) == (b"\xff" * 600, "image/png", None)
+        assert (found.value, found.content_type, 500 < found.expires_in <= 600) == (b"\xff" * 600, "image/png", True)
         assert found.version == written.version > deletion.version
         await weak.rollback(prefix, deletion)
         assert [entry.deleted async for entry in weak.history(prefix)] == [True, False, True, False]
@@ -327,6 +327,24 @@ def test_plan_leaves_a_registered_key_alone_and_does_not_revive_it(db, prefix):
         with pytest.raises(kvstore.ConditionFailed, match="owns"):
             db.rollback(prefix, first)
     assert (plan(db, prefix, before), plan(db, prefix, during)) == ([("put", "plain", None)], [])
+
+
+def test_rollback_of_a_key_keeps_the_expiry_time_and_revives_nothing(db, prefix):
+    db.set_policy(prefix, keep_versions=20)
+    brief = db.put(prefix, "brief", ttl=0.1)
+    wait_until(lambda: not db.exists(prefix), "the expiry")
+    with db.register(prefix, "worker", ttl=600):
+        registered = db.get(prefix)
+    held = f"text/plain; consul-session={uuid.uuid4()}; consul-behavior=delete"
+    ephemeral = db.put(prefix, "ephemeral", content_type=held)
+    expiring = db.put(prefix, "expiring", ttl=600)
+    db.put(prefix, "permanent")
+    for version, message in ((brief, "expired"), (registered, "no longer owns"), (ephemeral, "no longer owns")):
+        with pytest.raises(kvstore.ConditionFailed, match=message):
+            db.rollback(prefix, version)
+    assert db.get(prefix).text == "permanent"
+    db.rollback(prefix, expiring)
+    assert (db.get(prefix).text, 500 < db.get(prefix).expires_in <= 600) == ("expiring", True)
 
 
 def test_plan_never_hands_a_key_back_to_a_consul_session(db, prefix):

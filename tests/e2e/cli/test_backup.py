@@ -324,7 +324,8 @@ def test_backup_directory_limits_chains_keeps_data_after_an_empty_backup_and_rep
     Path(empty["file"]).write_bytes(b"")
     assert cli("restore", str(directory)).code == 9
     Path(reports[2]["file"]).unlink()
-    assert cli("backup", "check", reports[3]["file"]).json()["restorable"] is False
+    checked = cli("backup", "check", reports[3]["file"])
+    assert (checked.code, checked.json()["restorable"]) == (9, False)
 
 
 def test_writer_removes_the_partial_file_of_a_killed_writer_but_not_of_a_running_one(tmp_path: Path) -> None:
@@ -338,7 +339,7 @@ def test_writer_removes_the_partial_file_of_a_killed_writer_but_not_of_a_running
     assert list(tmp_path.iterdir()) == [path]
 
 
-def test_backup_has_only_what_its_token_may_read_and_warns_about_the_rest(tmp_path: Path) -> None:
+def test_backup_has_only_what_its_token_may_read_and_fails_unless_that_is_allowed(tmp_path: Path) -> None:
     root = tmp_path / "root"
     reader = str(tmp_path / "reader")
     file = tmp_path / "backup"
@@ -347,6 +348,18 @@ def test_backup_has_only_what_its_token_may_read_and_warns_about_the_rest(tmp_pa
         cli = Cli(cluster.endpoints, {"KVSTORE_TOKEN_FILE": str(root)})
         cli("token", "create", "reader", "--allow", "read", "--out", reader)
         cli("put", "k", "v")
-        assert "lacks tokens" in cli("backup", str(file), "--token-file", reader).err
+        rotating = ("backup", "--to", str(tmp_path / "backups"), "--keep", "1")
+        complete = cli(*rotating).json()["file"]
+        results = [cli(*rotating, "--token-file", reader) for _ in range(2)]
+        assert [result.code for result in results] == [9, 9]
+        assert {*map(str, (tmp_path / "backups").iterdir())} == {complete, results[1].json()["file"]}
+
+        for command in (("backup", str(file), "--token-file", reader), ("backup", "check", str(file))):
+            result = cli(*command)
+            assert (result.code, "lacks tokens" in result.err) == (9, True)
+            assert cli(*command, "--allow-incomplete").code == 0
+        cli("delete", "k")
+        assert (cli("restore", str(file)).code, cli("exists", "k").code) == (9, 3)
+        assert (cli("restore", str(file), "--allow-incomplete").code, cli("exists", "k").code) == (0, 0)
     assert [entry.key for entry in chain_entries([Backup(file)])] == [b"k"]
     assert file.stat().st_mode & 0o777 == 0o600

@@ -222,13 +222,24 @@ def test_prefix_rollback_leaves_alone_a_key_that_may_be_older_than_its_policy(
     assert local(*command, "--yes").json()["unknown"] == ["c/k"]
 
 
+def test_prefix_rollback_fails_if_a_key_may_have_been_deleted_before_the_policy(
+    local: Cli, client: kvstore.Client
+) -> None:
+    client.put("late/k", "v")
+    time = checkpoint()
+    client.delete("late/k")
+    client.set_policy("late/", keep_versions=5)
+    result = local("rollback", "--prefix", "late/", "--to", time, "--yes")
+    assert (result.code, result.json()["is_covered"]) == (1, False)
+
+
 def test_prefix_rollback_leaves_alone_the_key_of_a_live_registration(local: Cli, client: kvstore.Client) -> None:
     time = checkpoint()
     client.put("c/new", "v")
     with client.register("c/worker", "address", ttl=600):
         result = local("rollback", "--prefix", "c/", "--to", time, "--yes")
         assert values(client) == {"c/worker": b"address"}
-    assert (result.code, result.json()["owned"], result.json()["unknown"]) == (0, ["c/worker"], [])
+    assert (result.code, result.json()["owned"], result.json()["unknown"]) == (4, ["c/worker"], [])
     assert "may be incomplete" not in result.err
 
 
@@ -343,7 +354,11 @@ def test_older_nodes_roll_back_a_prefix_with_its_expiry_but_cannot_list_or_erase
         client.delete("c/k")
         for arguments in ((), ("--erase", "--yes")):
             assert "Unsupported feature" in older("history", "--prefix", "c/", *arguments).err
-        assert older("rollback", "--prefix", "c/", "--to", time, "--yes").code == 0
+        result = older("rollback", "--prefix", "c/", "--to", time, "--yes")
+        assert (result.code, result.json()["is_covered"]) == (1, False)  # These nodes do not report gaps.
+        assert 300 < (restored := client.get("c/k")).expires_in < 660
+        client.put("c/k", "new")
+        assert older("rollback", "c/k", restored.version).code == 0
         assert 300 < client.get("c/k").expires_in < 660
 
 

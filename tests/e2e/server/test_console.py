@@ -16,6 +16,7 @@ from urllib.parse import urlencode
 import pytest
 from playwright.sync_api import Browser, Page, expect
 
+import kvstore
 from tests.support.cluster_harness import ClusterHarness, wait_until
 from tests.support.console import (
     AS_ROOT,
@@ -354,6 +355,30 @@ def test_history_shows_changes_as_text_and_restores_a_deleted_key(page: Page, cl
     restore(page, 1)
     expect(page.get_by_role("alert")).to_contain_text("Conflict")
     assert stored(cluster, key).body == b"created again"
+
+
+@pytest.mark.extended
+def test_history_restores_the_expiry_time_and_leaves_a_registration_alone(page: Page, cluster: ProxiedCluster) -> None:
+    key = "owned/worker"
+    keep_history(cluster, "owned/")
+    with kvstore.connect(cluster.endpoints, token=ROOT_TOKEN, timeout=30) as client:
+        client.put(key, "earlier", ttl=600)
+        sign_in(page)
+        with client.register(key, "address", ttl=600):
+            page.goto("/ui#history?" + urlencode({"key": key}))
+            click(page, "Restore this version")
+            expect(page.get_by_role("alert")).to_contain_text("a live registration or Consul session owns the key")
+            assert client.get(key).text == "address"
+
+        page.reload()
+        expect(page.locator("section:has(dl)")).to_have_count(3)
+        page.get_by_role("button", name="Restore this version").first.press("Enter")
+        expect(page.get_by_role("alert")).to_contain_text("no longer owns the key")
+        assert client.get(key) is None
+
+        restore(page, 2)
+        expect(page.get_by_role("status")).to_have_text("Restored.")
+        assert (client.get(key).text, 500 < client.get(key).expires_in <= 600) == ("earlier", True)
 
 
 @pytest.mark.extended

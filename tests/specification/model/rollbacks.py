@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from itertools import takewhile
+from dataclasses import replace
 from typing import Any
 
 from tests.specification.model.history import SAME_EXPIRY_S, History, is_same
@@ -12,14 +12,15 @@ from tests.specification.model.state import Change, Moment, Refused, Version
 
 class Rollbacks(History):
     def rollback(self, key: str, version: Version, condition: Version | str | None) -> Any:
-        """Write the value of an entry as a new version without a TTL."""
+        """Write the value of an entry as a new version with its original expiry time."""
         entry = next((entry for entry in self.history(key) if entry.version is version), None)
         if entry is None:
             raise Refused("NotFound", *(["ConditionFailed"] if self.is_owned(key) else []))
-        if self.is_owned(key):
+        is_over = entry.value is not None and (entry.owner or not entry.is_live(self.now))
+        if self.is_owned(key) or is_over:
             raise Refused("ConditionFailed", *([] if self.may("write", key) else ["NotAllowed"]))
-        kind = "delete" if entry.value is None else "put"
-        return self.transact([Operation(kind, key, entry.value, entry.content_type, condition=condition)])[0]
+        write = Operation("delete", key) if entry.value is None else self.rewriting(entry)
+        return self.transact([replace(write, condition=condition)])[0]
 
     def is_owned(self, key: str) -> bool:
         """Return True if the key's history shows that a registration wrote its current value."""
@@ -63,13 +64,6 @@ class Rollbacks(History):
         """Return True if the moment has ever been older than the key's `keep_for`, even before the key existed."""
         policies = ((self.states[index].history_policy(key), time) for index, time in self.lasted_until.items())
         return any(policy and policy.keep_for and to.time < time - policy.keep_for for policy, time in policies)
-
-    def may_be_misdated(self, key: str, to: Moment) -> bool:
-        """Return True if a plan promises nothing, because only its version dates a change before the first policy."""
-        early = [*takewhile(lambda state: not state.history_policy(key), self.states)]
-        changes = {state.values[key] for state in early[to.index :] if key in state.values}
-        is_known = len(early) < len(self.states) and key in self.states[to.index].values
-        return is_known and any(self.may_be_dated_before(change, to) for change in changes)
 
     def apply_step(self, key: str, action: str, to: Moment) -> None:
         """Apply a "put" or "delete" step of a plan."""

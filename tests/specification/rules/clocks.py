@@ -67,6 +67,11 @@ class ClockRules(WatchRules):
             self._jump(jump_s)
             del expected["ahead"]  # Once its time has come, nothing shows that this entry is misdated.
             self._check_plan(client, late, expected)
+            arguments = ("--prefix=", "--to", late.isoformat(), "--yes")
+            self.command(
+                "rollback", *arguments, code=1, KVSTORE_ENDPOINTS=store.address, KVSTORE_TOKEN=store.token or ""
+            )
+            require(self.succeed(client.get, "ahead") is not None, "a rollback trusts a wrong clock", late)
             self._jump(-jump_s)
 
     @step(when=is_virtual, has_caller=False)

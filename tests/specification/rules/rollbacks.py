@@ -102,8 +102,13 @@ class RollbackRules(HistoryRules):
                 refused = self.predict(lambda: self.model.apply_step(key, outcome, to))  # noqa: B023
                 outcome = "rejected" if isinstance(refused, Refused) else outcome
             outcomes[outcome].append(self.store.namespace + key)
-        code = 1 if outcomes["unknown"] or outcomes["rejected"] else 0
-        report = self.command(*command, "--yes", code=code).json
+        result = self.command(*command, "--yes", code=None)
+        report = result.json
+        was_off = not all(state.history_policy(prefix) for state in self.model.states[to.index :])
+        require(not (was_off and report["is_covered"]), "a rollback overlooks a time without history", report)
+        is_incomplete = outcomes["unknown"] or outcomes["rejected"] or not report["is_covered"]
+        code = 1 if is_incomplete else 4 if outcomes["owned"] else 0
+        require(result.code == code, f"`kvstore rollback` exited with {result.code} instead of {code}", result)
         expected = {"restored": len(outcomes.pop("put")), "deleted": len(outcomes.pop("delete")), **outcomes}
         require(
             expected == {name: report.get(name, []) for name in expected}, "the report of a rollback differs", report
@@ -119,7 +124,7 @@ class RollbackRules(HistoryRules):
         if not self.model.may_all("read", prefix):
             self.compare(what, Refused("NotAllowed"), steps)
             return None
-        if self.has_no_history(prefix, what, steps) or any(self.model.may_be_misdated(key, to) for key in covered):
+        if self.has_no_history(prefix, what, steps):
             return None
         require(isinstance(steps, list), f"{what} raised {type(steps).__name__}", steps)
         plan = {each.key: _action_of(each) for each in steps}

@@ -45,6 +45,7 @@ def test_every_option_has_an_environment_variable_except_the_listed_ones() -> No
     destructive = ("cluster recover --accept-data-loss", "restore --accept-partial", "delete --prefix", "delete --all")
     for option in (*destructive, "copy --into-promoted"):
         without_variable.remove(option)
+    without_variable -= {"backup --allow-incomplete", "restore --allow-incomplete"}  # they give up data
     without_variable -= {"restore --keep-tokens", "cluster recover --keep-tokens"}  # they can undo a revocation
     without_variable.remove("lock break --fence")  # `lock run` sets KVSTORE_FENCE for its command's reads and writes
     csv_flags = ("key-column", "value-column", "no-header", "delimiter")

@@ -31,6 +31,7 @@ from kvstore.cluster.model.policies import (
     PolicyUpdate,
 )
 from kvstore.cluster.model.policy_settings import QUOTA_SETTINGS, SETTINGS, PolicySetting
+from kvstore.cluster.model.restoration import OWNED
 from kvstore.cluster.model.timeline import RollbackStep
 from kvstore.cluster.protocol.versions import POLICY_PROTOCOL, QUOTA_PROTOCOL
 from kvstore.server.auth.permissions import NameRange, Permission
@@ -180,11 +181,14 @@ async def list_entries(context: RequestContext) -> Response:
     params = context.params
     with _history(context, "read") as history:
         page = await history.entries(context.name, params.before, params.version, params.limit, params.timeout_s)
-        is_owned = bool(page and params.version) and await history.is_owned(context.name, params.timeout_s)
-    if page is None:
-        raise _no_history()
-    entries, below = page
-    following = ({"next": version_text(below)} if below else {}) | ({"owned": True} if is_owned else {})
+        if page is None:
+            raise _no_history()
+        entries, below = page
+        following: dict[str, Any] = {"next": version_text(below)} if below else {}
+        if params.version and entries:
+            restoration = await history.restoration_of(context.name, entries[0], params.timeout_s)
+            following["rollback"] = to_builtins(restoration)
+            following |= {"owned": True} if restoration.refusal == OWNED else {}
     return json_response({"key": context.name.decode(), "entries": list(map(_describe_entry, entries)), **following})
 
 
@@ -287,7 +291,9 @@ async def _describe_with_usage(context: RequestContext, policies: dict[bytes, Po
 def _describe_step(step: RollbackStep, now_ms: int) -> dict[str, Any]:
     fields = {"key": step.key.decode(), "version": step.version and version_text(step.version), "action": step.action}
     entry = {} if step.entry is None else {"entry": _describe_entry(step.entry)}
-    optional = {"reason": step.reason, "ttl": step.ttl_s(now_ms)}
+    # A client of release 0.6.0 cannot decode a reason that it does not know.
+    reason = {"wrong_clock": True} if step.reason == "wrong-clock" else {"reason": step.reason}
+    optional = {**reason, "ttl": step.ttl_s(now_ms)}
     return fields | entry | {name: value for name, value in optional.items() if value is not None}
 
 

@@ -51,6 +51,13 @@ def test_old_version_does_not_date_a_write_that_was_made_while_history_was_off()
     assert VERSION_LAG_MS >= PREPARED_MS_MAX
 
 
+def test_old_version_does_not_date_a_write_before_the_first_policy() -> None:
+    version, coverage = ballot_of(POLICY_MS - 9_000, 0, 0), TABLE.coverage_of(b"key")
+    timeline = Timeline(History(b"key"), [], Record(version, version, False, b"mistake"), coverage, POLICY_MS + 1)
+    assert timeline.step_to(POLICY_MS - 5_000, has_one_clock=False).action == "unknown"
+    assert may_have_changed_unrecorded(version, coverage, POLICY_MS - 5_000, POLICY_MS + 1, has_one_clock=False)
+
+
 def test_time_without_history_is_remembered_although_the_next_policy_has_an_earlier_clock() -> None:
     table = PolicyTable().with_policy(b"", Policy(20), POLICY_MS).with_policy(b"", None, POLICY_MS + 3_000)
     coverage = table.with_policy(b"", Policy(20), POLICY_MS + 2_000).coverage_of(b"key")

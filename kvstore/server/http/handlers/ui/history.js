@@ -20,24 +20,38 @@ export function historyPage({ key = "", before }, caller) {
     content.replaceChildren(h("div", {}, children));
     content.querySelector("[role=alert], [role=status]")?.focus();
   };
-  const askToRestore = (entry, current) => {
+  const cannotRestore = (problem) => alertCard("Cannot restore the version", p(problem.message));
+  const askToRestore = async (entry, current) => {
+    let rollback;
+    try {
+      rollback = await readRollback(key, entry);
+    } catch (problem) {
+      return load(before, cannotRestore(problem));
+    }
     const label = entry.deleted ? "Delete the key" : "Restore";
+    const expiry = rollback.ttl ? ["that expires at ", timestamp(entry.expires_at)] : "and no expiry";
     const effect = entry.deleted
       ? p("This deletes the key.")
-      : p("This writes a new version with the content type ", literal(entry.content_type), " and no expiry.");
+      : p("This writes a new version with the content type ", literal(rollback.content_type), " ", expiry, ".");
     const changes = [note("Changes to the current value:"), diffView(current?.bytes, entry.bytes)];
     const actions = confirmRow(label, () => restore(entry, current), () => load(before));
     show(alertCard(`Restore the version of ${timestamp(entry.time)}?`, effect, changes, actions));
   };
   const restore = async (entry, current) => {
     for (const control of content.querySelectorAll("button")) control.disabled = true;
-    const put = () => ({ op: "put", value_base64: toBase64(entry.bytes), content_type: entry.content_type });
-    const outcome = await writeIfUnchanged(key, current, entry.deleted ? { op: "delete" } : put()).then(
+    // The key can get an owner, and the time to live gets shorter, while the question is open.
+    const write = ({ content_type, ttl }) => {
+      if (entry.deleted) return writeIfUnchanged(key, current, { op: "delete" });
+      const expiry = ttl && { ttl: `${Math.round(1000 * ttl)}ms` };
+      const put = { op: "put", value_base64: toBase64(entry.bytes), content_type, ...expiry };
+      return writeIfUnchanged(key, current, put);
+    };
+    const outcome = await readRollback(key, entry).then(write).then(
       (isWritten) =>
         isWritten
           ? statusCard("Restored.")
           : alertCard("Conflict: the key was changed after you opened its history", p("Nothing was restored.")),
-      (problem) => alertCard("Cannot restore the version", p(problem.message)),
+      cannotRestore,
     );
     load(undefined, outcome);
   };
@@ -84,6 +98,15 @@ async function readEntries(key, before) {
     before = page.next;
   } while (before && entries.length <= PAGE_SIZE);
   return entries;
+}
+
+/** Ask the node with which content type and TTL to write an entry back. Throws an Error if it must not be written. */
+async function readRollback(key, entry) {
+  const page = await get(`/v1/history/${encodeURIComponent(key)}`, { version: entry.version, timeout });
+  if (!page.entries.length) throw new Error("Not found: the version has left the history. Nothing was written.");
+  if (!page.rollback) throw new Error("Not supported yet: the node runs an older release. Nothing was written.");
+  if (page.rollback.refusal) throw new Error(page.rollback.refusal);
+  return page.rollback;
 }
 
 function entryCard(entry, previous, isCurrent, action) {
