@@ -49,7 +49,8 @@ def test_every_option_has_an_environment_variable_except_the_listed_ones() -> No
     without_variable -= {"restore --keep-tokens", "cluster recover --keep-tokens"}  # they can undo a revocation
     without_variable.remove("lock break --fence")  # `lock run` sets KVSTORE_FENCE for its command's reads and writes
     csv_flags = ("key-column", "value-column", "no-header", "delimiter")
-    for flag in ("format", "encoding", "exclude", "dry-run", "skip-invalid", "allow-empty", *csv_flags):
+    lenient_flags = ("skip-invalid", "allow-empty", "allow-repeated", "ignore-field")
+    for flag in ("format", "encoding", "exclude", "dry-run", *lenient_flags, *csv_flags):
         without_variable.remove(f"import --{flag}")  # a forgotten variable must not change what an import stores
     without_variable.remove("export --format")
     without_variable -= {f"history --{flag}" for flag in ("prefix", "since", "erase", "all", "yes")}
