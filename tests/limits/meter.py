@@ -42,6 +42,10 @@ class Meter:
                 stack.enter_context(self._process(pid))
             yield
 
+    def since_start(self, pid: int) -> None:
+        """Add all that a forked `kvstore` process has used so far."""
+        self._add(_processor_s(pid), _status_bytes(pid, "VmHWM") - _idle_command_bytes())
+
     def command(self, *arguments: str, stdin: Path | str = os.devnull, **variables: str) -> CommandResult:
         """Run and measure a `kvstore` command, with these extra environment variables."""
         with open(stdin, "rb") as source, TemporaryFile() as out, TemporaryFile() as err:
