@@ -42,6 +42,7 @@ class Row:
     """A limit, and a job whose size it limits."""
 
     name: str
+    """For a documented limit, the name starts with its constant as `PATH:NAME`."""
     limit: int
     """The largest size that is accepted. For an input without a limit of its own, this is a large size."""
     job: Job

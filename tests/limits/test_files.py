@@ -225,25 +225,43 @@ def text_rows(name, limit, job, refusal="larger than the limit"):
 def import_row(name, *parts, refusal="too large", limit=MIB):
     """The store accepts values of 1 MiB. 30 MB is beyond what any store accepts."""
     costs = {"refusal_bytes_max": 192 * MIB, "refusal_s_max": 3.0, "extended": True}
-    return Row(f"import of {name}", limit, partial(imported, *parts), refusal, beyond=(30_000_000, GIB), **costs)
+    constant = "RECORD_LINES_MAX" if limit == RECORD_LINES_MAX else "RECORD_CHARACTERS_MAX"
+    name = f"kvstore/tools/transfer/formats/text_source.py:{constant} import of {name}"
+    return Row(name, limit, partial(imported, *parts), refusal, beyond=(30_000_000, GIB), **costs)
 
 
 ROWS = [
-    *text_rows("token", TEXT_BYTES_MAX, partial(padded_file, read_token, KEY, KEY)),
-    *text_rows("settings", TEXT_BYTES_MAX, partial(padded_file, read_toml, "a = 1", {"a": 1})),
-    *text_rows("certificates", pem.FILE_BYTES_MAX, certificates),
     *text_rows(
-        "encryption key",
+        "kvstore/api/settings/text_files.py:TEXT_BYTES_MAX token",
+        TEXT_BYTES_MAX,
+        partial(padded_file, read_token, KEY, KEY),
+    ),
+    *text_rows("settings", TEXT_BYTES_MAX, partial(padded_file, read_toml, "a = 1", {"a": 1})),
+    *text_rows("kvstore/tls/pem.py:FILE_BYTES_MAX certificates", pem.FILE_BYTES_MAX, certificates),
+    *text_rows(
+        "kvstore/tools/backup/encryption.py:KEY_FILE_BYTES_MAX",
         KEY_FILE_BYTES_MAX,
         partial(padded_file, lambda path: read_key_file(path).secret.hex(), KEY, KEY),
         "key",
     ),
     Row("unfinished certificates", pem.FILE_BYTES_MAX, unfinished_certificates, None),
     Row("secret", SECRET_BYTES_MAX, cluster_secret, "4096 bytes", beyond=(SECRET_BYTES_MAX + 1, GIB)),
-    Row("arrays in TOML", NESTING_MAX, nested_arrays_in_toml, "nested", beyond=(NESTING_MAX + 1, 100_000)),
+    Row(
+        "kvstore/api/settings/text_files.py:NESTING_MAX arrays in TOML",
+        NESTING_MAX,
+        nested_arrays_in_toml,
+        "nested",
+        beyond=(NESTING_MAX + 1, 100_000),
+    ),
     Row("dotted key in TOML", NESTING_MAX, dotted_key_in_toml, "nested", beyond=(NESTING_MAX + 1, 100_000)),
     Row("nesting in a history", NESTING_MAX, nested_history, "nested", beyond=(NESTING_MAX + 1, 100_000)),
-    Row("history event", EVENT_CHARACTERS_MAX, history_event, "longer", beyond=(EVENT_CHARACTERS_MAX + 1, GIB)),
+    Row(
+        "kvstore/tools/verify/formats.py:EVENT_CHARACTERS_MAX",
+        EVENT_CHARACTERS_MAX,
+        history_event,
+        "longer",
+        beyond=(EVENT_CHARACTERS_MAX + 1, GIB),
+    ),
     Row("Jepsen line", EVENT_CHARACTERS_MAX, jepsen_line, "longer", beyond=(EVENT_CHARACTERS_MAX + 1, GIB)),
     Row("history", 100_000, long_history, None, extended=True),
     Row("manifest line", TEXT_BYTES_MAX, manifest_line, "longer", beyond=(TEXT_BYTES_MAX + 1, GIB)),

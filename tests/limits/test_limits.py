@@ -2,6 +2,7 @@
 
 import re
 
+from tests.limits import test_files, test_policies
 from tests.limits.rows import administration, batches, gateway, keys, locks, shapes, watches
 from tests.limits.table import cases
 from tests.support.repository import ROOT
@@ -12,8 +13,9 @@ LIMITS = [row for module in (keys, batches, watches, locks, administration, gate
 def test_each_documented_limit_has_a_row():
     lines = re.findall(r"^\| (?!Limit \|).*", (ROOT / "docs/reference/limits.md").read_text(), re.MULTILINE)
     documented = {"{1}:{0}".format(*re.findall("`(.*?)`", line.split("|")[-2])) for line in lines}
+    names = [row.name for row in (*LIMITS, *test_files.ROWS, *test_policies.ROWS)]
 
-    assert {row.name.split()[0] for row in LIMITS} == documented
+    assert {name.split()[0] for name in names if ".py:" in name} == documented
 
 
 @cases([*LIMITS, *shapes.ROWS])

@@ -63,7 +63,7 @@ def copy(open_store, directory, meter, count):
 
 
 ROWS = [
-    Row("policies-in-a-file", POLICIES_MAX, partial(set_one_by_one, open_file), None),
+    Row("cluster/model/policies.py:POLICIES_MAX in a file", POLICIES_MAX, partial(set_one_by_one, open_file), None),
     Row("policies-in-a-cluster", POLICIES_MAX, partial(set_one_by_one, open_cluster), None, extended=True),
     Row("policies-copied-to-a-file", POLICIES_MAX, partial(copy, open_file), None, extended=True),
     Row("policies-copied-to-a-cluster", POLICIES_MAX, partial(copy, open_cluster), None, extended=True),

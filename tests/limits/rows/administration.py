@@ -5,7 +5,7 @@ from functools import partial
 from kvstore.api.bodies.copy_state import COPIES_MAX
 from kvstore.api.settings.addresses import parse_members
 from kvstore.cluster.membership.topology import initial_topology
-from kvstore.cluster.model.policies import ENDED_PERIODS_MAX, POLICIES_MAX, Policy, PolicyTable
+from kvstore.cluster.model.policies import ENDED_PERIODS_MAX, Policy, PolicyTable
 from kvstore.cluster.model.policy_settings import KEEP_VERSIONS_MAX
 from kvstore.server.auth.renewal import OLD_SECRETS_MAX
 from kvstore.server.auth.tokens import TABLE_BYTES_MAX
@@ -19,13 +19,6 @@ TEXT_VALUES = "kvstore/api/settings/text_values.py"
 
 def set_policy(prefix, **settings):
     return "PUT", f"/v1/policies?prefix={prefix}&{PATIENT}", settings
-
-
-def policies(servers, meter, size):
-    with servers.own_node() as node:
-        return node.fill(
-            meter, size, POLICIES_MAX, lambda n: error_of(node.send(*set_policy(f"{n}/", keep_versions=2)))
-        )
 
 
 def history(servers, meter, size):
@@ -120,7 +113,6 @@ def old_secrets(servers, meter, size):
 
 
 ROWS = [
-    limit_row("cluster/model/policies.py:POLICIES_MAX", policies, "256", beyond=(POLICIES_MAX + 1,), extended=True),
     limit_row(f"{SETTINGS}:KEEP_VERSIONS_MAX", history, f"^400 .*{KEEP_VERSIONS_MAX}", extended=True),
     limit_row(
         f"{SETTINGS}:KEEP_FOR_S_MAX",

@@ -3,9 +3,12 @@
 import json
 import time
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import nullcontext
+from functools import partial
 
 from kvstore.cluster.protocol.limits import SCAN_VALUE_BYTES_MAX
-from kvstore.cluster.snapshots.marks import IDLE_S_MAX, KEY_OVERHEAD_BYTES, MARKS_MAX, SAVED_BYTES_MAX
+from kvstore.cluster.runtime.workers import batched
+from kvstore.cluster.snapshots.marks import IDLE_S_MAX, INDEX_BYTES_MAX, KEY_OVERHEAD_BYTES, MARKS_MAX, SAVED_BYTES_MAX
 from kvstore.errors import KvstoreError
 from tests.limits.meter import MIB
 from tests.limits.servers import PATIENT, error_of, kept, one_request, unique
@@ -73,7 +76,7 @@ def first_page(node, prefix):
 
 
 def next_page(prefix, page):
-    return "GET", f"/v1/kv?prefix={prefix}&snapshot={page['snapshot']}&after={page['next']}&limit=1000&{PATIENT}"
+    return "GET", f"/v1/kv?prefix={prefix}&snapshot={page['snapshot']}&after={page['next']}&limit=1&{PATIENT}"
 
 
 def pause_between_pages(servers, meter, pause_s):
@@ -91,19 +94,18 @@ def open_listings(servers, meter, size):
             return next(filter(None, pool.map(lambda _: error_of(first_page(node, "0")), range(size))), None)
 
 
-def old_records(servers, meter, size):
-    """Change the keys of an open listing, and read the next page."""
-    value_bytes = 16 << 10
-    count = size // (KEY_OVERHEAD_BYTES + len("k0000000") + value_bytes)
+def old_records(limit, prefix, value_bytes, servers, meter, size):
+    """Change the keys of an open listing, and read the next page. Each step reads a page, to keep the listing open."""
+    count = size // (KEY_OVERHEAD_BYTES + max(len(f"{prefix}0000000"), value_bytes))
+    puts = [{"op": "put", "key": f"{prefix}{number:07}", "value": ""} for number in range(count)]
     with servers.own_node() as node:
-        node.load("k", count, value_bytes)
-        page = first_page(node, "k").json()
-        if size > SAVED_BYTES_MAX:
-            node.load("k", count)
-        else:
-            with meter.processes(node.pid):
-                node.load("k", count)
-        return error_of(node.measure(meter, *next_page("k", page)))
+        node.load(prefix, count, value_bytes)
+        request = next_page("k", first_page(node, "k").json())
+        with nullcontext() if size > limit else meter.processes(node.pid):
+            for step in batched(puts, min(1_000, 32 * MIB // value_bytes)):
+                assert node.batch(step) is None
+                node.send(*request)
+        return error_of(node.measure(meter, *request))
 
 
 ROWS = [
@@ -178,5 +180,11 @@ ROWS = [
         alone=True,
         extended=True,
     ),
-    limit_row(f"{MARKS}:SAVED_BYTES_MAX", old_records, "^413 ", beyond=(SAVED_BYTES_MAX + MIB,), extended=True),
+    *(
+        limit_row(f"{MARKS}:{name}", partial(old_records, limit, *shape), "^413 ", beyond=(limit + MIB,), extended=True)
+        for name, limit, shape in (
+            ("INDEX_BYTES_MAX", INDEX_BYTES_MAX, ("k" * 1_000, 1)),
+            ("SAVED_BYTES_MAX", SAVED_BYTES_MAX, ("k", MIB // 4)),
+        )
+    ),
 ]

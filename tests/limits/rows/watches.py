@@ -96,27 +96,22 @@ def burst_of_events(servers, meter, size):
 
 
 def unread_leaders(servers, meter, size):
-    """Change the leader without reading. The second observer paces the changes, because quick ones would be merged."""
-    with servers.own_node() as node, node.client() as client:
-        election = client.election("e")
-        with election.observe() as idle, election.observe() as paced:
-            paced.next(60)
-            token = {}
-
-            def change(number):
-                if token:
-                    node.ok("DELETE", "/v1/elections/e", b"", {"KV-Lock-Token": token.pop("token")})
-                else:
-                    token["token"] = node.ok("POST", "/v1/elections/e", {"candidate": "c", "ttl": "1h"}).json()["token"]
-                paced.next(60)
-
-            node.fill(meter, size - 1, UNREAD_MAX, change)  # The state at the start is unread too.
-            unread = 0
-            with suppress(TimeoutError):
-                while True:
-                    idle.next(1)
-                    unread += 1
-    return kept(unread, size)
+    """Change the leader without reading. A file reports every change, whereas a cluster merges quick ones."""
+    with kvstore.open(servers.directory / unique(".db")) as db:
+        election = db.election("e")
+        with election.observe() as idle, election.observe() as reader, meter.processes():
+            reader.next(60)
+            for term in range((size - 1) // 2):  # The state at the start is unread too.
+                with db.election("e", candidate=str(term)):
+                    pass
+                with suppress(TimeoutError):
+                    while True:
+                        reader.next(0)
+            with db.election("e", candidate="last"):
+                while getattr(reader.next(60), "candidate", None) != "last":
+                    pass
+                oldest = [getattr(idle.next(60), "candidate", None) for _ in range(2)]
+    return None if oldest == [None, "0"] else f"dropped the changes before {oldest}"
 
 
 def mirror(servers, meter, size):
@@ -176,8 +171,9 @@ ROWS = [
     limit_row(
         "kvstore/client/locks/observer.py:UNREAD_MAX",
         unread_leaders,
-        f"^kept {UNREAD_MAX}$",
-        beyond=(UNREAD_MAX + 10,),
+        "^dropped",
+        beyond=(UNREAD_MAX * 3 // 2,),
+        refusal_s_max=120,
         extended=True,
     ),
     limit_row(
