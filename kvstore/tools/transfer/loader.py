@@ -15,6 +15,7 @@ from kvstore.api.limits import OPERATIONS_MAX, TTL_S_MAX, TTL_S_MIN, VALUE_BYTES
 from kvstore.api.rules import validation
 from kvstore.cluster.runtime.workers import for_each_concurrently, in_batches, in_daemon_thread
 from kvstore.errors import BadRequest, KvstoreError, OutcomeUnknown
+from kvstore.storage.temporary_hashes import TemporaryHashes
 from kvstore.tools.bulk_writer import BATCH_BYTES, BulkWriter, Outcome
 from kvstore.tools.errors import is_invalid_request, without_outcome
 from kvstore.tools.progress import Progress
@@ -22,7 +23,6 @@ from kvstore.tools.transfer.formats.csv_layout import DEFAULT_OPTIONS, CsvOption
 from kvstore.tools.transfer.formats.detection import detect_format, read_records
 from kvstore.tools.transfer.formats.records import InvalidInput, Position, Record, Records
 from kvstore.tools.transfer.formats.text_source import TextSource
-from kvstore.tools.transfer.repeated_keys import RepeatedKeys
 from kvstore.values import Put
 
 if TYPE_CHECKING:
@@ -74,7 +74,7 @@ class Loader:
         self._read_error: InvalidInput | None = None
         """The error after which the rest of the file could not be read."""
         self._in_flight: deque[tuple[asyncio.Task[None], set[str], Position]] = deque()
-        self._repeated_keys = None if options.allow_repeated else RepeatedKeys()
+        self._contents_by_key = None if options.allow_repeated else TemporaryHashes()
         self.lost = 0
         """The number of values that a later record of the same key has replaced, in a format without that rule."""
         self.stored = 0
@@ -150,10 +150,20 @@ class Loader:
             return _too_large(record, f"no store accepts more than {VALUE_BYTES_CEILING:,}")
         if (record.ttl_s() or 0) > TTL_S_MAX + CLOCK_SKEW_S_MAX:
             return InvalidInput(record.position, "the expiry time is more than ten years away")
-        if self._repeated_keys is not None and self._repeated_keys.add(record):
+        if self._replaces_another_value(record):
             self.warnings.add(record.position, "the key is repeated, and only its last value is kept")
             self.lost += self.file_format not in OVERRIDING_FORMATS
         return record
+
+    def _replaces_another_value(self, record: Record) -> bool:
+        """Remember a record, and return whether its key had another value, content type or expiry in the file."""
+        if self._contents_by_key is None:
+            return False
+        try:
+            return self._contents_by_key.put(hash(record.key), hash((record.value, record.content_type, record.expiry)))
+        except OSError as error:
+            cause = f"the check for repeated keys cannot write a temporary file ({error}); set TMPDIR to another place"
+            raise InvalidInput(record.position, cause) from None
 
     async def _start(self, records: list[Record]) -> None:
         """Start to write a batch once all earlier batches with any of its keys are done, so that later records win."""
