@@ -35,9 +35,7 @@ def requests_in_progress(servers, meter, size):
             return error_of(gateway.send("GET", "/v1/agent/self"))
         for connection in connections:
             connection.sendall(b"v")
-            if error := error_of(read_response(connection)):
-                return error
-    return None
+        return next(filter(None, map(error_of, map(read_response, connections))), None)
 
 
 def blocking_query(servers, meter, wait_s):

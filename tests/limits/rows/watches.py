@@ -108,9 +108,9 @@ def unread_leaders(servers, meter, size):
                     while True:
                         reader.next(0)
             with db.election("e", candidate="last"):
-                while getattr(reader.next(60), "candidate", None) != "last":
+                while getattr(reader.next(60), "leader", None) != "last":
                     pass
-                oldest = [getattr(idle.next(60), "candidate", None) for _ in range(2)]
+                oldest = [getattr(idle.next(60), "leader", None) for _ in range(2)]
     return None if oldest == [None, "0"] else f"dropped the changes before {oldest}"
 
 
