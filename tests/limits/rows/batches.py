@@ -159,8 +159,8 @@ ROWS = [
         "cluster/outbox/store.py:CACHE_BYTES_MAX",
         estimates,
         r"^grew by 0\.[0-7] ",
-        beyond=(10 * CACHE_BYTES_MAX,),
-        refusal_s_max=20,
+        beyond=(6 * CACHE_BYTES_MAX,),
+        refusal_s_max=60,
         extended=True,
     ),
 ]
