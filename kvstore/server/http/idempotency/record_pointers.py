@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 from hashlib import blake2b
+from typing import Any
 
 from msgspec import msgpack
 
@@ -53,7 +54,8 @@ async def follow(context: RequestContext) -> None:
             record = (await read_record(context, key)).record
         except NoRecord:
             return
-        context.idempotency.record_id = record and record.value
+        assert record is not None
+        context.idempotency.record_id = record.value
 
 
 async def create_or_follow(context: RequestContext) -> None:
@@ -65,7 +67,7 @@ async def create_or_follow(context: RequestContext) -> None:
     now_s = asyncio.get_running_loop().time
     deadline_s = now_s() + context.params.timeout_s
     record_id, condition = idempotency_key_of(context).record_id, IF_ABSENT
-    outcome: object = None
+    outcome: Any = None
     while (left_s := deadline_s - now_s()) > 0:
         write = requests.WriteRequest(key, record_id, "", Level.STRONG, majority, left_s, condition, POINTER_TTL_MS)
         outcome = await await_outcome(service.cluster.begin_write, write)
