@@ -13,6 +13,7 @@ from kvstore.cli.common.terminal.progress import ProgressDisplay
 from kvstore.errors import KvstoreError
 from kvstore.storage.output_files import NotSynced
 from kvstore.tools.backup.file import Backup, BackupError, CorruptBackup, OnProgress
+from kvstore.tools.copy.backup_source import lost_data
 
 
 @contextmanager
@@ -48,7 +49,7 @@ def check_progress(progress: ProgressDisplay, path: Path) -> OnProgress:
 
 def require_complete(backup: Backup, outcome: str) -> None:
     """Raise CommandFailed if a verified backup omits data. `outcome` says what has happened to the data."""
-    if omitted := backup.trailer.omitted:
+    if omitted := lost_data(backup, needs_locks_and_tokens=True):
         raise CommandFailed(
             f"Incomplete backup: {backup.path.name} lacks {'; and '.join(omitted)}. {outcome} "
             "To accept an incomplete backup, pass --allow-incomplete.",

@@ -328,6 +328,13 @@ def test_backup_directory_limits_chains_keeps_data_after_an_empty_backup_and_rep
     assert (checked.code, checked.json()["restorable"]) == (9, False)
 
 
+def test_backup_of_a_chosen_prefix_does_not_count_as_incomplete(tmp_path: Path) -> None:
+    cli, file = Cli([f"file:{tmp_path}/app.db"]), f"{tmp_path}/a.kvbackup"
+    assert cli("put", "a/k", "v").code == cli("copy", f"{tmp_path}/app.db", file, "--prefix=a/").code == 0
+    checked = cli("backup", "check", file)
+    assert (checked.code, "lacks all but the keys" in checked.err) == (0, True)
+
+
 def test_writer_removes_the_partial_file_of_a_killed_writer_but_not_of_a_running_one(tmp_path: Path) -> None:
     path = tmp_path / "backup[1]"
     with BackupWriter(path, BackupHeader("first", 1)) as first:
