@@ -92,10 +92,10 @@ class FileChangeLog:
             self._execute_many("INSERT INTO changes (checksum, change) VALUES (?, ?)", rows)
             self._execute("DELETE FROM changes WHERE number <= last_insert_rowid() - ?", (CHANGES_KEPT,))
 
-    def erase(self, prefix: bytes, is_erased: Callable[[bytes, bytes], bool]) -> bool:
-        """Remove the values for which `is_erased(key, value)` holds from the keys with a prefix. Return True if any."""
+    def erase(self, prefix: bytes, is_erased: Callable[[bytes, bytes], bool]) -> None:
+        """Remove the values for which `is_erased(key, value)` holds from the keys with a prefix."""
         if not self.is_enabled:
-            return False
+            return
         updates = []
         for number, checksum, encoded in self._execute("SELECT * FROM changes WHERE instr(change, ?)", (prefix,)):
             if not _is_intact(checksum, encoded):  # No watch delivers a corrupt entry.
@@ -105,7 +105,6 @@ class FileChangeLog:
                 erased = msgpack.encode(replace(change, value=None, erased_checksum=checksum))
                 updates.append((crc32(erased), erased, number))
         self._execute_many("UPDATE changes SET checksum = ?, change = ? WHERE number = ?", updates)
-        return bool(updates)
 
     def last(self) -> ChangeCursor:
         """Return the position of the newest entry in the change log."""

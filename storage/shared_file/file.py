@@ -102,7 +102,10 @@ class SharedFile:
         result = work(transaction)
         if transaction.is_dirty:
             transaction.finish()
-            self._commit(connection, transaction)
+            if transaction.clears_journal:
+                self._commit_and_clear_journal(connection, transaction)
+            else:
+                self._commit(connection, transaction)
         transaction.commit_state = CommitState.COMMITTED
         return result
 
@@ -365,6 +368,15 @@ class SharedFile:
 
     def _is_disk_full(self, error: sqlite3.Error) -> bool:
         return is_disk_full(error, Path(self.path).parent, QUOTA_PROBE_BYTES)
+
+    def _commit_and_clear_journal(self, connection: sqlite3.Connection, transaction: WriteTransaction) -> None:
+        """With a limit of 0, SQLite commits by truncating the journal, while it still holds the file's lock."""
+        try:
+            connection.execute("PRAGMA journal_size_limit = 0")
+            self._commit(connection, transaction)
+        finally:
+            with suppress(sqlite3.Error):  # A failed commit closes the connection.
+                connection.execute(f"PRAGMA journal_size_limit = {schema.JOURNAL_BYTES_MAX}")
 
     def _translate_error(self, error: sqlite3.Error) -> StorageError:
         code = primary_code(error)

@@ -46,6 +46,7 @@ SETTINGS = (
     PragmaSetting("synchronous", 2, "FULL mode syncs the journal and the file before a commit returns"),
     PragmaSetting("fullfsync", 1, "on macOS, fsync leaves commits in the drive's cache"),
     PragmaSetting("journal_size_limit", JOURNAL_BYTES_MAX, "the journal must shrink after a large transaction"),
+    PragmaSetting("secure_delete", 1, "an erased value must not remain in the file's free space"),
     _CACHE_SIZE,
 )
 

@@ -215,6 +215,8 @@ class WriteTransaction(ReadTransaction):
         self.is_dirty = False
         """True if the transaction has changed anything and so needs a commit."""
         self.commit_state = CommitState.NOT_APPLIED
+        self.clears_journal = False
+        """True if the commit must truncate the journal, which otherwise keeps the old contents of changed pages."""
         self._last_version: int | None = None
 
     def next_version(self, now_ms: int) -> int:
@@ -230,6 +232,11 @@ class WriteTransaction(ReadTransaction):
         """Make all later versions in this file higher than `version`."""
         self.is_dirty = True
         self._last_version = max(version, self._last_version or self.last_version())
+
+    def clear_journal(self) -> None:
+        """Have the commit truncate the journal. SQLite does that only if a page changes, so use up a version."""
+        self.clears_journal = True
+        self.skip_versions((self._last_version or self.last_version()) + 1)
 
     def put(self, key: bytes, record: Record) -> None:
         """Store a key's record. If the record is a tombstone without fencing tokens, delete the key's row instead."""
@@ -286,7 +293,7 @@ class WriteTransaction(ReadTransaction):
         return self._connection.total_changes
 
     def without_secure_delete(self, work: Callable[[WriteTransaction], T]) -> T:
-        """Run `work` without overwriting the data that it deletes, as some builds of SQLite do by default.
+        """Run `work` without overwriting the data that it deletes.
 
         Overwriting needs as much journal space as the deleted data takes up.
         """

@@ -1,4 +1,4 @@
-"""Erases the old values that a file keeps outside the histories: in its change log and its idempotency records."""
+"""Erases the old values that a file keeps outside the histories: in its change log, idempotency records and journal."""
 
 from __future__ import annotations
 
@@ -23,5 +23,6 @@ def erase_copies(file: WriteTransaction, prefix: bytes, now_ms: int, *, is_exact
     def is_erased(key: bytes, value: bytes) -> bool:
         return (key == prefix if is_exact else key.startswith(prefix)) and value != current_value(key)
 
-    file.is_dirty |= file.changes.erase(prefix, is_erased)
+    file.changes.erase(prefix, is_erased)
     idempotency.erase_values(file, is_erased)
+    file.clear_journal()
