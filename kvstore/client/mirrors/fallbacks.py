@@ -1,7 +1,7 @@
 """Decodes a mirrored value for setting(), and keeps the earlier values to fall back on if it is invalid.
 
 Only a read tells the type of a key, and the first read may come after the invalid write. Each value therefore carries
-some of its predecessors. They are removed with the key, or to stay within the limits below.
+some of its predecessors. They are removed with the key, after an erasure, or to stay within the limits below.
 """
 
 from __future__ import annotations
@@ -63,6 +63,8 @@ class _History:
     """The earlier values of a key, newest first."""
     types: frozenset[object] = frozenset()
     """The types with which setting() has read the key."""
+    erased_version: str = ""
+    """This version and the lower ones were erased, and must not come back from another process's saved state."""
 
     def size(self) -> int:
         return sum([BYTES_PER_KEY + len(each.value) for each in self.values])
@@ -82,7 +84,7 @@ class _History:
             shapes.add(shape)
             json_types.add(shape[0])
         evicted = max(reversed(self.unneeded() or self.values), key=resemblance.__getitem__)
-        return _History(tuple([each for each in self.values if each is not evicted]), self.types)
+        return replace(self, values=tuple([each for each in self.values if each is not evicted]))
 
     def trimmed(self) -> _History:
         history = self
@@ -111,10 +113,14 @@ class Fallbacks:
             if old is not None and new is not None and old is not new and not hasattr(new, "_history"):
                 history = _history_of(old)
                 others = [each for each in history.values if each.value != old.value]
-                _set_history(new, _History((_EarlierValue(old.version, old.value), *others), history.types).trimmed())
+                _set_history(new, replace(history, values=(_EarlierValue(old.version, old.value), *others)).trimmed())
             self._count(key, new)
         if self._bytes > self._bytes_max:
             self._shrink()
+
+    def drop_erased(self, found: MirroredValue, erased_version: str) -> None:
+        drop_erased_values(found, erased_version)
+        self._count(found.key, found)
 
     def _count(self, key: str, found: MirroredValue | None) -> None:
         self._bytes -= self._counted.pop(key, (None, 0))[1]
@@ -170,13 +176,26 @@ def restore_earlier_values(found: MirroredValue, saved: Iterable[tuple[str, byte
     """Add what earlier_values() returned for the same version, possibly in another process."""
     history = _history_of(found)
     known = {each.version for each in history.values}
-    if not (values := [_EarlierValue(version, value) for version, value in saved if version not in known]):
+    values = [_EarlierValue(*each) for each in saved if each[0] not in known and each[0] > history.erased_version]
+    if not values:
         _set_history(found, history)
         return
     if known:
         values = sorted([*values, *history.values], key=lambda each: each.version, reverse=True)
-    _set_history(found, _History(tuple(values), history.types).trimmed())
-    if _LOGGED in found._settings:  # A cached fallback may no longer be the newest.
+    _set_history(found, replace(history, values=tuple(values)).trimmed())
+    _forget_decoded_fallbacks(found)
+
+
+def drop_erased_values(found: MirroredValue, erased_version: str) -> None:
+    """Remove the earlier values up to and including a version."""
+    history = _history_of(found)
+    kept = tuple([each for each in history.values if each.version > erased_version])
+    _set_history(found, _History(kept, history.types, max(erased_version, history.erased_version)))
+    _forget_decoded_fallbacks(found)
+
+
+def _forget_decoded_fallbacks(found: MirroredValue) -> None:
+    if _LOGGED in found._settings:
         object.__setattr__(found, "_settings", {_LOGGED: None})
 
 

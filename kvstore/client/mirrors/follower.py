@@ -27,12 +27,12 @@ from kvstore.backends.scheduling.tasks import (
 from kvstore.backends.scheduling.threads import is_uwsgi_master
 from kvstore.backends.store import StoreOpener
 from kvstore.client.client_loop import ClientLoop
-from kvstore.client.mirrors import forks
+from kvstore.client.mirrors import erasures, forks
 from kvstore.client.mirrors.atomic_subscription import AtomicSubscription
 from kvstore.client.mirrors.callbacks import FIRST_CALLS_POLL_S, FIRST_CALLS_WAIT_S, ChangeQueue, OnChange
 from kvstore.client.mirrors.contents import Change, MirroredValue
 from kvstore.client.mirrors.fallbacks import Fallbacks
-from kvstore.client.mirrors.reachability import is_outage, wait_for_outage
+from kvstore.client.mirrors.reachability import PROBE_TIMEOUT_S, is_outage, wait_for_outage
 from kvstore.client.mirrors.saved.cache_file import CacheLocation
 from kvstore.client.mirrors.saved.persistence import Persistence
 from kvstore.client.mirrors.state import MirrorSettings, MirrorState
@@ -59,6 +59,7 @@ class _Tasks(NamedTuple):
     """Writes the cache file."""
     deliver: asyncio.Task[None] | None
     """Calls the on_change function."""
+    poll_erasures: asyncio.Task[None]
 
 
 class Follower:
@@ -140,7 +141,8 @@ class Follower:
             save = start_background_task(cache.run(self._persistence.stamped_values), "kvstore mirror cache")
         if (changes := self._changes) is not None and not is_uwsgi_master():  # Its workers inherit the calls.
             deliver = start_background_task(changes.deliver(), "kvstore mirror on_change")
-        self._tasks = _Tasks(follow, save, deliver)
+        poll_erasures = start_background_task(self._poll_erasures(), "kvstore mirror erasures")
+        self._tasks = _Tasks(follow, save, deliver, poll_erasures)
         if self.state.is_closed:  # Another thread has closed the mirror before it could see the tasks.
             self._cancel_tasks()
 
@@ -220,6 +222,9 @@ class Follower:
             if probe is not None:
                 cancel_from_anywhere(probe)
         if cache is not None and self.state.is_confirmed:
+            with suppress(TimeoutError):
+                async with timers.timeout(PROBE_TIMEOUT_S):
+                    await self._drop_erased_values()
             await cache.save_now(self._persistence.stamped_values)
         if self._reports_initial_keys and not is_uwsgi_master():
             deadline_s = self.now_s() + FIRST_CALLS_WAIT_S
@@ -362,6 +367,26 @@ class Follower:
                     await timers.sleep(self._next_pause_s(BACKOFF))
         finally:
             outage.cancel_warning()
+
+    async def _poll_erasures(self) -> None:
+        poll_s = 0.0
+        while True:
+            await timers.sleep(erasures.pause_after_s(poll_s))
+            began_s = self.now_s()
+            if self.state.is_confirmed and self.state.error is None:
+                await self._drop_erased_values()
+            poll_s = self.now_s() - began_s
+
+    async def _drop_erased_values(self) -> None:
+        try:
+            erased = await erasures.find_erased(await self._open_store(), self.settings.prefix, self.state.values)
+        except KvstoreError:  # The store has no history, or the next poll tries again.
+            return
+        with forks.GUARD:
+            for key in erased.keys() & self.state.values.keys():
+                self.fallbacks.drop_erased(self.state.values[key], erased[key])
+        if erased and (cache := self._persistence.cache) is not None:
+            cache.erase_soon(erased)
 
     def _may_retry_start(self, error: Exception) -> bool:
         """Return True if the first watch had begun. Until then, the backend does the retrying."""

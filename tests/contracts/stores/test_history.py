@@ -547,6 +547,53 @@ def test_retry_returns_the_value_that_an_erasure_has_kept(db: Client, prefix: st
 
 
 @pytest.mark.parametrize("erase", [Client.erase_history, Client.erase_prefix_history])
+@pytest.mark.parametrize("keep_versions", [0, 1, 50])
+@pytest.mark.parametrize("size", [1, 2_000])
+def test_file_and_journal_lose_the_bytes_of_an_erased_value(tmp_path, erase, keep_versions: int, size: int) -> None:
+    with kvstore.open(tmp_path / "app.db") as db, db.watch():
+        if keep_versions:
+            db.set_policy("", keep_versions=keep_versions)
+        for value in ("hunter2" * size, *map(str, range(30 if keep_versions > 1 else 1))):
+            db.put("db", value)
+        erase(db, "db")
+        assert [path.name for path in tmp_path.iterdir() if b"hunter2" in path.read_bytes()] == []
+
+
+def test_mirror_starts_without_an_erased_value(db: Client, prefix: str, tmp_path) -> None:
+    db.set_policy(prefix, keep_versions=5)
+    with db.mirror(prefix, cache_file=tmp_path / "cache") as mirror:
+        for value in ('["hunter2"]', "7"):
+            mirror.sync(db.put(prefix, value))
+        assert mirror.setting(prefix, []) == ["hunter2"]
+    db.erase_history(prefix)
+    db.put(prefix, "invalid")
+
+    with db.mirror(prefix, cache_file=tmp_path / "cache") as mirror:
+        assert (mirror.setting(prefix, []), mirror.setting(prefix, 0)) == ([], 7)
+        assert b"hunter2" not in (tmp_path / "cache").read_bytes()
+
+
+@pytest.mark.extended
+def test_running_mirrors_drop_an_erased_value(db: Client, prefix: str, tmp_path) -> None:
+    db.set_policy(prefix, keep_versions=5)
+    space, path = db.namespace(prefix), tmp_path / "cache"
+    with space.mirror(cache_file=path) as first, space.mirror(cache_file=path) as second:
+        for value in ('["hunter2"]', "invalid"):
+            for key in ("erased", "kept"):
+                space.put(key, value if key == "erased" else value.replace("hunter2", "old"))
+            first.sync()
+            second.sync()
+        assert first.setting("erased", []) == ["hunter2"]
+        wait_until(lambda: b"hunter2" in path.read_bytes(), "the value to be saved")
+
+        space.erase_history("erased")
+
+        wait_until(lambda: first.setting("erased", []) == second.setting("erased", []) == [], "the mirrors to drop it")
+        wait_until(lambda: b"hunter2" not in path.read_bytes(), "the cache file to drop it")
+        assert first.setting("kept", []) == ["old"]
+
+
+@pytest.mark.parametrize("erase", [Client.erase_history, Client.erase_prefix_history])
 def test_resumed_watch_does_not_deliver_an_erased_value(db: Client, address: str, prefix: str, erase) -> None:
     key, other = prefix + "db", prefix + "other"
     db.set_policy(prefix, keep_versions=5)

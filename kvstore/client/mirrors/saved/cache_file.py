@@ -18,6 +18,7 @@ from msgspec.structs import replace
 from kvstore.api.settings.platforms import IS_POSIX
 from kvstore.backends.store import Store
 from kvstore.client.mirrors.contents import BYTES_PER_KEY, MirroredValue
+from kvstore.client.mirrors.fallbacks import drop_erased_values
 from kvstore.client.mirrors.saved.saved_state import Deletions, SavedState
 from kvstore.client.mirrors.saved.state_log import DamagedLog, ForeignLog, Stamp, StateLog
 from kvstore.client.mirrors.state import MirrorSettings
@@ -81,6 +82,8 @@ class CacheFile:
         self.is_failing = False
         self._now_s = now_s
         self._reclaimed_at_s = -inf
+        self._erased_versions: dict[str, str] = {}
+        """The erasures that the file may not reflect until it is rewritten."""
 
     def load(self) -> dict[str, MirroredValue] | None:
         """Return the saved state, or None if there is none that this mirror may use."""
@@ -112,10 +115,16 @@ class CacheFile:
         return saved if has_same_access and self.saved.is_newer_than(values, stamp) else None
 
     def save(
-        self, values: dict[str, MirroredValue], changed: Iterable[str], stamp: Stamp, deletions: Deletions = ()
+        self,
+        values: dict[str, MirroredValue],
+        changed: Iterable[str],
+        stamp: Stamp,
+        deletions: Deletions = (),
+        erased_versions: Iterable[tuple[str, str]] = (),
     ) -> None:
         """Save what is newer in `values`, which the caller must not change afterwards."""
         self.saved.note_changes(changed, deletions)
+        self._erased_versions.update(erased_versions)
         if stamp.current_at_s > -inf:  # An unconfirmed state may have come from another token.
             stamp = replace(stamp, token_digest=self._token_digest)
         deadline_s = monotonic() + LOCK_WAIT_S
@@ -142,7 +151,7 @@ class CacheFile:
             with suppress(DamagedLog, ForeignLog):
                 self.saved.read(file.fileno())
                 # The first comparison covers every key, so it must not happen under the lock.
-                if self.saved.changes_to_save(values, stamp) is None and self._has_saved:
+                if self.saved.changes_to_save(values, stamp) is None and self._has_saved and not self._erased_versions:
                     return True
             with _try_lock(file.fileno()) as is_locked:
                 if not (is_locked and os.path.samestat(os.fstat(file.fileno()), self._path.stat())):
@@ -191,11 +200,16 @@ class CacheFile:
             saved.log.mark_synced(descriptor)
             if saved.log.needs_compaction:
                 self._rewrite()
+        if self._erased_versions:
+            self._rewrite()
 
     def _rewrite(self) -> None:
+        for key in self._erased_versions.keys() & self.saved.log.values.keys():
+            drop_erased_values(self.saved.log.values[key], self._erased_versions[key])
         output_files.remove_leftovers(self._path)
         with output_files.replacing(self._path, MODE) as file:
             self.saved.log.rewrite(file.fileno())
+        self._erased_versions.clear()
 
     def _open(self, mode: str) -> IO[bytes]:
         if self._path.lstat().st_uid not in (0, os.geteuid()):  # A symbolic link could redirect the next save.

@@ -31,6 +31,7 @@ class CacheWriter:
         self._file = file
         self._changed: set[str] = set()
         self._deleted_versions: dict[str, str] = {}
+        self._erased_versions: dict[str, str] = {}
         self._is_due = asyncio.Event()
         self._has_state = False
 
@@ -49,12 +50,18 @@ class CacheWriter:
         self._has_state = True
         self._is_due.set()
 
+    def erase_soon(self, erased_versions: dict[str, str]) -> None:
+        """Rewrite the file without each key's earlier values up to this version."""
+        self._erased_versions.update(erased_versions)
+        self.save_soon()
+
     async def save_now(self, read_state: ReadState, timeout_s: float = DISK_WAIT_S) -> None:
         """Save, and wait for that. The save goes on after the timeout or a cancellation."""
         values, stamp = read_state()
         changed, self._changed = self._changed, set()
         deleted, self._deleted_versions = self._deleted_versions, {}
-        save = partial(self._file.save, values.copy(), changed, stamp, deleted.items())
+        erased, self._erased_versions = self._erased_versions, {}
+        save = partial(self._file.save, values.copy(), changed, stamp, deleted.items(), erased.items())
         await timers.wait([self._thread.submit(save)], timeout_s)
 
     async def run(self, read_state: ReadState) -> None:

@@ -1,0 +1,69 @@
+"""Finds the earlier values of a mirror that were erased from their keys' histories.
+
+A watch does not report an erasure, so a mirror with earlier values polls the gaps in the history of its prefix.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Mapping
+from contextlib import suppress
+
+from kvstore.backends.history import HistoryStore, history_store_of
+from kvstore.backends.store import Store
+from kvstore.client.mirrors.contents import MirroredValue
+from kvstore.client.mirrors.fallbacks import earlier_values
+from kvstore.errors import NotAllowed, NotFound
+from kvstore.storage.ballot import parse_version, unix_ms_of
+from kvstore.values import HistoryGap
+
+PAUSE_S_MIN = 2.0
+PAUSE_S_MAX = 60.0
+PAUSE_FACTOR = 50
+"""The pause is this many times as long as the last poll, which limits the load that a large history causes."""
+
+
+def pause_after_s(poll_s: float) -> float:
+    return min(max(PAUSE_FACTOR * poll_s, PAUSE_S_MIN), PAUSE_S_MAX)
+
+
+async def find_erased(store: Store, prefix: str, values: Mapping[str, MirroredValue]) -> dict[str, str]:
+    """Return the highest erased version among the earlier values of each key. Raise KvstoreError."""
+    history = history_store_of(store, None)
+    earlier = {key: [each[0] for each in saved] for key, found in values.items() if (saved := earlier_values(found))}
+    if not earlier:
+        return {}
+    with suppress(NotAllowed):  # The token may read only a part of the prefix.
+        return await _find_under(history, prefix, earlier)
+    erased: dict[str, str] = {}
+    for key, versions in earlier.items():
+        erased |= await _find_under(history, key, {key: versions})
+    return erased
+
+
+async def _find_under(history: HistoryStore, prefix: str, earlier: dict[str, list[str]]) -> dict[str, str]:
+    """A gap ends with the value that was current at the erasure. That value is not erased, and is still recorded."""
+    since_ms = _time_ms(min(map(min, earlier.values())))
+    erased_until_ms: dict[str, int] = {}
+    recorded = defaultdict(set)
+    after = None
+    with suppress(NotFound):  # The prefix has no history.
+        while True:
+            items, after = await history.changes(prefix, since_ms, after)
+            for item in items:
+                if not isinstance(item, HistoryGap):
+                    if item.key in erased_until_ms:
+                        recorded[item.key].add(item.version)
+                elif item.reason == "erased" and item.until is not None and item.key in earlier:
+                    erased_until_ms[item.key] = round(item.until.timestamp() * 1000)
+            if after is None:
+                break
+    return {
+        key: max(erased)
+        for key, until_ms in erased_until_ms.items()
+        if (erased := [each for each in earlier[key] if _time_ms(each) <= until_ms and each not in recorded[key]])
+    }
+
+
+def _time_ms(version: str) -> int:
+    return unix_ms_of(parse_version(version))
