@@ -190,7 +190,7 @@ async def test_streams_switch_to_a_valid_new_secret_without_an_outage(node: Http
             await asyncio.sleep(0.05)
         file.write_text(secret)
         async with client.mirror("app/") as mirror:
-            loaded = mirror._state.values
+            subscription = mirror._follower._subscription
             secret = await rotate(node, "shop")
             assert await is_old_secret_in_use(node)
             file.write_text(secret)
@@ -200,7 +200,7 @@ async def test_streams_switch_to_a_valid_new_secret_without_an_outage(node: Http
             assert not await is_old_secret_in_use(node)
 
             await mirror.sync(await client.put("app/k", "v"))
-            assert mirror._state.values is loaded
+            assert mirror._follower._subscription is subscription
         assert (await anext(watch)).key == "app/k"
         async with client.election("job", candidate="a"):
             assert await observer.next() is None
