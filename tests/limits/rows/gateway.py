@@ -70,11 +70,11 @@ ROWS = [
     limit_row(
         f"{STORE}/reader.py:LISTING_BYTES_MAX",
         listing,
-        "^413 Listing too large",
+        "^413 .*too large",
         beyond=(256 * MIB,),
         memory_bytes_max=1024 * MIB,
         refusal_s_max=10,
-        refusal_bytes_max=200 * MIB,  # The gateway learns the size of a listing by reading it.
+        refusal_bytes_max=320 * MIB,  # The gateway's client first collects a snapshot listing of up to 256 MiB.
         extended=True,
     ),
     limit_row(

@@ -101,11 +101,12 @@ def old_records(limit, prefix, value_bytes, servers, meter, size):
     with servers.own_node() as node:
         node.load(prefix, count, value_bytes)
         request = next_page("k", first_page(node, "k").json())
-        with nullcontext() if size > limit else meter.processes(node.pid):
-            for step in batched(puts, min(1_000, 32 * MIB // value_bytes)):
+        for step in batched(puts, min(1_000, 32 * MIB // value_bytes)):
+            with nullcontext() if size > limit else meter.processes(node.pid):
                 assert node.batch(step) is None
-                node.send(*request)
-        return error_of(node.measure(meter, *request))
+            if error := error_of(node.measure(meter, *request)):
+                return error
+    return None
 
 
 ROWS = [
@@ -181,7 +182,14 @@ ROWS = [
         extended=True,
     ),
     *(
-        limit_row(f"{MARKS}:{name}", partial(old_records, limit, *shape), "^413 ", beyond=(limit + MIB,), extended=True)
+        limit_row(
+            f"{MARKS}:{name}",
+            partial(old_records, limit, *shape),
+            "^413 ",
+            beyond=(limit + MIB,),
+            refusal_s_max=10,
+            extended=True,
+        )
         for name, limit, shape in (
             ("INDEX_BYTES_MAX", INDEX_BYTES_MAX, ("k" * 1_000, 1)),
             ("SAVED_BYTES_MAX", SAVED_BYTES_MAX, ("k", MIB // 4)),
