@@ -13,13 +13,16 @@ from kvstore.client.mirrors import contents
 from kvstore.cluster.watching import prefix_cache
 from kvstore.server.http.file_limits import FILES_KEPT_FREE
 from kvstore.server.http.handlers.streams.event_stream import WATCHERS_MAX
+from kvstore.server.http.server import WATCHERS_SHARE
 from tests.limits.meter import MIB
 from tests.limits.servers import PATIENT, kept, unique
 from tests.limits.table import limit_row
 from tests.support.cluster_harness import wait_until
 
 STREAMS = "kvstore/server/http/handlers/streams"
-WATCHES_POSSIBLE = min(WATCHERS_MAX, int(0.95 * (resource.getrlimit(resource.RLIMIT_NOFILE)[1] - FILES_KEPT_FREE)))
+WATCHES_POSSIBLE = min(
+    WATCHERS_MAX, int(WATCHERS_SHARE * (resource.getrlimit(resource.RLIMIT_NOFILE)[1] - FILES_KEPT_FREE))
+)
 """The limit on open files can lower the limit on watches."""
 VALUE_BYTES = 64 << 10
 
