@@ -11,6 +11,7 @@ from tests.e2e.cluster.mixed_cluster import MixedCluster, unpack_release
 from tests.support.cli_runner import Cli
 from tests.support.cluster_harness import ClusterHarness, wait_until
 from tests.support.consul_gateway import GuardedGateway
+from tests.support.relay import Relay, http_error
 from tests.support.tokens import ROOT_TOKEN, call_with_token
 
 AS_ROOT = {"KVSTORE_TOKEN": ROOT_TOKEN}
@@ -56,6 +57,38 @@ def test_running_client_and_gateway_switch_to_the_new_secret_and_keep_their_lock
             lock.renew()
             gateway.put(f"session/renew/{session}")
             assert gateway.entry("leader")["Session"] == session
+
+
+@pytest.mark.extended
+def test_write_that_is_repeated_with_its_generated_key_after_a_rotation_is_not_applied_again(tmp_path, flags) -> None:
+    file = tmp_path / "app.token"
+    writes = {
+        "txn": lambda client, **options: client.txn([kvstore.Put("txn", "1"), kvstore.Incr("n")], **options),
+        "batch": lambda client, **options: client.batch([kvstore.Put("batch", "1")], **options),
+        "p/k": lambda client, **options: client.delete_prefix("p/", **options),
+    }
+    with ClusterHarness(tmp_path, 1, replicas=1, flags=flags) as cluster, Relay(cluster.url("n1")) as relay:
+        token_command(cluster, "create", "app", "--allow=read", "--allow=write", f"--out={file}")
+        with (
+            kvstore.connect(relay.address, token_file=file, timeout=30) as client,
+            kvstore.connect(cluster.endpoints, token=file.read_text().strip(), timeout=30) as with_old_secret,
+        ):
+            client.put("p/k", "1")
+            errors = {}
+            for key, write in writes.items():
+                relay.fail_after_write(then=http_error(403))
+                with pytest.raises(kvstore.OutcomeUnknown) as caught:
+                    write(client)
+                errors[key] = caught.value
+                relay.heal()
+                client.put(key, "later")
+            file.write_text(token_command(cluster, "rotate", "app"))
+
+            for key, write in writes.items():
+                with pytest.raises(kvstore.OutcomeUnknown, match="before the token was rotated") as caught:
+                    write(client, idempotency_key=errors[key].idempotency_key)
+                write(with_old_secret, idempotency_key=caught.value.idempotency_key)
+                assert client.get(key).text == "later"
 
 
 @pytest.mark.extended

@@ -8,11 +8,11 @@ an attempt may have been applied, the key no longer changes.
 from __future__ import annotations
 
 from kvstore.api.bodies.shared_calls import Call
-from kvstore.api.idempotency import request_ids
+from kvstore.api.idempotency import request_ids, secret_checksums
 from kvstore.api.paths import BATCH, LISTING, TXN
 from kvstore.backends.cluster.pool.request_ids import IssuedRequestId
 from kvstore.backends.cluster.retries.retry_policy import RetryPolicy, rejects_idempotency_key
-from kvstore.errors import KvstoreError
+from kvstore.errors import KvstoreError, OutcomeUnknown
 
 KEYLESS_S = 2.0
 """After a node rejects a generated idempotency key, writes of the same kind go to that node without a key for this
@@ -24,6 +24,7 @@ class IdempotencyKeys:
     """Sets RetryPolicy.key for a request that has an idempotency key. The owner must call finish() in the end."""
 
     def __init__(self, policy: RetryPolicy) -> None:
+        """Raises OutcomeUnknown if the caller repeats a write whose generated key belongs to another secret."""
         self._policy = policy
         self._pool = policy.pool
         self._request = request = policy.request
@@ -37,6 +38,9 @@ class IdempotencyKeys:
         self._key = request.idempotency_key
         self._may_date_key = request.is_key_optional and request.path == TXN
         self._id: IssuedRequestId | None = None
+        repeated_key = policy.key if policy.may_be_applied and policy.is_tied_to_secret else None
+        if repeated_key and secret_checksums.belongs_to_other_secret(repeated_key, self._pinned_secret()):
+            raise OutcomeUnknown(secret_checksums.OTHER_SECRET, outcome="unknown", idempotency_key=repeated_key)
 
     def drop_or_restore(self, endpoint: str) -> None:
         """Drop a generated key if this node has recently rejected one, and restore the request's key otherwise."""
@@ -50,7 +54,10 @@ class IdempotencyKeys:
         return bool(wants_id) and self._pool.ids.needs_time(endpoint)
 
     def choose(self, endpoint: str) -> None:
-        """Replace a generated key with a request id if possible, or add the cluster's time to that of a transaction."""
+        """Replace a generated key with a request id if possible, or else add the checksum of the secret to it.
+
+        The key of a transaction also gets the cluster's time.
+        """
         pool = self._pool
         policy = self._policy
         if policy.key and self._may_have_id and not policy.may_be_applied:
@@ -60,14 +67,12 @@ class IdempotencyKeys:
             self._may_date_key = False  # All attempts must have the same key, because a proxy may repeat any of them.
             if policy.key and (now_ms := pool.ids.node_ms(endpoint)):
                 policy.key = self._key = request_ids.with_creation_time(policy.key, now_ms)
+        if policy.key and policy.is_tied_to_secret and self._request.is_key_optional and not policy.may_be_applied:
+            policy.key = secret_checksums.with_checksum(policy.key, self._pinned_secret())
 
     def pin_access_token(self, call: Call, endpoint: str) -> None:
-        if not self._policy.is_tied_to_secret:
-            return
-        if self._authorization is None:
-            self._authorization = self._pool.connections.credentials.headers()
-        if self._pool.connections.uses_token(endpoint):
-            call.headers |= self._authorization
+        if self._policy.is_tied_to_secret and self._pool.connections.uses_token(endpoint):
+            call.headers |= self._pinned_headers()
 
     def pin_new_secret(self) -> bool:
         """Switch to a new secret and return True, if there is one and the write was certainly not applied."""
@@ -92,6 +97,14 @@ class IdempotencyKeys:
     def finish(self, *, is_outcome_known: bool) -> None:
         if self._id is not None:
             self._pool.ids.finish(self._id, is_known=is_outcome_known)
+
+    def _pinned_headers(self) -> dict[str, str]:
+        if self._authorization is None:
+            self._authorization = self._pool.connections.credentials.headers()
+        return self._authorization
+
+    def _pinned_secret(self) -> str:
+        return self._pinned_headers().get("Authorization", "").removeprefix("Bearer ")
 
     def _write_kind(self, endpoint: str) -> tuple[object, ...]:
         """Return the properties of this request that determine whether a node accepts a generated idempotency key for

@@ -7,7 +7,7 @@ import zlib
 
 from msgspec import msgpack
 
-from kvstore.api.idempotency import request_ids
+from kvstore.api.idempotency import request_ids, secret_checksums
 from kvstore.api.idempotency.fingerprints import Fingerprints
 from kvstore.api.operations import GETSET
 from kvstore.api.paths import GENERATED_KEY_PREFIX
@@ -18,6 +18,7 @@ from kvstore.cluster.transactions.outcomes import TxnIdempotencyKey
 from kvstore.server.http.access.authorization import secret_from_authorization
 from kvstore.server.http.parsing.conditions import IDEMPOTENCY_KEY
 from kvstore.server.http.pipeline.context import RequestContext
+from kvstore.server.http.responses.problems import Problem
 from kvstore.storage.request_log import RequestId
 
 DELETE_WITHOUT_KEY = "the disk is too full for an idempotency record; retry the delete without an Idempotency-Key"
@@ -45,7 +46,7 @@ def key_in_header(context: RequestContext) -> str:
 
 
 def idempotency_key_of(context: RequestContext, fingerprints: Fingerprints = _NO_FINGERPRINTS) -> TxnIdempotencyKey:
-    """Return the idempotency key of a request, scoped to the caller's access token. Raises BadRequest.
+    """Return the idempotency key of a request, scoped to the caller's access token. Raises BadRequest or Problem.
 
     To find the record of an attempt with another secret, call a function of record_pointers.py first.
     """
@@ -55,6 +56,10 @@ def idempotency_key_of(context: RequestContext, fingerprints: Fingerprints = _NO
     secret = secret_from_authorization(context.request.headers.get("Authorization", ""))
     if context.request.raw_path.startswith(GETSET.path) and request_ids.parse(key, 0) is not None:
         secret = ""  # A request id does not depend on the token, so its retry may come with a renewed one.
+    # The client verifies its own keys, whose checksums do not match here if a proxy has added the token.
+    is_copied = is_unique and context.params.idempotency != "auto" and not key.startswith(request_ids.PREFIX)
+    if is_copied and secret_checksums.belongs_to_other_secret(key, secret):
+        raise Problem("outcome-unknown", secret_checksums.OTHER_SECRET, outcome="unknown")
     name = msgpack.encode((key, secret))
     created_ms, record_id = request_ids.creation_time_of(key), context.idempotency.record_id
     return TxnIdempotencyKey(name, fingerprints.legacy, is_unique, fingerprints.versioned, created_ms, record_id)

@@ -4,7 +4,7 @@ The id of an idempotency record is a hash of the key and the token's secret. Eve
 with authentication off, but no node can compute it for an earlier secret. So the first attempt also stores a *record
 pointer* under the key and the token's name. It holds the id of the record, which all later attempts then use.
 
-A client library repeats a write with a generated key under the same secret, so such a write needs no pointer.
+A write with a generated key needs no pointer, because its retry with another secret is refused (secret_checksums.py).
 """
 
 from __future__ import annotations

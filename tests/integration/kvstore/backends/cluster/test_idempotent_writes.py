@@ -165,6 +165,22 @@ async def test_rejected_write_switches_to_a_new_secret_unless_it_may_be_applied(
     assert [request.headers["Authorization"][-1] for request in node.requests] == ["o", "o" if is_in_doubt else "n"]
 
 
+async def test_generated_key_belongs_to_the_secret_to_which_its_write_has_switched(tmp_path: Path) -> None:
+    def rotate_token(_: object) -> Action:
+        file.write_text("n" * 33)
+        return problem(401, "unauthenticated")
+
+    (file := tmp_path / "token").write_text("o" * 32)
+    node = ScriptedNode(rotate_token, WRITTEN)
+    async with serve_nodes(node) as urls, kvstore.connect(urls, token_file=file, timeout=30) as client:
+        await client.put("k", "v")
+        of_old_secret, of_new_secret = (request.headers["Idempotency-Key"] for request in node.requests)
+        with pytest.raises(kvstore.OutcomeUnknown, match="retry was refused"):
+            await client.put("k", "v", idempotency_key=of_old_secret)
+        await client.put("k", "v", idempotency_key=of_new_secret)
+    assert [request.headers["Idempotency-Key"] for request in node.requests[2:]] == [of_new_secret]
+
+
 @pytest.mark.parametrize("method", ["get", "watch", "mirror"])
 async def test_rejected_read_is_repeated_once_for_a_new_secret(tmp_path: Path, method: str) -> None:
     def rotate_token(_: object) -> Action:

@@ -7,6 +7,7 @@ from hashlib import blake2b
 import pytest
 from msgspec import msgpack
 
+from kvstore.api.idempotency.secret_checksums import with_checksum
 from kvstore.server.http.idempotency.record_pointers import REMAINING_MS_MIN, pointer_key
 from tests.support.tokens import ROOT_TOKEN
 
@@ -52,6 +53,17 @@ async def test_retry_with_a_new_secret_gets_the_first_response(node):
         retry = await call(node, secret, *request, key=request[1])
         assert first.status in (200, 201), first.body
         assert (retry.body, retry.headers.get("Idempotent-Replayed")) == (first.body, "true"), request
+
+
+async def test_generated_key_that_is_copied_into_a_plain_request_needs_its_own_secret(node):
+    old = await create(node)
+    new = await rotate(node)
+    for number, (method, path, body) in enumerate(REQUESTS[2:5]):
+        key = with_checksum(f"kv-auto-{number:x<32}", old)
+        first = await call(node, old, method, f"{path}{'&' if '?' in path else '?'}idempotency=auto", body, key)
+        refused, replayed = [await call(node, secret, method, path, body, key) for secret in (new, old)]
+        assert (first.status, refused.json["code"]) == (200, "outcome-unknown")
+        assert (replayed.body, replayed.headers.get("Idempotent-Replayed")) == (first.body, "true")
 
 
 async def test_retry_with_the_old_secret_is_replayed_and_another_token_has_its_own_keys(node):
