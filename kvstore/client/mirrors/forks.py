@@ -8,7 +8,6 @@ import sys
 import weakref
 from collections.abc import Callable
 from contextlib import suppress
-from importlib import import_module
 from typing import Any, Protocol
 
 from kvstore.backends.scheduling.threads import is_uwsgi_master
@@ -21,8 +20,6 @@ GUARD = NativeRLock()
 """A fork waits for this lock, so that no child inherits a change that is only partly published."""
 _SPAWNING_MODULES = frozenset({"subprocess", "gevent.subprocess"})
 _MULTIPROCESSING_FORKERS = frozenset({"multiprocessing.popen_fork", "multiprocessing.forkserver"})
-_POOL_MODULES = frozenset({"multiprocessing.pool", "multiprocessing.managers", "concurrent.futures.process"})
-"""The modules whose children only compute or hold objects for their parent, and so must not repeat its calls."""
 
 resumes_at_first_use = False
 """True in a child of `multiprocessing` that has not used kvstore yet. Callers of note_use() may check it first."""
@@ -101,22 +98,8 @@ def _after_fork_in_child() -> None:
     # Only the innermost frame counts, because a server that forks may itself run in a child of multiprocessing.
     if next((name for name in callers if name.startswith("multiprocessing.")), None) in _MULTIPROCESSING_FORKERS:
         resumes_at_first_use = True
-        # Under a fork server, the child learns only later what it will run.
-        import_module("multiprocessing.util").register_after_fork(
-            sys.modules["multiprocessing"], _resume_unless_in_pool
-        )
     else:
-        _start_resume_timer()
-
-
-def _resume_unless_in_pool(multiprocessing: Any) -> None:
-    target = getattr(multiprocessing.current_process(), "_target", None)
-    if resumes_at_first_use and getattr(target, "__module__", None) not in _POOL_MODULES:
-        _start_resume_timer()
-
-
-def _start_resume_timer() -> None:
-    unpatched("_thread", "start_new_thread")(_resume_later, (unpatched("time", "sleep"),))
+        unpatched("_thread", "start_new_thread")(_resume_later, (unpatched("time", "sleep"),))
 
 
 def _check_at_next_read() -> None:

@@ -11,8 +11,6 @@ import sys
 import threading
 import time
 import traceback
-from concurrent.futures import ProcessPoolExecutor
-from functools import partial
 from pathlib import Path
 
 import kvstore
@@ -57,11 +55,6 @@ def another_program():
     in_child(run_true)
 
 
-def count_threads_later(*_):
-    time.sleep(RESUME_AFTER_S * 1.2)
-    return len(os.listdir("/proc/self/task"))
-
-
 def multiprocessing_children():
     def wait_for_call():
         with kvstore.open("app.db", timeout=60) as writer:
@@ -72,13 +65,17 @@ def multiprocessing_children():
         while calls.get(timeout=60) != (os.getpid(), str(pid)):
             pass
 
+    def stay_idle():
+        time.sleep(RESUME_AFTER_S * 1.2)
+        assert len(os.listdir("/proc/self/task")) == 1
+
     def run(work, *, is_written_by_parent=True):
-        """Run a function as the initializer of a pool's worker, which is not pickled."""
-        with ProcessPoolExecutor(1, context, initializer=work) as pool:
-            started = pool.submit(int)
-            if is_written_by_parent:
-                client.put("key", str(multiprocessing.active_children()[0].pid))
-            started.result()
+        child = multiprocessing.get_context("fork").Process(target=work)
+        child.start()
+        if is_written_by_parent:
+            client.put("key", str(child.pid))
+        child.join()
+        assert child.exitcode == 0
 
     def serve():
         pid = os.getpid()
@@ -87,15 +84,7 @@ def multiprocessing_children():
     calls = queue.SimpleQueue()
     client.mirror(on_change=lambda key, old, new: calls.put((os.getpid(), new.text)))
     other = client.mirror("other/")
-    context = multiprocessing.get_context("fork")
-    for new_pool in (partial(context.Pool, 1), partial(ProcessPoolExecutor, 1, context)):
-        with new_pool() as pool:
-            assert list(pool.map(count_threads_later, [None])) == [1]
-    worker = context.Process(target=lambda: expect_call(os.getpid()))
-    worker.start()
-    client.put("key", str(worker.pid))
-    worker.join()
-    assert worker.exitcode == 0
+    run(stay_idle)
     for use in (
         lambda: client.get("key"),
         lambda: client.exists("key"),
