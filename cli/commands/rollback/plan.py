@@ -57,6 +57,8 @@ class Plan:
         """The keys of the steps that have a reason, and under None those that are unknown without one."""
         self.is_covered = True
         """False if the history may lack changes under the prefix since the time to return to."""
+        self.empties_prefix = False
+        """True if every key under the prefix was created since that time, so nothing shows that it was in use then."""
 
     def add(self, step: RollbackStep) -> None:
         """Add a step that has just been planned."""

@@ -47,6 +47,8 @@ def roll_back_prefix(options: CliOptions, prefix: str, to: datetime, *, dry_run:
                     progress.show(f"rollback: {plan.counts.total():,} keys planned", plan.counts.total(), None)
             history = await client._history_store(None)  # noqa: SLF001 - the client has no public method for this
             plan.is_covered = await history.is_covered(prefix, to_unix_ms("to", to))
+            if not plan.is_covered and 0 < plan.counts["delete"] == plan.counts.total():
+                plan.empties_prefix = await client.count(prefix) == plan.counts["delete"]
 
         run_transfer("rollback", selected, read_plan, lambda: "Nothing was changed.")
         if dry_run:
@@ -135,7 +137,7 @@ def _report(plan: Plan, writer: Writer, fields: dict[str, Any], output: str | No
     fields |= {"restored": writer.done["put"], "deleted": writer.done["delete"]}
     fields |= {name: keys if wants_json(output) else len(keys) for name, keys in skipped.items()}
     show_fields(fields | {"is_covered": plan.is_covered}, output)
-    is_uncertain = not plan.is_covered or bool(plan.keys_by_reason["older-release"])
+    is_uncertain = not (plan.is_covered or plan.empties_prefix) or bool(plan.keys_by_reason["older-release"])
     if is_uncertain:
         note("kvstore: the rollback is not proven complete, so compare the prefix with a backup")
     if skipped["unknown"] or writer.rejected or is_uncertain:

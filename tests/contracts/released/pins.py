@@ -26,8 +26,6 @@ RELEASED_VERSIONS = {
 """The version that each pinned commit reports."""
 WITHDRAWN = ("header last-modified", "field last_modified")
 """The starts of the pinned facts that were ended on purpose. The changelog gives the upgrade step for each."""
-WITHDRAWN_BY_SUBJECT = {"kvstore rollback --prefix c/h/ --to 1h --yes": ("exit code 0",)}
-"""The same for single subjects."""
 Facts = dict[str, list[str]]
 
 
@@ -61,7 +59,7 @@ def _lost_facts(pinned: Facts, current: Facts) -> Iterator[str]:
             continue
         found = set(current[subject])
         in_empty_field = tuple(fact[1:] + sign for fact in found if fact.startswith("?") for sign in " .[")
-        excused = in_empty_field + WITHDRAWN + WITHDRAWN_BY_SUBJECT.get(subject, ())
+        excused = in_empty_field + WITHDRAWN
         if lost := [fact for fact in expected if fact not in found and not fact.startswith(excused)]:
             hints = sorted(fact for fact in found if fact.startswith(("status", "exit code", "!")))
             yield f"{subject}: no longer true: {lost}. Found: {hints}"

@@ -95,6 +95,7 @@ class RollbackRules(HistoryRules):
         if self.dice.chance(0.15) or not self.model.may_all("write", prefix):
             self.command(*command, "--dry-run", code=None)
             return
+        empties_prefix = set(plan.values()) == {"delete"} and self.client.count(prefix) == len(plan)
         outcomes: dict[str, list[str]] = {name: [] for name in ("put", "delete", "unknown", "owned", "rejected")}
         for key, action in plan.items():
             outcome = "unknown" if action == "before-policy" else action
@@ -106,7 +107,7 @@ class RollbackRules(HistoryRules):
         report = result.json
         was_off = not all(state.history_policy(prefix) for state in self.model.states[to.index :])
         require(not (was_off and report["is_covered"]), "a rollback overlooks a time without history", report)
-        is_incomplete = outcomes["unknown"] or outcomes["rejected"] or not report["is_covered"]
+        is_incomplete = outcomes["unknown"] or outcomes["rejected"] or not (report["is_covered"] or empties_prefix)
         code = 1 if is_incomplete else 4 if outcomes["owned"] else 0
         require(result.code == code, f"`kvstore rollback` exited with {result.code} instead of {code}", result)
         expected = {"restored": len(outcomes.pop("put")), "deleted": len(outcomes.pop("delete")), **outcomes}
