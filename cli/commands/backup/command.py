@@ -39,7 +39,7 @@ INTERVAL = ParsedType("duration", parse_duration)
 @click.option(  # This has no environment variable, because giving up data must be deliberate each time.
     "--allow-incomplete",
     is_flag=True,
-    help="Succeed even if the backup lacks data, because a member is down or the token lacks a permission.",
+    help="Succeed even if the backup lacks data, because the token lacks a permission or a restore is unfinished.",
 )
 @encryption_key_option
 @common_options

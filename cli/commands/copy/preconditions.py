@@ -12,9 +12,9 @@ from kvstore.cli.common.locations import CopyLocation, addresses_where
 from kvstore.client.stores import member_addresses
 from kvstore.errors import KvstoreError, NotAllowed, Unsupported
 from kvstore.server.auth.permissions import NameRange, Permission
+from kvstore.tools.backup.completeness import lost_data
 from kvstore.tools.backup.file import Backup
 from kvstore.tools.backup.prefix_filter import covers_prefix, own_policies, policies_under
-from kvstore.tools.copy.backup_source import lost_data
 from kvstore.tools.copy.endpoint import StoreEndpoint
 from kvstore.tools.copy.source_guard import SourceGuard
 from kvstore.tools.errors import is_token_rejected
@@ -71,7 +71,8 @@ class ReadAccess:
 
 def require_all_keys_in_backup(backup: Backup, prefix: str) -> None:
     """Raise CommandFailed if --delete would remove keys only because the backup has left them out."""
-    if lost_data(backup) or not covers_prefix(backup.trailer.omitted, prefix):
+    omitted = backup.trailer.omitted
+    if lost_data(omitted, needs_locks_and_tokens=False) or not covers_prefix(omitted, prefix):
         raise CommandFailed(
             "Partial backup: --delete would remove the keys that the backup lacks from TO. Nothing was copied. "
             "Leave out --delete, or pass a --prefix for which the backup is complete.",

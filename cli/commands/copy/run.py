@@ -34,10 +34,10 @@ from kvstore.cli.common.locations import SAME_STORE_MESSAGE, CopyLocation
 from kvstore.cli.common.terminal.progress import ProgressDisplay
 from kvstore.errors import KvstoreError, NotAllowed
 from kvstore.tools.backup.chain import load_chain
+from kvstore.tools.backup.completeness import lost_data
 from kvstore.tools.copy.backup_source import (
     BackupSource,
     CopySource,
-    lost_data,
     merge,
     restore_into_file,
     save,
@@ -170,7 +170,7 @@ class CopyJob:
         chain = load_chain([Path(location.address)], location.encryption_key)
         check_backups(chain, self._progress)
         summarize_backup(chain[-1])  # This warns about data that the backup omits.
-        self._report.lost_data = lost_data(chain[-1])
+        self._report.lost_data = lost_data(chain[-1].trailer.omitted, needs_locks_and_tokens=False)
         if self.deletes and self.target.kind != "backup":
             require_all_keys_in_backup(chain[-1], self.prefix)
         return BackupSource(chain, self.prefix)
@@ -240,7 +240,9 @@ class CopyJob:
             await check(source, BackupSource([backup], self.prefix), report)
         signals.state.change_status = COMPLETE_STATUS
         summarize_backup(backup)  # This warns about data that the backup omits.
-        report.lost_data = lost_data(backup, needs_locks_and_tokens=self.source.kind == "cluster" and not self.prefix)
+        report.lost_data = lost_data(
+            backup.trailer.omitted, needs_locks_and_tokens=self.source.kind == "cluster" and not self.prefix
+        )
         report.keys = report.written = report.checked = backup.trailer.keys
 
     async def _copy_to_store(self, source: CopySource, target: StoreEndpoint) -> None:

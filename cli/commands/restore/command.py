@@ -26,7 +26,7 @@ from kvstore.cli.common.options import common_options, encryption_key_option
 @click.option(  # This has no environment variable, for the same reason as --accept-partial.
     "--allow-incomplete",
     is_flag=True,
-    help="Restore the backup even if it lacks data, such as one that was taken while a member was down.",
+    help="Restore the backup even if it lacks data, such as one that was taken with a token that may only read.",
 )
 @encryption_key_option
 @common_options

@@ -12,8 +12,8 @@ from kvstore.cli.common.terminal.output import note
 from kvstore.cli.common.terminal.progress import ProgressDisplay
 from kvstore.errors import KvstoreError
 from kvstore.storage.output_files import NotSynced
+from kvstore.tools.backup.completeness import lost_data
 from kvstore.tools.backup.file import Backup, BackupError, CorruptBackup, OnProgress
-from kvstore.tools.copy.backup_source import lost_data
 
 
 @contextmanager
@@ -49,7 +49,7 @@ def check_progress(progress: ProgressDisplay, path: Path) -> OnProgress:
 
 def require_complete(backup: Backup, outcome: str) -> None:
     """Raise CommandFailed if a verified backup omits data. `outcome` says what has happened to the data."""
-    if omitted := lost_data(backup, needs_locks_and_tokens=True):
+    if omitted := lost_data(backup.trailer.omitted):
         raise CommandFailed(
             f"Incomplete backup: {backup.path.name} lacks {'; and '.join(omitted)}. {outcome} "
             "To accept an incomplete backup, pass --allow-incomplete.",

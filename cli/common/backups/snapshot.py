@@ -12,6 +12,7 @@ from kvstore.cli.common.errors import CommandFailed, ExitCode
 from kvstore.cli.common.terminal.progress import ProgressDisplay
 from kvstore.errors import KvstoreError
 from kvstore.tools.backup.chain import LENGTH_MAX, chain_entries, differences
+from kvstore.tools.backup.completeness import lost_data
 from kvstore.tools.backup.encryption import EncryptionKey
 from kvstore.tools.backup.file import Backup, BackupError, BackupHeader, BackupWriter
 from kvstore.tools.backup.snapshot_client import SnapshotDownload
@@ -72,7 +73,7 @@ async def save_snapshot(
                     writer.add_block(block)
                 writer.trailer.omitted = tuple(sorted(download.omitted))
                 backup = writer.finish(check_progress(progress, path))
-            download.is_saved = not prefix and (allow_incomplete or not download.omitted)
+            download.is_saved = not prefix and (allow_incomplete or not lost_data(download.omitted))
         return backup
 
     for _ in range(SNAPSHOT_ATTEMPTS - 1):

@@ -12,6 +12,8 @@ from kvstore.storage.record import INTENT_TYPE
 
 NEEDS_PERMISSION = "for which the access token needs"
 """Marks a text in `lacks` that is about locks, votes or tokens. Backups store it, so it must not change."""
+ABSENT_MEMBER = "weak writes stored only on"
+"""Starts a text in `lacks` about a member that was down. Backups store it too."""
 PACKED_SNAPSHOT_TYPE = "application/vnd.kvstore.snapshot+msgpack"
 """The media type of a SnapshotPage in MessagePack, which avoids the base64 encoding of keys and values in JSON."""
 

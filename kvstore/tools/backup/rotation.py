@@ -17,6 +17,7 @@ from kvstore.api.settings.platforms import IS_POSIX
 from kvstore.storage.file_modes import make_private_directory
 from kvstore.tools.backup import file_locks
 from kvstore.tools.backup.chain import LENGTH_MAX, find_backups, load_chain
+from kvstore.tools.backup.completeness import lost_data
 from kvstore.tools.backup.encryption import EncryptionKey
 from kvstore.tools.backup.file import PARTIAL_SUFFIX, SUFFIX, Backup, BackupError, KeyMismatch
 
@@ -116,7 +117,7 @@ def rotate(
     if not newest.header.base and not newest.trailer.keys:
         own = [backup for backup in own if _is_empty(backup, key)]
     # An incomplete backup must not push out complete ones. A job that retries it must not fill the disk either.
-    if newest.trailer.omitted and not allow_incomplete:
+    if lost_data(newest.trailer.omitted) and not allow_incomplete:
         own, keep_days = [backup for backup in own if _is_incomplete(backup, key)], 0
     removed = []
     for old in own[::-1][keep - 1 :]:
@@ -132,7 +133,7 @@ def rotate(
 def _is_incomplete(backup: Backup, key: EncryptionKey | None) -> bool:
     with suppress(BackupError):
         (opened := Backup(backup.path, key if backup.is_encrypted else None)).check(lambda _: None)
-        return bool(opened.trailer.omitted)
+        return bool(lost_data(opened.trailer.omitted))
     return False
 
 

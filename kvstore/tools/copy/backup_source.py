@@ -11,7 +11,6 @@ from math import inf
 from pathlib import Path
 from time import monotonic
 
-from kvstore.api.bodies.snapshot_pages import NEEDS_PERMISSION
 from kvstore.api.limits import LIST_LIMIT_MAX
 from kvstore.api.rules import validation
 from kvstore.backends.file.store import FileStore
@@ -26,16 +25,9 @@ from kvstore.storage.ballot import ballot_of
 from kvstore.tools.backup.chain import chain_entries, in_blocks
 from kvstore.tools.backup.encryption import EncryptionKey
 from kvstore.tools.backup.file import FRAME_BYTES, Backup, BackupHeader, BackupWriter
-from kvstore.tools.backup.prefix_filter import is_filter_note
 from kvstore.tools.copy.endpoint import StoreEndpoint
 from kvstore.tools.copy.pairs import KeyState, Pages
 from kvstore.tools.copy.report import CopyReport
-
-
-def lost_data(backup: Backup, *, needs_locks_and_tokens: bool = False) -> list[str]:
-    """Return what a backup lacks, apart from what the user has left out with a prefix."""
-    notes = (note for note in backup.trailer.omitted if not is_filter_note(note))
-    return [note for note in notes if needs_locks_and_tokens or NEEDS_PERMISSION not in note]
 
 
 class BackupSource:

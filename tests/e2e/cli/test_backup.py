@@ -328,6 +328,18 @@ def test_backup_directory_limits_chains_keeps_data_after_an_empty_backup_and_rep
     assert (checked.code, checked.json()["restorable"]) == (9, False)
 
 
+@pytest.mark.extended
+def test_backup_and_its_restore_succeed_while_a_member_is_down(tmp_path: Path) -> None:
+    with ClusterHarness(tmp_path, 3) as cluster:
+        cli, file = Cli([cluster.url("n1")]), str(tmp_path / "a.kvbackup")
+        assert cli("put", "k", "v").code == 0
+        cluster.kill("n3")
+        saved = cli("backup", file)
+        assert (saved.code, "only on n3" in saved.err) == (0, True)
+        assert (cli("backup", "check", file).code, cli("delete", "k").code, cli("restore", file).code) == (0, 0, 0)
+        assert cli("exists", "k").code == 0
+
+
 def test_backup_of_a_chosen_prefix_does_not_count_as_incomplete(tmp_path: Path) -> None:
     cli, file = Cli([f"file:{tmp_path}/app.db"]), f"{tmp_path}/a.kvbackup"
     assert cli("put", "a/k", "v").code == cli("copy", f"{tmp_path}/app.db", file, "--prefix=a/").code == 0

@@ -9,7 +9,7 @@ from typing import Annotated
 
 from msgspec import Meta, MsgspecError, Struct, msgpack
 
-from kvstore.api.bodies.snapshot_pages import NEEDS_PERMISSION, PACKED_SNAPSHOT_TYPE, SnapshotPage
+from kvstore.api.bodies.snapshot_pages import ABSENT_MEMBER, NEEDS_PERMISSION, PACKED_SNAPSHOT_TYPE, SnapshotPage
 from kvstore.api.limits import BATCH_BYTES_MAX
 from kvstore.api.rules import validation
 from kvstore.cluster.history.policies import NotInForce
@@ -74,7 +74,7 @@ async def read(context: RequestContext) -> Response:
         snapshots = context.service.cluster.for_snapshots().snapshots
         async with bulk.step(keys, context.params.timeout_s):
             page = await snapshots.page(context.name, cursor.after, keys)
-    omitted = [f"weak writes stored only on {name}, which did not take part in the snapshot" for name in page.absent]
+    omitted = [f"{ABSENT_MEMBER} {name}, which did not take part in the snapshot" for name in page.absent]
     internal = page.entries[: bisect_left(page.entries, AFTER_INTERNAL_KEYS, key=key_of)]
     if any(entry.key == RESTORE_KEY and not RestoreMarker.decode(entry.value).is_done for entry in internal):
         omitted.append("the keys that an unfinished restore had not written yet")
