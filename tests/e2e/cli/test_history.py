@@ -227,7 +227,7 @@ def test_prefix_rollback_to_a_time_before_its_first_key_empties_it(tmp_path: Pat
         cli = Cli([cluster.url("n1")])
         assert cli("policy", "set", "fresh/", "--keep-versions=5").code == cli("put", "fresh/k", "v").code == 0
         result = cli("rollback", "--prefix", "fresh/", "--to", "1h", "--yes")
-        assert (result.code, result.json()["deleted"], cli("count", "fresh/").out) == (0, 1, "0\n")
+        assert (result.code, result.json()["deleted"], cli("count", "fresh/").out) == (0, 1, b"0\n")
 
 
 def test_prefix_rollback_fails_if_a_key_may_have_been_deleted_before_the_policy(
