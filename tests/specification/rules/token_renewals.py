@@ -6,6 +6,7 @@ from contextlib import suppress
 from math import inf
 from typing import Any
 
+from kvstore.api.idempotency.secret_checksums import with_checksum
 from tests.specification.comparison import require
 from tests.specification.machine import step
 from tests.specification.model.secrets import Secrets
@@ -20,6 +21,7 @@ EXPIRED_KEPT_S = 30
 """Stands in for the seven days for which an expired token is kept."""
 SWEEP_S = 6
 RECONNECT_S = 10.0
+UNKNOWN_OUTCOME_EXIT_CODE = 6
 
 
 class TokenRenewalRules(TokenRules):
@@ -145,16 +147,20 @@ class TokenRenewalRules(TokenRules):
 
     @step(when=has_tokens, weight=0.5, has_caller=False)
     def retry_after_rotation(self) -> None:
-        """An idempotency key belongs to the token, and not to one of its secrets."""
+        """An application's idempotency key belongs to the token, and a generated key to one of its secrets."""
         with self.as_root():
             name = self._create({("read", ""), ("write", "")})
             del self.model.tokens[name]
             secret, key = self.subject.secrets.pop(name), f"retried/{name}"
+            generated_key = with_checksum("kv-auto-" + "0" * 32, secret)
             for _ in range(2):
                 self.settle(CACHE_S)
                 result = self.command("incr", key, f"--idempotency-key={key}", "-o", "json", KVSTORE_TOKEN=secret)
                 require(result.json["value"] == 1, "a retry after a rotation was applied again")
                 secret = self.command("token", "rotate", name, "--grace=0", "-o", "json").json["token"]
+            self.settle(CACHE_S)
+            repeat = ("incr", key, f"--idempotency-key={generated_key}")
+            self.command(*repeat, code=UNKNOWN_OUTCOME_EXIT_CODE, KVSTORE_TOKEN=secret)
             self.command("delete", key)
             self.command("token", "revoke", name, "-o", "json")
 
