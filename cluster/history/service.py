@@ -111,7 +111,7 @@ class HistoryService:
             if history.last_ms >= since_ms:
                 timeline = await self._recorded_timeline(history, timeout_s, since_ms - 1)
                 changes += [(history.key, entry) for entry in timeline.recorded if entry.time_ms >= since_ms]
-                gaps += filter(None, [timeline.gap_since(since_ms)])
+                gaps += timeline.gaps_since(since_ms)
                 if len(changes) >= PAGE_CHANGES:
                     return changes, gaps, _cursor_of(history)
         return changes, gaps, last

@@ -1,4 +1,4 @@
-"""Finds where a list of the changes under a prefix may be incomplete. Timeline.gap_since() does that for one key."""
+"""Finds where a list of the changes under a prefix may be incomplete. Timeline.gaps_since() does that for one key."""
 
 from __future__ import annotations
 

@@ -105,14 +105,14 @@ class Timeline:
     def _ends_with_session(self, entry: Entry) -> bool:
         return ownership.ends_with_session(entry.content_type) or ownership.is_session_state(self.history.key)
 
-    def gap_since(self, since_ms: int) -> Gap | None:
-        """Return the gap if entries from this time on may be gone. The pages must reach back to before that time.
+    def gaps_since(self, since_ms: int) -> list[Gap]:
+        """Return the gaps in the entries from this time on. The pages must reach back to before that time.
 
         Entries that have exceeded `keep_for` can vanish without a trace, so prefix_gaps() reports those.
         """
         coverage, shown = self._coverage, len(self.entries)
         if self.entries and self.entries[-1].time_ms < since_ms:
-            return None
+            return []
         forgotten_ms = coverage.forgotten_ms(self._now_ms)
         if shown < len(self._stored):
             lost_ms = self._stored[shown].time_ms
@@ -121,11 +121,10 @@ class Timeline:
             lost_ms = self.entries[-1].time_ms if self.entries else 0
             is_at_limit = any(shown >= each.keep_versions for each in coverage.limits if each.until_ms >= since_ms)
             is_trimmed = not self._is_whole and (is_at_limit or forgotten_ms == -FOREVER)
-        if is_trimmed:
-            return Gap("trimmed", self.history.key, False, lost_ms)
+        gaps = [Gap("trimmed", self.history.key, False, lost_ms)] if is_trimmed else []
         if self.history.since_ms >= max(since_ms, forgotten_ms + 1, 1):
-            return Gap("erased", self.history.key, False, self.history.since_ms)
-        return None
+            gaps.append(Gap("erased", self.history.key, False, self.history.since_ms))
+        return gaps
 
     def step_to(self, at_ms: int, *, has_one_clock: bool) -> RollbackStep | None:
         """Return what restores the key's state at this time, if anything. A "put" must still pass through settled().

@@ -107,7 +107,7 @@ class FileHistory:
             gaps = prefix_gaps(read_policies(file).table, prefix.encode(), since_ms, self._now_ms())
             for history in _decode_histories(file, names, prefix.encode()):
                 timeline = self._recorded_timeline(file, history, since_ms - 1)
-                gaps += filter(None, [timeline.gap_since(since_ms)])
+                gaps += timeline.gaps_since(since_ms)
                 changes += [
                     values.HistoryChange(
                         history.key.decode(), version_text(entry.version), _to_datetime(entry.time_ms), None, entry.size

@@ -13,6 +13,7 @@ from kvstore.backends.history import HistoryStore, history_store_of
 from kvstore.backends.store import Store
 from kvstore.client.mirrors.contents import MirroredValue
 from kvstore.client.mirrors.fallbacks import earlier_values
+from kvstore.cluster.model.timeline import VERSION_LAG_MS
 from kvstore.errors import NotAllowed, NotFound
 from kvstore.storage.ballot import parse_version, unix_ms_of
 from kvstore.values import HistoryGap
@@ -42,10 +43,15 @@ async def find_erased(store: Store, prefix: str, values: Mapping[str, MirroredVa
 
 
 async def _find_under(history: HistoryStore, prefix: str, earlier: dict[str, list[str]]) -> dict[str, str]:
-    """A gap ends with the value that was current at the erasure. That value is not erased, and is still recorded."""
+    """A gap ends with the value that was current at the erasure. That value is not erased.
+
+    The history lists it until it is trimmed. After that, it is taken to be the newest unlisted value up to the end of
+    the gap, unless that one is too old to have been written then.
+    """
     since_ms = _time_ms(min(map(min, earlier.values())))
     erased_until_ms: dict[str, int] = {}
     recorded = defaultdict(set)
+    trimmed: set[str] = set()
     after = None
     with suppress(NotFound):  # The prefix has no history.
         while True:
@@ -54,15 +60,20 @@ async def _find_under(history: HistoryStore, prefix: str, earlier: dict[str, lis
                 if not isinstance(item, HistoryGap):
                     if item.key in erased_until_ms:
                         recorded[item.key].add(item.version)
+                elif item.reason == "trimmed" and not item.is_prefix:
+                    trimmed.add(item.key)
                 elif item.reason == "erased" and item.until is not None and item.key in earlier:
                     erased_until_ms[item.key] = round(item.until.timestamp() * 1000)
             if after is None:
                 break
-    return {
-        key: max(erased)
-        for key, until_ms in erased_until_ms.items()
-        if (erased := [each for each in earlier[key] if _time_ms(each) <= until_ms and each not in recorded[key]])
-    }
+    erased: dict[str, str] = {}
+    for key, until_ms in erased_until_ms.items():
+        unlisted = sorted(each for each in earlier[key] if _time_ms(each) <= until_ms and each not in recorded[key])
+        if key in trimmed and unlisted and _time_ms(unlisted[-1]) >= until_ms - VERSION_LAG_MS:
+            unlisted.pop()
+        if unlisted:
+            erased[key] = unlisted[-1]
+    return erased
 
 
 def _time_ms(version: str) -> int:
