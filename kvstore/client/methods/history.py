@@ -24,7 +24,7 @@ from kvstore.backends.history import (
 )
 from kvstore.client.methods.history_gaps import GapHandler, GapReporter
 from kvstore.client.methods.keys import AsyncKeys
-from kvstore.client.methods.update import without_idempotency_key
+from kvstore.client.methods.update import UPDATE_TIMEOUT_S, UpdateAttempts, without_idempotency_key
 from kvstore.cluster.model.keys import KEY_BYTES_MAX
 from kvstore.cluster.model.policy_settings import SETTINGS, PolicySetting
 from kvstore.errors import ConditionFailed, KvstoreError, NotFound, OutcomeUnknown
@@ -138,7 +138,8 @@ class AsyncHistory(AsyncKeys):
 
         Raises:
             NotFound: The version is not in the key's history.
-            VersionMismatch: The `if_match` condition does not hold.
+            VersionMismatch: The `if_match` condition does not hold. Without it, other clients kept changing the key for
+                30 seconds, or for `timeout`.
             ConditionFailed: A live registration or Consul session owns the key or owned that version, or the version
                 has expired.
             KvstoreError: The read failed as for `history()`, or the write failed as for `put()`.
@@ -148,7 +149,20 @@ class AsyncHistory(AsyncKeys):
             parse_version(version)
         except ValueError as error:
             raise validation.invalid_parameter("version", str(error)) from None
-        found = await (await self._history_store(timeout)).restoration(key, version)
+        history = await self._history_store(timeout)
+        if if_match is not UNSET:
+            return await self._restore(history, key, version, if_match, timeout)
+        attempts = UpdateAttempts(UPDATE_TIMEOUT_S if timeout is None else timeout)
+        while True:
+            # The key is read before the check for an owner, so the write fails if it gets one after that check.
+            current = await self.get(key, consistency="strong", timeout=timeout)
+            with attempts.write():
+                return await self._restore(history, key, version, current, timeout)
+
+    async def _restore(
+        self, history: HistoryStore, key: str, version: str, if_match: MaybeVersioned | str, timeout: Duration | None
+    ) -> Written:
+        found = await history.restoration(key, version)
         if found is None:
             detail = f"Not found: version {version} is not in the key's history. Nothing was written."
             raise NotFound(detail, code="not-found")

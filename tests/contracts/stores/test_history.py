@@ -6,6 +6,7 @@ import time
 import uuid
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 from datetime import UTC, datetime, timedelta
 from functools import partial
 
@@ -329,6 +330,38 @@ def test_plan_leaves_a_registered_key_alone_and_does_not_revive_it(db, prefix):
     assert (plan(db, prefix, before), plan(db, prefix, during)) == ([("put", "plain", None)], [])
 
 
+@pytest.mark.parametrize("is_deleted", [False, True])
+@pytest.mark.parametrize("rival", ["put", "register"])
+async def test_rollback_checks_the_owner_again_if_the_key_changes_before_its_write(
+    db, address, prefix, monkeypatch, rival: str, is_deleted: bool
+):
+    db.set_policy(prefix, keep_versions=20)
+    first = db.put(prefix, "first")
+    if is_deleted:
+        db.delete(prefix)
+    write = kvstore.AsyncClient._write
+
+    async def write_after_rival(*arguments):
+        monkeypatch.undo()
+        if rival == "put":
+            db.put(prefix, "rival")
+        else:
+            db.delete(prefix)
+            registrations.enter_context(db.register(prefix, "rival", ttl=600))
+        return await write(*arguments)
+
+    with ExitStack() as registrations:
+        async with kvstore.connect_async(address) as client:
+            monkeypatch.setattr(kvstore.AsyncClient, "_write", write_after_rival)
+            if rival == "put":
+                await client.rollback(prefix, first)
+                assert texts(db, prefix)[:2] == ["first", "rival"]
+            else:
+                with pytest.raises(kvstore.ConditionFailed, match="owns"):
+                    await client.rollback(prefix, first)
+                assert db.get(prefix).text == "rival"
+
+
 def test_rollback_of_a_key_keeps_the_expiry_time_and_revives_nothing(db, prefix):
     db.set_policy(prefix, keep_versions=20)
     brief = db.put(prefix, "brief", ttl=0.1)
@@ -567,6 +600,21 @@ def test_mirror_starts_without_an_erased_value(db: Client, prefix: str, tmp_path
         assert mirror.setting(prefix, []) == ["hunter2"]
     db.erase_history(prefix)
     db.put(prefix, "invalid")
+
+    with db.mirror(prefix, cache_file=tmp_path / "cache") as mirror:
+        assert (mirror.setting(prefix, []), mirror.setting(prefix, 0)) == ([], 7)
+        assert b"hunter2" not in (tmp_path / "cache").read_bytes()
+
+
+def test_mirror_drops_only_the_erased_value_after_the_history_was_trimmed(db: Client, prefix: str, tmp_path) -> None:
+    db.set_policy(prefix, keep_versions=1)
+    with db.mirror(prefix, cache_file=tmp_path / "cache") as mirror:
+        for value in ('["hunter2"]', "7"):
+            mirror.sync(db.put(prefix, value))
+    moment_after(db, prefix)
+    db.erase_history(prefix)
+    db.put(prefix, "invalid")
+    assert gaps_of(db, prefix) == [("trimmed", "", False), ("erased", "", False)]
 
     with db.mirror(prefix, cache_file=tmp_path / "cache") as mirror:
         assert (mirror.setting(prefix, []), mirror.setting(prefix, 0)) == ([], 7)
