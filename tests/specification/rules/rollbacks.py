@@ -95,7 +95,7 @@ class RollbackRules(HistoryRules):
         if self.dice.chance(0.15) or not self.model.may_all("write", prefix):
             self.command(*command, "--dry-run", code=None)
             return
-        empties_prefix = set(plan.values()) == {"delete"} and self.client.count(prefix) == len(plan)
+        empties_prefix = set(plan.values()) == {"delete"} and self.call(self.client.count, prefix) == len(plan)
         outcomes: dict[str, list[str]] = {name: [] for name in ("put", "delete", "unknown", "owned", "rejected")}
         for key, action in plan.items():
             outcome = "unknown" if action == "before-policy" else action
