@@ -15,13 +15,20 @@ from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.history.enforcement import PolicyEnforcer
 from kvstore.cluster.history.policies import Policies
 from kvstore.cluster.model.intents import visible_record
-from kvstore.cluster.model.operations import AddAction, AtomicOperation, OperationFailed, OperationResult, evaluate
+from kvstore.cluster.model.operations import (
+    AddAction,
+    AppendAction,
+    AtomicOperation,
+    OperationFailed,
+    OperationResult,
+    evaluate,
+)
 from kvstore.cluster.model.outbox import ChangeRequest, OutboxFull, WaitingChange, expiry_of
 from kvstore.cluster.model.quotas import Growth, growth_of, usage_of
 from kvstore.cluster.model.requests import PolicyViolation, ReadOk, ReadRequest, ReplicasUnavailable, TimedOut, Unknown
 from kvstore.cluster.outbox.delivery import Delivery
 from kvstore.cluster.outbox.progress import POLL_S, DeliveryProgress, has_majority
-from kvstore.cluster.outbox.store import KeyOutbox, OutboxStore
+from kvstore.cluster.outbox.store import KeyOutbox, OutboxStore, Summary
 from kvstore.cluster.protocol.messages.outbox import InspectOutbox, OutboxSummary
 from kvstore.cluster.protocol.messages.replication import Respond
 from kvstore.cluster.quotas.ledger import WAIT_SHARE, Charge, QuotaLedger
@@ -126,19 +133,25 @@ class Outbox:
         current = found.record if isinstance(found, ReadOk) else None
         outbox = self.store.by_key.get(key) or earlier or KeyOutbox()
         start = outbox.start_from(current)
-        before = self.store.estimate(key, outbox, current, self._ballots.cluster_time_ms())
+        action = request.action
+        cluster_ms = self._ballots.cluster_time_ms()
+        summary = outbox.summary(start, cluster_ms) if type(action) is AppendAction and outbox.changes else None
+        before, omitted_bytes = summary or (self.store.estimate(key, outbox, current, cluster_ms), 0)
         expiry = expiry_of(request, start, before, outbox.last, now_ms)
-        operation = AtomicOperation(request.action, ttl_ms=request.ttl_ms, now_ms=now_ms)
+        operation = AtomicOperation(action, ttl_ms=request.ttl_ms, now_ms=now_ms)
         is_limited = key.startswith(self._policies.prefixes)
         limited = self._enforcer.limit_growth(key, operation) if is_limited else operation
+        if omitted_bytes and isinstance(append := limited.action, AppendAction):
+            limited = replace(limited, action=replace(append, bytes_max=append.bytes_max - omitted_bytes))
         version = self._ballots.next_ballot(request.above)
         evaluated = evaluate((limited,), before, version)
         if isinstance(evaluated, OperationFailed):
             on_outcome(self._enforcer.violation_of(key, operation, evaluated.reason) or evaluated.reason)
             return
+        result = replace(evaluated.results[0], size=evaluated.results[0].size + omitted_bytes)
         if charge is None and key.startswith(self._quotas.prefixes):
-            old = usage_of(key, None if before is None or before.value is None else len(before.value))
-            growth = growth_of([(key, usage_of(key, evaluated.results[0].size) - old)], self._quotas.quotas)
+            old = usage_of(key, None if before is None or before.value is None else len(before.value) + omitted_bytes)
+            growth = growth_of([(key, usage_of(key, result.size) - old)], self._quotas.quotas)
             if (charge := self._quotas.try_charge(growth)) is None:
                 self._services.tasks.spawn(
                     self._wait_for_quota(request, growth, deadline_s, on_outcome), "check a quota"
@@ -148,8 +161,6 @@ class Outbox:
         topology = self._services.topology()
         node_id = self._services.node_id
         may_leave = topology.last_change is not None and topology.is_transient(node_id)
-        action = request.action
-        result = evaluated.results[0]
         if (
             may_leave
             or type(action) is not AddAction
@@ -178,7 +189,10 @@ class Outbox:
         if charge is not None:
             number = outbox.note_lifetime(before, evaluated.record)
             charge.finish(partial(outbox.takes_space, number, self._ballots.now_ms), partial(self._lacks_majority, key))
-        self.store.cache(key, outbox, (outbox.start_from(current), evaluated.record))
+        if summary is not None and type(action) is AppendAction:
+            outbox.note_append(action.value, Summary(replace(evaluated.record, value=b""), result.size))
+        else:
+            self.store.cache(key, outbox, (outbox.start_from(current), evaluated.record))
         result = replace(result, version=outbox.version, replicas=(topology.name_of(node_id),))
         response = _Response(self._services, deadline_s, on_outcome, result, _UNKNOWN)
         if may_leave:  # The membership change does not wait for this change, so its client must.

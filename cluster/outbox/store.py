@@ -6,6 +6,7 @@ import asyncio
 from collections import OrderedDict, defaultdict
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 from msgspec import msgpack
 from msgspec.structs import replace
@@ -28,6 +29,17 @@ OVERHEAD_BYTES = 512
 """The memory that a change or a key takes besides its data."""
 
 
+class Summary(NamedTuple):
+    """A record whose value has been emptied, and the size of that value. An append needs no more than this."""
+
+    record: Record | None
+    size: int
+
+    @classmethod
+    def of(cls, record: Record | None) -> Summary:
+        return cls(replace(record, value=b""), len(record.value)) if record and record.value else cls(record, 0)
+
+
 @dataclass(slots=True)
 class KeyOutbox:
     """What the outbox has for one key."""
@@ -41,6 +53,10 @@ class KeyOutbox:
     """The provisional version of the latest change, even if it has been delivered."""
     cached: tuple[Record | None, Record | None] | None = None
     """A starting record, and the result of adding the changes to it. It saves repeating a long series of appends."""
+    suffixes: list[bytes] = field(default_factory=list)
+    """The appends that the result in `cached` lacks. They are joined when the value is needed."""
+    summaries: tuple[Summary, Summary] | None = None
+    """The summaries of the starting record and of the result with all changes. They outlast an eviction of `cached`."""
     first_live_number: int = 0
     """The changes with lower numbers belong to a value that has expired."""
     live_until_ms: int = 0
@@ -72,6 +88,20 @@ class KeyOutbox:
     def start_from(self, current: Record | None) -> Record | None:
         """Return the record to which the changes can be added, given the one that a replica has."""
         return current if self.base is None else self.base.or_newer(current)
+
+    def summary(self, start: Record | None, now_ms: int) -> Summary | None:
+        """Return the summary of the key's estimate, or None if the estimate must be computed again."""
+        if self.summaries is None or self.summaries[0] != Summary.of(start):
+            return None
+        result = self.summaries[1]
+        return None if result.record is not None and result.record.is_expired(now_ms) else result
+
+    def note_append(self, suffix: bytes, result: Summary) -> None:
+        """Extend the key's estimate without copying its value."""
+        if self.summaries is not None:
+            self.summaries = self.summaries[0], result
+        if self.cached is not None:
+            self.suffixes.append(suffix)
 
     def starts_from_estimate(self, start: Record | None) -> bool:
         return self.base is not None and self.base.is_estimate and start is self.base.record
@@ -174,7 +204,7 @@ class OutboxStore:
         self._commits.drop_metadata(_name_of(change))
         if not outbox.changes and outbox.base is None:
             self.forget(change.key)
-        elif outbox.cached is not None:
+        elif outbox.summaries is not None:
             self.cache(change.key, outbox, None)
         if (callback := self.on_removed.pop(change.number, None)) is not None:
             callback(is_applied)
@@ -201,14 +231,21 @@ class OutboxStore:
         """Return the key's record with its waiting changes, given the one that a replica has."""
         start = outbox.start_from(current)
         cached = outbox.cached
-        if cached is None or cached[0] != start or (cached[1] is not None and cached[1].is_expired(now_ms)):
+        if cached is None or cached[0] != start or (summary := outbox.summary(start, now_ms)) is None:
             cached = start, with_changes(start, outbox.changes.values(), now_ms)
+            self.cache(key, outbox, cached)
+        elif outbox.suffixes:
+            assert summary.record is not None
+            value = b"".join([(cached[1] and cached[1].value) or b"", *outbox.suffixes])
+            cached = start, replace(summary.record, value=value)
             self.cache(key, outbox, cached)
         return cached[1]
 
     def cache(self, key: bytes, outbox: KeyOutbox, cached: tuple[Record | None, Record | None] | None) -> None:
         """Set the key's cached estimate, and evict the values of other keys if they take too much memory."""
         outbox.cached = cached
+        outbox.suffixes.clear()
+        outbox.summaries = cached and (Summary.of(cached[0]), Summary.of(cached[1]))
         if self.by_key.get(key) is not outbox:
             return
         base = outbox.base
@@ -227,8 +264,9 @@ class OutboxStore:
             return
         self.cache_bytes -= self._cached_bytes.pop(key)
         outbox.cached = None
+        outbox.suffixes.clear()
         if outbox.base is not None and not outbox.base.is_in_doubt:
-            outbox.base = None
+            outbox.base = outbox.summaries = None
             self._commits.drop_metadata(BASE_PREFIX + key.hex())
 
 

@@ -181,6 +181,24 @@ def test_expired_changes_make_space_and_are_counted() -> None:
     at_sites(script)
 
 
+def test_appends_count_the_waiting_bytes_between_reads() -> None:
+    async def script(site: Site) -> None:
+        await site.put("log", b"0")
+        site.world.network.isolate(HERE)
+        await asyncio.sleep(2)
+
+        async def append(value: bytes) -> Any:
+            return await change(site, "log", AppendAction(value, "", 6))
+
+        assert [(await append(value)).size for value in (b"1", b"2", b"3")] == [2, 3, 4]
+        assert await site.get("log", Level.WEAK) == b"0123"
+        assert (await append(b"456")).reason == "too-large"
+        assert (await append(b"45")).size == 6
+        assert (await change(site, "log")).returned_value.value == b"12346"
+
+    at_sites(script)
+
+
 @pytest.mark.extended
 def test_large_values_stay_within_the_cache_and_estimates_stay_right() -> None:
     async def script(site: Site) -> None:
