@@ -9,7 +9,7 @@ with the snapshot.
 from __future__ import annotations
 
 from bisect import bisect_left, insort
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from operator import attrgetter
 from tempfile import SpooledTemporaryFile
@@ -79,8 +79,10 @@ class _Mark(ReplicaSnapshot):
             insort(self._changed, key)
         super().save(key, before)
 
-    def changed_in(self, keys: KeyRange) -> list[bytes]:
-        return self._changed[bisect_left(self._changed, keys.start) : bisect_left(self._changed, keys.end)]
+    def changed_in(self, keys: KeyRange) -> Iterator[bytes]:
+        """Iterate over the changed keys in the range's order. A page may need only the first few of them."""
+        positions = range(bisect_left(self._changed, keys.start), bisect_left(self._changed, keys.end))
+        return map(self._changed.__getitem__, reversed(positions) if keys.reverse else positions)
 
     def may_have_changed(self, keys: KeyRange) -> bool:
         return bisect_left(self._changed, keys.start) < bisect_left(self._changed, keys.end)

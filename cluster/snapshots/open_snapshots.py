@@ -98,11 +98,12 @@ class ReplicaSnapshot:
     def apply_preimages(self, block: RangeBlock, changed: Iterable[bytes], query: RangeQuery) -> None:
         """Put the preimages of the `changed` keys into a block from read_current(). Raises OSError.
 
-        The block ends early if the preimages alone exceed the limits of a query that has a `limit`.
+        The block ends early if the preimages alone exceed the limits of a query that has a `limit`. For such a query,
+        `changed` must be in the order of its range.
         """
         preimages: dict[bytes, Record | None] = {}
         found = value_bytes = 0
-        for key in sorted(changed, reverse=query.keys.reverse):
+        for key in changed:
             record = preimages[key] = self.preimage(key)
             if query.limit and record is not None and record.value is not None:
                 found += 1
