@@ -127,6 +127,7 @@ class EventStream(Response, ABC):
         self.headers += identity_header(context.request, context.service.view)
         self._streams = streams
         self._context = context
+        self._request_authorization = context.request.headers.get(hdrs.AUTHORIZATION, "")
         self.keep_alive = False
         self._connection = cast(ServerConnection, context.aiohttp_request.protocol)
         self._is_chunked = context.request.version == HttpVersion11
@@ -162,7 +163,7 @@ class EventStream(Response, ABC):
 
     def _authorization(self) -> str:
         """Return the Authorization header that must stay valid while the stream is open."""
-        return self._context.request.headers.get(hdrs.AUTHORIZATION, "")
+        return self._request_authorization
 
     async def write_eof(self) -> None:
         """Send the response headers, then stream events until the stream ends. aiohttp calls this method."""
