@@ -66,9 +66,13 @@ class Server:
         ]
         return f"{method} {target} HTTP/1.1\r\n{''.join(lines)}\r\n".encode() + body
 
-    def open(self, request: bytes) -> socket.socket:
+    def open(self, request: bytes, source: str = "127.0.0.1") -> socket.socket:
         """Send a request on a new connection. Stop early if the server responds or disconnects before its end."""
-        connection = socket.create_connection(("127.0.0.1", self.port), TIMEOUT_S)
+        connection = socket.socket()
+        connection.settimeout(TIMEOUT_S)
+        connection.setsockopt(socket.IPPROTO_IP, socket.IP_BIND_ADDRESS_NO_PORT, 1)
+        connection.bind((source, 0))
+        connection.connect(("127.0.0.1", self.port))
         unsent = memoryview(request)
         poll = select.poll()
         poll.register(connection, select.POLLIN | select.POLLOUT)

@@ -24,18 +24,28 @@ WATCHES_POSSIBLE = min(
     WATCHERS_MAX, int(WATCHERS_SHARE * (resource.getrlimit(resource.RLIMIT_NOFILE)[1] - FILES_KEPT_FREE))
 )
 """The limit on open files can lower the limit on watches."""
+WATCHES_AT_ONCE = 100
+"""Open watches cost heartbeats for as long as the job runs, so it must not wait for each response in turn."""
+WATCHES_PER_ADDRESS = 5_000
+"""Linux needs milliseconds to find a free port once an address uses half of its 28,232 ephemeral ports. The node would
+spend that time on heartbeats, which would count as the cost of opening the watches.
+"""
 VALUE_BYTES = 64 << 10
 
 
 def watches(servers, meter, size):
     """Open the watches, and send an event to all of them."""
     with servers.own_node() as node, ExitStack() as stack:
-        request, streams = node.encode("GET", f"/v1/watch?prefix=k&{PATIENT}"), []
+        request, streams, unconfirmed = node.encode("GET", f"/v1/watch?prefix=k&{PATIENT}"), [], []
 
-        def watch(_):
-            streams.append(stack.enter_context(node.open(request)))
-            start = streams[-1].recv(4096).decode()
-            return None if start.startswith("HTTP/1.1 200") else start
+        def watch(number):
+            streams.append(stack.enter_context(node.open(request, f"127.0.0.{1 + number // WATCHES_PER_ADDRESS}")))
+            unconfirmed.append(streams[-1])
+            if len(unconfirmed) < WATCHES_AT_ONCE and len(streams) < min(size, WATCHES_POSSIBLE):
+                return None
+            starts = [stream.recv(4096).decode() for stream in unconfirmed]
+            unconfirmed.clear()
+            return next((start for start in starts if not start.startswith("HTTP/1.1 200")), None)
 
         if error := node.fill(meter, size, WATCHES_POSSIBLE, watch):
             return error
