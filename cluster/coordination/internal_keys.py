@@ -6,9 +6,12 @@ from collections.abc import AsyncIterator
 
 from kvstore.cluster.coordination.coordinator import Coordinator
 from kvstore.cluster.coordination.reading.listing import ListFunction
+from kvstore.cluster.coordination.reading.replica_inspector import merged_keys
 from kvstore.cluster.coordination.services import NodeServices
+from kvstore.cluster.link.transport import ask_live_nodes
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.history import History, history_key
+from kvstore.cluster.model.keys import AFTER_INTERNAL_KEYS
 from kvstore.cluster.model.locks.register import MayBeChanged, NotChanged
 from kvstore.cluster.model.requests import (
     ALWAYS,
@@ -22,10 +25,13 @@ from kvstore.cluster.model.requests import (
     WriteOk,
     WriteRequest,
 )
+from kvstore.cluster.protocol.messages.replication import Scan, ScanReply
 from kvstore.storage.live_row import LiveRow
 from kvstore.storage.record import Record
 
 PAGE_KEYS = 256
+SCANNED_KEYS = 1_000
+"""How many records a member returns at once in a search for tombstones."""
 
 
 class InternalKeys:
@@ -64,6 +70,15 @@ class InternalKeys:
         if not isinstance(found := await self._page(request), ListOk):
             raise NotChanged(found)
         return found
+
+    async def tombstones(self, prefix: bytes, after: bytes, timeout_s: float) -> tuple[dict[bytes, int], bytes | None]:
+        """Return a page of the live members' tombstones of application keys, by version, and the page's last key."""
+        scan = Scan(prefix, max(after, AFTER_INTERNAL_KEYS), SCANNED_KEYS, values=False)
+        members = self._services.topology().by_node_id
+        replies = await ask_live_nodes(self._services.context.transport, members, scan, timeout_s)
+        pages = {node_id: reply for node_id, reply in replies.items() if isinstance(reply, ScanReply)}
+        found = sorted((e.key, e.record.version) for page in pages.values() for e in page.entries if e.tombstone)
+        return dict(found), merged_keys(pages)[1]
 
     async def rows(self, prefix: bytes, timeout_s: float) -> AsyncIterator[LiveRow]:
         """Yield all keys with a prefix, in order. The timeout applies to each page."""

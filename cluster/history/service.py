@@ -208,18 +208,19 @@ class HistoryService:
     ) -> tuple[list[History], bytes | None]:
         """Add an empty history for each key of the page that has none, and may have changed without a record."""
         found = await self._keys.page(prefix, after or None, timeout_s, values=False, start=b"\1")
-        last = min(filter(None, (last, found.next_after)), default=None)
+        deleted, last_scanned = await self._keys.tombstones(prefix, after, timeout_s)
+        last = min(filter(None, (last, found.next_after, last_scanned)), default=None)
         known = {history.key for history in histories}
         extended = [history for history in histories if last is None or _cursor_of(history) <= last]
-        for row in found.entries:
-            if row.key in known or (last is not None and row.key > last):
+        for key, version in (deleted | {row.key: row.version for row in found.entries}).items():
+            if key in known or (last is not None and key > last):
                 continue
-            coverage = self._policies.table.coverage_of(row.key)
-            if may_have_changed_unrecorded(row.version, coverage, at_ms, self.now_ms(), has_one_clock=False):
+            coverage = self._policies.table.coverage_of(key)
+            if may_have_changed_unrecorded(version, coverage, at_ms, self.now_ms(), has_one_clock=False):
                 # The history of a very long key has another name, and may be in another page.
-                is_short = _cursor_of(History(row.key)) == row.key
-                if is_short or not (await self._keys.read_history(row.key, timeout_s))[1]:
-                    extended.append(History(row.key))
+                is_short = _cursor_of(History(key)) == key
+                if is_short or not (await self._keys.read_history(key, timeout_s))[1]:
+                    extended.append(History(key))
         return sorted(extended, key=_cursor_of), last
 
     async def _step(self, history: History, at_ms: int, timeout_s: float) -> RollbackStep | None:

@@ -222,12 +222,19 @@ def test_prefix_rollback_leaves_alone_a_key_that_may_be_older_than_its_policy(
     assert local(*command, "--yes").json()["unknown"] == ["c/k"]
 
 
-def test_prefix_rollback_to_a_time_before_its_first_key_empties_it(tmp_path: Path) -> None:
+def test_prefix_rollback_to_a_time_before_its_policy_succeeds_only_if_nothing_shows_an_older_key(tmp_path: Path) -> None:
     with ClusterHarness(tmp_path, 1, replicas=1) as cluster:
         cli = Cli([cluster.url("n1")])
         assert cli("policy", "set", "fresh/", "--keep-versions=5").code == cli("put", "fresh/k", "v").code == 0
         result = cli("rollback", "--prefix", "fresh/", "--to", "1h", "--yes")
         assert (result.code, result.json()["deleted"], cli("count", "fresh/").out) == (0, 1, b"0\n")
+
+        assert cli("put", "used/old", "v").code == 0
+        time = checkpoint()
+        assert cli("delete", "used/old").code == cli("policy", "set", "used/", "--keep-versions=5").code == 0
+        assert cli("put", "used/new", "v").code == 0
+        result = cli("rollback", "--prefix", "used/", "--to", time, "--yes")
+        assert (result.code, result.json()["unknown"]) == (1, ["used/old"])
 
 
 def test_prefix_rollback_fails_if_a_key_may_have_been_deleted_before_the_policy(
