@@ -158,8 +158,8 @@ ROWS = [
     limit_row(
         "cluster/outbox/store.py:CACHE_BYTES_MAX",
         estimates,
-        r"^grew by 0\.[0-7] ",
-        beyond=(6 * CACHE_BYTES_MAX,),
+        r"^grew by 0\.[0-5] ",
+        beyond=(16 * CACHE_BYTES_MAX,),  # The peak also includes the deliveries in progress.
         refusal_s_max=60,
         extended=True,
     ),
