@@ -93,4 +93,4 @@ def test_file_option_reaches_child_commands_and_its_misuse_is_rejected(tmp_path:
     file = str(tmp_path / "app.db")
     assert CLI_WITHOUT_NODES("lock", "run", "--file", file, "l", "--", *kvstore_command("incr", "k")).out == b"1\n"
     assert "Refusing to overwrite" in CLI_WITHOUT_NODES("get", "k", "--file", file).err
-    assert "does not work on an embedded store" in CLI_WITHOUT_NODES("--file", file, "status").err
+    assert "works only on kvstore nodes" in CLI_WITHOUT_NODES("--file", file, "status").err
