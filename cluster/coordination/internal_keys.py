@@ -91,8 +91,12 @@ class InternalKeys:
                 return
 
     async def write(self, key: bytes, value: bytes | None, version: int | None, timeout_s: float) -> int:
-        """Write or delete a key, if it has the given version. Return the new version, or 0 if the key has changed."""
-        condition = ALWAYS if version is None else Condition(ConditionKind.IF_VERSION, version)
+        """Write or delete a key, if it has the given version. Return the new version, or 0 if the key has changed.
+
+        A `version` of 0 requires that the key is absent.
+        """
+        kind = ConditionKind.IF_VERSION if version else ConditionKind.IF_ABSENT
+        condition = ALWAYS if version is None else Condition(kind, version)
         request = WriteRequest(key, value, "", Level.STRONG, self._majority, timeout_s, condition)
         outcome = await self._coordinator.write(request)
         if not isinstance(outcome, WriteOk | Conflict):

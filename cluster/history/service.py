@@ -13,6 +13,7 @@ from kvstore.cluster.coordination.internal_keys import InternalKeys
 from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.history.cleaner import HistoryCleaner
 from kvstore.cluster.history.policies import Policies
+from kvstore.cluster.model.erasures import ERASURES_KEY, Erasure, decode_erasures, erasure_gaps, with_erasure
 from kvstore.cluster.model.gaps import Gap, prefix_gaps
 from kvstore.cluster.model.history import (
     HISTORY_PREFIX,
@@ -23,6 +24,7 @@ from kvstore.cluster.model.history import (
     history_key,
     history_prefix,
 )
+from kvstore.cluster.model.intents import OUTCOME_RETENTION_MS
 from kvstore.cluster.model.keys import REGISTER_PREFIX
 from kvstore.cluster.model.locks.register import MayBeChanged, NotChanged
 from kvstore.cluster.model.restoration import Restoration
@@ -61,6 +63,7 @@ class HistoryService:
         self._keys = keys
         self._now_s = services.context.clock.monotonic_s
         self.now_ms = services.context.ballots.cluster_time_ms
+        self._ballots = services.context.ballots
         self.cleaner = HistoryCleaner(services, policies, self._keys)
 
     async def entries(
@@ -102,11 +105,14 @@ class HistoryService:
 
     async def changes(self, prefix: bytes, since_ms: int, after: bytes, timeout_s: float) -> ChangesPage | None:
         """List the entries from `since_ms` on without their large values, and the gaps in that list."""
-        if (listed := await self._histories(prefix, after, timeout_s)) is None:
+        listed = await self._histories(prefix, after, timeout_s)
+        erasures = await self._erasures(timeout_s) if since_ms and not after else []
+        erased = erasure_gaps(erasures, self._policies.table, prefix, since_ms, self.now_ms())
+        if listed is None and not erased:
             return None
-        histories, last = listed
+        histories, last = listed or ([], None)
         changes: list[tuple[bytes, Entry]] = []
-        gaps = prefix_gaps(self._policies.table, prefix, since_ms, self.now_ms())
+        gaps = prefix_gaps(self._policies.table, prefix, since_ms, self.now_ms()) + erased
         for history in _of_application_keys(histories):
             if history.last_ms >= since_ms:
                 timeline = await self._recorded_timeline(history, timeout_s, since_ms - 1)
@@ -133,7 +139,15 @@ class HistoryService:
         return steps, last
 
     async def erase(self, key: bytes, timeout_s: float) -> int:
-        """Erase the history of a key, and return the number of its entries.
+        """Erase the history of a key, and return the number of its entries."""
+        count = await self._erase_history(key, timeout_s)
+        with _after_erasing():
+            current = await self._keys.read(key, timeout_s)
+            await self._record(Erasure.of_key(key, current, self._latest_ms()), timeout_s)
+        return count
+
+    async def _erase_history(self, key: bytes, timeout_s: float) -> int:
+        """Return the number of erased entries.
 
         Only the head competes with the key's writers. Repeating an interrupted call deletes what has remained.
         """
@@ -156,25 +170,46 @@ class HistoryService:
         count = 0
         for group in batched(histories, READS_AT_ONCE):
             with _after_erasing():
-                count += sum(await asyncio.gather(*(self.erase(history.key, timeout_s) for history in group)))
+                count += sum(await asyncio.gather(*(self._erase_history(each.key, timeout_s) for each in group)))
             if self._now_s() >= until_s:
                 return count, _cursor_of(group[-1])
+        if last is None:
+            with _after_erasing():
+                await self._record(Erasure(prefix, True, self._latest_ms()), timeout_s)
         return count, last
 
+    def _latest_ms(self) -> int:
+        return max(self.now_ms(), self._ballots.now_ms())
+
+    async def _record(self, erasure: Erasure, timeout_s: float) -> None:
+        while True:
+            record = await self._keys.read(ERASURES_KEY, timeout_s)
+            stored, version = (record.value, record.version) if record and record.value else (None, 0)
+            if await self._keys.write(ERASURES_KEY, with_erasure(stored, erasure), version, timeout_s):
+                return
+
+    async def _erasures(self, timeout_s: float) -> list[Erasure]:
+        record = await self._keys.read(ERASURES_KEY, timeout_s)
+        return decode_erasures(record.value if record else None)
+
     async def erased_among(self, values: Sequence[ReturnedValue], timeout_s: float) -> set[ReturnedValue]:
-        """Return the values that an erasure may have removed. Only a key that has had a history remembers one."""
+        """Return the values that an erasure may have removed."""
         await self._policies.require_current(timeout_s)
-        recorded = [value for value in set(values) if self._policies.table.coverage_of(value.key).limits]
+        oldest_ms = self.now_ms() - OUTCOME_RETENTION_MS  # No idempotency record is older.
+        recent = [each for each in await self._erasures(timeout_s) if each.time_ms >= oldest_ms]
+        listed = {value for value in values if any(each.may_have_erased(*value) for each in recent)}
+        suspects = listed | {value for value in values if self._policies.table.coverage_of(value.key).limits}
         erased: set[ReturnedValue] = set()
-        for group in batched(recorded, READS_AT_ONCE):
-            verdicts = await asyncio.gather(*(self._may_be_erased(value, timeout_s) for value in group))
+        for group in batched([*suspects], READS_AT_ONCE):
+            verdicts = await asyncio.gather(*(self._may_be_erased(each, each in listed, timeout_s) for each in group))
             erased.update(value for value, is_erased in zip(group, verdicts, strict=True) if is_erased)
         return erased
 
-    async def _may_be_erased(self, value: ReturnedValue, timeout_s: float) -> bool:
-        history, _ = await self._keys.read_history(value.key, timeout_s)
-        if not history.since_ms or unix_ms_of(value.version) > history.since_ms + VERSION_LEAD_MS:
-            return False
+    async def _may_be_erased(self, value: ReturnedValue, is_listed: bool, timeout_s: float) -> bool:
+        if not is_listed:
+            history, _ = await self._keys.read_history(value.key, timeout_s)
+            if not history.since_ms or unix_ms_of(value.version) > history.since_ms + VERSION_LEAD_MS:
+                return False
         current = await self._keys.read(value.key, timeout_s)
         if current is not None and current.value is not None and current.version == value.version:
             return False

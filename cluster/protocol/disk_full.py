@@ -11,6 +11,7 @@ from __future__ import annotations
 from typing import assert_never
 
 from kvstore.cluster.model.changes import Compute, Merge, PutChange, ReadBack
+from kvstore.cluster.model.erasures import ERASURES_KEY
 from kvstore.cluster.model.intents import TransactionStep, WriteIntent
 from kvstore.cluster.model.keys import REGISTER_PREFIX
 from kvstore.cluster.model.operations import AtomicOperation
@@ -26,7 +27,7 @@ def needs_disk_space(key: bytes, record: Record, held: Record | None) -> bool:
     """Return True if a replica needs free disk space to replace its record `held` with `record`."""
     if record.value is None or is_intent(held) or (held is not None and held.version == record.version):
         return False
-    if key == POLICIES_KEY:  # Even the removal of a policy can make the table grow, but its size is bounded.
+    if key in (POLICIES_KEY, ERASURES_KEY):  # Removing a policy or erasing makes these grow, but they are bounded.
         return False
     before = len(held.value) if held is not None and held.value is not None else 0
     return not key.startswith(REGISTER_PREFIX) or len(record.value) > max(REGISTER_BYTES_MAX, before)

@@ -21,6 +21,7 @@ from kvstore.backends.file.policies import read_history, read_policies, write_hi
 from kvstore.backends.file.quotas import read_usage, update_sums
 from kvstore.backends.history import ChangesPage, HistoryPage, PlanPage, PolicyResult, Restorable, to_public_policy
 from kvstore.backends.list_cursor import end_of_subtree
+from kvstore.cluster.model.erasures import ERASURES_KEY, Erasure, decode_erasures, erasure_gaps, with_erasure
 from kvstore.cluster.model.gaps import Gap, prefix_gaps
 from kvstore.cluster.model.history import HISTORY_PREFIX, Entry, History, history_key, history_prefix
 from kvstore.cluster.model.policies import (
@@ -102,9 +103,17 @@ class FileHistory:
 
     async def changes(self, prefix: str, since_ms: int, after: str | None) -> ChangesPage:
         def read_page(file: ReadTransaction) -> ChangesPage:
-            names, last = _next_histories(file, prefix.encode(), after, LIST_LIMIT_MAX)
+            table = read_policies(file).table
+            erasures = [] if after else decode_erasures(file.register(ERASURES_KEY).value)
+            erased = erasure_gaps(erasures, table, prefix.encode(), since_ms, self._now_ms())
+            try:
+                names, last = _next_histories(file, prefix.encode(), after, LIST_LIMIT_MAX)
+            except NotFound:
+                if not erased:
+                    raise
+                names, last = [], None
             changes: list[values.HistoryChange] = []
-            gaps = prefix_gaps(read_policies(file).table, prefix.encode(), since_ms, self._now_ms())
+            gaps = prefix_gaps(table, prefix.encode(), since_ms, self._now_ms()) + erased
             for history in _decode_histories(file, names, prefix.encode()):
                 timeline = self._recorded_timeline(file, history, since_ms - 1)
                 gaps += timeline.gaps_since(since_ms)
@@ -125,6 +134,10 @@ class FileHistory:
     async def erase(self, key: str) -> int:
         def erase_key(file: WriteTransaction) -> int:
             erase_copies(file, key.encode(), self._now_ms(), is_exact=True)
+            current = None
+            with suppress(EntryCorrupt):
+                current = live_record(file, key.encode(), self._now_ms())
+            _record(file, Erasure.of_key(key.encode(), current, self._now_ms()))
             return self._erase(file, key.encode())
 
         return await self._call.write(erase_key)
@@ -137,6 +150,7 @@ class FileHistory:
                 names, last = [], None
             if last is None:
                 erase_copies(file, prefix.encode(), self._now_ms(), is_exact=False)
+                _record(file, Erasure(prefix.encode(), True, self._now_ms()))
             return sum(self._erase(file, each.key) for each in _decode_histories(file, names, prefix.encode())), last
 
         return await self._call.write(erase_page)
@@ -276,6 +290,13 @@ class FileHistory:
                 history, writes = history.including(live_record(file, history.key, self._now_ms()))
                 write_history(file, writes | {history_key(history.key): history.encode()})
         return history
+
+
+def _record(file: WriteTransaction, erasure: Erasure) -> None:
+    stored = None
+    with suppress(EntryCorrupt):  # An erasure replaces a corrupt list.
+        stored = file.register(ERASURES_KEY).value
+    file.put_register(ERASURES_KEY, RegisterRow(with_erasure(stored, erasure)))
 
 
 def _next_histories(

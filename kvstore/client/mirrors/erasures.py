@@ -1,4 +1,4 @@
-"""Finds the earlier values of a mirror that were erased from their keys' histories.
+"""Finds the earlier values of a mirror that were erased.
 
 A watch does not report an erasure, so a mirror with earlier values polls the gaps in the history of its prefix.
 """
@@ -31,48 +31,55 @@ def pause_after_s(poll_s: float) -> float:
 async def find_erased(store: Store, prefix: str, values: Mapping[str, MirroredValue]) -> dict[str, str]:
     """Return the highest erased version among the earlier values of each key. Raise KvstoreError."""
     history = history_store_of(store, None)
-    earlier = {key: [each[0] for each in saved] for key, found in values.items() if (saved := earlier_values(found))}
-    if not earlier:
+    known = {
+        key: [found.version, *(version for version, _ in saved)]
+        for key, found in values.items()
+        if (saved := earlier_values(found))
+    }
+    if not known:
         return {}
     with suppress(NotAllowed):  # The token may read only a part of the prefix.
-        return await _find_under(history, prefix, earlier)
+        return await _find_under(history, prefix, known)
     erased: dict[str, str] = {}
-    for key, versions in earlier.items():
+    for key, versions in known.items():
         erased |= await _find_under(history, key, {key: versions})
     return erased
 
 
-async def _find_under(history: HistoryStore, prefix: str, earlier: dict[str, list[str]]) -> dict[str, str]:
-    """A gap ends with the value that was current at the erasure. That value is not erased.
-
-    The history lists it until it is trimmed. After that, it is taken to be the newest unlisted value up to the end of
-    the gap, unless that one is too old to have been written then.
-    """
-    since_ms = _time_ms(min(map(min, earlier.values())))
-    erased_until_ms: dict[str, int] = {}
+async def _find_under(history: HistoryStore, prefix: str, known: dict[str, list[str]]) -> dict[str, str]:
+    """`known` has the versions of each key, the current one first."""
+    since_ms = _time_ms(min(map(min, known.values())))
+    gaps: list[tuple[HistoryGap, int]] = []
     recorded = defaultdict(set)
     trimmed: set[str] = set()
     after = None
-    with suppress(NotFound):  # The prefix has no history.
+    with suppress(NotFound):  # The prefix has no history and no erasure.
         while True:
             items, after = await history.changes(prefix, since_ms, after)
             for item in items:
                 if not isinstance(item, HistoryGap):
-                    if item.key in erased_until_ms:
+                    if item.key in known:
                         recorded[item.key].add(item.version)
                 elif item.reason == "trimmed" and not item.is_prefix:
                     trimmed.add(item.key)
-                elif item.reason == "erased" and item.until is not None and item.key in earlier:
-                    erased_until_ms[item.key] = round(item.until.timestamp() * 1000)
+                elif item.reason == "erased" and item.until is not None:
+                    gaps.append((item, round(item.until.timestamp() * 1000)))
             if after is None:
                 break
     erased: dict[str, str] = {}
-    for key, until_ms in erased_until_ms.items():
-        unlisted = sorted(each for each in earlier[key] if _time_ms(each) <= until_ms and each not in recorded[key])
-        if key in trimmed and unlisted and _time_ms(unlisted[-1]) >= until_ms - VERSION_LAG_MS:
-            unlisted.pop()
-        if unlisted:
-            erased[key] = unlisted[-1]
+    for gap, until_ms in gaps:
+        for key in [key for key in known if key.startswith(gap.key)] if gap.is_prefix else known.keys() & {gap.key}:
+            unlisted = sorted(each for each in known[key] if _time_ms(each) <= until_ms and each not in recorded[key])
+            # A key's gap ends with the value that the erasure has kept. If the history does not list that value, it is
+            # taken to be the newest unlisted one, unless that is too old to have been written then.
+            may_be_unlisted = not gap.is_prefix and (key in trimmed or not recorded[key])
+            oldest_ms = until_ms - (VERSION_LAG_MS if key in trimmed else 0)
+            if unlisted and (
+                unlisted[-1] == known[key][0] or (may_be_unlisted and _time_ms(unlisted[-1]) >= oldest_ms)
+            ):
+                unlisted.pop()
+            if unlisted:
+                erased[key] = max(unlisted[-1], erased.get(key, ""))
     return erased
 
 

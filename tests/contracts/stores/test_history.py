@@ -548,6 +548,38 @@ def test_retry_does_not_return_an_erased_value(db: Client, prefix: str, erase) -
     assert (kept.text, erased.code, count) == ("kept", "result-erased", 2)
 
 
+@pytest.mark.parametrize("erase", [Client.erase_history, Client.erase_prefix_history])
+@pytest.mark.parametrize("is_deleted", [False, True])
+def test_retry_does_not_return_an_erased_value_without_a_policy(db: Client, prefix: str, erase, is_deleted) -> None:
+    db.put_many({prefix + "erased": "secret", prefix + "kept": "old"})
+    erased, kept = (
+        partial(db.getset, prefix + name, "new", idempotency_key=uuid.uuid4().hex) for name in ("erased", "kept")
+    )
+    assert (erased().text, kept().text) == ("secret", "old")
+    if is_deleted:
+        db.delete(prefix + "erased")
+
+    assert erase(db, prefix + "erased") == 0
+
+    with pytest.raises(kvstore.OutcomeUnknown, match="Result erased"):
+        erased()
+    assert kept().text == "old"
+
+
+@pytest.mark.parametrize("erase", [Client.erase_history, Client.erase_prefix_history])
+def test_mirror_drops_an_erased_value_without_a_policy(db: Client, prefix: str, tmp_path, erase) -> None:
+    erased, kept = prefix + "erased", prefix + "kept"
+    with db.mirror(prefix, cache_file=tmp_path / "cache") as mirror:
+        for key, value in ((erased, '["hunter2"]'), (erased, "7"), (kept, '["old"]'), (kept, "7")):
+            mirror.sync(db.put(key, value))
+        assert mirror.setting(erased, []) == ["hunter2"]
+    erase(db, erased)
+
+    with db.mirror(prefix, cache_file=tmp_path / "cache") as mirror:
+        assert (mirror.setting(erased, []), mirror.setting(erased, 0), mirror.setting(kept, [])) == ([], 7, ["old"])
+        assert b"hunter2" not in (tmp_path / "cache").read_bytes()
+
+
 @pytest.mark.parametrize("is_removed_first", [False, True])
 def test_erasure_outlives_the_policy(db: Client, prefix: str, is_removed_first: bool) -> None:
     db.set_policy(prefix, keep_versions=5)

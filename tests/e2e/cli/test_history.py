@@ -222,7 +222,9 @@ def test_prefix_rollback_leaves_alone_a_key_that_may_be_older_than_its_policy(
     assert local(*command, "--yes").json()["unknown"] == ["c/k"]
 
 
-def test_prefix_rollback_to_a_time_before_its_policy_succeeds_only_if_nothing_shows_an_older_key(tmp_path: Path) -> None:
+def test_prefix_rollback_to_a_time_before_its_policy_succeeds_only_if_nothing_shows_an_older_key(
+    tmp_path: Path,
+) -> None:
     with ClusterHarness(tmp_path, 1, replicas=1) as cluster:
         cli = Cli([cluster.url("n1")])
         assert cli("policy", "set", "fresh/", "--keep-versions=5").code == cli("put", "fresh/k", "v").code == 0

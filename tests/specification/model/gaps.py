@@ -34,6 +34,14 @@ class Gaps(History):
         """Return False if this gap would be a false alarm."""
         if reason == "off":
             return not all(state.history_policy(key) for state in self._states_since(key, since) or self.states)
+        if reason == "erased" and any(
+            (key.startswith(name) if was_prefix else key == name and not is_prefix)
+            for name, was_prefix in self.erasures
+        ):
+            # Where the history is incomplete, the store dates an erasure by versions, which do not order it exactly.
+            had = [state.history_policy(key) for state in self.states]
+            if since and (is_prefix or not all(policy and not policy.keep_for for policy in had)):
+                return True
         if is_prefix:
             policies = (state.history_policy(key) for state in self.states)
             after = since.time if since else 0

@@ -38,6 +38,8 @@ class History(Keys, Policies):
         self.histories: dict[str, KeyHistory] = defaultdict(KeyHistory)
         self.lasted_until: dict[int, float] = {}
         """For the index of each state, the last time at which the store had it."""
+        self.erasures: set[tuple[str, bool]] = set()
+        """The erased keys and prefixes, each with True for a prefix."""
         self.restored_at = 0.0
         """The time of the last restore, which gave every value a new version."""
         self.version_lag_s = 0.0
@@ -131,6 +133,7 @@ class History(Keys, Policies):
     def erase_history(self, key: str) -> int:
         """Erase the entries, and return their number. The current value stays."""
         require_allowed(self.may("admin", key))
+        self.erasures.add((key, False))
         history = self.histories[key]
         count, history.recorded, history.restored = len(history.recorded), [], None
         if current := self.current(key):
@@ -141,6 +144,7 @@ class History(Keys, Policies):
 
     def erase_prefix_history(self, prefix: str) -> int:
         require_allowed(self.may_all("admin", prefix))
+        self.erasures.add((prefix, True))
         return sum(self.erase_history(key) for key in self.state.values if key.startswith(prefix))
 
 

@@ -5,8 +5,10 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any, NamedTuple
 
+import kvstore
 from tests.specification.machine import step
 from tests.specification.model.keys import Operation
+from tests.specification.model.state import Refused
 from tests.specification.rules.keys import KeyRules
 from tests.specification.rules.operations import FIELDS, arguments, for_client
 
@@ -49,6 +51,21 @@ class RetryRules(KeyRules):
                     self._call_once(
                         idempotency_key, request._replace(content=[*steps[:index], changed, *steps[index + 1 :]])
                     )
+
+    @step("Client.erase_history", when=lambda self: self.store.has_history, weight=0.3, has_caller=False)
+    def erase_result_of_a_call(self) -> None:
+        """A retry does not return an erased value, whether or not the key has a policy."""
+        key, options = self.key(), {"idempotency_key": f"request-{self.dice.getrandbits(32)}"}
+        with self.as_root():
+            self.run_alone(Operation("put", key, b"7"))
+            self.settle()
+            replacement = Operation("getset", key, b"1")
+            old = self.check(lambda: self.model.transact([replacement])[0], self.client.getset, key, b"1", **options)
+            self.settle()
+            self.check(lambda: self.model.erase_history(key), self.client.erase_history, key)
+            if isinstance(old, kvstore.Value):
+                retried = self.call(self.client.getset, key, b"1", **options)
+                self.compare("the retry", Refused("OutcomeUnknown"), retried)
 
     @step("Client.incr", "Client.append")
     def repeat_a_weak_change(self) -> None:
