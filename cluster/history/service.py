@@ -29,6 +29,7 @@ from kvstore.cluster.model.keys import REGISTER_PREFIX
 from kvstore.cluster.model.locks.register import MayBeChanged, NotChanged
 from kvstore.cluster.model.restoration import Restoration
 from kvstore.cluster.model.timeline import RollbackStep, Timeline, may_have_changed_unrecorded
+from kvstore.cluster.runtime.ballot_clock import LEAD_MS_MAX
 from kvstore.cluster.runtime.workers import batched
 from kvstore.storage.ballot import unix_ms_of
 from kvstore.storage.record import Record
@@ -175,11 +176,20 @@ class HistoryService:
                 return count, _cursor_of(group[-1])
         if last is None:
             with _after_erasing():
-                await self._record(Erasure(prefix, True, self._latest_ms()), timeout_s)
+                await self._record_prefix(prefix, timeout_s)
         return count, last
 
     def _latest_ms(self) -> int:
         return max(self.now_ms(), self._ballots.now_ms())
+
+    async def _record_prefix(self, prefix: bytes, timeout_s: float) -> None:
+        """Date the erasure after every existing version, and wait for that time so that it spares later writes.
+
+        Versions can be ahead of the clock, above all while a member is down, and this node may not have seen them.
+        """
+        time_ms = max(self._latest_ms() + LEAD_MS_MAX, self._ballots.latest_ms())
+        await self._record(Erasure(prefix, True, time_ms), timeout_s)
+        await asyncio.sleep(min((min(time_ms - self._latest_ms(), LEAD_MS_MAX) + 1) / 1000, timeout_s / 4))
 
     async def _record(self, erasure: Erasure, timeout_s: float) -> None:
         while True:
