@@ -23,14 +23,14 @@ with signals.handling_signals():  # The user may press Ctrl-C during these impor
     import click
     from click.core import ParameterSource
 
-    from kvstore.api.settings.isolation import default_endpoints
-    from kvstore.api.settings.platforms import IS_POSIX
+    from kvstore.api.isolation import default_endpoints
     from kvstore.cli.common.errors import CommandFailed, ExitCode, advice_for, exit_code_of, not_on_windows
     from kvstore.cli.common.global_options import CliOptions
     from kvstore.cli.common.options import ENDPOINTS_HELP, OUTPUT, OUTPUT_HELP, credentials_options, file_option, option
     from kvstore.cli.common.terminal.output import OutputFailed, note, prepare_streams, sync_stdout
     from kvstore.errors import KvstoreError
-    from kvstore.storage.output_files import NotSynced
+    from kvstore.output_files import NotSynced
+    from kvstore.process.platforms import IS_POSIX
     from kvstore.tools.errors import ToolFailed, describe_error
 
 ATOMIC_COMMANDS = ("incr", "append", "touch", "getset")

@@ -14,8 +14,8 @@ from importlib.machinery import ModuleSpec
 from types import ModuleType
 
 _CURRENT_NAMES = {
-    "kvstore.addresses": "kvstore.api.settings.addresses",
-    "kvstore.api.addresses": "kvstore.api.settings.addresses",
+    "kvstore.addresses": "kvstore.api.parsers.addresses",
+    "kvstore.api.addresses": "kvstore.api.parsers.addresses",
     "kvstore.api.connection_problems": "kvstore.api.failures.connection_problems",
     "kvstore.api.sessions": "kvstore.api.headers.sessions",
     "kvstore.client.asynchronous": "kvstore.client.async_client",

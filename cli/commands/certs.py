@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING
 
 import click
 
-from kvstore.api.settings.addresses import parse_address, parse_host, parse_members, parse_name
-from kvstore.api.settings.text_values import split_list
+from kvstore.api.parsers.addresses import parse_address, parse_host, parse_members, parse_name
+from kvstore.api.parsers.text_values import split_list
 from kvstore.cli.common.errors import CommandFailed, ExitCode
 from kvstore.cli.common.global_options import CliOptions
 from kvstore.cli.common.options import NewPath, ParsedType, option, output_option

@@ -15,15 +15,15 @@ from typing import Any
 
 import click
 
-from kvstore.api.settings.addresses import HostPort, parse_address, parse_host
-from kvstore.api.settings.platforms import IS_POSIX
-from kvstore.api.settings.text_files import read_token, redact_path
+from kvstore.api.parsers.addresses import HostPort, parse_address, parse_host
+from kvstore.api.parsers.text_files import read_token, redact_path
 from kvstore.cli.common.connect import create_client
 from kvstore.cli.common.errors import CommandFailed
 from kvstore.cli.common.global_options import CliOptions
 from kvstore.cli.common.options import DURATION, Decorated, ParsedType, connection_options, file_option, option
 from kvstore.cli.common.signals import run
 from kvstore.cli.common.terminal.output import note
+from kvstore.process.platforms import IS_POSIX
 from kvstore.process.redaction import redact_record
 from kvstore.tools.consul.settings import Settings
 

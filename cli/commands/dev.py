@@ -19,9 +19,9 @@ from typing import Any
 
 import click
 
+from kvstore.api.parsers.durations import parse_seconds
+from kvstore.api.parsers.text_files import read_text, redact_path
 from kvstore.api.paths import CLUSTER
-from kvstore.api.settings.durations import parse_seconds
-from kvstore.api.settings.text_files import read_text, redact_path
 from kvstore.backends.credentials import VARIABLES
 from kvstore.cli.common.admin.local_ports import NODES_MAX, base_port_option, refuse_busy_ports
 from kvstore.cli.common.admin.overview import ClusterOverview
@@ -30,9 +30,9 @@ from kvstore.cli.common.options import NewPath, ParsedType, env_variable_for, op
 from kvstore.cli.common.signals import install_signal_handlers, run
 from kvstore.cli.common.terminal.output import note
 from kvstore.cluster.runtime.workers import for_each_concurrently
+from kvstore.output_files import replacing
 from kvstore.server.config.settings import SETTINGS
 from kvstore.storage.file_modes import make_private_directory
-from kvstore.storage.output_files import replacing
 from kvstore.tools.local.cluster import (
     HOST,
     READY_WITHIN_S,

@@ -13,7 +13,6 @@ from typing import IO, TYPE_CHECKING
 import click
 
 from kvstore.api.rules import validation
-from kvstore.api.settings.platforms import IS_POSIX
 from kvstore.backends import snapshots
 from kvstore.cli.common.errors import CommandFailed, ExitCode, not_on_windows
 from kvstore.cli.common.global_options import CliOptions
@@ -25,7 +24,8 @@ from kvstore.cli.common.terminal.output import note, show_fields
 from kvstore.cli.common.terminal.progress import ProgressDisplay
 from kvstore.cli.common.transfer import run_transfer, show_transfer_report, transfer_options
 from kvstore.cluster.model.consistency import Level
-from kvstore.storage.output_files import NotSynced, replacing, sync_content
+from kvstore.output_files import NotSynced, replacing, sync_content
+from kvstore.process.platforms import IS_POSIX
 from kvstore.tools.transfer.json_lines import write_json_lines
 
 if TYPE_CHECKING:

@@ -11,7 +11,7 @@ from urllib.parse import urlsplit
 
 import click
 
-from kvstore.api.settings.addresses import HostPort, without_user
+from kvstore.api.parsers.addresses import HostPort, without_user
 from kvstore.cli.common.connect import without_creating_file
 from kvstore.cli.common.errors import TOKEN_ADVICE, ExitCode
 from kvstore.cli.common.global_options import CliOptions

@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
-from kvstore.api.settings.durations import parse_duration, shortest_duration_text
-from kvstore.api.settings.text_values import size
+from kvstore.api.parsers.durations import parse_duration, shortest_duration_text
+from kvstore.api.parsers.text_values import size
 from kvstore.cli.common.connect import with_client
 from kvstore.cli.common.global_options import CliOptions
 from kvstore.cli.common.options import KEY, DashArgumentCommand, ParsedType, store_options, timed_store_options

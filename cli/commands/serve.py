@@ -7,7 +7,7 @@ from pathlib import Path
 
 import click
 
-from kvstore.api.settings.text_values import suspicious_path_part
+from kvstore.api.parsers.text_values import suspicious_path_part
 from kvstore.cli.common.errors import CommandFailed, ExitCode
 from kvstore.cli.common.options import option
 from kvstore.cli.common.signals import ignore_hangup

@@ -16,8 +16,8 @@ from urllib.parse import quote
 
 import click
 
+from kvstore.api.parsers.durations import duration_text, parse_seconds
 from kvstore.api.paths import TOKENS, WHOAMI
-from kvstore.api.settings.durations import duration_text, parse_seconds
 from kvstore.cli.common.admin.token_expiry import expiry_warnings, shortening_warnings
 from kvstore.cli.common.connect import with_nodes
 from kvstore.cli.common.errors import CommandFailed, ExitCode
@@ -35,10 +35,11 @@ from kvstore.cli.common.options import (
 from kvstore.cli.common.signals import track_change
 from kvstore.cli.common.terminal.output import escape_unprintable, note, show_fields, show_rows, sync_stdout, wants_json
 from kvstore.errors import KvstoreError, NotApplied, OutcomeUnknown, Unsupported
+from kvstore.output_files import NotSynced, sync_content, sync_file
 from kvstore.server.auth.permissions import PermissionGrant
 from kvstore.server.auth.rates import parse_rate, rate_text
 from kvstore.server.problems.tokens import in_whole_seconds
-from kvstore.storage.output_files import NotSynced, create_private, sync_content, sync_file
+from kvstore.storage.new_files import create_private
 from kvstore.tools.errors import describe_error
 
 if TYPE_CHECKING:

@@ -11,8 +11,8 @@ import click
 import msgspec
 from msgspec.structs import replace
 
+from kvstore.api.parsers.durations import duration_text
 from kvstore.api.paths import WHOAMI
-from kvstore.api.settings.durations import duration_text
 from kvstore.backends.arguments import normalize_operation
 from kvstore.backends.store import TIMEOUT_S
 from kvstore.cli.common.connect import with_nodes

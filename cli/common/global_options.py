@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Literal
 import click
 from click.core import ParameterSource
 
-from kvstore.api.settings.addresses import DEFAULT_ENDPOINTS, backend_kind, parse_endpoints, parse_file_address
+from kvstore.api.parsers.addresses import DEFAULT_ENDPOINTS, backend_kind, parse_endpoints, parse_file_address
 from kvstore.cli.common.errors import TOKEN_ADVICE
 from kvstore.cli.common.terminal.output import note
 

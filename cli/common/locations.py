@@ -13,7 +13,7 @@ from typing import Literal
 import click
 from click.core import ParameterSource
 
-from kvstore.api.settings.addresses import (
+from kvstore.api.parsers.addresses import (
     as_address_list,
     backend_kind,
     is_behind_proxy,

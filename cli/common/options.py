@@ -16,7 +16,7 @@ from typing import Any, TypeVar
 import click
 from click.core import ParameterSource
 
-from kvstore.api.settings.durations import parse_seconds
+from kvstore.api.parsers.durations import parse_seconds
 from kvstore.cli.common.errors import TOKEN_ADVICE
 from kvstore.cli.common.global_options import SOURCE_PRECEDENCE, TOKEN_EXPOSURE, CliOptions
 from kvstore.cli.common.terminal.output import note
@@ -103,7 +103,7 @@ class _EnvOption(click.Option):
             return text
         if self.type in (click.STRING, KEY):  # Quotes may be part of the text.
             return text.rstrip("\r\n") or None
-        from kvstore.api.settings.text_values import strip_quotes  # noqa: PLC0415 - imported on demand to start faster
+        from kvstore.api.parsers.text_values import strip_quotes  # noqa: PLC0415 - imported on demand to start faster
 
         return strip_quotes(text) or None
 
@@ -159,7 +159,7 @@ class NewPath(click.Path):
         self, value: str | os.PathLike[str], param: click.Parameter | None, ctx: click.Context | None
     ) -> str | bytes | os.PathLike[str]:
         """Return the path, and warn if it looks like a mistake. An empty path is a usage error."""
-        from kvstore.api.settings.text_values import any_path, suspicious_path_part  # noqa: PLC0415 - imported on demand to start faster
+        from kvstore.api.parsers.text_values import any_path, suspicious_path_part  # noqa: PLC0415 - imported on demand to start faster
 
         try:
             path = str(any_path(str(value)))

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from datetime import UTC, datetime, timedelta
 
-from kvstore.api.settings.durations import parse_duration
+from kvstore.api.parsers.durations import parse_duration
 from kvstore.cli.common.options import ParsedType
 
 CLOCK_SKEW_MAX = timedelta(minutes=1)

@@ -2,6 +2,6 @@
 
 Start with operations.py for the table of operations, and paths.py for the other HTTP routes. limits.py and rules/ say
 what a request may contain, headers/ and bodies/ have the wire formats, and failures/ has the errors that users see.
-settings/ parses addresses, durations and other configuration. connections/ has the rules that the HTTP servers apply to
+parsers/ parses addresses, durations and other configuration. connections/ has the rules that the HTTP servers apply to
 client connections. The rest of the package does no network I/O.
 """

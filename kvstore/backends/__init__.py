@@ -2,6 +2,6 @@
 
 Start with store.py, which defines the interface between the client and a backend. The packages `cluster`, `file` and
 `engines` implement that interface. The file and the engine backends have no kvstore server, so they evaluate operations
-in the client's process, with local_store.py and local_ops.py. The package `scheduling` lets a synchronous client run a
+in the client's process, with local_store.py and local_ops.py. `kvstore.scheduling` lets a synchronous client run a
 backend's coroutines without an event loop.
 """

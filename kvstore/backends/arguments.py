@@ -27,8 +27,8 @@ from msgspec import NODEFAULT, UNSET, UnsetType
 from msgspec.structs import astuple, replace
 
 from kvstore.api.operations import ATOMIC, OPERATIONS, spec_of
+from kvstore.api.parsers.durations import parse_seconds
 from kvstore.api.rules.validation import invalid_parameter
-from kvstore.api.settings.durations import parse_seconds
 from kvstore.backends.store import ListOptions
 from kvstore.cluster.model.keys import KEY_BYTES_MAX
 from kvstore.errors import BadRequest

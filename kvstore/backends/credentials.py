@@ -17,7 +17,7 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any, Generic, TypeVar
 
-from kvstore.api.settings.addresses import is_remote
+from kvstore.api.parsers.addresses import is_remote
 from kvstore.process.interruptions import raise_if_interruption
 
 File = str | os.PathLike[str]
@@ -180,7 +180,7 @@ def _unquoted(text: str) -> str:
     """Return the text without the quotes and white space that an env file may leave around it."""
     if not text:
         return text
-    from kvstore.api.settings.text_values import strip_quotes  # noqa: PLC0415 - this loads the table of all node settings
+    from kvstore.api.parsers.text_values import strip_quotes  # noqa: PLC0415 - this loads the table of all node settings
 
     return strip_quotes(text)
 
@@ -203,7 +203,7 @@ def _naming_options_on_error(*names: str) -> Iterator[None]:
 
 
 def _read_token(file: str) -> str:
-    from kvstore.api.settings.text_files import read_token, redact_path  # noqa: PLC0415 - see _unquoted
+    from kvstore.api.parsers.text_files import read_token, redact_path  # noqa: PLC0415 - see _unquoted
 
     try:
         return read_token(Path(file))

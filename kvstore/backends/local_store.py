@@ -13,12 +13,12 @@ from kvstore import values
 from kvstore.api.rules import validation
 from kvstore.backends import local_ops
 from kvstore.backends.local_ops import BatchItem, ValidatedOp
-from kvstore.backends.scheduling.cleanups import Cleanups
 from kvstore.backends.store import BatchResults, CallOptions
 from kvstore.backends.version_filter import record_in_session
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.locks.state import LockGrant, LockRequest, token_digest
 from kvstore.errors import KvstoreError
+from kvstore.scheduling.cleanups import Cleanups
 
 TOKEN_BYTES = 24
 """The number of random bytes in a lock token. 192 bits cannot be guessed."""

@@ -12,10 +12,10 @@ from typing import Protocol, TypeVar
 from msgspec.structs import replace
 
 from kvstore.api.rules import validation
-from kvstore.backends.scheduling import waits
 from kvstore.backends.store import CallOptions, Snapshot, Store
 from kvstore.cluster.runtime.backoff import BackoffSchedule
 from kvstore.errors import ConditionFailed, KvstoreError, ReadTimedOut, TooLarge
+from kvstore.scheduling import waits
 from kvstore.values import Entry, ListPage, Receipt
 
 T = TypeVar("T")

@@ -27,8 +27,6 @@ from kvstore.backends.arguments import (
 )
 from kvstore.backends.events import PutEvent, RemovalEvent
 from kvstore.backends.namespace.store import NamespacedStore
-from kvstore.backends.scheduling import waits
-from kvstore.backends.scheduling.tasks import wait_until_ended
 from kvstore.backends.store import BlockingStore, Store
 from kvstore.client.client_loop import ClientLoop
 from kvstore.client.locks.async_locks import AsyncElection, AsyncLock
@@ -53,6 +51,8 @@ from kvstore.client.watches.watch import AsyncWatch
 from kvstore.client.watches.watched_keys import WatchedKeys
 from kvstore.errors import BadRequest, KvstoreError
 from kvstore.process.unpatched import monotonic
+from kvstore.scheduling import waits
+from kvstore.scheduling.tasks import wait_until_ended
 from kvstore.values import Consistency, Data, Decision, Duration, LockInfo, LockInfos, Put
 
 T = TypeVar("T")

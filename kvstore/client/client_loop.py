@@ -15,10 +15,10 @@ from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from typing import Any, Protocol, TypeVar
 
-from kvstore.backends.scheduling.cleanups import Cleanups
-from kvstore.backends.scheduling.shutdown import ShutdownGuard
-from kvstore.backends.scheduling.tasks import running_loop
 from kvstore.process.forks import abandon, this_process
+from kvstore.scheduling.cleanups import Cleanups
+from kvstore.scheduling.shutdown import ShutdownGuard
+from kvstore.scheduling.tasks import running_loop
 
 Result = TypeVar("Result")
 Work = Callable[[], Coroutine[Any, Any, Result]]

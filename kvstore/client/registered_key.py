@@ -11,11 +11,11 @@ from contextlib import suppress
 
 from msgspec.structs import replace
 
-from kvstore.backends.scheduling import timers
-from kvstore.backends.scheduling.cleanups import IN_FLIGHT_S
 from kvstore.backends.store import CallOptions, Store
 from kvstore.errors import ConditionFailed, NotApplied
 from kvstore.process.unpatched import monotonic
+from kvstore.scheduling import timers
+from kvstore.scheduling.cleanups import IN_FLIGHT_S
 from kvstore.values import Delete, Get, Put
 
 DELETE_ATTEMPTS = 2

@@ -11,14 +11,6 @@ from functools import partial
 from typing import Self
 
 from kvstore.api.failures.outages import OUTAGES
-from kvstore.backends.scheduling import timers
-from kvstore.backends.scheduling.cleanups import Attempt
-from kvstore.backends.scheduling.tasks import (
-    cancel_from_anywhere,
-    ignore_error,
-    start_background_task,
-    wait_until_ended,
-)
 from kvstore.backends.store import CallOptions, Store, StoreOpener
 from kvstore.client.client_loop import ClientLoop, RunOnLoop
 from kvstore.client.locks.lease_renewer import RENEW_AFTER, RETRY_AFTER
@@ -27,6 +19,14 @@ from kvstore.errors import BadRequest, KvstoreError
 from kvstore.process.forks import this_process
 from kvstore.process.redaction import redact_key, redact_message
 from kvstore.process.unpatched import monotonic
+from kvstore.scheduling import timers
+from kvstore.scheduling.cleanups import Attempt
+from kvstore.scheduling.tasks import (
+    cancel_from_anywhere,
+    ignore_error,
+    start_background_task,
+    wait_until_ended,
+)
 from kvstore.values import Put
 
 TTL_S_MIN = 1.0

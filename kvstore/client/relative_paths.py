@@ -6,8 +6,8 @@ import os
 from collections.abc import Mapping
 from contextlib import suppress
 
-from kvstore.api.settings.addresses import backend_kind, parse_file_address
-from kvstore.api.settings.text_values import any_path
+from kvstore.api.parsers.addresses import backend_kind, parse_file_address
+from kvstore.api.parsers.text_values import any_path
 from kvstore.backends.credentials import FILE_SETTINGS, VARIABLES, absolute_path
 
 

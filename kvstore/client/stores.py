@@ -11,8 +11,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 
-from kvstore.api.settings.addresses import as_address_list, backend_kind, parse_endpoints, parse_file_address
-from kvstore.api.settings.isolation import configured_endpoints
+from kvstore.api.isolation import configured_endpoints
+from kvstore.api.parsers.addresses import as_address_list, backend_kind, parse_endpoints, parse_file_address
 from kvstore.backends.credentials import NO_CREDENTIALS, Credentials
 from kvstore.backends.store import TIMEOUT_S, Store
 
@@ -43,7 +43,7 @@ def resolve_follow_members(follow_members: bool | None, environ: Mapping[str, st
         raise TypeError(f"Invalid follow_members: it must be True or False, not {type(follow_members).__name__}.")
     if not (text := environ.get("KVSTORE_FOLLOW_MEMBERS")):
         return False
-    from kvstore.api.settings.text_values import strip_quotes, switch  # noqa: PLC0415 - slow to import
+    from kvstore.api.parsers.text_values import strip_quotes, switch  # noqa: PLC0415 - slow to import
 
     try:
         return switch(strip_quotes(text) or "false")

@@ -8,8 +8,8 @@ from typing import Any
 from weakref import WeakKeyDictionary
 
 import kvstore
-from kvstore.api.settings import isolation
-from kvstore.api.settings.addresses import as_address_list, backend_kind, parse_file_address, split_addresses
+from kvstore.api import isolation
+from kvstore.api.parsers.addresses import as_address_list, backend_kind, parse_file_address, split_addresses
 from kvstore.backends.credentials import FILE_SETTINGS, VARIABLES, absolute_path
 from kvstore.client.relative_paths import absolute_variables
 

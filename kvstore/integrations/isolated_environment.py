@@ -9,7 +9,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
 
-from kvstore.api.settings.isolation import VARIABLE, state
+from kvstore.api.isolation import VARIABLE, state
 from kvstore.process.forks import this_process
 
 ENDPOINTS = "KVSTORE_ENDPOINTS"

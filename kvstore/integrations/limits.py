@@ -23,13 +23,13 @@ import msgspec
 
 import kvstore
 from kvstore.api.headers.rate_limits import is_rate_limited
+from kvstore.api.isolation import is_isolated_test_running
 from kvstore.api.limits import TTL_S_MAX, TTL_S_MIN
-from kvstore.api.settings.addresses import is_bare_path
-from kvstore.api.settings.isolation import is_isolated_test_running
-from kvstore.backends.scheduling.blocking_call import forked_during_call
+from kvstore.api.parsers.addresses import is_bare_path
 from kvstore.integrations.connection import Connection
 from kvstore.integrations.rate_windows import FixedWindow, MovingWindow, SlidingWindow
 from kvstore.process.forks import PerProcess, this_process
+from kvstore.scheduling.blocking_call import forked_during_call
 from kvstore.values import Consistency
 
 try:

@@ -44,8 +44,8 @@ def kvstore_cluster(
 
     The test can call `stop()`, `kill()` and `start()` with the node names "n1", "n2" and "n3".
     """
-    from kvstore.api.settings.platforms import IS_POSIX  # noqa: PLC0415
     from kvstore.integrations.testing import TemporaryCluster  # noqa: PLC0415
+    from kvstore.process.platforms import IS_POSIX  # noqa: PLC0415
 
     if not IS_POSIX:
         pytest.skip("kvstore nodes need Linux or macOS")

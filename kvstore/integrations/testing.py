@@ -12,12 +12,12 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Self
 
-from kvstore.api.settings.platforms import IS_POSIX
-from kvstore.backends.scheduling.shutdown import ShutdownGuard
 from kvstore.client.async_client import AsyncClient
 from kvstore.client.stores import store_for_address
 from kvstore.client.sync.background_loop import BackgroundLoop
 from kvstore.client.sync.client import Client
+from kvstore.process.platforms import IS_POSIX
+from kvstore.scheduling.shutdown import ShutdownGuard
 from kvstore.storage.file_modes import make_private_directory
 from kvstore.tools.local.cluster import CLAIM_PORT_OFFSET, ClusterFailed, LocalCluster, free_layout, plain_environment
 

@@ -11,7 +11,7 @@ A child inherits every object and greenlet, but only the thread that forked. The
 5. Correctness does not depend on `os.register_at_fork()`, because uWSGI forks without running those hooks. They serve
    only for work that cannot wait until the next use, such as holding a lock across the fork.
 6. An idle thread never waits on a Python lock or queue, because that can crash a child that is forked without hooks.
-   It takes its work from `new_thread_queue()` in backends/scheduling/threads.py.
+   It takes its work from `new_thread_queue()` in scheduling/threads.py.
 7. An inherited lease, stream or call reports that it does not work in the child, and its use raises an error.
 """
 

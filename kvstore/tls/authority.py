@@ -19,7 +19,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
 
-from kvstore.storage.output_files import replace_together
+from kvstore.output_files import replace_together
 from kvstore.tls import pem
 
 DAYS = 730

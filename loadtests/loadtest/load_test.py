@@ -18,7 +18,7 @@ from locust.runners import MasterRunner, WorkerRunner
 from locust.stats import RequestStats as LocustStats
 from locust.stats import StatsError
 
-from kvstore.api.settings.addresses import backend_kind, without_user
+from kvstore.api.parsers.addresses import backend_kind, without_user
 from kvstore.backends.credentials import VARIABLES, Credentials
 from kvstore.client.stores import member_addresses
 from kvstore.loadtest.generator_lag import LagMeter, bottleneck_warning

@@ -17,7 +17,7 @@ from pathlib import Path
 
 import msgspec
 
-from kvstore.api.settings.addresses import HostPort, without_user
+from kvstore.api.parsers.addresses import HostPort, without_user
 from kvstore.backends.credentials import Credentials
 from kvstore.loadtest.fresh_cluster import LoadCluster, start_process
 from kvstore.loadtest.own_keys import Target

@@ -11,7 +11,7 @@ from typing import Annotated, Any
 import msgspec
 from msgspec import Meta, Struct, field
 
-from kvstore.api.settings.text_files import read_toml
+from kvstore.api.parsers.text_files import read_toml
 from kvstore.loadtest.profiles import PROFILES
 from kvstore.loadtest.request_names import REQUESTS_BY_USER, is_sent_by
 

@@ -15,7 +15,7 @@ from typing import Any
 import gevent
 from gevent import subprocess
 
-from kvstore.api.settings.addresses import backend_kind
+from kvstore.api.parsers.addresses import backend_kind
 from kvstore.backends.credentials import Credentials
 from kvstore.loadtest.node_selector import fetch_cluster_overview
 from kvstore.loadtest.verdict import CheckVerdict, VerifierResult

@@ -9,7 +9,7 @@ from urllib.parse import quote
 
 from kvstore.process.interruptions import raise_if_interruption
 from kvstore.storage.file_modes import PRIVATE_FILE, copy_permissions
-from kvstore.storage.output_files import temporary_file
+from kvstore.storage.new_files import temporary_file
 from kvstore.storage.shared_file.errors import FileUnusable
 
 

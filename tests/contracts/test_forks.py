@@ -8,7 +8,7 @@ PACKAGES = ("kvstore/client", "kvstore/backends", "kvstore/engines", "kvstore/in
 FORK_HANDLING = re.compile(r"\b(getpid|register_at_fork|post_fork_hook|Py_IncRef)\b")
 EXCEPTIONS = {
     ("kvstore/backends/cluster/transport/sockets.py", "register_at_fork"),  # An idle child must close its copies too.
-    ("kvstore/backends/scheduling/threads.py", "getpid"),  # uWSGI names its master by the process id.
+    ("kvstore/scheduling/threads.py", "getpid"),  # uWSGI names its master by the process id.
     ("kvstore/client/locks/lease_holder.py", "getpid"),  # The id is part of a lock's default owner.
     ("kvstore/client/mirrors/forks.py", "post_fork_hook"),  # An idle worker must resume its mirrors.
     ("kvstore/client/mirrors/forks.py", "register_at_fork"),

@@ -8,8 +8,8 @@ from hashlib import sha256
 
 import kvstore
 from kvstore.api.limits import BATCH_BODY_BYTES_MAX, VALUE_BYTES_CEILING
-from kvstore.api.settings.text_files import NESTING_MAX, TEXT_BYTES_MAX, read_token, read_toml
-from kvstore.api.settings.text_values import SECRET_BYTES_MAX, secret
+from kvstore.api.parsers.text_files import NESTING_MAX, TEXT_BYTES_MAX, read_token, read_toml
+from kvstore.api.parsers.text_values import SECRET_BYTES_MAX, secret
 from kvstore.client.mirrors.contents import MirroredValue
 from kvstore.client.mirrors.saved.state_log import DamagedLog, StateLog
 from kvstore.cluster.model.snapshot_entries import SnapshotEntry
@@ -232,7 +232,7 @@ def import_row(name, *parts, refusal="too large", limit=MIB):
 
 ROWS = [
     *text_rows(
-        "kvstore/api/settings/text_files.py:TEXT_BYTES_MAX token",
+        "kvstore/api/parsers/text_files.py:TEXT_BYTES_MAX token",
         TEXT_BYTES_MAX,
         partial(padded_file, read_token, KEY, KEY),
     ),
@@ -247,7 +247,7 @@ ROWS = [
     Row("unfinished certificates", pem.FILE_BYTES_MAX, unfinished_certificates, None),
     Row("secret", SECRET_BYTES_MAX, cluster_secret, "4096 bytes", beyond=(SECRET_BYTES_MAX + 1, GIB)),
     Row(
-        "kvstore/api/settings/text_files.py:NESTING_MAX arrays in TOML",
+        "kvstore/api/parsers/text_files.py:NESTING_MAX arrays in TOML",
         NESTING_MAX,
         nested_arrays_in_toml,
         "nested",

@@ -10,7 +10,7 @@ import threading
 from collections.abc import Iterable
 from typing import Any
 
-from kvstore.api.settings.addresses import parse_address
+from kvstore.api.parsers.addresses import parse_address
 from kvstore.tools.verify.faults import links as proxies
 from tests.support.cluster_harness import ClusterHarness
 from tests.support.ports import BLOCK

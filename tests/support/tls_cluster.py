@@ -8,7 +8,7 @@ import ssl
 from contextlib import ExitStack
 from pathlib import Path
 
-from kvstore.api.settings.addresses import parse_address
+from kvstore.api.parsers.addresses import parse_address
 from kvstore.tls.authority import Authority, Issued
 from tests.support.cluster_harness import ClusterHarness, wait_until
 from tests.support.faulty_links import ProxiedCluster

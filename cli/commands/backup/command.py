@@ -7,7 +7,7 @@ from pathlib import Path
 
 import click
 
-from kvstore.api.settings.durations import parse_duration
+from kvstore.api.parsers.durations import parse_duration
 from kvstore.cli.common.global_options import CliOptions
 from kvstore.cli.common.options import NewPath, ParsedType, common_options, encryption_key_option, option
 from kvstore.cli.common.terminal.output import note

@@ -11,7 +11,7 @@ from itertools import count
 from pathlib import Path
 from typing import Literal, NamedTuple
 
-from kvstore.api.settings.addresses import without_user
+from kvstore.api.parsers.addresses import without_user
 from kvstore.cli.commands.check.diagnosis import Diagnosis
 from kvstore.cli.commands.check.other_replicas import OtherReplicas
 from kvstore.cluster.monitors.disk import RESUME_FACTOR, reserve_for

@@ -11,8 +11,8 @@ from dataclasses import dataclass, field
 
 from click.core import ParameterSource
 
+from kvstore.api.parsers.addresses import HostPort, parse_address
 from kvstore.api.paths import PLACEMENT
-from kvstore.api.settings.addresses import HostPort, parse_address
 from kvstore.backends.cluster.nodes import Nodes
 from kvstore.cli.commands.check.diagnosis import Diagnosis
 from kvstore.cli.common.admin.client import AdminClient, DiscoveredNodes, NodeStatus

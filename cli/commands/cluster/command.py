@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from kvstore.api.settings.addresses import parse_address, parse_name
+from kvstore.api.parsers.addresses import parse_address, parse_name
 from kvstore.cli.common.connect import with_nodes
 from kvstore.cli.common.global_options import CliOptions
 from kvstore.cli.common.options import DashArgumentCommand, ParsedType, common_options, option

@@ -6,7 +6,7 @@ from math import inf
 
 import click
 
-from kvstore.api.settings.addresses import HostPort, parse_address
+from kvstore.api.parsers.addresses import HostPort, parse_address
 from kvstore.cli.common.global_options import CliOptions
 from kvstore.cli.common.keys.options import refuse_inherited_fence
 from kvstore.cli.common.options import (

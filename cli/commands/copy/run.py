@@ -13,7 +13,7 @@ from typing import Any
 import click
 
 from kvstore.api.bodies.copy_state import PROMOTED
-from kvstore.api.settings.addresses import HostPort
+from kvstore.api.parsers.addresses import HostPort
 from kvstore.backends.file.store import FileStore
 from kvstore.cli.commands.copy import advice
 from kvstore.cli.commands.copy.outages import OutageNotices

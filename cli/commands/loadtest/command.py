@@ -10,7 +10,7 @@ from typing import Any
 import click
 from click.core import ParameterSource
 
-from kvstore.api.settings.addresses import parse_address
+from kvstore.api.parsers.addresses import parse_address
 from kvstore.cli.common import options as common
 from kvstore.cli.common.errors import CommandFailed, ExitCode
 from kvstore.cli.common.global_options import CliOptions

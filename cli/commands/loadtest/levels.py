@@ -19,7 +19,7 @@ from kvstore.loadtest.levels.members import find_members
 from kvstore.loadtest.levels.report import render_report
 from kvstore.loadtest.levels.result import Result, summarize
 from kvstore.loadtest.own_keys import Target
-from kvstore.storage.output_files import write_in_place
+from kvstore.output_files import write_in_place
 
 EXIT_CODES = {"valid": ExitCode.DONE, "inconclusive": ExitCode.UNEXPECTED, "violated": ExitCode.VIOLATION}
 TEXT_WIDTH = 100

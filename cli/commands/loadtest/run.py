@@ -13,7 +13,7 @@ from pathlib import Path
 
 import click
 
-from kvstore.api.settings.addresses import HostPort, backend_kind
+from kvstore.api.parsers.addresses import HostPort, backend_kind
 from kvstore.backends.credentials import NO_CREDENTIALS
 from kvstore.cli.commands.loadtest.levels import run_levels
 from kvstore.cli.common.errors import CommandFailed, advice_for

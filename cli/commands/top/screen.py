@@ -12,11 +12,11 @@ from contextlib import contextmanager, suppress
 from rich.console import Console
 from rich.text import Text
 
-from kvstore.api.settings.platforms import IS_POSIX
 from kvstore.cli.commands.top.render import render_report
 from kvstore.cli.commands.top.source import StatsSource
 from kvstore.cli.common.terminal.output import escape_unprintable
 from kvstore.errors import KvstoreError
+from kvstore.process.platforms import IS_POSIX
 from kvstore.tools.errors import describe_error
 
 if IS_POSIX:

@@ -8,11 +8,11 @@ from typing import Any
 import click
 from click.core import ParameterSource
 
-from kvstore.api.settings.platforms import IS_POSIX
 from kvstore.cli.commands.verify.render import check_with_progress, print_result
 from kvstore.cli.common.errors import CommandFailed, ExitCode, not_on_windows
 from kvstore.cli.common.global_options import CliOptions
 from kvstore.cli.common.options import DURATION, NewPath, ParsedType, connection_options, option, output_option
+from kvstore.process.platforms import IS_POSIX
 from kvstore.tools.verify.formats import FORMATS, INITIAL_VALUES, guess_format, read_history
 from kvstore.tools.verify.history import HistoryError
 

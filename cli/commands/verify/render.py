@@ -17,7 +17,7 @@ from typing import Any
 from kvstore.cli.common.errors import ExitCode
 from kvstore.cli.common.terminal.output import escape_unprintable, note
 from kvstore.cli.common.terminal.progress import ProgressDisplay
-from kvstore.storage.output_files import write_in_place
+from kvstore.output_files import write_in_place
 from kvstore.tools.verify.checkers.registers import SearchBudget
 from kvstore.tools.verify.describe import COLUMNS, table_rows
 from kvstore.tools.verify.explain.timeline import render_timeline as page_of

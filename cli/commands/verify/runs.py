@@ -14,8 +14,8 @@ from typing import Any
 from msgspec import structs
 
 from kvstore.api.failures.connection_problems import combined_problem_fields
+from kvstore.api.parsers.addresses import backend_kind, without_user
 from kvstore.api.paths import WHOAMI
-from kvstore.api.settings.addresses import backend_kind, without_user
 from kvstore.backends.cluster.encoding.operation_bodies import transaction_of
 from kvstore.backends.cluster.nodes import GET_JSON_TIMEOUT_S, Nodes
 from kvstore.backends.store import CallOptions
@@ -28,9 +28,9 @@ from kvstore.cli.common.terminal.output import note, print_table
 from kvstore.cli.common.terminal.progress import ProgressDisplay
 from kvstore.client.stores import store_for_address
 from kvstore.errors import BadRequest, KvstoreError, NoNodeReachable, NotAllowed
+from kvstore.output_files import sync_tree
 from kvstore.server.auth.permissions import Permission, PermissionGrant, PermissionSet
 from kvstore.storage.file_modes import PRIVATE_DIRECTORY, make_private_directory
-from kvstore.storage.output_files import sync_tree
 from kvstore.tools.local.cluster import ClusterFailed
 from kvstore.tools.verify.faults.fault import Fault
 from kvstore.tools.verify.faults.schedule import parse_fault_kinds

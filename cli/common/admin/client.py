@@ -11,8 +11,8 @@ import msgspec
 
 from kvstore.api.failures.connection_problems import combined_problem_fields
 from kvstore.api.headers.rate_limits import is_rate_limited
+from kvstore.api.parsers.addresses import is_behind_proxy
 from kvstore.api.paths import CLUSTER
-from kvstore.api.settings.addresses import is_behind_proxy
 from kvstore.cli.common.admin.overview import ClusterOverview
 from kvstore.errors import KvstoreError, NoNodeReachable, NotAllowed
 

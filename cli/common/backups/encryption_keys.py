@@ -8,8 +8,8 @@ from pathlib import Path
 
 import click
 
-from kvstore.api.settings.text_files import redact_path
-from kvstore.api.settings.text_values import strip_quotes
+from kvstore.api.parsers.text_files import redact_path
+from kvstore.api.parsers.text_values import strip_quotes
 from kvstore.cli.common.errors import CommandFailed, ExitCode
 from kvstore.cli.common.terminal.output import note, show_fields
 from kvstore.tools.backup.encryption import EncryptionKey, create_key_file, read_key_file

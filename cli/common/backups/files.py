@@ -11,7 +11,7 @@ from kvstore.cli.common.errors import CommandFailed, ExitCode
 from kvstore.cli.common.terminal.output import note
 from kvstore.cli.common.terminal.progress import ProgressDisplay
 from kvstore.errors import KvstoreError
-from kvstore.storage.output_files import NotSynced
+from kvstore.output_files import NotSynced
 from kvstore.tools.backup.completeness import lost_data
 from kvstore.tools.backup.file import Backup, BackupError, CorruptBackup, OnProgress
 

@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping
 import click
 from msgspec import UNSET, UnsetType
 
-from kvstore.api.settings.durations import parse_seconds
+from kvstore.api.parsers.durations import parse_seconds
 from kvstore.cli.common.global_options import CliOptions
 from kvstore.cli.common.options import DURATION, Decorated, atomic_options, combine_options, option
 from kvstore.cli.common.terminal.output import note

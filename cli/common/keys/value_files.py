@@ -15,7 +15,7 @@ from kvstore.cli.common.errors import CommandFailed
 from kvstore.cli.common.signals import run
 from kvstore.cli.common.terminal.output import note
 from kvstore.errors import TooLarge
-from kvstore.storage.output_files import NotSynced, replacing, write_in_place
+from kvstore.output_files import NotSynced, replacing, write_in_place
 from kvstore.tools.files import read_limited
 
 TERMINAL_INPUT_NOTICE = "kvstore: reading from the terminal; to finish, press Ctrl-D at the start of a line"

@@ -11,7 +11,7 @@ import sys
 
 import click
 
-from kvstore.api.settings.durations import parse_seconds
+from kvstore.api.parsers.durations import parse_seconds
 from kvstore.cli.common.options import (
     DURATION,
     KEY,

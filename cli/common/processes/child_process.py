@@ -28,9 +28,9 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from kvstore.api.settings.platforms import IS_POSIX
 from kvstore.cli.common.processes.process_trees import descendants, kill_windows_tree, running_trees
 from kvstore.client.relative_paths import absolute_variables
+from kvstore.process.platforms import IS_POSIX
 from kvstore.tools.local.node_process import die_with_parent_hook
 
 EXIT_NOT_FOUND = 127

@@ -8,8 +8,8 @@ import select
 import time
 from typing import TYPE_CHECKING
 
-from kvstore.api.settings.platforms import IS_POSIX
 from kvstore.cli.common import signals
+from kvstore.process.platforms import IS_POSIX
 
 if TYPE_CHECKING:
     from typing_extensions import Buffer

@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any, TextIO
 
 from kvstore.cli.common.terminal.interruptible_output import InterruptibleOutput
-from kvstore.storage.output_files import sync_file
+from kvstore.output_files import sync_file
 
 _BOLD = "\x1b[1m"
 _PLAIN = "\x1b[0m"

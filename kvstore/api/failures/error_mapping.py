@@ -11,8 +11,8 @@ from datetime import UTC, datetime
 from typing import assert_never
 
 from kvstore import errors
+from kvstore.api.parsers.durations import seconds_until
 from kvstore.api.rules.size_limits import too_large_error
-from kvstore.api.settings.durations import seconds_until
 from kvstore.cluster.model.operations import AtomicOperation, InvalidValue
 from kvstore.cluster.model.requests import (
     ALWAYS,

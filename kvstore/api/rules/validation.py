@@ -15,7 +15,7 @@ from typing import Any, get_args
 from kvstore.api import limits
 from kvstore.api.idempotency import legacy_messages
 from kvstore.api.operations import Operands, OperationSpec
-from kvstore.api.settings.durations import shortest_duration_text
+from kvstore.api.parsers.durations import shortest_duration_text
 from kvstore.cluster.model.consistency import Level, QuorumTooLarge, QuorumTooSmall, quorum_size
 from kvstore.cluster.model.keys import KEY_BYTES_MAX
 from kvstore.cluster.model.locks import state

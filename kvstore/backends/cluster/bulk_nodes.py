@@ -12,8 +12,8 @@ from kvstore.api.headers.rate_limits import is_rate_limited, retry_after_s
 from kvstore.api.paths import BATCH, COPY
 from kvstore.backends.cluster.nodes import Nodes, Request
 from kvstore.backends.cluster.transport.messages import NodeResponse
-from kvstore.backends.scheduling import timers
 from kvstore.errors import Overloaded
+from kvstore.scheduling import timers
 
 log = logging.getLogger("kvstore.client")
 

@@ -13,8 +13,8 @@ from msgspec import convert
 from kvstore import values
 from kvstore.api.bodies.policy_json import settings_json
 from kvstore.api.failures.error_mapping import rfc3339
+from kvstore.api.parsers.durations import duration_text, parse_duration
 from kvstore.api.paths import CHANGES, HISTORY, POLICIES
-from kvstore.api.settings.durations import duration_text, parse_duration
 from kvstore.backends.cluster.encoding.requests import JSON
 from kvstore.backends.cluster.encoding.responses import Result, decode_response, value_bytes_of
 from kvstore.backends.cluster.nodes import Nodes, Request

@@ -10,8 +10,8 @@ from msgspec.structs import replace
 
 from kvstore.api.bodies.list_pages import LARGE_PAGES, PACKED_PAGE_TYPE, PackedPage
 from kvstore.api.limits import LIST_LIMIT_MAX
+from kvstore.api.parsers.durations import seconds_until
 from kvstore.api.paths import COUNT, LISTING
-from kvstore.api.settings.durations import seconds_until
 from kvstore.backends.cluster.encoding import responses
 from kvstore.backends.cluster.encoding.requests import query_of
 from kvstore.backends.cluster.encoding.responses import Result

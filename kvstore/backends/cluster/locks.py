@@ -22,18 +22,18 @@ from msgspec.structs import replace
 
 from kvstore.api.failures.outages import WRITE_OUTAGES
 from kvstore.api.headers.rate_limits import is_rate_limited
-from kvstore.api.settings.durations import duration_text
+from kvstore.api.parsers.durations import duration_text
 from kvstore.backends.cluster.encoding import responses
 from kvstore.backends.cluster.encoding.requests import JSON
 from kvstore.backends.cluster.nodes import RELEASE_TIMEOUT_S, AlreadyApplied, Nodes, Request
 from kvstore.backends.cluster.secret_changes import until_new_secret
 from kvstore.backends.cluster.transport.messages import NodeResponse
 from kvstore.backends.orphaned_locks import ACQUIRE_ADVICE, RELEASE_ADVICE
-from kvstore.backends.scheduling import timers
-from kvstore.backends.scheduling.cleanups import IN_FLIGHT_S, Cleanups
 from kvstore.backends.store import WAIT_S_MAX
 from kvstore.errors import KvstoreError, LockHeld, LockLost
 from kvstore.process.redaction import redact_key, redact_message
+from kvstore.scheduling import timers
+from kvstore.scheduling.cleanups import IN_FLIGHT_S, Cleanups
 from kvstore.values import LockLease
 
 RETRY_S = 0.2

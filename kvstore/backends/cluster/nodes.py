@@ -17,8 +17,8 @@ from kvstore.backends.cluster.retries.lock_tokens import RELEASE_TIMEOUT_S
 from kvstore.backends.cluster.retries.retry_loop import run_attempts
 from kvstore.backends.cluster.retries.retry_policy import RetryPolicy, rejects_idempotency_key
 from kvstore.backends.cluster.transport.messages import NodeResponse
-from kvstore.backends.scheduling import waits
 from kvstore.errors import KvstoreError
+from kvstore.scheduling import waits
 
 __all__ = ["GET_JSON_TIMEOUT_S", "RELEASE_TIMEOUT_S", "AlreadyApplied", "Nodes", "Request", "rejects_idempotency_key"]
 

@@ -12,9 +12,9 @@ import orjson
 from kvstore.api.paths import OBSERVE
 from kvstore.backends.cluster.nodes import Nodes
 from kvstore.backends.cluster.stream_opener import START_TIMEOUT, StreamOpener, as_read_failure, receive
-from kvstore.backends.scheduling import timers
 from kvstore.backends.store import LeaderReport
 from kvstore.errors import KvstoreError, Unsupported
+from kvstore.scheduling import timers
 from kvstore.values import Leader
 
 OLDER_NODE_TRIES = 7

@@ -13,8 +13,8 @@ from itertools import takewhile
 from math import inf
 
 from kvstore.backends.cluster.retries.retry_policy import WRITE_ATTEMPT_S_MIN, RetryPolicy
-from kvstore.backends.scheduling import timers, waits
 from kvstore.errors import KvstoreError, Overloaded, ReadTimedOut
+from kvstore.scheduling import timers, waits
 
 RESERVED_SHARE = 0.2
 """A call keeps this fraction of its timeout for its request, but no more than WRITE_ATTEMPT_S_MIN."""

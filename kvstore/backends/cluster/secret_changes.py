@@ -13,10 +13,10 @@ from math import inf
 
 from kvstore.api.paths import WHOAMI
 from kvstore.backends.cluster.nodes import Nodes
-from kvstore.backends.scheduling import timers
-from kvstore.backends.scheduling.tasks import cancel_from_anywhere, ignore_error, start_background_task
 from kvstore.cluster.runtime.backoff import BackoffSchedule
 from kvstore.errors import KvstoreError
+from kvstore.scheduling import timers
+from kvstore.scheduling.tasks import cancel_from_anywhere, ignore_error, start_background_task
 
 CHECKS = BackoffSchedule(first_s=1.0, max_s=30.0, jitter=(1.0, 1.0))
 """The pauses between checks of the file. They grow while its secret is rejected, because nodes log each rejection."""

@@ -19,10 +19,10 @@ from msgspec.structs import replace
 from kvstore import values
 from kvstore.api.headers.rate_limits import is_rate_limited
 from kvstore.api.limits import LIST_LIMIT_MAX
+from kvstore.api.parsers.addresses import is_behind_proxy, parse_endpoints
+from kvstore.api.parsers.durations import duration_text
 from kvstore.api.paths import BATCH, EXEMPT_POLICIES, HELD_LOCKS, LISTING, WHOAMI, is_generated_key
 from kvstore.api.rules import validation
-from kvstore.api.settings.addresses import is_behind_proxy, parse_endpoints
-from kvstore.api.settings.durations import duration_text
 from kvstore.backends.cluster.bulk_nodes import BulkNodes
 from kvstore.backends.cluster.encoding import responses, sessions
 from kvstore.backends.cluster.encoding.requests import JSON, query_of, request_of, with_change_id, with_idempotency_key
@@ -33,8 +33,6 @@ from kvstore.backends.cluster.transport.messages import NodeResponse
 from kvstore.backends.cluster.watch_progress import ProgressRequests
 from kvstore.backends.credentials import NO_CREDENTIALS, Credentials
 from kvstore.backends.events import EventBatch, Freshness
-from kvstore.backends.scheduling import waits
-from kvstore.backends.scheduling.cleanups import Cleanups
 from kvstore.backends.store import TIMEOUT_S, BatchResults, CallOptions, LeaderReport, PageCount, StoreIdentity
 from kvstore.cluster.model.locks.outcomes import BreakResult
 from kvstore.errors import (
@@ -48,6 +46,8 @@ from kvstore.errors import (
     Unsupported,
     VersionMismatch,
 )
+from kvstore.scheduling import waits
+from kvstore.scheduling.cleanups import Cleanups
 
 if TYPE_CHECKING:
     from kvstore.backends.cluster.listing import HttpPageReader

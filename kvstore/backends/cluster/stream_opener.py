@@ -23,10 +23,10 @@ from kvstore.backends.cluster.retries.retry_policy import BACKOFF
 from kvstore.backends.cluster.secret_changes import on_new_secret
 from kvstore.backends.cluster.transport.messages import NodeResponse
 from kvstore.backends.cluster.transport.node_endpoints import reasons_by_url, url_of
-from kvstore.backends.scheduling import pauses, timers
-from kvstore.backends.scheduling.race import Race
 from kvstore.errors import KvstoreError, NoNodeReachable, NotAllowed, ReadFailed, TooLarge, Unsupported
 from kvstore.process.redaction import redact_message
+from kvstore.scheduling import pauses, timers
+from kvstore.scheduling.race import Race
 
 SILENCE_S = 4.0
 """A stream that is silent for this long is considered broken. A node sends a heartbeat every two seconds."""

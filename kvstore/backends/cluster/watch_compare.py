@@ -26,9 +26,9 @@ from kvstore.backends.cluster.nodes import Nodes
 from kvstore.backends.cluster.stream_opener import SILENCE_S, as_read_failure
 from kvstore.backends.cluster.transport.messages import NodeResponse
 from kvstore.backends.differences import Differences, KnownKeys, size_of
-from kvstore.backends.scheduling import pauses, timers
 from kvstore.cluster.model.key_digests import BUCKETS, HASH_BITS, bucket_digests, folded, pack, unpack
 from kvstore.errors import KvstoreError
+from kvstore.scheduling import pauses, timers
 from kvstore.values import Entry
 
 KEYS_PER_DIGEST = 32

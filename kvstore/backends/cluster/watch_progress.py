@@ -17,9 +17,9 @@ from kvstore.backends.cluster.encoding.requests import JSON
 from kvstore.backends.cluster.encoding.responses import decode_response, error_of_fields, problem_fields_of
 from kvstore.backends.cluster.nodes import Nodes
 from kvstore.backends.events import Confirm, Freshness
-from kvstore.backends.scheduling import pauses, timers
-from kvstore.backends.scheduling.tasks import start_background_task
 from kvstore.errors import KvstoreError, ReadFailed, TooLarge
+from kvstore.scheduling import pauses, timers
+from kvstore.scheduling.tasks import start_background_task
 
 TIMEOUT_S = 2.0
 """A stream is given up if none of its requests succeeds for this long. A cluster routes around a lost node sooner."""

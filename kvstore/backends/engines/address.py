@@ -9,7 +9,7 @@ from dataclasses import dataclass, field, replace
 from importlib.metadata import EntryPoint, entry_points
 from urllib.parse import quote, unquote, urlsplit
 
-from kvstore.api.settings.addresses import InvalidEndpoint, parse_endpoints
+from kvstore.api.parsers.addresses import InvalidEndpoint, parse_endpoints
 from kvstore.backends.credentials import Credentials
 from kvstore.backends.engines.engine import Engine
 

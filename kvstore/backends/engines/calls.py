@@ -17,11 +17,11 @@ from kvstore.backends.engines.layout_version import LayoutVersion
 from kvstore.backends.engines.promotion import PromotionCondition
 from kvstore.backends.engines.server_clock import wall_ms
 from kvstore.backends.engines.tenancy import Tenant, TenantCache
-from kvstore.backends.scheduling import timers
-from kvstore.backends.scheduling.pauses import RunningClock
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.runtime.backoff import BackoffSchedule
 from kvstore.process.unpatched import monotonic
+from kvstore.scheduling import timers
+from kvstore.scheduling.pauses import RunningClock
 from kvstore.values import Receipt
 
 T = TypeVar("T")

@@ -16,7 +16,7 @@ import msgspec
 
 from kvstore import errors
 from kvstore.api.failures.connection_problems import PROTOCOL, combined_problem_fields
-from kvstore.api.settings import addresses
+from kvstore.api.parsers import addresses
 from kvstore.backends.cluster.transport.connection_errors import IF_NO_TLS
 from kvstore.backends.cluster.transport.connections import Connections
 from kvstore.backends.cluster.transport.node_endpoints import reasons_by_url, url_of
@@ -25,11 +25,11 @@ from kvstore.backends.engines.address import Address
 from kvstore.backends.engines.engine import Cell, Change, Compacted, Found, FullEngine, Lease, RangeSummary, Write
 from kvstore.backends.engines.etcd_gateway import LeaseEnded, LoginEnded, MessageTooLarge, decode_cell
 from kvstore.backends.engines.server_clock import corrected_offset_ms, wall_ms
-from kvstore.backends.scheduling import pauses, tasks, timers
-from kvstore.backends.scheduling.race import Race
 from kvstore.backends.tls_errors import NO_TLS
 from kvstore.cluster.model.keys import common_prefix_length
 from kvstore.process.unpatched import monotonic
+from kvstore.scheduling import pauses, tasks, timers
+from kvstore.scheduling.race import Race
 
 T = TypeVar("T")
 

@@ -11,9 +11,9 @@ import msgspec
 
 from kvstore.backends.engines import layout
 from kvstore.backends.engines.engine import Engine, Write
-from kvstore.backends.scheduling import timers
 from kvstore.errors import KvstoreError, NotAllowed, Unsupported
 from kvstore.process.unpatched import monotonic
+from kvstore.scheduling import timers
 
 VERSION = 1
 """The only layout version that this release reads and writes."""

@@ -26,11 +26,11 @@ from kvstore.backends.engines.reads import scan_all
 from kvstore.backends.engines.server_clock import wall_ms
 from kvstore.backends.forgetting import state_to_store
 from kvstore.backends.local_ops import describe_lock
-from kvstore.backends.scheduling import timers
 from kvstore.cluster.model.locks.outcomes import BreakResult
 from kvstore.cluster.model.locks.state import LockGrant, LockRequest, LockState, after_acquire, after_break
 from kvstore.errors import KvstoreError, LockHeld, NoNodeReachable
 from kvstore.process.unpatched import monotonic
+from kvstore.scheduling import timers
 from kvstore.values import LockInfo
 
 WAITER_LEASE_S = 4.0

@@ -13,8 +13,8 @@ from kvstore.backends.engines.calls import BACKOFF, EngineCall
 from kvstore.backends.engines.engine import Cell, Compacted
 from kvstore.backends.engines.locks import WAITS, LockSnapshot
 from kvstore.backends.engines.reads import scan_all
-from kvstore.backends.scheduling import pauses, timers
 from kvstore.backends.store import LeaderReport
+from kvstore.scheduling import pauses, timers
 from kvstore.values import Leader
 
 

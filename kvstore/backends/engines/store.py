@@ -47,14 +47,14 @@ from kvstore.backends.list_cursor import ListCursor
 from kvstore.backends.local_ops import BatchItem, ValidatedOp
 from kvstore.backends.local_store import LocalStore
 from kvstore.backends.orphaned_locks import ACQUIRE_ADVICE, RELEASE_ADVICE, try_release
-from kvstore.backends.scheduling import timers
-from kvstore.backends.scheduling.tasks import wait_until_ended
 from kvstore.backends.store import BatchResults, CallOptions, LeaderReport, PageCount, StoreIdentity
 from kvstore.backends.version_filter import VersionFilter
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.locks.outcomes import BreakResult
 from kvstore.cluster.model.locks.state import LockGrant, LockRequest, token_digest
 from kvstore.cluster.model.usage import UsagePage, UsageQuery
+from kvstore.scheduling import timers
+from kvstore.scheduling.tasks import wait_until_ended
 
 REVISION_MAX = 1 << 48
 """A number higher than any revision that an engine such as etcd will ever reach.

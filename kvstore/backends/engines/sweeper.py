@@ -17,8 +17,8 @@ from kvstore.backends.engines.engine import Found, Write
 from kvstore.backends.engines.purge import Purge
 from kvstore.backends.engines.server_clock import wall_ms
 from kvstore.backends.forgetting import SWEEP_EVERY_MS, is_sweep_due
-from kvstore.backends.scheduling.cleanups import Cleanups
 from kvstore.errors import KvstoreError
+from kvstore.scheduling.cleanups import Cleanups
 
 STEP_KEYS = 256
 """The locks and the keys with fencing tokens that a step visits. Deleting them takes a few commits."""

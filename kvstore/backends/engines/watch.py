@@ -26,7 +26,7 @@ from kvstore.backends.engines.mirrors.revision_feed import RevisionFeed
 from kvstore.backends.engines.mirrors.watch_progress import CheckedChanges
 from kvstore.backends.engines.restore_detection import PrefixFingerprint, read_fingerprint, with_previous_values
 from kvstore.backends.events import Event, EventBatch, Freshness
-from kvstore.backends.scheduling import pauses, timers
+from kvstore.scheduling import pauses, timers
 from kvstore.storage.ballot import version_text
 
 _EVENT_ID = re.compile(

@@ -9,7 +9,7 @@ from __future__ import annotations
 from contextlib import closing
 
 from kvstore.api.limits import LIST_LIMIT_MAX
-from kvstore.api.settings.durations import seconds_until
+from kvstore.api.parsers.durations import seconds_until
 from kvstore.backends.file.calls import writable
 from kvstore.backends.file.policies import needs_strong_error, read_policies
 from kvstore.backends.list_cursor import ListCursor

@@ -10,10 +10,10 @@ import random
 
 from kvstore.api.failures.error_mapping import lock_held_error
 from kvstore.backends.file.register import LockRegister
-from kvstore.backends.scheduling import timers
 from kvstore.cluster.model.locks.lock import RegisterLock
 from kvstore.cluster.model.locks.register import NotChanged, RegisterError
 from kvstore.cluster.model.locks.state import LockGrant, LockRequest, LockState, after_acquire
+from kvstore.scheduling import timers
 from kvstore.storage.shared_file.errors import FileBusy
 
 FIRST_PAUSE_S = 0.005

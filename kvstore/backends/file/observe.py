@@ -13,10 +13,10 @@ from msgspec.structs import replace
 
 from kvstore.backends.file.calls import FileCall
 from kvstore.backends.file.watch import POLL_CHANGES_MAX, POLL_S, POLL_TIMEOUT_S, start_log
-from kvstore.backends.scheduling import timers
 from kvstore.backends.store import LeaderReport
 from kvstore.cluster.model.locks.state import lock_key
 from kvstore.errors import BadRequest, ReadFailed, ReadTimedOut
+from kvstore.scheduling import timers
 from kvstore.storage.shared_file.changes import ChangeCursor, FileChange
 from kvstore.storage.shared_file.rows import RegisterRow
 from kvstore.storage.shared_file.transaction import ReadTransaction

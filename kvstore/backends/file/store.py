@@ -41,8 +41,6 @@ from kvstore.backends.file.transaction_runner import TransactionRunner
 from kvstore.backends.list_cursor import ListCursor, end_of_subtree
 from kvstore.backends.local_ops import BatchItem, ValidatedOp
 from kvstore.backends.local_store import LocalStore
-from kvstore.backends.scheduling import waits
-from kvstore.backends.scheduling.threads import WorkerThread, may_wait_for_threads
 from kvstore.backends.store import TIMEOUT_S, BatchResults, CallOptions, LeaderReport, PageCount, StoreIdentity
 from kvstore.backends.version_filter import VersionFilter
 from kvstore.cluster.model.consistency import Level
@@ -54,6 +52,8 @@ from kvstore.cluster.model.locks.vote import Vote, vote_key
 from kvstore.cluster.model.usage import NATIVE_LAYOUT, UsagePage, UsageQuery
 from kvstore.cluster.runtime.clock import Clock, SystemClock
 from kvstore.errors import DiskFull, KvstoreError, LockHeld, Unavailable
+from kvstore.scheduling import waits
+from kvstore.scheduling.threads import WorkerThread, may_wait_for_threads
 from kvstore.storage.engine import StorageError
 from kvstore.storage.ranges import KeyRange
 from kvstore.storage.row_sizes import SizeBlock

@@ -14,12 +14,12 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import TypeVar
 
-from kvstore.backends.scheduling import timers, waits
-from kvstore.backends.scheduling.blocking_call import forked_during_call
-from kvstore.backends.scheduling.threads import WorkerThread
 from kvstore.errors import KvstoreError
 from kvstore.process.forks import PerProcess, this_process
 from kvstore.process.unpatched import is_patched, monotonic
+from kvstore.scheduling import timers, waits
+from kvstore.scheduling.blocking_call import forked_during_call
+from kvstore.scheduling.threads import WorkerThread
 from kvstore.storage.engine import OutOfDiskSpace
 from kvstore.storage.io_errors import log_failed_read
 from kvstore.storage.shared_file.errors import EntryCorrupt, FileBusy, busy_in_this_process

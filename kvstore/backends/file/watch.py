@@ -11,8 +11,8 @@ from msgspec.structs import replace
 from kvstore.backends.events import Event, EventBatch, Freshness
 from kvstore.backends.file import entries
 from kvstore.backends.file.calls import FileCall, writable
-from kvstore.backends.scheduling import timers
 from kvstore.errors import ReadTimedOut
+from kvstore.scheduling import timers
 from kvstore.storage.ballot import version_text
 from kvstore.storage.shared_file.changes import CHANGES_KEPT, ChangeCursor
 from kvstore.storage.shared_file.transaction import ReadTransaction

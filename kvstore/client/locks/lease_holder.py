@@ -23,8 +23,6 @@ from functools import partial
 from typing import Any, Self, TypeVar
 
 from kvstore.api.failures.outages import WRITE_OUTAGES
-from kvstore.backends.scheduling import timers
-from kvstore.backends.scheduling.tasks import wait_until_ended
 from kvstore.backends.store import WAIT_S_MAX, Store, StoreOpener
 from kvstore.client.client_loop import ClientLoop, Work
 from kvstore.client.locks.lease_renewer import Clock, LeaseRenewer
@@ -32,6 +30,8 @@ from kvstore.errors import KvstoreError, LockLost
 from kvstore.process.forks import Process, this_process
 from kvstore.process.redaction import redact_key, redact_message
 from kvstore.process.unpatched import monotonic
+from kvstore.scheduling import timers
+from kvstore.scheduling.tasks import wait_until_ended
 from kvstore.values import Fence, LockLease
 from kvstore.values.fences import issued_fence
 

@@ -15,12 +15,12 @@ import asyncio
 import logging
 from collections.abc import Callable
 
-from kvstore.backends.scheduling import timers
-from kvstore.backends.scheduling.tasks import call_on_loop, start_background_task, wait_until_ended
 from kvstore.backends.store import Store
 from kvstore.errors import KvstoreError, LockLost, NotAllowed
 from kvstore.process.forks import this_process
 from kvstore.process.redaction import redact_key, redact_message, redact_traceback
+from kvstore.scheduling import timers
+from kvstore.scheduling.tasks import call_on_loop, start_background_task, wait_until_ended
 from kvstore.values import LockLease
 
 RENEW_AFTER = 1 / 3

@@ -10,18 +10,18 @@ from contextlib import suppress
 from typing import Any, Self
 
 from kvstore.backends.arguments import optional, to_seconds
-from kvstore.backends.scheduling import timers
-from kvstore.backends.scheduling.tasks import (
-    cancel_from_anywhere,
-    ignore_error,
-    start_background_task,
-    wait_until_ended,
-)
 from kvstore.backends.store import StoreOpener
 from kvstore.client.client_loop import ClientLoop, RunOnLoop
 from kvstore.client.watches.outage import Outage
 from kvstore.errors import KvstoreError, OutcomeUnknown
 from kvstore.process.forks import this_process
+from kvstore.scheduling import timers
+from kvstore.scheduling.tasks import (
+    cancel_from_anywhere,
+    ignore_error,
+    start_background_task,
+    wait_until_ended,
+)
 from kvstore.values import Duration, Leader
 
 UNREAD_MAX = 10_000

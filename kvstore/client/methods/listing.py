@@ -11,10 +11,10 @@ from collections.abc import AsyncGenerator
 from kvstore.api.bodies.list_pages import LARGE_PAGE_FACTOR
 from kvstore.api.limits import LIST_LIMIT_MAX
 from kvstore.backends import snapshots
-from kvstore.backends.scheduling import timers
-from kvstore.backends.scheduling.tasks import cancel_from_anywhere, ignore_error
 from kvstore.backends.store import CallOptions, PrefetchingStore, ReceivedPage, StoreOpener
 from kvstore.process.forks import this_process
+from kvstore.scheduling import timers
+from kvstore.scheduling.tasks import cancel_from_anywhere, ignore_error
 from kvstore.values import Entry, ListPage
 
 FIRST_PAGE_KEYS = 100

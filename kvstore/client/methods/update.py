@@ -6,10 +6,10 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
 from kvstore.backends.arguments import JSON_CONTENT_TYPE, to_bytes, to_json_bytes, to_seconds
-from kvstore.backends.scheduling.blocking_call import forked_during_call
 from kvstore.errors import OutcomeUnknown, VersionMismatch
 from kvstore.process.forks import this_process
 from kvstore.process.unpatched import monotonic
+from kvstore.scheduling.blocking_call import forked_during_call
 from kvstore.values import Data, Duration, Value
 from kvstore.values.pydantic_models import PydanticModel
 from kvstore.values.pydantic_types import is_model_class

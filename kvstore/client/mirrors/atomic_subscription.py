@@ -12,13 +12,13 @@ from math import inf
 
 from kvstore.backends import snapshots
 from kvstore.backends.events import Boundaries, Confirm, Event, EventBatch
-from kvstore.backends.scheduling import timers
 from kvstore.backends.store import CallOptions, StoreOpener
 from kvstore.client.mirrors import forks
 from kvstore.client.mirrors.contents import BYTES_MAX
 from kvstore.client.mirrors.held_changes import HeldChanges, Position
 from kvstore.client.mirrors.subscription import INTERVAL_SHARE, Subscriber, Subscription
 from kvstore.errors import Unavailable
+from kvstore.scheduling import timers
 
 CHECK_PAUSE_S_MAX = 0.1
 """The pause between the additional checks that held events need. It limits the requests under constant writes."""

@@ -10,10 +10,10 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import partial
 
-from kvstore.backends.scheduling.threads import WorkerThread
 from kvstore.client.mirrors.contents import Change, MirroredValue
 from kvstore.process.forks import PerProcess
 from kvstore.process.redaction import redact_key, redact_traceback
+from kvstore.scheduling.threads import WorkerThread
 
 OnChange = Callable[[str, MirroredValue | None, MirroredValue | None], object]
 

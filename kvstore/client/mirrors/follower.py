@@ -17,14 +17,6 @@ from typing import NamedTuple
 
 from kvstore.api.failures.outages import OUTAGES
 from kvstore.backends.events import Confirm
-from kvstore.backends.scheduling import timers
-from kvstore.backends.scheduling.tasks import (
-    cancel_from_anywhere,
-    running_loop,
-    start_background_task,
-    wait_until_ended,
-)
-from kvstore.backends.scheduling.threads import is_uwsgi_master
 from kvstore.backends.store import StoreOpener
 from kvstore.client.client_loop import ClientLoop
 from kvstore.client.mirrors import erasures, forks
@@ -43,6 +35,14 @@ from kvstore.errors import KvstoreError, ReadFailed, TooLarge, Unavailable
 from kvstore.process.forks import abandon, this_process
 from kvstore.process.redaction import redact_key
 from kvstore.process.unpatched import boot_time
+from kvstore.scheduling import timers
+from kvstore.scheduling.tasks import (
+    cancel_from_anywhere,
+    running_loop,
+    start_background_task,
+    wait_until_ended,
+)
+from kvstore.scheduling.threads import is_uwsgi_master
 
 BACKOFF = BackoffSchedule(first_s=0.02, max_s=1.0, jitter=(0.5, 1.0))
 """The pauses before a watch that has failed is started again."""

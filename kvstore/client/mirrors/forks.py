@@ -10,9 +10,9 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, Protocol
 
-from kvstore.backends.scheduling.threads import is_uwsgi_master
 from kvstore.client.mirrors import callbacks
 from kvstore.process.unpatched import NativeRLock, monotonic, unpatched
+from kvstore.scheduling.threads import is_uwsgi_master
 
 RESUME_AFTER_S = 1.0
 """A child that has neither called exec() nor exited after this time counts as a worker."""

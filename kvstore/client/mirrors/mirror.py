@@ -10,7 +10,6 @@ from math import inf
 from typing import Any, Self
 
 from kvstore.backends.arguments import optional, to_int, to_seconds, to_text
-from kvstore.backends.scheduling.threads import is_uwsgi_master
 from kvstore.client.client_loop import RunOnLoop, Work
 from kvstore.client.methods.result_keys import possible_keys
 from kvstore.client.mirrors import forks
@@ -18,6 +17,7 @@ from kvstore.client.mirrors.follower import Follower
 from kvstore.client.mirrors.reads import MirrorReads
 from kvstore.client.mirrors.state import MirrorSettings
 from kvstore.errors import BadRequest, OutcomeUnknown, VersionLost
+from kvstore.scheduling.threads import is_uwsgi_master
 from kvstore.values import Duration, Written
 
 BOUND_S_MIN = 0.1

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from kvstore.backends.scheduling import timers
 from kvstore.backends.store import CallOptions, StoreOpener
 from kvstore.errors import BadRequest, KvstoreError, NotAllowed
+from kvstore.scheduling import timers
 
 PROBE_PAUSE_S = 0.2
 """Most mirrors load sooner, and send no probe."""

@@ -11,7 +11,6 @@ from math import inf
 from typing import Protocol
 
 from kvstore.backends.events import Confirm, EventBatch
-from kvstore.backends.scheduling.tasks import close_stream
 from kvstore.backends.store import StoreOpener
 from kvstore.client.mirrors import forks
 from kvstore.client.mirrors.contents import Change, Contents
@@ -20,6 +19,7 @@ from kvstore.client.mirrors.state import MirrorSettings, MirrorState
 from kvstore.client.watches.outage import Outage
 from kvstore.client.watches.watched_keys import WatchedKeys
 from kvstore.errors import TooLarge, Unavailable
+from kvstore.scheduling.tasks import close_stream
 
 INTERVAL_SHARE = 0.4
 """The fraction of its bound after which a mirror is checked again. One check may thus fail without any harm."""

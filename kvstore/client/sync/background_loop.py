@@ -18,16 +18,16 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Generic
 
-from kvstore.backends.scheduling.blocking_call import CURRENT_CALL, closed_during_call, forked_during_call
-from kvstore.backends.scheduling.native_loop import NativeEventLoop
-from kvstore.backends.scheduling.shutdown import ShutdownGuard, call_after_exit_handlers
-from kvstore.backends.scheduling.tasks import running_loop
-from kvstore.backends.scheduling.threads import Event, may_wait_for_threads, start_thread
 from kvstore.backends.store import TIMEOUT_S
 from kvstore.client.client_loop import Result, Work
 from kvstore.errors import KvstoreError
 from kvstore.process.forks import PerProcess
 from kvstore.process.unpatched import NativeRLock, is_patched, monotonic
+from kvstore.scheduling.blocking_call import CURRENT_CALL, closed_during_call, forked_during_call
+from kvstore.scheduling.native_loop import NativeEventLoop
+from kvstore.scheduling.shutdown import ShutdownGuard, call_after_exit_handlers
+from kvstore.scheduling.tasks import running_loop
+from kvstore.scheduling.threads import Event, may_wait_for_threads, start_thread
 
 EXIT_TIMEOUT_S = 1.0
 """How long a program that exits without close() waits for its connections to close cleanly."""

@@ -20,7 +20,6 @@ from typing import TYPE_CHECKING, Any, Concatenate, Literal, ParamSpec, Self, Ty
 from msgspec import UNSET
 
 from kvstore.backends.events import PutEvent, RemovalEvent
-from kvstore.backends.scheduling.blocking_call import BlockingRunner
 from kvstore.backends.store import BatchResults, BlockingStore, DirectReads, Store
 from kvstore.client.async_client import AsyncClient, _AsyncNamespace
 from kvstore.client.client_loop import Result, Work
@@ -41,6 +40,7 @@ from kvstore.client.watches.watch import Watch
 from kvstore.errors import KvstoreError
 from kvstore.process.forks import this_process
 from kvstore.process.unpatched import is_patched
+from kvstore.scheduling.blocking_call import BlockingRunner
 from kvstore.values import (
     Append,
     BatchStep,

@@ -7,10 +7,10 @@ from collections.abc import Awaitable
 from typing import TypeVar
 
 from kvstore.api.headers.rate_limits import RATE_LIMITED, is_rate_limited
-from kvstore.backends.scheduling import timers
 from kvstore.errors import KvstoreError, Overloaded, Unavailable
 from kvstore.process.redaction import redact_key, redact_message
 from kvstore.process.unpatched import monotonic
+from kvstore.scheduling import timers
 
 T = TypeVar("T")
 

@@ -6,8 +6,8 @@ import asyncio
 from collections.abc import AsyncGenerator
 
 from kvstore.backends.events import EventBatch
-from kvstore.backends.scheduling.tasks import cancel_from_anywhere, ignore_error, start_background_task
 from kvstore.process.forks import this_process
+from kvstore.scheduling.tasks import cancel_from_anywhere, ignore_error, start_background_task
 
 
 class ReadAhead:

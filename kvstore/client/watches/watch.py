@@ -12,12 +12,12 @@ from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar, cast
 
 from kvstore.backends.arguments import optional, to_seconds
 from kvstore.backends.events import Event
-from kvstore.backends.scheduling import timers
-from kvstore.backends.scheduling.tasks import wait_until_ended
 from kvstore.client.client_loop import ClientLoop, RunOnLoop
 from kvstore.client.watches.read_ahead import ReadAhead
 from kvstore.client.watches.watched_keys import WatchedKeys
 from kvstore.errors import OutcomeUnknown
+from kvstore.scheduling import timers
+from kvstore.scheduling.tasks import wait_until_ended
 from kvstore.values import Duration
 
 if TYPE_CHECKING:  # With these defaults, `Watch` without parameters is a complete type.

@@ -28,11 +28,11 @@ from kvstore.api.limits import LIST_LIMIT_MAX
 from kvstore.backends import snapshots
 from kvstore.backends.differences import Compare, KnownKeys, KnownValue, compare_with_listing
 from kvstore.backends.events import Event, EventBatch, Freshness
-from kvstore.backends.scheduling import pauses, timers
 from kvstore.backends.store import CallOptions, Store, StoreOpener
 from kvstore.client.watches.outage import Outage
 from kvstore.errors import ConditionFailed
 from kvstore.process.redaction import redact_key
+from kvstore.scheduling import pauses, timers
 from kvstore.storage.ballot import version_text
 from kvstore.values import Entry
 

@@ -10,7 +10,7 @@ from django.conf import Settings, UserSettingsHolder, settings
 from django.core.cache.backends.base import InvalidCacheBackendError
 
 import kvstore
-from kvstore.api.settings.addresses import as_address_list
+from kvstore.api.parsers.addresses import as_address_list
 from kvstore.integrations.connection import Connection
 
 Location = str | os.PathLike[str] | Iterable[str] | None

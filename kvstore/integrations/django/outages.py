@@ -18,13 +18,13 @@ import kvstore
 from kvstore.api.failures.connection_problems import CERTIFICATE, connection_problem
 from kvstore.api.failures.outages import OUTAGES
 from kvstore.api.headers.rate_limits import is_rate_limited
-from kvstore.backends.scheduling import timers
-from kvstore.backends.scheduling.threads import is_uwsgi_master
 from kvstore.integrations.connection import Connection
 from kvstore.integrations.django.entries import DIGEST_MARK
 from kvstore.process.forks import Process, this_process
 from kvstore.process.redaction import redact_message
 from kvstore.process.unpatched import monotonic
+from kvstore.scheduling import timers
+from kvstore.scheduling.threads import is_uwsgi_master
 from kvstore.values import Consistency
 
 T = TypeVar("T")

@@ -17,9 +17,7 @@ from itertools import islice
 from weakref import WeakKeyDictionary
 
 import kvstore
-from kvstore.api.settings import isolation
-from kvstore.backends.scheduling import timers
-from kvstore.backends.scheduling.threads import is_uwsgi_master
+from kvstore.api import isolation
 from kvstore.integrations.connection import Connection
 from kvstore.integrations.django.journal import Journal, Record
 from kvstore.integrations.django.outages import (
@@ -34,6 +32,8 @@ from kvstore.integrations.django.skipped_writes import SkippedWrites
 from kvstore.process.forks import Process, this_process
 from kvstore.process.redaction import redact_message
 from kvstore.process.unpatched import monotonic
+from kvstore.scheduling import timers
+from kvstore.scheduling.threads import is_uwsgi_master
 from kvstore.values import Consistency
 
 BATCH_RECORDS_MAX = 100

@@ -19,7 +19,7 @@ from typing import NamedTuple
 
 import structlog
 
-from kvstore.api.settings.text_files import read_token
+from kvstore.api.parsers.text_files import read_token
 from kvstore.cluster.runtime.tasks import set_result_once
 from kvstore.server.auth import tokens
 from kvstore.server.auth.expiry import ExpiryLog

@@ -6,7 +6,7 @@ import difflib
 import re
 from collections.abc import Mapping
 
-from kvstore.api.settings.text_values import strip_quotes
+from kvstore.api.parsers.text_values import strip_quotes
 from kvstore.server.config.settings import SETTINGS, SETTINGS_BY_NAME, Setting
 
 _TYPO_SIMILARITY = 0.8

@@ -11,9 +11,9 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from kvstore.api.settings.addresses import HostPort, MemberAddress
-from kvstore.api.settings.text_files import read_toml, redact_path
-from kvstore.api.settings.text_values import strip_quotes
+from kvstore.api.parsers.addresses import HostPort, MemberAddress
+from kvstore.api.parsers.text_files import read_toml, redact_path
+from kvstore.api.parsers.text_values import strip_quotes
 from kvstore.server.config.environment import check_misspelled_variables, normalize_name
 from kvstore.server.config.settings import SETTINGS, SETTINGS_BY_NAME, NodeConfig, Setting
 from kvstore.server.config.validation import check_combinations

@@ -6,7 +6,7 @@ import re
 
 from yarl import URL
 
-from kvstore.api.settings.text_values import split_list
+from kvstore.api.parsers.text_values import split_list
 
 ANY_ORIGIN = "*"
 _ORIGIN = re.compile(r"(https?)://(\[[0-9a-f:]+\]|[\w-]{1,63}(?:\.[\w-]{1,63})*)(?::([1-9][0-9]{0,4}))?/?")

@@ -3,7 +3,7 @@
 The command line, the environment variables and the TOML file all use these definitions. For example, the setting
 `cache_bytes_max` is the flag `--cache-bytes-max`, the variable `KVSTORE_CACHE_BYTES_MAX` and the TOML key
 `cache_bytes_max`. Each value arrives as text and is converted by the setting's parser (see
-kvstore/api/settings/text_values.py). For invalid text, a parser raises ValueError with a clause that describes valid
+kvstore/api/parsers/text_values.py). For invalid text, a parser raises ValueError with a clause that describes valid
 input, such as "the value must be true or false".
 """
 
@@ -19,8 +19,8 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from kvstore.api.limits import PARTITIONS_MAX, VALUE_BYTES_CEILING
-from kvstore.api.settings import text_values
-from kvstore.api.settings.addresses import (
+from kvstore.api.parsers import text_values
+from kvstore.api.parsers.addresses import (
     HostPort,
     MemberAddress,
     as_address_list,
@@ -30,8 +30,8 @@ from kvstore.api.settings.addresses import (
     parse_name,
     split_addresses,
 )
-from kvstore.api.settings.text_files import read_token
-from kvstore.api.settings.text_values import one_of, split_list, strip_quotes
+from kvstore.api.parsers.text_files import read_token
+from kvstore.api.parsers.text_values import one_of, split_list, strip_quotes
 from kvstore.cluster.model.consistency import Level
 from kvstore.server.config.origins import parse_origins
 

@@ -10,7 +10,7 @@ import os
 from collections.abc import Mapping
 from typing import Any
 
-from kvstore.api.settings.addresses import MemberAddress
+from kvstore.api.parsers.addresses import MemberAddress
 from kvstore.cluster.repair.tombstone_gc.safe_watermark import shortest_purge_after_s
 from kvstore.server.config.origins import ANY_ORIGIN
 from kvstore.server.config.settings import SETTINGS_BY_NAME

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 import structlog
 from aiohttp.http_parser import HttpRequestParser, HttpRequestParserPy
 
-from kvstore.api.settings.addresses import host_name
+from kvstore.api.parsers.addresses import host_name
 from kvstore.cluster.locks.service import ClusterLocks
 from kvstore.cluster.runtime.tasks import Tasks, poll_until
 from kvstore.server.auth.audit import AuditLog

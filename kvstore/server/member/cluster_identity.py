@@ -14,7 +14,7 @@ from typing import NamedTuple
 import structlog
 from msgspec import structs
 
-from kvstore.api.settings.addresses import HostPort
+from kvstore.api.parsers.addresses import HostPort
 from kvstore.cluster.assembly import CLOCK_CEILING
 from kvstore.cluster.link.discovery import DiscoveryFailure
 from kvstore.cluster.membership.founding import INFORMANTS, FoundingCheck

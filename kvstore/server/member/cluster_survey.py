@@ -12,7 +12,7 @@ from zlib import crc32
 
 import structlog
 
-from kvstore.api.settings.addresses import HostPort
+from kvstore.api.parsers.addresses import HostPort
 from kvstore.cluster.link.discovery import DiscoveryFailure, fetch_claim
 from kvstore.cluster.link.handshake import HANDSHAKE_TIMEOUT_S, SEPARATE_CLUSTERS
 from kvstore.cluster.link.outgoing import REJECTED_RETRY_S_MAX

@@ -10,8 +10,8 @@ import aiohttp
 import structlog
 from aiohttp.abc import AbstractResolver, ResolveResult
 
+from kvstore.api.parsers.addresses import HostPort, parse_address
 from kvstore.api.paths import CLUSTER
-from kvstore.api.settings.addresses import HostPort, parse_address
 from kvstore.cluster.link.discovery import DISCOVERY_TIMEOUT_S, DiscoveryFailure, fetch_topology
 from kvstore.cluster.link.handshake import NodeIdentity
 from kvstore.cluster.link.resolver import resolve

@@ -12,7 +12,7 @@ from collections.abc import Collection
 from contextlib import suppress
 
 from kvstore.api.identity_probe import PROBE_TIMEOUT_S, probe_identity
-from kvstore.api.settings.addresses import HostPort
+from kvstore.api.parsers.addresses import HostPort
 from kvstore.cluster.link.discovery import fetch_identity
 from kvstore.cluster.link.local_node import LocalNode
 from kvstore.cluster.link.tls import TlsProvider

@@ -6,7 +6,7 @@ import asyncio
 import secrets
 from collections.abc import Callable
 
-from kvstore.api.settings.addresses import HostPort
+from kvstore.api.parsers.addresses import HostPort
 from kvstore.cluster.link.discovery import DiscoveryFailure
 from kvstore.cluster.link.handshake import PROTOCOL_VERSION, HandshakeRejected, NodeIdentity
 from kvstore.cluster.link.tls import TlsProvider

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 
 import structlog
 
-from kvstore.api.settings.addresses import HostPort
+from kvstore.api.parsers.addresses import HostPort
 from kvstore.cluster.link.handshake import HANDSHAKE_TIMEOUT_S, HandshakeRejected
 from kvstore.cluster.link.local_node import LocalNode
 from kvstore.cluster.link.outgoing import FOUNDER_RETRY_S_MAX

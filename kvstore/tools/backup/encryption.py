@@ -19,9 +19,10 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
-from kvstore.api.settings.text_files import read_text
-from kvstore.api.settings.text_values import strip_quotes
-from kvstore.storage.output_files import create_private, sync_file
+from kvstore.api.parsers.text_files import read_text
+from kvstore.api.parsers.text_values import strip_quotes
+from kvstore.output_files import sync_file
+from kvstore.storage.new_files import create_private
 
 KEY_BYTES = 32
 SALT_BYTES = 32

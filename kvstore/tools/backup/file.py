@@ -27,12 +27,12 @@ from tempfile import mkstemp
 
 from msgspec import DecodeError, Struct, field, msgpack
 
-from kvstore.api.settings.platforms import IS_POSIX
 from kvstore.cluster.model.keys import AFTER_INTERNAL_KEYS
 from kvstore.cluster.model.locks import state
 from kvstore.cluster.model.snapshot_entries import RESTORE_KEY, RestoreMarker, SnapshotEntry
+from kvstore.output_files import sync_content, sync_name
+from kvstore.process.platforms import IS_POSIX
 from kvstore.storage.file_modes import keep_permissions
-from kvstore.storage.output_files import sync_content, sync_name
 from kvstore.tools.backup import file_locks
 from kvstore.tools.backup.encryption import KEY_CHECK_BYTES, SALT_BYTES, EncryptionKey, FrameCipher
 from kvstore.tools.backup.prefix_filter import PrefixFilter

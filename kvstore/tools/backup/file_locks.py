@@ -5,7 +5,7 @@ The locks are optional. Windows and some network file systems have none, and cal
 
 from __future__ import annotations
 
-from kvstore.api.settings.platforms import IS_POSIX
+from kvstore.process.platforms import IS_POSIX
 
 if IS_POSIX:
     import fcntl

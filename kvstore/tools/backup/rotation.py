@@ -13,7 +13,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from kvstore.api.failures.error_mapping import rfc3339
-from kvstore.api.settings.platforms import IS_POSIX
+from kvstore.process.platforms import IS_POSIX
 from kvstore.storage.file_modes import make_private_directory
 from kvstore.tools.backup import file_locks
 from kvstore.tools.backup.chain import LENGTH_MAX, find_backups, load_chain

@@ -20,8 +20,8 @@ from pathlib import Path
 from tempfile import TemporaryFile
 from typing import IO
 
+from kvstore.output_files import sync_file, sync_name
 from kvstore.storage.file_modes import make_private_directory, private_opener
-from kvstore.storage.output_files import sync_file, sync_name
 from kvstore.tools.copy.pairs import KeyState
 from kvstore.tools.errors import ToolFailed
 

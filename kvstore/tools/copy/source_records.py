@@ -19,8 +19,8 @@ from msgspec.structs import replace
 from kvstore.api.bodies.copy_state import decode_records, with_record
 from kvstore.api.limits import VALUE_BYTES_CEILING
 from kvstore.errors import DiskFull
+from kvstore.output_files import replacing
 from kvstore.storage.file_modes import make_private_directory
-from kvstore.storage.output_files import replacing
 from kvstore.tools.copy.checkpoint import UnknownCheckpointVersion, state_file
 from kvstore.tools.copy.endpoint import PROBE_REJECTIONS, REJECTIONS, StoreEndpoint
 from kvstore.tools.copy.position import Position

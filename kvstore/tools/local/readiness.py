@@ -9,8 +9,8 @@ from collections.abc import Mapping
 from contextlib import closing, suppress
 from pathlib import Path
 
-from kvstore.api.settings.text_files import read_toml
-from kvstore.api.settings.text_values import strip_quotes
+from kvstore.api.parsers.text_files import read_toml
+from kvstore.api.parsers.text_values import strip_quotes
 from kvstore.backends.credentials import Credentials
 from kvstore.backends.tls_errors import handshake_failure
 

@@ -12,7 +12,7 @@ from kvstore.api.paths import TOKENS, WHOAMI
 from kvstore.backends.cluster.nodes import Nodes, Request
 from kvstore.backends.credentials import Credentials
 from kvstore.errors import KvstoreError
-from kvstore.storage.output_files import replacing
+from kvstore.output_files import replacing
 from kvstore.tools.local.cluster import ClusterFailed
 
 OFFLINE = "24h"

@@ -28,7 +28,7 @@ from typing import Annotated
 import msgspec
 
 from kvstore.api.limits import DEFAULT_CONTENT_TYPE
-from kvstore.api.settings.text_files import TEXT_BYTES_MAX, read_chunks, split_lines
+from kvstore.api.parsers.text_files import TEXT_BYTES_MAX, read_chunks, split_lines
 from kvstore.tools.errors import ToolFailed
 from kvstore.values import Entry, Value
 

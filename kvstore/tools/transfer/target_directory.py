@@ -25,8 +25,8 @@ from functools import cached_property
 from pathlib import Path
 from threading import RLock
 
+from kvstore.output_files import sync_content, sync_tree
 from kvstore.storage.file_modes import PRIVATE_DIRECTORY, PRIVATE_FILE, keep_permissions, make_private_directory
-from kvstore.storage.output_files import sync_content, sync_tree
 from kvstore.tools.errors import ToolFailed
 from kvstore.tools.transfer.export_format import (
     MANIFEST_NAME,

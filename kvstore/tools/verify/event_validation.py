@@ -9,7 +9,7 @@ from contextlib import suppress
 from functools import lru_cache
 from typing import Any, Final, NamedTuple
 
-from kvstore.api.settings.text_values import seconds
+from kvstore.api.parsers.text_values import seconds
 from kvstore.cluster.model.consistency import Level
 from kvstore.tools.verify.checkers import quorums
 from kvstore.tools.verify.checkers.sessions import MONOTONIC_READS, READ_YOUR_WRITES

@@ -13,7 +13,7 @@ from itertools import chain, pairwise
 from pathlib import Path
 from typing import Any, Final
 
-from kvstore.api.settings.text_files import NESTING_MAX, TOO_DEEP, is_nested_too_deeply, read_chunks, split_lines
+from kvstore.api.parsers.text_files import NESTING_MAX, TOO_DEEP, is_nested_too_deeply, read_chunks, split_lines
 from kvstore.tools.verify.event_validation import validate_event
 from kvstore.tools.verify.history import History, HistoryBuilder, HistoryError
 

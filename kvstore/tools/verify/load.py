@@ -9,7 +9,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import AsyncExitStack, suppress
 from typing import Protocol
 
-from kvstore.api.settings.addresses import backend_kind, without_user
+from kvstore.api.parsers.addresses import backend_kind, without_user
 from kvstore.backends.cluster.nodes import Nodes
 from kvstore.client.async_client import AsyncClient
 from kvstore.errors import KvstoreError

@@ -9,8 +9,8 @@ from dataclasses import dataclass
 import msgspec
 
 from kvstore.api.headers.node_identity import IDENTIFY, Identity
+from kvstore.api.parsers.addresses import is_behind_proxy
 from kvstore.api.paths import CLUSTER, LIVE
-from kvstore.api.settings.addresses import is_behind_proxy
 from kvstore.backends.cluster.nodes import GET_JSON_TIMEOUT_S, Nodes
 from kvstore.backends.cluster.pool.known_members import Report, ReportedMember
 from kvstore.backends.credentials import Credentials

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 import kvstore
-from kvstore.storage.output_files import SINGLE_SYNCS_MAX
+from kvstore.output_files import SINGLE_SYNCS_MAX
 from tests.support.cli_runner import Cli
 from tests.support.cluster_harness import ClusterHarness, kvstore_command
 from tests.support.repository import ROOT

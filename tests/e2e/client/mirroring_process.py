@@ -12,7 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import kvstore
-from kvstore.backends.scheduling.threads import let_threads_fall_asleep
+from kvstore.scheduling.threads import let_threads_fall_asleep
 from tests.support.mirrors import BOUND_S, assert_reaches, texts
 
 ADDRESS, SITUATION = sys.argv[1:]

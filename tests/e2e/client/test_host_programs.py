@@ -162,7 +162,7 @@ def test_program_without_leases_starts_no_thread_even_to_fail_over(cluster3: Clu
 WAKE_GREENLET = """
 from gevent import monkey; monkey.patch_all()
 import gevent
-from kvstore.backends.scheduling import threads
+from kvstore.scheduling import threads
 
 threads.WAIT_SLICE_S = 3600  # Only the other thread can end the wait.
 event, loop = threads.Event(), gevent.get_hub().loop

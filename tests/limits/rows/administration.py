@@ -3,7 +3,7 @@
 from functools import partial
 
 from kvstore.api.bodies.copy_state import COPIES_MAX
-from kvstore.api.settings.addresses import parse_members
+from kvstore.api.parsers.addresses import parse_members
 from kvstore.cluster.membership.topology import initial_topology
 from kvstore.cluster.model.policies import ENDED_PERIODS_MAX, Policy, PolicyTable
 from kvstore.cluster.model.policy_settings import KEEP_VERSIONS_MAX
@@ -14,7 +14,7 @@ from tests.limits.servers import PATIENT, error_of, kept, one_request, unique
 from tests.limits.table import limit_row
 
 SETTINGS = "cluster/model/policy_settings.py"
-TEXT_VALUES = "kvstore/api/settings/text_values.py"
+TEXT_VALUES = "kvstore/api/parsers/text_values.py"
 
 
 def set_policy(prefix, **settings):
@@ -136,7 +136,7 @@ ROWS = [
     ),
     limit_row("storage/ballot.py:NODE_IDS_MAX", members, "Too many members", extended=True),
     limit_row(
-        "kvstore/api/settings/addresses.py:NAME_CHARACTERS_MAX",
+        "kvstore/api/parsers/addresses.py:NAME_CHARACTERS_MAX",
         partial(node_start, lambda _, n: [f"--cluster-name={'c' * n}"]),
         "63",
         extended=True,

@@ -16,9 +16,9 @@ from typing import Any
 
 import kvstore
 from kvstore.backends.file import transaction_runner
-from kvstore.backends.scheduling import waits
 from kvstore.client.mirrors import callbacks
 from kvstore.client.mirrors.saved import cache_writer
+from kvstore.scheduling import waits
 from kvstore.storage.shared_file import schema
 from tests.specification.comparison import require
 from tests.specification.machine import step

@@ -18,11 +18,11 @@ from typing import Any
 
 from kvstore.backends.file import store as file_store
 from kvstore.backends.file import transaction_runner
-from kvstore.backends.scheduling import blocking_call, threads
 from kvstore.client.sync import background_loop
 from kvstore.cluster.runtime import workers
 from kvstore.cluster.runtime.tasks import set_result_once
 from kvstore.process.forks import PerProcess
+from kvstore.scheduling import blocking_call, threads
 from kvstore.storage.sqlite import engine
 from kvstore.storage.sqlite.reading import read_connection
 from kvstore.storage.sqlite.thread import _deliver

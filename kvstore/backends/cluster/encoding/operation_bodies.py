@@ -14,8 +14,8 @@ import msgspec
 from kvstore.api import paths
 from kvstore.api.bodies.operation_json import BatchOperation, TxnBody, TxnComparison, TxnOperation
 from kvstore.api.operations import spec_of
+from kvstore.api.parsers.durations import duration_text
 from kvstore.api.rules.size_limits import check_sent
-from kvstore.api.settings.durations import duration_text
 from kvstore.backends.arguments import to_bytes, ttl_seconds
 from kvstore.backends.cluster.encoding.requests import JSON, fence_text, query_of, specific_fields
 from kvstore.backends.cluster.node_request import Request

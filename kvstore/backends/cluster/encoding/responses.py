@@ -16,9 +16,9 @@ from msgspec.structs import asdict
 from kvstore import errors
 from kvstore.api.failures.error_origin import REJECTED_BEFORE_FORWARDING, is_node_error
 from kvstore.api.operations import spec_of
+from kvstore.api.parsers.addresses import base_path
+from kvstore.api.parsers.durations import parse_duration
 from kvstore.api.paths import UNKNOWN_PATH_DETAIL
-from kvstore.api.settings.addresses import base_path
-from kvstore.api.settings.durations import parse_duration
 from kvstore.backends.cluster.encoding.legacy_errors import unsupported_error
 from kvstore.backends.cluster.transport.connection_errors import port_hint
 from kvstore.backends.cluster.transport.messages import NodeResponse

@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable
 
 import orjson
 
-from kvstore.backends.scheduling import waits
+from kvstore.scheduling import waits
 
 MOVE_S_MAX = 1.0
 """The longest time that an append waits for the earlier ones, in order to move to a nearer node."""

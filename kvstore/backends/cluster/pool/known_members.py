@@ -10,7 +10,7 @@ from collections.abc import Collection, Mapping, Sequence
 import msgspec
 from msgspec.structs import replace
 
-from kvstore.api.settings.addresses import HostPort, parse_address
+from kvstore.api.parsers.addresses import HostPort, parse_address
 
 
 class ReportedMember(msgspec.Struct, frozen=True):

@@ -15,9 +15,9 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, TypeVar
 
-from kvstore.backends.scheduling import timers, waits
 from kvstore.errors import KvstoreError, NoNodeReachable
 from kvstore.process.unpatched import monotonic
+from kvstore.scheduling import timers, waits
 
 T = TypeVar("T")
 

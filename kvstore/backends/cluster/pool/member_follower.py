@@ -26,9 +26,9 @@ from kvstore.backends.cluster.pool.known_members import KnownMembers, Report
 from kvstore.backends.cluster.pool.liveness_probe import PROBE_TIMEOUT_S, LivenessProbe
 from kvstore.backends.cluster.transport.connections import Connections
 from kvstore.backends.cluster.transport.node_endpoints import url_of
-from kvstore.backends.scheduling import timers
-from kvstore.backends.scheduling.race import first_result_of
 from kvstore.errors import NoNodeReachable
+from kvstore.scheduling import timers
+from kvstore.scheduling.race import first_result_of
 
 POLL_INTERVAL_S = 2.0
 """The longest time between checks of the epoch. A client must notice a new member before all the others are gone."""

@@ -16,8 +16,8 @@ from typing import TYPE_CHECKING
 
 from kvstore.api.headers.node_identity import IDENTIFY
 from kvstore.api.headers.sickness import SICK
+from kvstore.api.parsers.addresses import host_name, host_of, is_remote
 from kvstore.api.paths import CLUSTER, LIVE
-from kvstore.api.settings.addresses import host_name, host_of, is_remote
 from kvstore.backends.cluster.node_request import Request
 from kvstore.backends.cluster.pool.append_node import AppendNode
 from kvstore.backends.cluster.pool.liveness_probe import LivenessProbe
@@ -29,10 +29,10 @@ from kvstore.backends.cluster.transport.node_endpoints import address_of, url_of
 from kvstore.backends.cluster.transport.open_ports import OpenPorts
 from kvstore.backends.cluster.transport.pipeline import Pipeline
 from kvstore.backends.credentials import NO_CREDENTIALS, Credentials
-from kvstore.backends.scheduling import timers
 from kvstore.errors import KvstoreError, NoNodeReachable, ReadFailed, ReadTimedOut
 from kvstore.process.forks import this_process
 from kvstore.process.unpatched import monotonic
+from kvstore.scheduling import timers
 
 if TYPE_CHECKING:  # Routing is slow to import, and a command that sends one request does not need it.
     from kvstore.backends.cluster.pool.known_members import KnownMembers

@@ -13,9 +13,9 @@ from collections.abc import Mapping
 from msgspec import Struct
 
 from kvstore.api.idempotency import request_ids
-from kvstore.backends.scheduling import waits
 from kvstore.cluster.runtime.clock import SystemClock
 from kvstore.process.forks import this_process
+from kvstore.scheduling import waits
 
 SAMPLE_S_MAX = 1.0
 """The longest round trip for which the timestamp in a node's response is accurate enough to estimate its clock."""

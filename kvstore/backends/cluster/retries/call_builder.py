@@ -9,8 +9,8 @@ from urllib.parse import quote, urlencode, urlsplit
 from kvstore.api.bodies.shared_calls import Call
 from kvstore.api.idempotency import request_ids
 from kvstore.api.limits import TTL_S_MIN
+from kvstore.api.parsers.durations import duration_text
 from kvstore.api.paths import BATCH, GENERATED_KEY_PREFIX, LISTING
-from kvstore.api.settings.durations import duration_text
 from kvstore.backends.cluster.retries.retry_policy import RetryPolicy
 from kvstore.backends.cluster.transport.messages import trace_headers
 from kvstore.backends.cluster.transport.node_endpoints import address_of

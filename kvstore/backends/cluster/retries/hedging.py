@@ -16,7 +16,7 @@ from kvstore.backends.cluster.retries.attempts import RequestAttempts
 from kvstore.backends.cluster.retries.node_choice import NodeChoice
 from kvstore.backends.cluster.retries.retry_policy import OPEN_ENDED_SHARE, RetryPolicy
 from kvstore.backends.cluster.transport.messages import NodeResponse
-from kvstore.backends.scheduling.race import Race
+from kvstore.scheduling.race import Race
 
 PAGE_HEDGE_DELAY_S = 2.0
 """The delay before a listing or a count with a long timeout is also sent to a second node.

@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING
 
 from kvstore.backends.cluster.pool.liveness_probe import PROBE_TIMEOUT_S
 from kvstore.backends.cluster.retries.retry_policy import RetryPolicy
-from kvstore.backends.scheduling.race import Race
 from kvstore.errors import KvstoreError, NoNodeReachable
+from kvstore.scheduling.race import Race
 
 if TYPE_CHECKING:
     from kvstore.backends.cluster.routing.route import Destination

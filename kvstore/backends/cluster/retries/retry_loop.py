@@ -9,9 +9,9 @@ from kvstore.backends.cluster.retries.hedging import hedge_lock_renewal, hedge_l
 from kvstore.backends.cluster.retries.node_choice import NodeChoice
 from kvstore.backends.cluster.retries.retry_policy import ATTEMPT_S_MIN, RetryPolicy
 from kvstore.backends.cluster.transport.messages import NodeResponse
-from kvstore.backends.scheduling import waits
 from kvstore.errors import OutcomeUnknown
 from kvstore.process.redaction import redact_message
+from kvstore.scheduling import waits
 
 log = logging.getLogger("kvstore.client")
 

@@ -14,7 +14,7 @@ import math
 from collections.abc import Awaitable, Callable, Collection
 from typing import TypeVar
 
-from kvstore.backends.scheduling import waits
+from kvstore.scheduling import waits
 
 T = TypeVar("T")
 

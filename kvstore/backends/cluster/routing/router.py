@@ -31,8 +31,8 @@ from kvstore.backends.cluster.routing.nearest import NearestEndpoints
 from kvstore.backends.cluster.routing.round_trips import RoundTrips
 from kvstore.backends.cluster.routing.route import Destination, route_of
 from kvstore.backends.cluster.routing.table import RoutingOverview, RoutingTable, decode_overview, member_overviews
-from kvstore.backends.scheduling import timers, waits
 from kvstore.process.unpatched import monotonic
+from kvstore.scheduling import timers, waits
 
 T = TypeVar("T")
 

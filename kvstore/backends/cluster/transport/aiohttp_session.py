@@ -21,7 +21,7 @@ from yarl import URL
 
 from kvstore.api.bodies.shared_calls import Call
 from kvstore.api.headers.user_agent import USER_AGENT
-from kvstore.api.settings.addresses import HostPort
+from kvstore.api.parsers.addresses import HostPort
 from kvstore.backends.cluster.transport.connection_errors import (
     NOT_HTTP,
     connect_error,
@@ -39,10 +39,10 @@ from kvstore.backends.cluster.transport.sockets import (
     new_keepalive_socket,
 )
 from kvstore.backends.credentials import Credentials
-from kvstore.backends.scheduling import timers
-from kvstore.backends.scheduling.tasks import ignore_error
 from kvstore.backends.tls_errors import certificate_error, certificate_failure
 from kvstore.errors import NoNodeReachable
+from kvstore.scheduling import timers
+from kvstore.scheduling.tasks import ignore_error
 
 if TYPE_CHECKING:
     from aiohttp.client_reqrep import ClientRequest

@@ -18,10 +18,10 @@ from kvstore.backends.cluster.transport.messages import ExchangeResult, Pending,
 from kvstore.backends.cluster.transport.response_parser import ResponseParser, response_of
 from kvstore.backends.cluster.transport.small_client import SLOW_S, SmallClient
 from kvstore.backends.cluster.transport.sockets import IDLE_TIMEOUT_S
-from kvstore.backends.scheduling.blocking_call import CURRENT_CALL, READABLE, WRITABLE, suspend
 from kvstore.backends.tls_errors import certificate_error, certificate_failure
 from kvstore.process.interruptions import raise_if_interruption
 from kvstore.process.unpatched import monotonic
+from kvstore.scheduling.blocking_call import CURRENT_CALL, READABLE, WRITABLE, suspend
 
 IDLE_CONNECTIONS_MAX = 32
 """The most idle connections to all endpoints that a client keeps when it opens another connection.

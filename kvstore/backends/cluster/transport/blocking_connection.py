@@ -14,14 +14,14 @@ from contextlib import suppress
 from typing import Any
 from urllib.parse import urlsplit
 
-from kvstore.api.settings.addresses import base_path
+from kvstore.api.parsers.addresses import base_path
 from kvstore.backends.cluster.transport.connection_errors import connect_error, early_close_error
 from kvstore.backends.cluster.transport.messages import fixed_headers_for
 from kvstore.backends.cluster.transport.sockets import IDLE_TIMEOUT_S, input_waiter, is_unusable, prepare_socket
-from kvstore.backends.scheduling.blocking_call import READABLE, WRITABLE, suspend
 from kvstore.errors import NoNodeReachable
 from kvstore.process.interruptions import raise_if_interruption
 from kvstore.process.unpatched import NativeSocket, monotonic
+from kvstore.scheduling.blocking_call import READABLE, WRITABLE, suspend
 
 READ_BYTES = 64 << 10
 """The size of one read from a socket. The C library needs a system call to allocate a much larger buffer."""

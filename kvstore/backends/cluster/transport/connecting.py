@@ -11,9 +11,9 @@ from typing import Any, Generic, Protocol, TypeVar
 
 from kvstore.backends.cluster.transport.connection_errors import connect_error
 from kvstore.backends.cluster.transport.known_addresses import KnownAddresses
-from kvstore.backends.scheduling import waits
-from kvstore.backends.scheduling.race import first_result_of
 from kvstore.errors import NoNodeReachable
+from kvstore.scheduling import waits
+from kvstore.scheduling.race import first_result_of
 
 NEXT_ADDRESS_S = 0.25
 """When a host name has several addresses, the next is tried in parallel after this time (RFC 8305)."""

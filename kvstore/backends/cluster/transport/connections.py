@@ -23,13 +23,13 @@ from typing import TYPE_CHECKING
 from urllib.parse import unquote
 
 from kvstore.api.bodies.shared_calls import Call
-from kvstore.api.settings.addresses import parse_endpoints, without_user
+from kvstore.api.parsers.addresses import parse_endpoints, without_user
 from kvstore.backends.cluster.transport.known_addresses import KnownAddresses
 from kvstore.backends.cluster.transport.messages import NodeResponse, trace_headers
 from kvstore.backends.cluster.transport.node_endpoints import url_of
 from kvstore.backends.credentials import NO_CREDENTIALS, Credentials
-from kvstore.backends.scheduling import waits
 from kvstore.process.forks import Process, abandon, this_process
+from kvstore.scheduling import waits
 
 if TYPE_CHECKING:
     import aiohttp

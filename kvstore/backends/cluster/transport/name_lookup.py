@@ -13,11 +13,11 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
-from kvstore.backends.scheduling import waits
-from kvstore.backends.scheduling.threads import prepare_for_uwsgi_fork
 from kvstore.process.forks import this_process
 from kvstore.process.interruptions import raise_if_interruption
 from kvstore.process.unpatched import monotonic, unpatched
+from kvstore.scheduling import waits
+from kvstore.scheduling.threads import prepare_for_uwsgi_fork
 
 POLL_S = 0.0002
 """The first pause of a blocking call that waits for a lookup. The pauses grow by a tenth of the time waited."""

@@ -22,8 +22,8 @@ from kvstore.backends.cluster.transport.pipeline_connection import PipelineConne
 from kvstore.backends.cluster.transport.small_client import SLOW_S, OnResponse, SmallClient
 from kvstore.backends.cluster.transport.sockets import IDLE_TIMEOUT_S, new_keepalive_socket
 from kvstore.backends.credentials import Credentials
-from kvstore.backends.scheduling import timers, waits
 from kvstore.errors import KvstoreError, NoNodeReachable
+from kvstore.scheduling import timers, waits
 
 SHARED_CALLS_MAX = 32
 """The maximum number of client calls that are combined into one HTTP request.

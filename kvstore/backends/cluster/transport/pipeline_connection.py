@@ -18,8 +18,8 @@ import msgspec
 from kvstore.api.bodies import shared_calls
 from kvstore.api.bodies.shared_calls import Call, CallResponse
 from kvstore.api.failures.error_origin import REJECTED_BEFORE_FORWARDING, is_node_error
+from kvstore.api.parsers.addresses import base_path
 from kvstore.api.paths import CALLS
-from kvstore.api.settings.addresses import base_path
 from kvstore.backends.cluster.transport.connection_errors import NOT_HTTP, early_close_error, lost_response_error
 from kvstore.backends.cluster.transport.messages import (
     READ_METHODS,
@@ -33,10 +33,10 @@ from kvstore.backends.cluster.transport.open_ports import OpenPorts
 from kvstore.backends.cluster.transport.response_parser import ResponseParser, parse_headers, response_of
 from kvstore.backends.cluster.transport.small_client import OnResponse
 from kvstore.backends.cluster.transport.sockets import IDLE_TIMEOUT_S, TLS_ALERT_WAIT_S, input_waiter, is_unusable
-from kvstore.backends.scheduling import timers
 from kvstore.backends.tls_errors import certificate_error, certificate_failure
 from kvstore.errors import NoNodeReachable
 from kvstore.process.unpatched import monotonic
+from kvstore.scheduling import timers
 
 _JSON = {"Content-Type": "application/json"}
 _encode = msgspec.json.Encoder().encode

@@ -22,8 +22,8 @@ from kvstore.backends.cluster.transport.known_addresses import KnownAddresses
 from kvstore.backends.cluster.transport.messages import ExchangeResult, NodeResponse, Pending
 from kvstore.backends.cluster.transport.open_ports import OpenPorts
 from kvstore.backends.credentials import Credentials
-from kvstore.backends.scheduling import waits
 from kvstore.errors import KvstoreError, NoNodeReachable, ReadFailed
+from kvstore.scheduling import waits
 
 SLOW_S = 0.05
 """If a response takes longer than this, the caller is woken so that it can enforce its deadline and try other nodes."""

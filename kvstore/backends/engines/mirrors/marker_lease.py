@@ -19,10 +19,10 @@ from kvstore.backends.engines import layout
 from kvstore.backends.engines.engine import Change
 from kvstore.backends.engines.mirrors.key_ranges import PrefixAtRevision
 from kvstore.backends.events import Confirm, Freshness
-from kvstore.backends.scheduling import pauses
-from kvstore.backends.scheduling.tasks import cancel_from_anywhere, ignore_error, start_background_task
 from kvstore.errors import KvstoreError
 from kvstore.process.unpatched import monotonic
+from kvstore.scheduling import pauses
+from kvstore.scheduling.tasks import cancel_from_anywhere, ignore_error, start_background_task
 
 SMALL_BYTES = 32 << 10
 """A mirror of up to this size is cheaper to list than to compare, so it gets no marker lease."""

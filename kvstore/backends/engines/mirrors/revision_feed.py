@@ -15,10 +15,10 @@ from math import inf
 
 from kvstore.backends.engines import layout
 from kvstore.backends.engines.engine import Change, Engine, optional_member
-from kvstore.backends.scheduling import pauses
-from kvstore.backends.scheduling.tasks import cancel_from_anywhere, close_stream, ignore_error, start_background_task
 from kvstore.errors import NotAllowed
 from kvstore.process.unpatched import monotonic
+from kvstore.scheduling import pauses
+from kvstore.scheduling.tasks import cancel_from_anywhere, close_stream, ignore_error, start_background_task
 
 WINDOW_S = 5.0
 WINDOW_BYTES = 1 << 20

@@ -23,10 +23,10 @@ from kvstore.backends.engines.engine import Change, Compacted, RangeSummary, opt
 from kvstore.backends.engines.mirrors.revision_feed import RevisionFeed, TrackedPrefix
 from kvstore.backends.engines.restore_detection import with_previous_values
 from kvstore.backends.events import Confirm, Freshness
-from kvstore.backends.scheduling import pauses, timers
-from kvstore.backends.scheduling.tasks import cancel_from_anywhere, ignore_error, start_background_task
 from kvstore.errors import ReadFailed
 from kvstore.process.unpatched import boot_time
+from kvstore.scheduling import pauses, timers
+from kvstore.scheduling.tasks import cancel_from_anywhere, ignore_error, start_background_task
 from kvstore.storage.ballot import version_text
 
 PENDING_CHECKS_MAX = 100

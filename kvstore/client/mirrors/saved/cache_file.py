@@ -15,7 +15,7 @@ from typing import IO, NamedTuple
 import msgspec
 from msgspec.structs import replace
 
-from kvstore.api.settings.platforms import IS_POSIX
+from kvstore import output_files
 from kvstore.backends.store import Store
 from kvstore.client.mirrors.contents import BYTES_PER_KEY, MirroredValue
 from kvstore.client.mirrors.fallbacks import drop_erased_values
@@ -23,9 +23,9 @@ from kvstore.client.mirrors.saved.saved_state import Deletions, SavedState
 from kvstore.client.mirrors.saved.state_log import DamagedLog, ForeignLog, Stamp, StateLog
 from kvstore.client.mirrors.state import MirrorSettings
 from kvstore.errors import BadRequest, Unsupported
+from kvstore.process.platforms import IS_POSIX
 from kvstore.process.redaction import redact_key
 from kvstore.process.unpatched import monotonic, unpatched
-from kvstore.storage import output_files
 
 if IS_POSIX:
     import fcntl

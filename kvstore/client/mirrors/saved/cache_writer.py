@@ -7,12 +7,12 @@ from collections.abc import Callable, Iterable
 from functools import cached_property, partial
 from math import inf
 
-from kvstore.backends.scheduling import timers
-from kvstore.backends.scheduling.threads import WorkerThread
 from kvstore.client.mirrors.contents import MirroredValue
 from kvstore.client.mirrors.saved.cache_file import CacheFile
 from kvstore.client.mirrors.saved.saved_state import Deletions
 from kvstore.client.mirrors.saved.state_log import Stamp
+from kvstore.scheduling import timers
+from kvstore.scheduling.threads import WorkerThread
 
 PAUSE_S = 0.02
 """The pause after a save that had changes, which limits the syncs under constant writes."""

@@ -6,7 +6,6 @@ import logging
 from collections.abc import Collection
 from math import inf
 
-from kvstore.backends.scheduling import timers
 from kvstore.client.mirrors.contents import MirroredValue
 from kvstore.client.mirrors.forks import GUARD
 from kvstore.client.mirrors.saved.cache_file import CacheFile, CacheLocation
@@ -16,6 +15,7 @@ from kvstore.client.mirrors.saved.shared_state import SharedState
 from kvstore.client.mirrors.saved.state_log import Stamp, clock_id
 from kvstore.client.mirrors.state import MirrorState
 from kvstore.process.redaction import redact_key
+from kvstore.scheduling import timers
 
 SHARE_AFTER_S = 0.01
 """Changes that nobody reads are collected for this long before they go to the shared log."""

@@ -11,10 +11,10 @@ import weakref
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 
-from kvstore.api.settings.platforms import IS_POSIX
 from kvstore.client.mirrors.contents import MirroredValue
 from kvstore.client.mirrors.saved.saved_state import Deletions, SavedState
 from kvstore.client.mirrors.saved.state_log import DamagedLog, Stamp, StateLog
+from kvstore.process.platforms import IS_POSIX
 
 if IS_POSIX:
     import fcntl

@@ -17,7 +17,7 @@ from aiohttp import HttpVersion10, HttpVersion11, hdrs
 from aiohttp.web import BaseRequest
 from yarl import URL
 
-from kvstore.api.settings.addresses import host_name, is_ip_address
+from kvstore.api.parsers.addresses import host_name, is_ip_address
 from kvstore.server.http.access.cors import CorsPolicy
 from kvstore.server.http.request_types import AnyRequest
 from kvstore.server.http.responses.problems import Problem

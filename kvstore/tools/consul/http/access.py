@@ -12,7 +12,7 @@ import os
 
 from aiohttp import hdrs, web
 
-from kvstore.api.settings.addresses import host_name, is_ip_address
+from kvstore.api.parsers.addresses import host_name, is_ip_address
 from kvstore.tools.consul.errors import GatewayError
 from kvstore.tools.consul.http.caller_account import user_id_of
 from kvstore.tools.consul.http.parsing import request_path

@@ -7,7 +7,7 @@ import re
 from collections.abc import Iterator
 from itertools import chain
 
-from kvstore.api.settings.text_values import BYTE_ORDER_MARK
+from kvstore.api.parsers.text_values import BYTE_ORDER_MARK
 from kvstore.tools.transfer.formats.csv_layout import (
     COMMENT_ERROR,
     DEFAULT_OPTIONS,

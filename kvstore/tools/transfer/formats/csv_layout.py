@@ -9,7 +9,7 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from itertools import chain, islice, product, tee
 
-from kvstore.api.settings.text_values import BYTE_ORDER_MARK
+from kvstore.api.parsers.text_values import BYTE_ORDER_MARK
 from kvstore.tools.transfer.formats.records import (
     IMPORTED_FIELDS,
     VALUE_FIELDS,

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator
 
-from kvstore.api.settings.text_values import BYTE_ORDER_MARK
+from kvstore.api.parsers.text_values import BYTE_ORDER_MARK
 from kvstore.tools.transfer.formats.records import WINDOWS_PATH, InvalidInput, Position, Record, Records
 from kvstore.tools.transfer.formats.text_source import RECORD_LINES_MAX, TOO_LONG, TextSource, room_in_record
 

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 import msgspec
 
 from kvstore.api.limits import TTL_S_MAX, TTL_S_MIN
-from kvstore.api.settings import text_values
+from kvstore.api.parsers import text_values
 
 VALUE_FIELDS = ("value", "value_base64")
 """The fields that can hold a record's value."""

@@ -12,7 +12,7 @@ import zlib
 from collections.abc import Iterator
 
 from kvstore.api.limits import VALUE_BYTES_CEILING
-from kvstore.api.settings.text_values import BYTE_ORDER_MARK
+from kvstore.api.parsers.text_values import BYTE_ORDER_MARK
 from kvstore.tools.transfer.formats.records import InvalidInput, Position, Warnings
 
 CHUNK_BYTES = 1 << 16

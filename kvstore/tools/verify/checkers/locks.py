@@ -17,7 +17,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
-from kvstore.api.settings.text_values import seconds
+from kvstore.api.parsers.text_values import seconds
 from kvstore.tools.verify.history import (
     History,
     Operation,

@@ -25,7 +25,7 @@ from functools import partial
 
 import msgspec
 
-from kvstore.api.settings.addresses import HostPort
+from kvstore.api.parsers.addresses import HostPort
 from kvstore.cluster.link.frames import FRAME_BYTES_MAX, LENGTH_BYTES, decode_requests, encode
 from kvstore.cluster.link.handshake import Hello, decode_handshake
 from kvstore.cluster.protocol.messages.heartbeats import Heartbeat

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import signal
 
-from kvstore.api.settings.platforms import IS_POSIX
+from kvstore.process.platforms import IS_POSIX
 from kvstore.tools.local.cluster import ClusterFailed
 from kvstore.tools.verify.faults.fault import Fault, FaultUnavailable
 

@@ -13,7 +13,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import cache, partial
 from typing import Any, NamedTuple
 
-from kvstore.api.settings.addresses import without_user
+from kvstore.api.parsers.addresses import without_user
 from kvstore.client.async_client import AsyncClient
 from kvstore.cluster.model.consistency import Level, majority, quorum_size
 from kvstore.errors import KvstoreError

@@ -11,7 +11,7 @@ from functools import partial
 from unittest import mock
 
 import kvstore
-from kvstore.backends.scheduling import threads
+from kvstore.scheduling import threads
 
 cluster = kvstore.connect(os.environ["CLUSTER"], timeout=30)
 file = kvstore.open(os.environ["FILE"], timeout=30)

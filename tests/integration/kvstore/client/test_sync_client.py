@@ -195,7 +195,7 @@ except KeyboardInterrupt:
 
 FORKING_PROGRAM = """
 import ctypes, kvstore, os, sys
-from kvstore.backends.scheduling.threads import let_threads_fall_asleep  # Under uWSGI, the client calls it itself.
+from kvstore.scheduling.threads import let_threads_fall_asleep  # Under uWSGI, the client calls it itself.
 
 def succeeds_in_child(work):
     child = FORK()

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.api.settings.addresses import parse_address, parse_members
+from kvstore.api.parsers.addresses import parse_address, parse_members
 from kvstore.cluster.membership.remembered_peers import PEERS, RememberedPeers
 from kvstore.cluster.membership.topology import Member, encode_topology, initial_topology
 from kvstore.cluster.recovery.startup_check import DIRECTORY_IDENTITY, RECOVERY

@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvstore.api.settings.addresses import parse_address, parse_endpoints, parse_members, parse_name
+from kvstore.api.parsers.addresses import parse_address, parse_endpoints, parse_members, parse_name
 
 VALID_ENDPOINTS = {
     "127.0.0.1:7001": ["http://127.0.0.1:7001"],

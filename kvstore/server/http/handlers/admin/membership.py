@@ -11,8 +11,8 @@ from typing import Annotated, TypeVar
 
 from msgspec import UNSET, Struct, UnsetType
 
+from kvstore.api.parsers.addresses import parse_address, parse_name
 from kvstore.api.rules.validation import invalid_parameter
-from kvstore.api.settings.addresses import parse_address, parse_name
 from kvstore.cluster.membership import steps
 from kvstore.cluster.rebalancing.outcomes import ChangeRefused, ChangeUnavailable, ChangeUnknown
 from kvstore.server.config.settings import REPLICAS_MAX

@@ -14,8 +14,8 @@ from msgspec import Meta, Struct
 
 from kvstore.api.failures.error_mapping import rfc3339
 from kvstore.api.limits import TTL_S_MAX
+from kvstore.api.parsers.durations import shortest_duration_text
 from kvstore.api.rules.validation import invalid_parameter
-from kvstore.api.settings.durations import shortest_duration_text
 from kvstore.cluster.model.keys import TOKENS_KEY
 from kvstore.cluster.protocol.versions import POLICY_PROTOCOL, TOKEN_ROTATION_PROTOCOL
 from kvstore.server.auth import renewal, tokens

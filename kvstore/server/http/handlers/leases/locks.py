@@ -16,8 +16,8 @@ from typing import Any, cast
 from msgspec import Raw, to_builtins
 
 from kvstore.api.failures.error_mapping import rfc3339
+from kvstore.api.parsers.durations import duration_text
 from kvstore.api.rules.validation import invalid_parameter
-from kvstore.api.settings.durations import duration_text
 from kvstore.cluster.model.locks import outcomes
 from kvstore.cluster.model.locks.state import LockRequest, token_digest
 from kvstore.cluster.model.locks.vote import VoteDecision, VoteOutcome

@@ -9,7 +9,7 @@ import pytest
 
 from kvstore.backends.cluster import locks
 from kvstore.backends.cluster.nodes import Nodes
-from kvstore.backends.scheduling.blocking_call import BlockingRunner
+from kvstore.scheduling.blocking_call import BlockingRunner
 from tests.support.scripted_node import reserve_unreachable_url
 
 

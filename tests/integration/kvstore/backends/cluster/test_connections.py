@@ -13,8 +13,8 @@ from typing import Any
 
 import pytest
 
+from kvstore.api.parsers.durations import duration_text
 from kvstore.api.paths import LIVE, key_path
-from kvstore.api.settings.durations import duration_text
 from kvstore.backends.cluster.nodes import Nodes, Request
 from kvstore.backends.cluster.pool.liveness_probe import LivenessProbe
 from kvstore.backends.cluster.retries import hedging

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 import kvstore
-from kvstore.api.settings.durations import parse_duration
+from kvstore.api.parsers.durations import parse_duration
 from kvstore.backends.cluster.retries import idempotency_keys
 from tests.support.scripted_node import (
     UNAVAILABLE,

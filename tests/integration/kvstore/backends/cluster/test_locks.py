@@ -12,7 +12,7 @@ import time
 import pytest
 
 import kvstore
-from kvstore.api.settings.durations import parse_duration
+from kvstore.api.parsers.durations import parse_duration
 from kvstore.backends.cluster import nodes
 from kvstore.backends.cluster.retries import retry_policy
 from tests.support.lock_waiters import until

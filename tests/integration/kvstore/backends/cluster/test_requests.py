@@ -11,7 +11,7 @@ from typing import cast
 import pytest
 
 import kvstore
-from kvstore.api.settings.durations import parse_duration
+from kvstore.api.parsers.durations import parse_duration
 from tests.support.scripted_node import (
     VALUE,
     WRITTEN,

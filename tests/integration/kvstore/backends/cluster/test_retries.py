@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 import kvstore
-from kvstore.api.settings.durations import parse_duration
+from kvstore.api.parsers.durations import parse_duration
 from kvstore.backends.cluster import nodes
 from kvstore.backends.cluster.retries import hedging
 from kvstore.client.async_client import AsyncClient

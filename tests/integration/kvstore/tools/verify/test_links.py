@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from kvstore.api.settings.addresses import HostPort
+from kvstore.api.parsers.addresses import HostPort
 from kvstore.cluster.link.frames import RequestFrame, decode_requests, encode
 from kvstore.cluster.link.handshake import Hello, NodeIdentity, encode_handshake
 from kvstore.cluster.model.changes import ReadBack

@@ -13,11 +13,10 @@ from pathlib import Path
 import pytest
 
 import kvstore
-from kvstore import MirroredValue
+from kvstore import MirroredValue, output_files
 from kvstore.client.mirrors.saved.cache_file import RECLAIM_INTERVAL_S, CacheFile, CacheLocation
 from kvstore.client.mirrors.saved.state_log import APPENDED_BYTES_MIN, Stamp
 from kvstore.client.mirrors.state import MirrorSettings
-from kvstore.storage import output_files
 
 
 class Worker:

@@ -9,7 +9,7 @@ import os
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from kvstore.api.settings.addresses import DEFAULT_ENDPOINTS
+from kvstore.api.parsers.addresses import DEFAULT_ENDPOINTS
 
 VARIABLE = "PYTEST_KVSTORE_ENDPOINTS"
 """The variable that passes the temporary store to subprocesses. It survives a test that unsets KVSTORE_* variables."""

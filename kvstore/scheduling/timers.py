@@ -17,9 +17,9 @@ from functools import partial
 from types import TracebackType
 from typing import Any, Protocol
 
-from kvstore.backends.scheduling.threads import ThreadQueue, new_thread_queue, start_thread
 from kvstore.process.forks import PerProcess
 from kvstore.process.unpatched import monotonic
+from kvstore.scheduling.threads import ThreadQueue, new_thread_queue, start_thread
 
 MOCKED_OFFSET_S = 60.0
 """A loop whose clock is this far from the real one counts as mocked. No thread pauses that long between two reads."""

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from kvstore.backends.scheduling import waits
-from kvstore.backends.scheduling.blocking_call import BlockingRunner
+from kvstore.scheduling import waits
+from kvstore.scheduling.blocking_call import BlockingRunner
 
 
 def test_closing_after_a_call_that_never_waited_leaves_no_coroutine_unawaited(recwarn):

@@ -14,8 +14,8 @@ from math import inf
 from types import TracebackType
 from typing import TypeVar
 
-from kvstore.backends.scheduling import timers
 from kvstore.errors import KvstoreError
+from kvstore.scheduling import timers
 
 T = TypeVar("T")
 

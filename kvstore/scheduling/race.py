@@ -6,7 +6,7 @@ import math
 from collections.abc import Callable, Coroutine, Iterable, Mapping
 from typing import Any, Generic, TypeVar
 
-from kvstore.backends.scheduling import waits
+from kvstore.scheduling import waits
 
 K = TypeVar("K")
 T = TypeVar("T")

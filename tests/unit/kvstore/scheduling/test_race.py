@@ -2,7 +2,7 @@
 
 import asyncio
 
-from kvstore.backends.scheduling.race import first_result_of
+from kvstore.scheduling.race import first_result_of
 
 
 def test_race_of_a_closed_loop_can_be_finalized():

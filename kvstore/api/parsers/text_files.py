@@ -20,7 +20,7 @@ from itertools import chain
 from pathlib import Path
 from typing import Any
 
-from kvstore.api.settings.text_values import BYTE_ORDER_MARK, SECRET_BYTES_MIN, strip_quotes
+from kvstore.api.parsers.text_values import BYTE_ORDER_MARK, SECRET_BYTES_MIN, strip_quotes
 
 _GZIP = b"\x1f\x8b"
 TOKEN_CHARACTERS_MAX = 512

@@ -24,9 +24,9 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any, Generic, Protocol, TypeVar, cast
 
-from kvstore.backends.scheduling.blocking_call import WAIT_SLICE_S
 from kvstore.process.forks import Process, this_process
 from kvstore.process.unpatched import NativeSocket, is_patched, is_patched_by_gevent, monotonic, native_lock, unpatched
+from kvstore.scheduling.blocking_call import WAIT_SLICE_S
 
 T = TypeVar("T")
 

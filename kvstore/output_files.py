@@ -6,11 +6,9 @@ file system has no way to sync.
 
 from __future__ import annotations
 
-import errno
 import os
 import stat
 import sys
-import zlib
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from itertools import islice
@@ -19,10 +17,10 @@ from typing import IO, Any
 
 from kvstore.storage.file_modes import PRIVATE_FILE, keep_permissions, private_opener
 from kvstore.storage.fsync import sync_directory
+from kvstore.storage.new_files import if_supported, temporary_file, temporary_prefix
 
 SINGLE_SYNCS_MAX = 200
 """A tree with more entries is synced with one syncfs(), which is faster but also waits for other programs' writes."""
-_UNSUPPORTED = frozenset({errno.EINVAL, errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOSYS})
 
 
 class NotSynced(OSError):
@@ -56,7 +54,7 @@ def replacing(path: Path, mode: int | None = None) -> Iterator[IO[bytes]]:
 def remove_leftovers(path: Path) -> None:
     """Remove the temporary files of processes that were killed in replacing(). Nobody else may be replacing `path`."""
     path = path.resolve()
-    for leftover in path.parent.glob(f"{_temporary_prefix(path)}*"):
+    for leftover in path.parent.glob(f"{temporary_prefix(path)}*"):
         with suppress(OSError):
             leftover.unlink()
 
@@ -86,11 +84,6 @@ def write_in_place(path: Path, content: bytes, *, is_private: bool = True) -> No
         sync_file(file, path)
 
 
-def create_private(path: Path) -> IO[bytes]:
-    """Open a new file that only its owner can read. The caller must sync it."""
-    return open(path, "xb", opener=private_opener)
-
-
 def sync_file(file: IO[Any], path: Path) -> None:
     """Sync the content and the name of an open file. Raises NotSynced if the content could at least be written."""
     file.flush()
@@ -105,7 +98,7 @@ def sync_content(file: IO[Any]) -> None:
     file.flush()
     mode = os.fstat(file.fileno()).st_mode
     if stat.S_ISREG(mode) or stat.S_ISBLK(mode):
-        with _if_supported():
+        with if_supported():
             os.fsync(file.fileno())
 
 
@@ -117,7 +110,7 @@ def sync_name(path: Path) -> None:
     """
     with _syncing(path):
         for directory in path.resolve().parents:
-            with suppress(PermissionError), _if_supported():
+            with suppress(PermissionError), if_supported():
                 sync_directory(directory)
             if os.path.ismount(directory):
                 break
@@ -134,31 +127,13 @@ def sync_tree(root: Path, descriptor: int | None = None) -> None:
         if not (is_large and descriptor is not None and _sync_file_system(descriptor)):
             for path in _walk(root):
                 # The directory may also hold the files of other users and programs.
-                with suppress(PermissionError, FileNotFoundError), _if_supported():
+                with suppress(PermissionError, FileNotFoundError), if_supported():
                     if path.is_dir():
                         sync_directory(path)
                     else:
                         with path.open("r+b" if sys.platform == "win32" else "rb") as file:
                             sync_content(file)
     sync_name(root)
-
-
-def _temporary_prefix(path: Path) -> str:
-    return f".kvstore-partial-{zlib.crc32(os.fsencode(path.name)):08x}"
-
-
-@contextmanager
-def temporary_file(beside: Path, mode: int) -> Iterator[IO[bytes]]:
-    """Yield a new file in the directory of `beside`, and remove it afterwards unless it was renamed."""
-    path = beside.with_name(_temporary_prefix(beside) + os.urandom(8).hex())
-    try:
-        with create_private(path) as file:
-            if stat.S_IMODE(path.stat().st_mode) != mode:
-                with suppress(PermissionError), _if_supported():  # Some file systems, such as FAT, have fixed modes.
-                    path.chmod(mode)
-            yield file
-    finally:
-        path.unlink(missing_ok=True)
 
 
 def _walk(root: Path) -> Iterator[Path]:
@@ -177,22 +152,13 @@ def _walk(root: Path) -> Iterator[Path]:
 
 def _sync_file_system(descriptor: int) -> bool:
     """Call syncfs(), or return False if this platform lacks it."""
-    with suppress(ImportError, AttributeError, PermissionError), _if_supported():
+    with suppress(ImportError, AttributeError, PermissionError), if_supported():
         import ctypes  # noqa: PLC0415 - most commands do not need it
 
         if ctypes.CDLL(None, use_errno=True).syncfs(descriptor):
             raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
         return True
     return False
-
-
-@contextmanager
-def _if_supported() -> Iterator[None]:
-    try:
-        yield
-    except OSError as error:
-        if error.errno not in _UNSUPPORTED:
-            raise
 
 
 @contextmanager

@@ -15,7 +15,7 @@ from contextlib import suppress
 from decimal import Decimal
 from pathlib import Path
 
-from kvstore.api.settings.durations import UNIT_SECONDS
+from kvstore.api.parsers.durations import UNIT_SECONDS
 
 BYTE_ORDER_MARK = "\ufeff"
 """The byte order mark as a decoded character."""

@@ -16,9 +16,9 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
-from kvstore.backends.scheduling import timers
-from kvstore.backends.scheduling.tasks import cancel_from_anywhere, ignore_error, running_loop, start_background_task
 from kvstore.process.forks import abandon, this_process
+from kvstore.scheduling import timers
+from kvstore.scheduling.tasks import cancel_from_anywhere, ignore_error, running_loop, start_background_task
 
 RETRY_S = 0.2
 """The pause before a cleanup that has failed is tried again."""

@@ -12,9 +12,9 @@ import selectors
 from functools import partial
 from typing import Any
 
-from kvstore.backends.scheduling.blocking_call import READABLE, WRITABLE
-from kvstore.backends.scheduling.threads import WorkerThread
 from kvstore.process.unpatched import is_patched, monotonic, unpatched
+from kvstore.scheduling.blocking_call import READABLE, WRITABLE
+from kvstore.scheduling.threads import WorkerThread
 
 
 class NativeEventLoop(asyncio.SelectorEventLoop):

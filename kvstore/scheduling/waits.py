@@ -8,10 +8,10 @@ import threading
 from collections.abc import Collection, Coroutine, Iterable
 from typing import Any, Protocol, TypeVar, cast
 
-from kvstore.backends.scheduling import timers
-from kvstore.backends.scheduling.blocking_call import CURRENT_CALL, BlockingTask, suspend
-from kvstore.backends.scheduling.tasks import ignore_error, running_loop
 from kvstore.process.unpatched import monotonic
+from kvstore.scheduling import timers
+from kvstore.scheduling.blocking_call import CURRENT_CALL, BlockingTask, suspend
+from kvstore.scheduling.tasks import ignore_error, running_loop
 
 T = TypeVar("T")
 T_co = TypeVar("T_co", covariant=True)
