@@ -12,7 +12,7 @@ import click
 
 import kvstore
 from kvstore.cli import main
-from tests.contracts.released.pins import PINNED, read_pins, write_pins
+from tests.contracts.released.pins import PINNED, PREVIOUS_RELEASE, read_pins, write_pins
 
 DOCUMENTED_IMPORTS = {
     "engines.engine": ("Cell", "Change", "Compacted", "Engine", "Found", "Lease", "LeasedPut", "Write"),
@@ -80,9 +80,9 @@ def _parameters(value: Any) -> Parameters | None:
 
 
 def _pin(commit: str) -> None:
-    """Write the names of a release. Constructors that earlier releases did not pin stay internal."""
-    earlier = [read_pins(path)["python"] for path in PINNED.glob("names-*.json")]
-    internal = {name for names in earlier for name, parameters in names.items() if parameters is None}
+    """Write the names of a release. Constructors that the previous release did not pin stay internal."""
+    earlier = read_pins(PINNED / f"names-{PREVIOUS_RELEASE}.json")["python"]
+    internal = {name for name, parameters in earlier.items() if parameters is None}
     inherited = {"add_note", "args", "with_traceback"}
     python = {
         name: None if name in internal else parameters

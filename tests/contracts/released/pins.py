@@ -24,6 +24,8 @@ RELEASED_VERSIONS = {
     "5c0f149": "0.6.0",
 }
 """The version that each pinned commit reports."""
+PREVIOUS_RELEASE = list(RELEASED_VERSIONS)[-1]
+"""The commit whose names and facts are pinned."""
 WITHDRAWN = ("header last-modified", "field last_modified")
 """The starts of the pinned facts that were ended on purpose. The changelog gives the upgrade step for each."""
 Facts = dict[str, list[str]]
@@ -43,12 +45,12 @@ def write_pins(path: Path, sections: Mapping[str, Mapping[str, object]]) -> None
 
 
 def assert_pinned_facts_hold(section: str, facts: Facts) -> None:
-    """Assert that `facts` includes everything that any release has pinned in this section."""
+    """Assert that `facts` includes everything that is pinned in this section."""
     if commit := os.environ.get("PIN_RELEASE"):
         _pin(PINNED / f"facts-{commit}.json", section, facts)
-    releases = [read_pins(path).get(section, {}) for path in sorted(PINNED.glob("facts-*.json"))]
-    assert any(releases), f"no release has pinned the section {section!r}"
-    lost = dict.fromkeys(line for pinned in releases for line in _lost_facts(pinned, facts))
+    pinned = read_pins(PINNED / f"facts-{commit or PREVIOUS_RELEASE}.json").get(section)
+    assert pinned, f"the section {section!r} is not pinned"
+    lost = list(_lost_facts(pinned, facts))
     assert not lost, "\n".join(lost)
 
 

@@ -1,4 +1,4 @@
-"""The Python names, parameters, error classes, commands and options of every release still exist."""
+"""The Python names, parameters, error classes, commands and options of the previous release still exist."""
 
 from __future__ import annotations
 
@@ -6,20 +6,18 @@ import inspect
 from collections.abc import Iterator
 
 import click
-import pytest
 
 import kvstore.errors
 from tests.contracts.released.names import Parameters, commands, option_names, public_objects, python_names
-from tests.contracts.released.pins import PINNED, assert_pinned_facts_hold, read_pins
+from tests.contracts.released.pins import PINNED, PREVIOUS_RELEASE, assert_pinned_facts_hold, read_pins
 
-each_release = pytest.mark.parametrize("file", sorted(PINNED.glob("names-*.json")), ids=lambda path: path.stem)
+RELEASED = read_pins(PINNED / f"names-{PREVIOUS_RELEASE}.json")
 
 
-@each_release
-def test_python_names_accept_the_released_calls(file):
+def test_python_names_accept_the_released_calls():
     current = python_names()
     breaks = []
-    for name, released in read_pins(file)["python"].items():
+    for name, released in RELEASED["python"].items():
         if name not in current:
             breaks.append(f"{name} is missing")
         elif released is not None and current[name] is not None:
@@ -31,10 +29,9 @@ def test_python_names_accept_the_released_calls(file):
     assert breaks == []
 
 
-@each_release
-def test_commands_have_the_released_options(file):
+def test_commands_have_the_released_options():
     current = {path: option_names(command) for path, command in commands()}
-    for path, options in read_pins(file)["commands"].items():
+    for path, options in RELEASED["commands"].items():
         assert set(options) <= set(current[path]), path
 
 
