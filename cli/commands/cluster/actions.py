@@ -104,7 +104,7 @@ class ClusterActions:
 
         If the user has accepted that loss, start the recovery and wait for it to end.
         """
-        fields = {"keep_tokens": True} if keep_tokens else {}  # Older nodes reject a field that they do not know.
+        fields = {"keep_tokens": True} if keep_tokens else {}  # A node of release 0.6.0 rejects this field.
         loss = await self._client.post(RECOVER, DataLoss, **fields)
         if running := await self._client.find_running(loss.forgotten):
             raise CommandFailed(describe_running_members(running), ExitCode.CONDITION_FAILED)

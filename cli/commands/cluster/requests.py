@@ -96,7 +96,7 @@ class MembershipClient:
         raise next((error for error in errors if error.status is not None), errors[0])
 
     async def _best_addresses(self) -> list[str]:
-        """Return the addresses of the most up-to-date nodes, best first. Raises KvstoreError or CommandFailed."""
+        """Return the addresses of the most up-to-date nodes, best first. Raises KvstoreError."""
         is_first_request = self._newest is None
         failures = await self._refresh()
         if is_first_request and self._advertised_addresses():  # The first refresh has found more members to query.
@@ -105,14 +105,9 @@ class MembershipClient:
             # An error response from a node says more than a failure to connect.
             responses = (failure.error for failure in failures if failure.error.status is not None)
             raise next(responses, all_failed_error(failures))
-        capable = [address for address, overview in self._overviews.items() if overview.supports_membership_changes]
-        if not capable:
-            raise CommandFailed(
-                "Unsupported: the reachable nodes run an older version that cannot change its membership. "
-                "Nothing was changed. Upgrade the nodes first.",
-                ExitCode.CONDITION_FAILED,
-            )
-        return sorted(capable, key=lambda address: _recency(self._overviews[address]), reverse=True)[:TRIED_NODES_MAX]
+        return sorted(self._overviews, key=lambda address: _recency(self._overviews[address]), reverse=True)[
+            :TRIED_NODES_MAX
+        ]
 
     def _advertised_addresses(self) -> list[str]:
         """Return the known member addresses that are not among the configured endpoints."""

@@ -115,14 +115,13 @@ async def _fetch_change(nodes: Nodes, newest: NodeStatus) -> ChangeProgress | No
     return None
 
 
-def _recency(status: NodeStatus) -> tuple[int, bool, bool]:
+def _recency(status: NodeStatus) -> tuple[int, bool]:
     """Return a sort key that ranks nodes by how useful their view of the cluster is.
 
-    The newest membership version ranks highest. Ties go to members, and then to newer kvstore releases, which report
-    more.
+    The newest membership version ranks highest. Ties go to members.
     """
     overview = status.overview
-    return overview.epoch, overview.is_member, overview.supports_membership_changes
+    return overview.epoch, overview.is_member
 
 
 def _seen_only_by_peers(responding: Mapping[str, NodeStatus], newest: ClusterOverview) -> dict[str, Row]:
@@ -181,7 +180,7 @@ def _convergence_fields(overview: ClusterOverview) -> dict[str, Any]:
     These are summary columns for the table, and the complete object for JSON output.
     """
     convergence = overview.convergence
-    if convergence is None:  # The node runs an older release.
+    if convergence is None:
         return {}
     age_s = convergence.anti_entropy_age_s
     return {

@@ -1,4 +1,4 @@
-"""Fetches the list of problems from a node. For older nodes, a file or etcd, it builds the part that a client can."""
+"""Fetches the list of problems from a node. If that fails, and for a file or etcd, it builds a partial list."""
 
 from __future__ import annotations
 
@@ -15,7 +15,6 @@ from kvstore.cli.common.admin.client import DiscoveredNodes, NodeStatus
 from kvstore.cli.common.admin.token_expiry import TIMEOUT_S, fetch_visible_tokens
 from kvstore.cli.common.terminal.output import note
 from kvstore.cluster.model.problems import StoreProblem
-from kvstore.cluster.protocol.versions import PROBLEMS_PROTOCOL
 from kvstore.errors import KvstoreError, Unsupported
 from kvstore.server.problems.kinds import STORE_PROMOTED, Kind, as_text, by_severity
 from kvstore.server.problems.members import cluster_problems, local_problems, mixed_authentication
@@ -86,29 +85,23 @@ def _is_local(problem: StoreProblem, node: str) -> bool:
 def _preference(status: NodeStatus) -> tuple[int, ...]:
     overview = status.overview
     links = overview.raw.get("broken_links", ())
-    return overview.epoch, status.not_ready_reason is None, overview.authentication, _protocol_of(status), len(links)
-
-
-def _protocol_of(status: NodeStatus) -> int:
-    return next((member.protocol or 0 for member in status.overview.members if member.name == status.overview.node), 0)
+    return overview.epoch, status.not_ready_reason is None, overview.authentication, len(links)
 
 
 async def _fetch_list(nodes: Nodes, status: NodeStatus) -> ProblemList | None:
-    if _protocol_of(status) >= PROBLEMS_PROTOCOL:
-        with suppress(KvstoreError, msgspec.ValidationError):  # A proxy may have chosen an older node this time.
-            body = await nodes.get_json(CLUSTER, {"problems": "true"}, only=status.address, timeout_s=LIST_TIMEOUT_S)
-            return msgspec.convert(body, ProblemList)
+    with suppress(KvstoreError, msgspec.ValidationError):
+        body = await nodes.get_json(CLUSTER, {"problems": "true"}, only=status.address, timeout_s=LIST_TIMEOUT_S)
+        return msgspec.convert(body, ProblemList)
     return None
 
 
 async def _build_list(nodes: Nodes, status: NodeStatus) -> ProblemList:
     async def get(path: str, field: str) -> Any:
-        with suppress(KvstoreError):  # The node is too old for the route, or the token lacks the permission.
+        with suppress(KvstoreError):  # A proxy blocks the route, or the token lacks the permission.
             return (await nodes.get_json(path, only=status.address, timeout_s=TIMEOUT_S)).get(field)
 
     problems = [*cluster_problems(status.overview.raw), *local_problems(status.overview.raw)]
-    if _protocol_of(status) >= PROBLEMS_PROTOCOL:
-        problems.append(Kind.LIST_INCOMPLETE.problem(f"{status.address} did not return its list of problems."))
+    problems.append(Kind.LIST_INCOMPLETE.problem(f"{status.address} did not return its list of problems."))
     if status.not_ready_reason is not None:
         return ProblemList(problems)
     tokens, policies, promotion = await asyncio.gather(

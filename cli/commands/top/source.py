@@ -9,7 +9,6 @@ import msgspec
 from kvstore.api.bodies.stats_report import StatsReport
 from kvstore.api.paths import STATS
 from kvstore.cli.common.admin.client import QUERY_TIMEOUT_S, AdminClient, NodeFailure, all_failed_error
-from kvstore.cluster.protocol.versions import SNAPSHOT_PROTOCOL
 from kvstore.errors import KvstoreError, Unavailable
 
 if TYPE_CHECKING:
@@ -44,6 +43,4 @@ class StatsSource:
         self._addresses = list(dict.fromkeys([*self._addresses, *self._admin.member_endpoints(overview).values()]))
         if not overview.is_member:
             raise Unavailable("the node is not a member of a cluster")
-        if any(member.state == "self" and (member.protocol or 0) < SNAPSHOT_PROTOCOL for member in overview.members):
-            raise Unavailable("the node runs an older version that reports no statistics; upgrade it")
         return msgspec.convert(await self._nodes.get_json(STATS, only=address, timeout_s=QUERY_TIMEOUT_S), StatsReport)

@@ -1,6 +1,6 @@
 """Types for the response to `GET /v1/cluster`, in which a node describes its view of the cluster.
 
-The types declare only the fields that commands act on. Fields that older releases do not send have defaults. The
+The types declare only the fields that commands act on. Fields that a response may omit have defaults. The
 client's routing table (`backends/cluster/routing/table.py`) decodes other fields, and checks them strictly.
 """
 
@@ -72,11 +72,6 @@ class ClusterOverview(msgspec.Struct, frozen=True):
     def from_json(cls, body: Any) -> ClusterOverview:
         """Convert a decoded JSON response. Raises msgspec.ValidationError if the response is not from a node."""
         return msgspec.convert({**body, "raw": body} if isinstance(body, dict) else body, cls)
-
-    @property
-    def supports_membership_changes(self) -> bool:
-        """Return False if the responding node runs an old release in which the membership is fixed."""
-        return "placement" in self.raw
 
     @property
     def is_member(self) -> bool:
