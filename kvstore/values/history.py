@@ -125,7 +125,7 @@ class RollbackStep(msgspec.Struct, frozen=True):
 
     The other two mark a "delete" that rests on an assumption. With "before-policy", the time is before the key's first
     policy, when it may have had a value that was deleted again. With "older-release", the history does not show whether
-    an earlier one was erased (see docs/reference/releases.md).
+    an earlier one was erased (see docs/guides/upgrade.md).
     """
 
 

@@ -12,6 +12,7 @@ from tests.contracts.released.pins import PINNED, RELEASED_VERSIONS
 from tests.support.repository import ROOT
 
 VERSION = Version(tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]["version"])
+PREVIOUS_COMMIT, PREVIOUS_VERSION = list(RELEASED_VERSIONS.items())[-1]
 DATE = r"\d{4}-\d\d-\d\d"
 
 
@@ -22,19 +23,17 @@ def test_version_is_above_that_of_every_pinned_release():
     assert max(map(Version, RELEASED_VERSIONS.values())) < VERSION
 
 
-def test_changelog_has_one_section_for_the_current_version_and_a_dated_one_for_every_release():
+def test_changelog_has_one_section_for_the_current_version_and_a_dated_one_for_the_previous_release():
     """A section above that of the current version would mean that two different builds report this version."""
-    current, *released = re.findall(r"^## (.*)$", (ROOT / "CHANGELOG.md").read_text("utf-8"), re.MULTILINE)
+    current, previous = re.findall(r"^## (.*)$", (ROOT / "CHANGELOG.md").read_text("utf-8"), re.MULTILINE)
     assert re.fullmatch(rf"{re.escape(VERSION.base_version)} \((unreleased|{DATE})\)", current)
-    for heading, (commit, version) in zip(released, reversed(RELEASED_VERSIONS.items()), strict=True):
-        assert re.fullmatch(rf"{re.escape(version)}(, commit {commit})? \({DATE}\)", heading)
+    assert re.fullmatch(rf"{re.escape(PREVIOUS_VERSION)} \({DATE}\)", previous)
 
 
-def test_reference_lists_every_release_and_the_current_version():
-    page = (ROOT / "docs/reference/releases.md").read_text("utf-8")
-    *released, current = re.findall(r"^\| (?:Early |Late )?([\d.]+) \| (\w*) ?\| (\d+) \|", page, re.MULTILINE)
-    assert {commit: version for version, commit, _ in released} == RELEASED_VERSIONS
-    assert current == (VERSION.base_version, "", str(LATEST_PROTOCOL))
+def test_upgrade_guide_leads_back_to_the_previous_release():
+    guide = (ROOT / "docs/guides/upgrade.md").read_text("utf-8")
+    assert f"`{PREVIOUS_COMMIT}` for {PREVIOUS_VERSION}" in guide
+    assert f"pip install kvstore-{PREVIOUS_VERSION}-py3-none-any.whl" in guide
 
 
 def test_upgrade_guide_leads_to_the_current_version():
