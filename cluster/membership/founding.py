@@ -10,7 +10,7 @@ Nodes therefore tell each other their ClusterClaim in the peer handshake, even i
   members refuse to connect.
 - A cluster that has taken no write gives way to one that has, or to one that has changed its members.
 
-The module does no I/O. kvstore/server/member/cluster_survey.py collects the claims and acts on the results.
+The module does no I/O. identity/survey.py collects the claims and acts on the results.
 """
 
 from __future__ import annotations

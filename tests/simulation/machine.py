@@ -15,6 +15,7 @@ from math import inf
 from random import Random
 from typing import Any, NamedTuple, TypeVar
 
+from kvstore.cluster.identity.membership_state import MembershipState
 from kvstore.cluster.link.handshake import PROTOCOL_VERSION, HandshakeRejected, NodeIdentity
 from kvstore.cluster.link.local_node import LocalNode
 from kvstore.cluster.membership.topology import Member, Topology
@@ -22,7 +23,7 @@ from kvstore.cluster.node import ClusterNode
 from kvstore.cluster.runtime.ballot_clock import LEAD_MS_MAX
 from kvstore.cluster.runtime.tasks import Tasks
 from kvstore.server.config.node_config import NodeConfig, load_config
-from kvstore.server.member.membership_state import MembershipState
+from kvstore.server.member.identity_settings import identity_settings
 from kvstore.storage.ballot import unix_ms_of
 from kvstore.storage.engine import CommitFailed, OutOfDiskSpace, StorageBatch
 from kvstore.storage.group_commit import GroupCommit
@@ -148,7 +149,7 @@ class NodeProcess:
         self.random = random
         self.is_serving = False
         self._commits = GroupCommit(engine, self._on_commit_failed)
-        self._membership = MembershipState(machine.config(), engine, self._commits, self.tasks)
+        self._membership = MembershipState(identity_settings(machine.config()), engine, self._commits, self.tasks)
         self.node: ClusterNode
 
     @property

@@ -112,8 +112,8 @@ def _product_patches(world: SimulatedWorld) -> list[Any]:
     """Return the patches that connect the product to the simulated network and scale its constants down."""
     options = world.options
     patches = [
-        patch("kvstore.server.member.joining.fetch_topology", world.network.fetch_topology),
-        patch("kvstore.server.member.joining._peer_addresses_over_http", _no_http_peers),
+        patch("kvstore.cluster.identity.joining.fetch_topology", world.network.fetch_topology),
+        patch("kvstore.server.member.identity_settings._peer_addresses_over_http", _no_http_peers),
         patch.object(logging.getLogger("kvstore.client"), "disabled", True),
         # With small steps, even a few keys take many steps to stream.
         patch("kvstore.cluster.rebalancing.throttle.STEP_ROWS", 2),

@@ -7,12 +7,12 @@ from pathlib import Path
 
 import msgspec
 
+from kvstore.cluster.identity.stored_identity import MEMBER
 from kvstore.cluster.membership.topology import Member, Topology, decode_topology
 from kvstore.cluster.rebalancing.epoch_metadata import NODE_ID, TOPOLOGY
 from kvstore.cluster.recovery.quarantine import QUARANTINE
 from kvstore.cluster.recovery.startup_check import RECOVERY
 from kvstore.cluster.replica.hash_trees import LEAVES, HashTrees, digest
-from kvstore.server.member.cluster_identity import MEMBER
 from kvstore.storage.keyspace import hash_of
 from kvstore.storage.sqlite.checking.findings import CorruptionFinding, StoragePart
 from kvstore.storage.sqlite.checking.inspection import STEP_ROWS, Inspection, OnProgress

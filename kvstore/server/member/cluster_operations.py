@@ -12,6 +12,7 @@ from kvstore.cluster.coordination.reading.row_sizes import RowSizeReader
 from kvstore.cluster.coordination.reading.sizes import SizeEntries
 from kvstore.cluster.history.policies import Policies
 from kvstore.cluster.history.service import HistoryService
+from kvstore.cluster.identity.membership_state import MembershipState
 from kvstore.cluster.model.history import Author
 from kvstore.cluster.model.locks.register import NotChanged, Register
 from kvstore.cluster.model.outbox import ChangeRequest
@@ -27,7 +28,6 @@ from kvstore.cluster.transactions.outcomes import TransactionRequest
 from kvstore.cluster.watching.events import WatchUnavailable
 from kvstore.cluster.watching.service import WatchService
 from kvstore.server.config.node_config import NodeConfig
-from kvstore.server.member.membership_state import MembershipState
 from kvstore.server.member.token_store import NodeTokenStore
 from kvstore.server.stats.collector import collect_cluster_stats
 

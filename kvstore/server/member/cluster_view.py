@@ -8,6 +8,7 @@ from typing import Literal
 
 import msgspec
 
+from kvstore.cluster.identity.membership_state import MembershipState
 from kvstore.cluster.link.resolver import is_ip_address
 from kvstore.cluster.link.transport import PeerTransport
 from kvstore.cluster.membership.failure_detector import HEARTBEAT_INTERVAL_S
@@ -21,7 +22,6 @@ from kvstore.cluster.snapshots.restore_status import UNFINISHED
 from kvstore.server.config.node_config import NodeConfig
 from kvstore.server.member.broken_links import BrokenLinkView, describe_links
 from kvstore.server.member.known_addresses import HTTP_ADDRESSES, KnownAddresses
-from kvstore.server.member.membership_state import MembershipState
 from kvstore.storage.ballot import unix_ms_of
 
 OUTAGE_SHOWS_S = 2.5 * HEARTBEAT_INTERVAL_S

@@ -5,13 +5,13 @@ from __future__ import annotations
 import structlog
 
 from kvstore.api.bodies.copy_state import NO_RECORDS, RECORDS_PREFIX, TOKEN_MARKS_PREFIX, token_marks_key
+from kvstore.cluster.identity.membership_state import MembershipState
 from kvstore.cluster.model.keys import REGISTER_PREFIX, TOKENS_KEY
 from kvstore.cluster.model.locks.register import RegisterError
 from kvstore.cluster.node import ClusterNode
 from kvstore.cluster.runtime.sweeps import sweep_regularly
 from kvstore.server.auth import tokens
 from kvstore.server.auth.expiry import DAY_MS, REPORTED_TOKENS_MAX
-from kvstore.server.member.membership_state import MembershipState
 from kvstore.storage.ballot import unix_ms_of
 
 TOKEN_MARKS_KEPT_MS = 30 * DAY_MS

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
+from kvstore.cluster.identity.membership_state import MembershipState
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.keys import TOKENS_KEY
 from kvstore.cluster.model.requests import ReadOk, ReadRequest
 from kvstore.cluster.node import ClusterNode
 from kvstore.server.auth.restored_tokens import as_expired
 from kvstore.server.auth.tokens import TableVersion, decode, encode
-from kvstore.server.member.membership_state import MembershipState
 from kvstore.storage.engine import CorruptState, StorageError
 from kvstore.storage.record import Record
 

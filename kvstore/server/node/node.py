@@ -18,6 +18,9 @@ from typing import TYPE_CHECKING
 import structlog
 
 from kvstore.api.parsers.addresses import HostPort
+from kvstore.cluster.identity.membership_state import MembershipState, check_database
+from kvstore.cluster.identity.settings import IdentitySettings
+from kvstore.cluster.identity.survey import ClusterSurvey
 from kvstore.cluster.link.handshake import HANDSHAKE_TIMEOUT_S, HandshakeRejected
 from kvstore.cluster.link.local_node import LocalNode
 from kvstore.cluster.link.outgoing import FOUNDER_RETRY_S_MAX
@@ -36,10 +39,9 @@ from kvstore.server.http.connections.listening_sockets import reserved_port
 from kvstore.server.http.server import HttpServer
 from kvstore.server.http.slow_requests import RequestTracer
 from kvstore.server.member.cluster_operations import STILL_FORMING, ClusterOperations
-from kvstore.server.member.cluster_survey import ClusterSurvey
 from kvstore.server.member.cluster_view import ClusterView
+from kvstore.server.member.identity_settings import identity_settings
 from kvstore.server.member.member_search import MemberSearch
-from kvstore.server.member.membership_state import MembershipState, check_database
 from kvstore.server.member.sweeper import TokenAndCopySweeper
 from kvstore.server.metrics import Metrics
 from kvstore.server.node.allocator import trim_when_cache_shrinks
@@ -120,20 +122,13 @@ class Node:
         database = self.database
         tls = self._tls = start_tls(config, self._tasks)
         warn_of_second_secret(config)
+        settings = identity_settings(config, tls.get(PEER))
         # A node that has just been admitted replaces its stored topology, so that one need not match the settings.
-        await database.open(None if self._admitted_to else partial(check_database, config, tls.get(PEER)))
+        await database.open(None if self._admitted_to else partial(check_database, settings, tls.get(PEER)))
         self._tasks.spawn(database.watch_files(), "watch the database files")
         directory_identity = file_birth_time(config.data / DATABASE_NAME)
-        self._state = MembershipState(config, database.engine, database.commits, self._tasks, tls.get(PEER))
-        await self._state.load(directory_identity, self._clock.wall_ms(), self._admitted_to)
+        await self._create_member(settings, directory_identity)
         topology = self._state.topology()
-        self._transport = self._create_transport(tls)
-        self._cluster = self._create_cluster_node(directory_identity)
-        self._state.subscribe(self._serve_peers_once_formed)
-        database.commits.start()
-        await self._cluster.load()
-        self._survey = ClusterSurvey(config, self._state, self._cluster, self._transport)
-        self._view = ClusterView(config, self._state, self._cluster, self._transport, lambda: self._is_draining)
         search = MemberSearch(config, self._view, self._transport.local, tls.get(HTTP))
         self._cluster.admin.find_running = search.find_running
         self._cluster.admin.is_unfounded = lambda: self._cluster.state_loss.startup_check.is_among_new_directories
@@ -194,6 +189,19 @@ class Node:
         return Node(self._config, self._addresses, self.admission.result())
 
     # -- assembly ----------------------------------------------------------------------------------------------
+
+    async def _create_member(self, settings: IdentitySettings, directory_identity: str) -> None:
+        """Load the node's identity from the open database, and create the components that talk to other nodes."""
+        config, database, tls = self._config, self.database, self._tls
+        self._state = MembershipState(settings, database.engine, database.commits, self._tasks, tls.get(PEER))
+        await self._state.load(directory_identity, self._clock.wall_ms(), self._admitted_to)
+        self._transport = self._create_transport(tls)
+        self._cluster = self._create_cluster_node(directory_identity)
+        self._state.subscribe(self._serve_peers_once_formed)
+        database.commits.start()
+        await self._cluster.load()
+        self._survey = ClusterSurvey(settings, self._state, self._cluster, self._transport)
+        self._view = ClusterView(config, self._state, self._cluster, self._transport, lambda: self._is_draining)
 
     def _create_transport(self, tls: Mapping[str, PortTls]) -> PeerTransport:
         # The ClusterNode needs the transport and so does not exist yet. The lambdas look it up when they are called.

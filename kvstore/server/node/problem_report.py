@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from msgspec import to_builtins
 
 from kvstore.cluster.heartbeats import STARTING_FLAGS
+from kvstore.cluster.identity.survey import ClusterSurvey
 from kvstore.cluster.membership.epochs import surviving_replicas
 from kvstore.cluster.membership.health import HealthFlag
 from kvstore.cluster.model.problems import MemberReport, StoreProblem
@@ -14,7 +15,6 @@ from kvstore.cluster.node import ClusterNode
 from kvstore.server.config.settings import NodeConfig
 from kvstore.server.http.handlers.admin.status import describe_cluster
 from kvstore.server.http.pipeline.service import HttpService
-from kvstore.server.member.cluster_survey import ClusterSurvey
 from kvstore.server.node.metrics import NodeParts
 from kvstore.server.problems.kinds import Kind
 from kvstore.server.problems.members import local_problems, not_ready

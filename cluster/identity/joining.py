@@ -3,21 +3,16 @@
 from __future__ import annotations
 
 import asyncio
-import socket
 from collections.abc import Callable, Iterable
 
-import aiohttp
 import structlog
-from aiohttp.abc import AbstractResolver, ResolveResult
 
-from kvstore.api.parsers.addresses import HostPort, parse_address
-from kvstore.api.paths import CLUSTER
-from kvstore.cluster.link.discovery import DISCOVERY_TIMEOUT_S, DiscoveryFailure, fetch_topology
+from kvstore.cluster.identity.settings import IdentitySettings
+from kvstore.cluster.link.discovery import DiscoveryFailure, fetch_topology
 from kvstore.cluster.link.handshake import NodeIdentity
-from kvstore.cluster.link.resolver import resolve
 from kvstore.cluster.link.tls import TlsProvider
 from kvstore.cluster.membership.topology import Topology
-from kvstore.server.config.node_config import NodeConfig
+from kvstore.cluster.model.addresses import HostPort
 
 POLL_INTERVAL_S = 0.3
 """How often a node that is waiting to join a cluster checks whether it has been added."""
@@ -27,8 +22,10 @@ log = structlog.get_logger()
 class Joiner:
     """Fetches the topology from a cluster's members, mainly for a new or removed node that is waiting to be added."""
 
-    def __init__(self, config: NodeConfig, identity: Callable[[], NodeIdentity], tls: TlsProvider | None) -> None:
-        self._config = config
+    def __init__(
+        self, settings: IdentitySettings, identity: Callable[[], NodeIdentity], tls: TlsProvider | None
+    ) -> None:
+        self._settings = settings
         self._identity = identity
         self._tls = tls
         self.status = "it has not contacted a member yet"
@@ -39,22 +36,22 @@ class Joiner:
 
         `known` is the last known topology of a node that was removed, or None for a new node.
         """
-        config = self._config
-        own = self._config.advertised_peer
+        settings = self._settings
+        own = self._settings.advertised_peer
         while True:
             result: Topology | DiscoveryFailure = DiscoveryFailure("no member is known")
             if known is not None:
                 result = await self.fetch_from_peers(peer_addresses(known), candidate_address=own)
-            if isinstance(result, DiscoveryFailure) and config.join:
+            if isinstance(result, DiscoveryFailure) and settings.join:
                 result = await self.fetch_from_seeds(candidate_address=own)
             if isinstance(result, DiscoveryFailure):
                 self._set_status(f"it cannot reach any member ({result})")
             elif known is None or result.epoch >= known.epoch:
                 known = result
-                member = result.by_name.get(config.name)
+                member = result.by_name.get(settings.name)
                 if member is None:
                     self._set_status(
-                        f"it is waiting to be admitted: run `kvstore cluster join {config.name}`, "
+                        f"it is waiting to be admitted: run `kvstore cluster join {settings.name}`, "
                         "then `kvstore cluster commit`"
                     )
                 elif member.peer.lower() == str(own).lower():
@@ -70,14 +67,12 @@ class Joiner:
     async def fetch_from_seeds(self, candidate_address: HostPort | None = None) -> Topology | DiscoveryFailure:
         """Fetch the newest topology through the addresses in --join.
 
-        These may be peer addresses or HTTP addresses. HTTP addresses work only without token authentication, because
-        the node never sends its root token to another host.
+        These may be peer addresses or, if the settings have `ask_over_http`, HTTP addresses.
         """
-        seeds = self._config.join
+        seeds = self._settings.join
         result = await self.fetch_from_peers(seeds, candidate_address)
-        if isinstance(result, DiscoveryFailure) and not self._config.root_token_file:
-            scheme = "https" if self._config.tls_cert else "http"
-            peers = [peer for seed in seeds for peer in await _peer_addresses_over_http(scheme, seed, self._tls)]
+        if isinstance(result, DiscoveryFailure) and (ask_over_http := self._settings.ask_over_http) is not None:
+            peers = [peer for seed in seeds for peer in await ask_over_http(seed)]
             return await self.fetch_from_peers(peers, candidate_address) if peers else result
         return result
 
@@ -88,11 +83,11 @@ class Joiner:
 
         If `candidate_address` is given, the peers also record this node as waiting to join at that address.
         """
-        config = self._config
+        settings = self._settings
         own = None if candidate_address is None else (candidate_address.host, candidate_address.port)
-        others = [peer for peer in peers if peer != config.advertised_peer]
+        others = [peer for peer in peers if peer != settings.advertised_peer]
         requests = (
-            fetch_topology(peer.host, peer.port, self._identity(), config.cluster_secrets, own, self._tls)
+            fetch_topology(peer.host, peer.port, self._identity(), settings.cluster_secrets, own, self._tls)
             for peer in others
         )
         results = await asyncio.gather(*requests)
@@ -112,41 +107,3 @@ class Joiner:
 
 def peer_addresses(topology: Topology) -> list[HostPort]:
     return [HostPort(member.peer_host, member.peer_port) for member in topology.members]
-
-
-class _AiohttpResolver(AbstractResolver):
-    """Lets aiohttp use the node's resolver, so that a slow name server does not use up a request's timeout."""
-
-    async def resolve(
-        self, host: str, port: int = 0, family: socket.AddressFamily = socket.AF_INET
-    ) -> list[ResolveResult]:
-        return [
-            ResolveResult(
-                hostname=host,
-                host=address,
-                port=port,
-                family=socket.AF_INET6 if ":" in address else socket.AF_INET,
-                proto=0,
-                flags=socket.AI_NUMERICHOST,
-            )
-            for address in await resolve(host)
-        ]
-
-    async def close(self) -> None:
-        """Do nothing, because this resolver holds no resources."""
-
-
-async def _peer_addresses_over_http(scheme: str, seed: HostPort, tls: TlsProvider | None) -> list[HostPort]:
-    """Fetch the members' peer addresses from the HTTP API at `seed`. Return an empty list if the request fails."""
-    try:
-        timeout = aiohttp.ClientTimeout(DISCOVERY_TIMEOUT_S)
-        trust = tls is None or tls.context(listens=False)
-        async with (
-            aiohttp.ClientSession(
-                connector=aiohttp.TCPConnector(resolver=_AiohttpResolver()), timeout=timeout
-            ) as session,
-            session.get(f"{scheme}://{seed}{CLUSTER}", ssl=trust, allow_redirects=False) as response,
-        ):
-            return [parse_address(member["peer"]) for member in (await response.json())["members"]]
-    except (aiohttp.ClientError, TimeoutError, ValueError, LookupError, TypeError):
-        return []

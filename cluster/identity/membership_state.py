@@ -6,52 +6,58 @@ import asyncio
 import secrets
 from collections.abc import Callable
 
-from kvstore.api.parsers.addresses import HostPort
+from kvstore.cluster.identity.joining import Joiner
+from kvstore.cluster.identity.settings import IdentitySettings
+from kvstore.cluster.identity.stored_identity import (
+    CLUSTER,
+    MEMBER,
+    load_topology,
+    plan_start,
+    separate_directory_error,
+)
 from kvstore.cluster.link.discovery import DiscoveryFailure
 from kvstore.cluster.link.handshake import PROTOCOL_VERSION, HandshakeRejected, NodeIdentity
 from kvstore.cluster.link.tls import TlsProvider
 from kvstore.cluster.membership.membership import FORMING, Membership
 from kvstore.cluster.membership.topology import Member, Topology, initial_topology
+from kvstore.cluster.model.addresses import HostPort
 from kvstore.cluster.protocol.versions import REBALANCING_PROTOCOL
 from kvstore.cluster.rebalancing.epoch_metadata import NODE_ID, admission_metadata, epoch_metadata
 from kvstore.cluster.runtime.tasks import Tasks, set_result_once
-from kvstore.server.config.node_config import NodeConfig
-from kvstore.server.member.cluster_identity import CLUSTER, MEMBER, load_topology, plan_start, separate_directory_error
-from kvstore.server.member.joining import Joiner
 from kvstore.storage.engine import DatabasePreview, StorageBatch, StorageEngine
 from kvstore.storage.file_birth_time import file_birth_time
 from kvstore.storage.group_commit import GroupCommit
 from kvstore.storage.sqlite.data_directory import DATABASE_NAME
 
 
-async def check_database(config: NodeConfig, tls: TlsProvider | None, preview: DatabasePreview) -> None:
+async def check_database(settings: IdentitySettings, tls: TlsProvider | None, preview: DatabasePreview) -> None:
     """Raise DataDirectoryUnusable if the database does not match the settings, before it is opened for writing."""
     process = f"{preview.incarnation}.{secrets.token_hex(8)}"
 
     def joiner(known: Topology) -> Joiner:
-        return Joiner(config, lambda: _identity_of(config, known, process), tls)
+        return Joiner(settings, lambda: _identity_of(settings, known, process), tls)
 
-    birth_time = file_birth_time(config.data / DATABASE_NAME)
+    birth_time = file_birth_time(settings.data / DATABASE_NAME)
     plan = await plan_start(
-        config, preview.metadata, birth_time, lambda known, peers: joiner(known).fetch_from_peers(peers)
+        settings, preview.metadata, birth_time, lambda known, peers: joiner(known).fetch_from_peers(peers)
     )
     if plan.must_reset and not preview.is_empty:
-        raise separate_directory_error(config)
-    if (known := plan.topology) is not None and config.join and len(known.members) == 1 and not known.is_changed:
+        raise separate_directory_error(settings)
+    if (known := plan.topology) is not None and settings.join and len(known.members) == 1 and not known.is_changed:
         # The node forms a cluster by itself. It would keep running alone, while the operator waited for it to join.
         result = await joiner(known).fetch_from_seeds()
         if isinstance(result, DiscoveryFailure) and result.is_other_cluster:
-            raise separate_directory_error(config)
+            raise separate_directory_error(settings)
 
 
-def _identity_of(config: NodeConfig, topology: Topology, process: str) -> NodeIdentity:
+def _identity_of(settings: IdentitySettings, topology: Topology, process: str) -> NodeIdentity:
     return NodeIdentity(
         REBALANCING_PROTOCOL if topology.is_changed else PROTOCOL_VERSION,
         topology.cluster_id,
-        config.name,
+        settings.name,
         process,
-        topology.by_name.get(config.name, config).zone,
-        str(config.advertised_http),
+        topology.by_name.get(settings.name, settings).zone,
+        str(settings.advertised_http),
     )
 
 
@@ -67,20 +73,20 @@ class MembershipState:
 
     def __init__(
         self,
-        config: NodeConfig,
+        settings: IdentitySettings,
         engine: StorageEngine,
         commits: GroupCommit,
         tasks: Tasks,
         tls: TlsProvider | None = None,
     ) -> None:
-        self._config = config
+        self._settings = settings
         self._engine = engine
         self._commits = commits
         self._tasks = tasks
         self._process_id = secrets.token_hex(8)
         self._tls = tls
-        self._joiner = Joiner(config, self.identity, tls)
-        self._ownership = {MEMBER: config.name.encode(), CLUSTER: config.cluster_name.encode()}
+        self._joiner = Joiner(settings, self.identity, tls)
+        self._ownership = {MEMBER: settings.name.encode(), CLUSTER: settings.cluster_name.encode()}
         self._admission_task: asyncio.Task[None] | None = None
         self._subscribers: list[Callable[[], None]] = []
         self.other_cluster_reason: str | None = None
@@ -104,17 +110,17 @@ class MembershipState:
         Raises:
             DataDirectoryUnusable: The data directory does not match the settings.
         """
-        config = self._config
+        settings = self._settings
         engine = self._engine
         if admitted_to is not None:
-            metadata = admission_metadata(admitted_to, admitted_to.by_name[config.name].node_id)
+            metadata = admission_metadata(admitted_to, admitted_to.by_name[settings.name].node_id)
             await engine.write(StorageBatch(metadata=self._ownership | metadata))
-        known = admitted_to or await load_topology(config, engine, directory_identity, now_ms, self._fetch_topology)
-        self.is_joining = known is None and bool(config.join)
-        self.is_founding = known is None and not config.join
+        known = admitted_to or await load_topology(settings, engine, directory_identity, now_ms, self._fetch_topology)
+        self.is_joining = known is None and bool(settings.join)
+        self.is_founding = known is None and not settings.join
         topology, unknown_zones = self._initial_topology() if known is None else (known, set())
         self.membership = Membership(topology, unknown_zones=unknown_zones, on_formed=self._persist)
-        self.node_id = int(engine.metadata.get(NODE_ID) or topology.by_name[config.name].node_id)
+        self.node_id = int(engine.metadata.get(NODE_ID) or topology.by_name[settings.name].node_id)
         if known is None and not unknown_zones:
             self._persist(topology)
         self._update_serving()
@@ -124,19 +130,28 @@ class MembershipState:
 
         The topology must not be used for requests until all of those members have reported their zones.
         """
-        config = self._config
-        if config.join:
-            alone = (Member(config.name, 0, config.advertised_peer.host, config.advertised_peer.port, config.zone),)
-            return Topology(config.cluster_name, FORMING, alone, config.replicas, config.partitions), {config.name}
-        zones = {member.name: member.zone for member in config.members} | {config.name: config.zone}
-        addresses = {member.name: (member.host, member.port) for member in config.members}
+        settings = self._settings
+        if settings.join:
+            alone = (
+                Member(settings.name, 0, settings.advertised_peer.host, settings.advertised_peer.port, settings.zone),
+            )
+            return Topology(settings.cluster_name, FORMING, alone, settings.replicas, settings.partitions), {
+                settings.name
+            }
+        zones = {member.name: member.zone for member in settings.members} | {settings.name: settings.zone}
+        addresses = {member.name: (member.host, member.port) for member in settings.members}
         topology = initial_topology(
-            config.cluster_name, addresses, zones, config.replicas, config.partitions, is_of_copies=config.new_cluster
+            settings.cluster_name,
+            addresses,
+            zones,
+            settings.replicas,
+            settings.partitions,
+            is_of_copies=settings.new_cluster,
         )
-        return topology, {name for name, zone in zones.items() if config.zone and not zone}
+        return topology, {name for name, zone in zones.items() if settings.zone and not zone}
 
     async def _fetch_topology(self, known: Topology, peers: list[HostPort]) -> Topology | DiscoveryFailure:
-        return await Joiner(self._config, lambda: self.identity(known), self._tls).fetch_from_peers(peers)
+        return await Joiner(self._settings, lambda: self.identity(known), self._tls).fetch_from_peers(peers)
 
     # -- identity and status -----------------------------------------------------------------------------------
 
@@ -149,7 +164,9 @@ class MembershipState:
 
         `topology` defaults to the current topology.
         """
-        return _identity_of(self._config, topology or self.topology(), f"{self._engine.incarnation}.{self._process_id}")
+        return _identity_of(
+            self._settings, topology or self.topology(), f"{self._engine.incarnation}.{self._process_id}"
+        )
 
     @property
     def is_member(self) -> bool:
@@ -158,7 +175,7 @@ class MembershipState:
         The node id alone is not enough. The members that added this node may since have been lost, and the recovered
         cluster may have given the id to another node.
         """
-        member = self.topology().by_name.get(self._config.name)
+        member = self.topology().by_name.get(self._settings.name)
         return not self.is_joining and member is not None and member.node_id == self.node_id
 
     def not_serving_reason(self) -> str | None:
@@ -184,8 +201,8 @@ class MembershipState:
         """
         if not self.is_member or not self.membership.is_formed:
             return HandshakeRejected("Not a member: the node at this address does not belong to a cluster itself")
-        if cluster not in (self.topology().cluster_id, self._config.cluster_name):
-            return HandshakeRejected.other_cluster(self._config.cluster_name)
+        if cluster not in (self.topology().cluster_id, self._settings.cluster_name):
+            return HandshakeRejected.other_cluster(self._settings.cluster_name)
         return None
 
     # -- topology changes --------------------------------------------------------------------------------------
@@ -211,7 +228,7 @@ class MembershipState:
         directory may have guessed its id wrongly. If the topology lists this node under another id, the node restarts
         under that id, as if it had just joined.
         """
-        name = self._config.name
+        name = self._settings.name
         if self.topology().is_changed or topology.name_of(self.node_id) == name:
             return True
         if topology.is_changed and name in topology.by_name:

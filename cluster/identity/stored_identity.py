@@ -14,8 +14,8 @@ from typing import NamedTuple
 import structlog
 from msgspec import structs
 
-from kvstore.api.parsers.addresses import HostPort
 from kvstore.cluster.assembly import CLOCK_CEILING
+from kvstore.cluster.identity.settings import IdentitySettings
 from kvstore.cluster.link.discovery import DiscoveryFailure
 from kvstore.cluster.membership.founding import INFORMANTS, FoundingCheck
 from kvstore.cluster.membership.membership import (
@@ -26,11 +26,11 @@ from kvstore.cluster.membership.membership import (
 )
 from kvstore.cluster.membership.remembered_peers import PEERS, keep_only_incarnations
 from kvstore.cluster.membership.topology import PeerAddresses, Topology, cluster_id_of, decode_topology, encode_topology
+from kvstore.cluster.model.addresses import HostPort
 from kvstore.cluster.rebalancing.epoch_metadata import NODE_ID, TOPOLOGY
 from kvstore.cluster.recovery.startup_check import DIRECTORY_IDENTITY, RECOVERY, UNVERIFIED_FROM
 from kvstore.cluster.replica.hash_trees import HashTrees
 from kvstore.cluster.runtime.ballot_clock import RESERVE_MS
-from kvstore.server.config.node_config import NodeConfig
 from kvstore.storage.engine import (
     LOG_IN_DOUBT_METADATA,
     LOG_TRUNCATED_METADATA,
@@ -68,7 +68,7 @@ class StartPlan(NamedTuple):
 
 
 async def load_topology(
-    config: NodeConfig,
+    settings: IdentitySettings,
     engine: StorageEngine,
     directory_identity: str,
     now_ms: int,
@@ -80,7 +80,7 @@ async def load_topology(
     write.
 
     Args:
-        config: The node's settings.
+        settings: The node's settings.
         engine: The open storage engine.
         directory_identity: The birth time of the database file, or an empty string if it is unknown.
         now_ms: The current Unix time in milliseconds.
@@ -89,98 +89,103 @@ async def load_topology(
     Raises:
         DataDirectoryUnusable: The data directory does not match the settings. Nothing has been changed.
     """
-    plan = await plan_start(config, engine.metadata, directory_identity, fetch_topology)
+    plan = await plan_start(settings, engine.metadata, directory_identity, fetch_topology)
     for warn in plan.warnings:
         warn()
     if plan.must_reset:
-        await _reset(config, engine)
+        await _reset(settings, engine)
     elif plan.topology is not None and plan.copy_of is not None:
-        await _convert_copy(config, engine, plan.copy_of, plan.topology, now_ms)
+        await _convert_copy(settings, engine, plan.copy_of, plan.topology, now_ms)
     return plan.topology
 
 
 async def plan_start(
-    config: NodeConfig, metadata: Mapping[str, bytes], directory_identity: str, fetch_topology: FetchTopology | None
+    settings: IdentitySettings,
+    metadata: Mapping[str, bytes],
+    directory_identity: str,
+    fetch_topology: FetchTopology | None,
 ) -> StartPlan:
     """Decide what `load_topology` does, without writing or logging. Raises DataDirectoryUnusable."""
-    _check_owner(config, metadata.get(MEMBER), config.name, "node")
-    if not config.new_cluster:
-        _check_owner(config, metadata.get(CLUSTER), config.cluster_name, "cluster")
+    _check_owner(settings, metadata.get(MEMBER), settings.name, "node")
+    if not settings.new_cluster:
+        _check_owner(settings, metadata.get(CLUSTER), settings.cluster_name, "cluster")
     if TOPOLOGY not in metadata:
         return StartPlan(None)
     known = decode_topology(metadata[TOPOLOGY])
     if NODE_ID in metadata and int(metadata[NODE_ID]) not in known.by_node_id:
         return StartPlan(known)  # This node has been removed from the cluster.
-    if config.name not in known.by_name:
+    if settings.name not in known.by_name:
         raise DataDirectoryUnusable(
-            f"Wrong data directory: {config.data} belongs to a cluster that has no member named {config.name}. "
+            f"Wrong data directory: {settings.data} belongs to a cluster that has no member named {settings.name}. "
             "Nothing was changed. Correct --name or --data"
         )
-    configured = {member.name: (member.host, member.port) for member in config.members}
-    zones = {member.name: member.zone for member in config.members} | {config.name: config.zone}
+    configured = {member.name: (member.host, member.port) for member in settings.members}
+    zones = {member.name: member.zone for member in settings.members} | {settings.name: settings.zone}
     configured_id = cluster_id_of(
-        config.cluster_name, configured, config.replicas, config.partitions, is_of_copies=config.new_cluster
+        settings.cluster_name, configured, settings.replicas, settings.partitions, is_of_copies=settings.new_cluster
     )
-    is_corrected = bool(config.join) or configured_id != known.cluster_id
+    is_corrected = bool(settings.join) or configured_id != known.cluster_id
     has_never_served = metadata.get(UNVERIFIED_FROM) == b"0" and not metadata.get(RECOVERY)
     has_given_way = bool(FoundingCheck(metadata.get(INFORMANTS)).other_cluster)
     if is_corrected and not known.is_changed and (has_never_served or has_given_way):
         return StartPlan(None, must_reset=True)
     warnings: list[Callable[[], None]] = []
-    if len(known.members) == len(configured) == 1 and not config.new_cluster:
+    if len(known.members) == len(configured) == 1 and not settings.new_cluster:
         stored = known
-        known = _relocate_single_node(known, *configured[config.name], "" if known.is_changed else zones[config.name])
+        known = _relocate_single_node(
+            known, *configured[settings.name], "" if known.is_changed else zones[settings.name]
+        )
         warnings.append(partial(_warn_of_relocation, stored, known))
-    if known.is_changed or config.join:  # The settings describe only the cluster's initial members.
+    if known.is_changed or settings.join:  # The settings describe only the cluster's initial members.
         zones = {}
-        if not config.new_cluster:
+        if not settings.new_cluster:
             return StartPlan(known, warnings=warnings)
-    if not config.new_cluster:
-        if _is_relocated(config.name, known, configured, _is_copy(metadata, directory_identity)):
-            await _check_membership_changed(config, known, configured, fetch_topology)
+    if not settings.new_cluster:
+        if _is_relocated(settings.name, known, configured, _is_copy(metadata, directory_identity)):
+            await _check_membership_changed(settings, known, configured, fetch_topology)
         difference = address_mismatch(known, configured) or zone_mismatch(known, zones)
-        return StartPlan(known, warnings=[*warnings, partial(_warn_of_ignored_settings, config, known, difference)])
+        return StartPlan(known, warnings=[*warnings, partial(_warn_of_ignored_settings, settings, known, difference)])
     if (moved := zone_mismatch(known, zones)) is not None:
         raise DataDirectoryUnusable(
-            f"Zone mismatch in {config.data}: {moved}. Zones determine which nodes store each key, so they cannot be "
+            f"Zone mismatch in {settings.data}: {moved}. Zones determine which nodes store each key, so they cannot be "
             "changed in the settings. Nothing was changed. Omit the zones or restore their original values, and use "
             "`kvstore cluster zone` to change a zone"
         )
-    topology = _topology_of_copies(config, metadata, known, configured, directory_identity)
+    topology = _topology_of_copies(settings, metadata, known, configured, directory_identity)
     return StartPlan(topology, copy_of=None if topology is known else known)
 
 
-async def _reset(config: NodeConfig, engine: StorageEngine) -> None:
+async def _reset(settings: IdentitySettings, engine: StorageEngine) -> None:
     """Make a data directory without records new again. Raises DataDirectoryUnusable if it has taken a write."""
     if any(engine.leaves.values()) or engine.leaves_are_corrupt or (await engine.hints(0, 1, 1)).hints:
-        raise separate_directory_error(config)
+        raise separate_directory_error(settings)
     kept = (CLOCK_CEILING, COUNT_FILE_METADATA, UNVERIFIED_FROM, OUTBOX_METADATA)
     dropped = {name for name in engine.metadata if not name.startswith(kept)}
     await engine.write(StorageBatch(metadata={UNVERIFIED_FROM: b"0"}, drop_metadata=dropped))
 
 
-def separate_directory_error(config: NodeConfig) -> DataDirectoryUnusable:
+def separate_directory_error(settings: IdentitySettings) -> DataDirectoryUnusable:
     return DataDirectoryUnusable(
-        f"Cannot join: {config.data} belongs to a separate cluster, and the keys of two clusters cannot be merged. "
+        f"Cannot join: {settings.data} belongs to a separate cluster, and the keys of two clusters cannot be merged. "
         "Nothing was changed. To join, start this node with an empty data directory"
     )
 
 
 def _topology_of_copies(
-    config: NodeConfig, metadata: Mapping[str, bytes], known: Topology, configured: PeerAddresses, identity: str
+    settings: IdentitySettings, metadata: Mapping[str, bytes], known: Topology, configured: PeerAddresses, identity: str
 ) -> Topology:
     """Return the topology of the cluster that --new-cluster creates, which is `known` if it has been created."""
     try:
-        topology = topology_from_copies(known, config.cluster_name, configured, config.replicas)
+        topology = topology_from_copies(known, settings.cluster_name, configured, settings.replicas)
     except ValueError as reason:
         raise DataDirectoryUnusable(
-            f"Cannot use {config.data} for the new cluster: {reason}. Nothing was changed. Start a copy of every "
+            f"Cannot use {settings.data} for the new cluster: {reason}. Nothing was changed. Start a copy of every "
             "member, with the original names and --replicas"
         ) from None
     is_original = identity and metadata.get(DIRECTORY_IDENTITY) == identity.encode()
     if topology is not known and is_original and address_mismatch(known, configured) is None:
         raise DataDirectoryUnusable(
-            f"{config.data} is an original data directory, not a copy. --new-cluster would permanently detach it "
+            f"{settings.data} is an original data directory, not a copy. --new-cluster would permanently detach it "
             "from its cluster. Nothing was changed. Start the node without that flag"
         )
     return topology
@@ -216,7 +221,7 @@ def _is_relocated(name: str, known: Topology, configured: PeerAddresses, is_copy
 
 
 async def _check_membership_changed(
-    config: NodeConfig, known: Topology, configured: PeerAddresses, fetch_topology: FetchTopology | None
+    settings: IdentitySettings, known: Topology, configured: PeerAddresses, fetch_topology: FetchTopology | None
 ) -> None:
     """Check that a membership change explains why the configured members differ from the stored ones.
 
@@ -228,7 +233,7 @@ async def _check_membership_changed(
     newest = None if fetch_topology is None else await fetch_topology(known, peers)
     if not (isinstance(newest, Topology) and newest.is_changed):
         raise DataDirectoryUnusable(
-            f"Member mismatch in {config.data}: {address_mismatch(known, configured)}. The members of an existing "
+            f"Member mismatch in {settings.data}: {address_mismatch(known, configured)}. The members of an existing "
             "cluster cannot be changed in the settings. Nothing was changed. If this data directory is a copy, or the "
             "whole cluster has moved, add --new-cluster on every node. The nodes then keep their keys and form a "
             "separate cluster that never contacts the old one. Otherwise, start this node with its original --members, "
@@ -253,25 +258,25 @@ def _warn_of_relocation(stored: Topology, relocated: Topology) -> None:
         )
 
 
-def _check_owner(config: NodeConfig, found: bytes | None, expected: str, kind: str) -> None:
+def _check_owner(settings: IdentitySettings, found: bytes | None, expected: str, kind: str) -> None:
     """Raise DataDirectoryUnusable if the stored node name or cluster name differs from the configured one."""
     owner = expected if found is None else found.decode()
     if owner != expected:
         raise DataDirectoryUnusable(
-            f"Wrong data directory: {config.data} belongs to {kind} {owner}, not to {expected}. Nothing was changed. "
+            f"Wrong data directory: {settings.data} belongs to {kind} {owner}, not to {expected}. Nothing was changed. "
             "Give each node its own data directory. A copy must keep its node name, and needs --new-cluster to become "
             "part of another cluster"
         )
 
 
-def _warn_of_ignored_settings(config: NodeConfig, known: Topology, difference: str | None) -> None:
+def _warn_of_ignored_settings(settings: IdentitySettings, known: Topology, difference: str | None) -> None:
     if difference is not None:
         log.warning(
             "the settings differ from the members stored in the data directory, and the stored members are used; "
             "change members with `kvstore cluster`, or start copies with --new-cluster",
             difference=difference,
         )
-    if (config.replicas, config.partitions) != (known.replicas, known.partitions):
+    if (settings.replicas, settings.partitions) != (known.replicas, known.partitions):
         log.warning(
             "ignoring --replicas and --partitions, which apply only to a new cluster; using the values stored in the "
             "data directory",
@@ -281,7 +286,7 @@ def _warn_of_ignored_settings(config: NodeConfig, known: Topology, difference: s
 
 
 async def _convert_copy(
-    config: NodeConfig, engine: StorageEngine, known: Topology, topology: Topology, now_ms: int
+    settings: IdentitySettings, engine: StorageEngine, known: Topology, topology: Topology, now_ms: int
 ) -> None:
     """Rewrite the metadata of a copied data directory, so that it belongs to the new cluster.
 
@@ -294,7 +299,7 @@ async def _convert_copy(
     batch = StorageBatch(
         metadata={
             TOPOLOGY: encode_topology(topology),
-            CLUSTER: config.cluster_name.encode(),
+            CLUSTER: settings.cluster_name.encode(),
             PEERS: keep_only_incarnations(metadata.get(PEERS)),
             UNVERIFIED_FROM: b"",
             INFORMANTS: b"",
@@ -306,7 +311,7 @@ async def _convert_copy(
         drop_metadata={LOG_IN_DOUBT_METADATA},
     )
     if not await _is_consistent(engine, known.partitions):
-        log.error("incomplete copy: the data directory was copied while its node was writing", data=str(config.data))
+        log.error("incomplete copy: the data directory was copied while its node was writing", data=str(settings.data))
         if topology.n > 1:
             batch.metadata[RECOVERY] = b"its data directory is an incomplete copy, made while the node was writing"
     await _filter_hints(topology, engine, batch)

@@ -12,16 +12,16 @@ from zlib import crc32
 
 import structlog
 
-from kvstore.api.parsers.addresses import HostPort
+from kvstore.cluster.identity.membership_state import MembershipState
+from kvstore.cluster.identity.settings import IdentitySettings
 from kvstore.cluster.link.discovery import DiscoveryFailure, fetch_claim
 from kvstore.cluster.link.handshake import HANDSHAKE_TIMEOUT_S, SEPARATE_CLUSTERS
 from kvstore.cluster.link.outgoing import REJECTED_RETRY_S_MAX
 from kvstore.cluster.link.transport import PeerTransport
 from kvstore.cluster.membership.founding import INFORMANTS, ClusterClaim, FoundingCheck
+from kvstore.cluster.model.addresses import HostPort
 from kvstore.cluster.node import ClusterNode
 from kvstore.cluster.recovery.startup_check import StateIntegrity
-from kvstore.server.config.node_config import NodeConfig
-from kvstore.server.member.membership_state import MembershipState
 
 INTERVAL_S = 1.0
 """The pause between two rounds of questions. A claim from a second cluster starts the next round at once."""
@@ -40,10 +40,10 @@ class ClusterSurvey:
     """Keeps this node from founding a second cluster, and from mixing its data with that of a second cluster."""
 
     def __init__(
-        self, config: NodeConfig, state: MembershipState, cluster: ClusterNode, transport: PeerTransport
+        self, settings: IdentitySettings, state: MembershipState, cluster: ClusterNode, transport: PeerTransport
     ) -> None:
         """Hold back the node's startup check, and begin to answer in handshakes. `run` asks the other nodes."""
-        self._config = config
+        self._settings = settings
         self._state = state
         self._cluster = cluster
         self._transport = transport
@@ -69,16 +69,16 @@ class ClusterSurvey:
         is_alone = len(topology.members) == 1 and not (topology.is_changed or cluster.topology_register.state.record)
         is_lost = check.integrity is StateIntegrity.LOST
         is_verified = not check.is_new and self._state.membership.is_formed and not self._check.other_cluster
-        asks_to_join = is_alone and bool(self._config.join) and not has_data
+        asks_to_join = is_alone and bool(self._settings.join) and not has_data
         return ClusterClaim(
             topology.cluster_id,
-            str(self._config.advertised_peer),
+            str(self._settings.advertised_peer),
             is_founded=self._state.is_member and (is_lost or is_verified) and not asks_to_join,
             has_data=has_data,
             is_changed=topology.is_changed,
             is_alone=is_alone,
             directories=self._known_directories() if is_verified and not is_lost else {},
-            cluster_name=self._config.cluster_name,
+            cluster_name=self._settings.cluster_name,
         )
 
     def _known_directories(self) -> dict[int, int]:
@@ -94,10 +94,10 @@ class ClusterSurvey:
     def _listed(self) -> dict[str, HostPort]:
         """Return the other members. Until the first membership change, those in an edited --members count too."""
         topology = self._state.topology()
-        configured = () if topology.is_changed else self._config.members
+        configured = () if topology.is_changed else self._settings.members
         listed = {member.name: HostPort(member.host, member.port) for member in configured}
         listed |= {member.name: HostPort(member.peer_host, member.peer_port) for member in topology.members}
-        listed.pop(self._config.name, None)
+        listed.pop(self._settings.name, None)
         return listed
 
     # -- collecting claims -------------------------------------------------------------------------------------

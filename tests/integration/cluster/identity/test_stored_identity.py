@@ -11,12 +11,14 @@ from pathlib import Path
 import pytest
 
 from kvstore.api.parsers.addresses import parse_address, parse_members
+from kvstore.cluster.identity.settings import IdentitySettings
+from kvstore.cluster.identity.stored_identity import TOPOLOGY, load_topology
 from kvstore.cluster.membership.remembered_peers import PEERS, RememberedPeers
 from kvstore.cluster.membership.topology import Member, encode_topology, initial_topology
 from kvstore.cluster.recovery.startup_check import DIRECTORY_IDENTITY, RECOVERY
 from kvstore.cluster.replica.hash_trees import HashTrees, digest
 from kvstore.server.config.node_config import NodeConfig
-from kvstore.server.member.cluster_identity import TOPOLOGY, load_topology
+from kvstore.server.member.identity_settings import identity_settings
 from kvstore.storage.engine import DataDirectoryUnusable, StorageBatch
 from kvstore.storage.keyspace import hash_of
 from kvstore.storage.record import Hint, Record, ReplicaState
@@ -28,13 +30,14 @@ ORIGINAL_TOPOLOGY = initial_topology(
 RECORD = Record(9, 9, True, b"value")
 
 
-def new_cluster_config(members: str) -> NodeConfig:
+def new_cluster_config(members: str) -> IdentitySettings:
     """Return the settings with which n3 starts a new cluster of copies with the given members."""
     listed = parse_members(members)
     peer = next(member.peer for member in listed if member.name == "n3")
-    return NodeConfig(
+    config = NodeConfig(
         name="n3", data=Path("copy"), http=parse_address("127.0.0.1:1"), peer=peer, members=listed, new_cluster=True
     )
+    return identity_settings(config)
 
 
 ALL_COPIED = new_cluster_config("n1=127.0.0.1:1,n2=127.0.0.1:2,n3=127.0.0.1:3")
