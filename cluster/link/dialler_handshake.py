@@ -10,6 +10,7 @@ from kvstore.cluster.link.handshake import (
     DIALLER_ROLE,
     LISTENER_ROLE,
     OUT_OF_ORDER,
+    RELEASE_TOO_OLD,
     WRONG_SECRET,
     HandshakeReady,
     HandshakeRejected,
@@ -63,12 +64,16 @@ class DiallingConnection(FramedConnection):
         """
         raise NotImplementedError
 
-    def on_ready(self, identity: NodeIdentity, claim: ClusterClaim | None) -> None:
+    def on_ready(self, identity: NodeIdentity, claim: ClusterClaim, protocol: int) -> None:
         """Handle HandshakeReady, the other node's confirmation that the handshake has succeeded.
 
         Only connections that send requests expect this message.
         """
         raise PeerProtocolError(OUT_OF_ORDER)
+
+    def on_too_old(self) -> None:
+        """End the handshake with an authenticated node of a release before 0.6.0."""
+        raise PeerProtocolError(RELEASE_TOO_OLD)
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Start the handshake by sending Hello."""
@@ -84,10 +89,16 @@ class DiallingConnection(FramedConnection):
         elif isinstance(message, Welcome) and self.identity is None:
             self.claimed_identity = message.identity
             self._verify(message)
-            self.identity = message.identity
-            self.on_authenticated(message)
+            if message.second_proof is None:
+                self.on_too_old()
+            else:
+                self.identity = message.identity
+                self.on_authenticated(message)
         elif isinstance(message, HandshakeReady) and self.identity is not None:
-            self.on_ready(self.identity, message.claim)
+            if message.claim is None:
+                self.on_too_old()
+            else:
+                self.on_ready(self.identity, message.claim, message.protocol)
         else:
             raise PeerProtocolError(OUT_OF_ORDER)
 
@@ -118,7 +129,7 @@ class DiallingConnection(FramedConnection):
                 raise PeerProtocolError(reason)
             if listener.name != hello.dialled:
                 raise PeerProtocolError(f"Wrong node: {hello.dialled} was dialled, but {listener.name} answered")
-        proofs = welcome.proof, welcome.second_proof
+        proofs = welcome.proof, welcome.second_proof or b""
         secret = find_proven_secret(proofs, self._secrets, LISTENER_ROLE, hello, listener, welcome.nonce)
         if secret is None:
             raise PeerProtocolError(WRONG_SECRET)

@@ -17,6 +17,7 @@ from kvstore.cluster.link.handshake import (
     ANY_NODE,
     HANDSHAKE_TIMEOUT_S,
     NONCE_BYTES,
+    RELEASE_TOO_OLD,
     HandshakeRejected,
     Hello,
     NodeIdentity,
@@ -27,7 +28,7 @@ from kvstore.cluster.link.resolver import resolve
 from kvstore.cluster.link.tls import TlsConnectionError, TlsProvider, connect
 from kvstore.cluster.link.tls_failures import HTTP_PORT
 from kvstore.cluster.membership.founding import ClusterClaim
-from kvstore.cluster.membership.topology import Member, Topology, decode_topology
+from kvstore.cluster.membership.topology import Topology, decode_topology
 from kvstore.cluster.runtime.tasks import set_result_once
 
 DISCOVERY_TIMEOUT_S = 1.5
@@ -81,11 +82,9 @@ async def fetch_claim(host: str, port: int, name: str, local: LocalNode) -> tupl
     connection = _ClaimConnection(local, name)
     result = await _discover(connection, host, port, local.tls, HANDSHAKE_TIMEOUT_S)
     identity, reply = connection.identity, connection.reply
-    if identity is None or reply is None:
-        assert isinstance(result, DiscoveryFailure)
-        return result
-    is_member = bool(reply.topology) or reply.is_other_cluster
-    return identity.name, reply.claim or identity.assumed_claim(Member(name, -1, host, port).peer, is_member)
+    if identity is None or reply is None or reply.claim is None:
+        return result if isinstance(result, DiscoveryFailure) else DiscoveryFailure(RELEASE_TOO_OLD)
+    return identity.name, reply.claim
 
 
 async def fetch_process_in_use(
@@ -93,7 +92,7 @@ async def fetch_process_in_use(
 ) -> NodeIdentity | None:
     """Ask the process `member` at this peer address which process it has a working connection to as the member `name`.
 
-    Return None if it has no such connection, does not answer, or runs an older release.
+    Return None if it has no such connection or does not answer.
     """
     connection = _ProcessQueryConnection(local, name)
     await _discover(connection, host, port, local.tls)
@@ -145,12 +144,8 @@ class _DiscoveryConnection(DiallingConnection):
 
     def on_rejected(self, rejection: HandshakeRejected) -> None:
         self.reply = rejection
-        is_authenticated = self.identity is not None
-        if is_authenticated and rejection.topology:
+        if self.identity is not None and rejection.topology:
             set_result_once(self.result, decode_topology(rejection.topology))
-        elif not is_authenticated and rejection.is_other_cluster:
-            # Only a release without discovery compares cluster ids before the secret has been proved.
-            self.fail("Version too old: the peer does not support membership changes. Upgrade all nodes first")
         else:
             failure = DiscoveryFailure(f"Rejected by the peer: {rejection.reason}", rejection.is_other_cluster)
             set_result_once(self.result, failure)

@@ -10,14 +10,15 @@ nor reflected back to its sender. Later traffic is encrypted and signed only if 
 TLS, each node's certificate must also contain its node name.
 
 While the cluster secret is being changed, a node has two secrets. The listener proves both, and the dialler replies
-with one that they share. Releases up to 0.5.0 check only the listener's first proof.
+with one that they share.
 
 A copy of a node's data directory has the same node name, cluster id and secret as the original, so a node on a copy
 could pass for the member. Before the listener sends HandshakeReady, it therefore connects to the member's address in
 the topology. It accepts the dialler only if the same process answers there (see check_caller_identity). If nothing
 answers, the listener's DNS cache may be outdated, so it asks the other members (see is_vouched_for).
 
-Once a node has authenticated the other, it also says which cluster it belongs to (membership/founding.py).
+Once a node has authenticated the other, it also says which cluster it belongs to (membership/founding.py). A node
+that does not say so is older than 0.6.0, and is refused.
 """
 
 from __future__ import annotations
@@ -25,7 +26,6 @@ from __future__ import annotations
 import codecs
 import hmac
 import json
-import re
 from collections.abc import Iterable, Sequence
 from hashlib import sha256
 
@@ -33,13 +33,12 @@ import msgspec
 
 from kvstore.cluster.link.resolver import is_ip_address
 from kvstore.cluster.membership.founding import ClusterClaim
-from kvstore.cluster.protocol.versions import REBALANCING_PROTOCOL, STATIC_MEMBERSHIP_PROTOCOL
+from kvstore.cluster.protocol.versions import PREVIOUS_PROTOCOL
 
-PROTOCOL_VERSION = STATIC_MEMBERSHIP_PROTOCOL
-"""The protocol version that a node announces in the handshake until the cluster's first membership change.
-
-After that change the node announces REBALANCING_PROTOCOL, which older releases reject.
-"""
+PROTOCOL_VERSION = 4
+"""The value of NodeIdentity.protocol until the cluster's first membership change. Release 0.6.0 requires it."""
+CHANGED_MEMBERSHIP_VERSION = 5
+"""The value of NodeIdentity.protocol after that change."""
 ANY_NODE = ""
 """The node name that a caller dials when it only wants to fetch the topology (see discovery.py)."""
 DIALLER_ROLE = "dialler"
@@ -57,6 +56,10 @@ TLS_UNEXPECTED = "TLS mismatch: the caller uses TLS, but this node's peer port d
 SEPARATE_CLUSTERS = (
     "Two clusters: the members have formed two separate clusters, which must not exchange data. "
     "Run `kvstore status` for the next step"
+)
+RELEASE_TOO_OLD = (
+    "Version too old: a node of a release before 0.6.0 cannot be in one cluster with a node of 0.7.0. "
+    "Upgrade all nodes to 0.6.0 first, or stop all nodes and then start them with the new release"
 )
 NONCE_BYTES = 16
 HANDSHAKE_TIMEOUT_S = 5.0
@@ -77,13 +80,12 @@ class NodeIdentity(msgspec.Struct, frozen=True, array_like=True):
     """Identifies a node, and the process that runs it, in the peer handshake."""
 
     protocol: int
+    """PROTOCOL_VERSION or CHANGED_MEMBERSHIP_VERSION. The node's release shows in HandshakeReady instead."""
     cluster_id: str
     """The cluster id. A node that has never been a member sends the name of the cluster that it wants to join."""
     name: str
     incarnation: str
     """The incarnation of the node's data directory, a dot, and a random id that changes whenever the process restarts.
-
-    Both ids share one field because older releases have no second field. Those releases send only the first id.
     """
     zone: str
     http: str
@@ -97,10 +99,6 @@ class NodeIdentity(msgspec.Struct, frozen=True, array_like=True):
     def data_dir_incarnation(self) -> str:
         """Return the random id of the node's data directory."""
         return self.incarnation.partition(".")[0]
-
-    def assumed_claim(self, peer: str, is_founded: bool = True) -> ClusterClaim:
-        """Return the claim of a node of an older release, which sends none. `peer` is its peer address."""
-        return ClusterClaim(self.cluster_id, peer, is_founded, None, self.protocol >= REBALANCING_PROTOCOL)
 
 
 class Hello(msgspec.Struct, frozen=True, array_like=True, tag=1):
@@ -118,8 +116,8 @@ class Welcome(msgspec.Struct, frozen=True, array_like=True, tag=2):
     identity: NodeIdentity
     nonce: bytes
     proof: bytes
-    second_proof: bytes = b""
-    """The proof of the listener's second secret, if it has one. Older releases send none."""
+    second_proof: bytes | None = None
+    """The proof of the listener's second secret, or empty. Only a release before 0.6.0 leaves it out."""
 
 
 class Proof(msgspec.Struct, frozen=True, array_like=True, tag=3):
@@ -133,11 +131,13 @@ class Proof(msgspec.Struct, frozen=True, array_like=True, tag=3):
     """
     padding: bytes = PADDING
     claim: ClusterClaim | None = None
-    """Older releases send none."""
     asked: str = ""
     """The name of the member whose claim a caller that has dialled ANY_NODE wants to know."""
-    sought: str = ""
-    """The name of a member. A caller that has dialled ANY_NODE wants to know which process the listener uses as it."""
+    sought: str | None = None
+    """The name of a member. A caller that has dialled ANY_NODE wants to know which process the listener uses as it.
+
+    Only a release before 0.6.0 leaves it out, which reveals such a node when it asks to join and so has no claim.
+    """
 
 
 class HandshakeReady(msgspec.Struct, frozen=True, array_like=True, tag=4):
@@ -145,17 +145,12 @@ class HandshakeReady(msgspec.Struct, frozen=True, array_like=True, tag=4):
 
     padding: bytes = PADDING
     claim: ClusterClaim | None = None
-    """Older releases send none."""
+    protocol: int = PREVIOUS_PROTOCOL
+    """The listener's protocol version (protocol/versions.py). Release 0.6.0 leaves it out."""
 
 
 OTHER_CLUSTER_CODE = "other-cluster"
 """The code of a HandshakeRejected whose sender is not a member of the cluster that the caller is looking for."""
-_OTHER_CLUSTER_LEGACY_TEXT = "it belongs to another cluster"
-"""The text by which older releases, which have no error codes, recognize a handshake rejected for the wrong cluster.
-
-Older nodes start their own rejections with this text and search for it in the ones that they receive, so it must stay
-byte for byte. Only HandshakeRejected may use this constant.
-"""
 _COPY_ADVICE = (
     "The caller runs on a copy of that node's data directory or has moved, so it cannot take part in this cluster. "
     "To form a separate cluster from copies, start each copy with --new-cluster. "
@@ -166,10 +161,6 @@ _DNS_ADVICE = (
     "by itself when that entry expires. If this lasts, check the DNS record and the firewall, and that the caller "
     "does not run on a copy of that node's data directory"
 )
-_LEGACY_UNANSWERED_CHECK = re.compile(
-    r"(Identity check failed: \S+ is the node at (\S+), and nothing answers there .*\. )The caller runs on a copy .*"
-)
-"""Matches the rejection in which releases up to 0.5.0 take an outdated DNS entry for a copy. It has no error code."""
 
 
 class HandshakeRejected(msgspec.Struct, frozen=True, array_like=True, tag=5):
@@ -180,7 +171,7 @@ class HandshakeRejected(msgspec.Struct, frozen=True, array_like=True, tag=5):
     topology: bytes = b""
     """The sender's encoded topology. It is sent only to a node that has proved the cluster secret."""
     code: str = ""
-    """The machine-readable reason for the rejection: OTHER_CLUSTER_CODE, or empty. Older releases ignore this field."""
+    """The machine-readable reason for the rejection: OTHER_CLUSTER_CODE, or empty."""
     claim: ClusterClaim | None = None
     """The sender's claim. It is sent only to a node that has proved the cluster secret and has asked for it."""
     found: NodeIdentity | None = None
@@ -189,22 +180,13 @@ class HandshakeRejected(msgspec.Struct, frozen=True, array_like=True, tag=5):
     @classmethod
     def other_cluster(cls, cluster_name: str) -> HandshakeRejected:
         """Return the rejection that a member of `cluster_name` sends to a node that looks for a different cluster."""
-        reason = f"{_OTHER_CLUSTER_LEGACY_TEXT}, called {cluster_name}. Check --cluster-name"
+        reason = f"it belongs to another cluster, called {cluster_name}. Check --cluster-name"
         return cls(reason, code=OTHER_CLUSTER_CODE)
 
     @property
-    def explanation(self) -> str:
-        """Return the reason for the operator, with the outdated advice of an older release replaced."""
-        legacy = _LEGACY_UNANSWERED_CHECK.fullmatch(self.reason[:2_000])
-        return legacy[1] + _DNS_ADVICE if legacy and _has_host_name(legacy[2]) else self.reason
-
-    @property
     def is_other_cluster(self) -> bool:
-        """Return True if the handshake was rejected because the two nodes belong to different clusters.
-
-        This also works for rejections from older releases.
-        """
-        return self.code == OTHER_CLUSTER_CODE if self.code else self.reason.startswith(_OTHER_CLUSTER_LEGACY_TEXT)
+        """Return True if the handshake was rejected because the two nodes belong to different clusters."""
+        return self.code == OTHER_CLUSTER_CODE
 
 
 HandshakeMessage = Hello | Welcome | Proof | HandshakeReady | HandshakeRejected
@@ -218,16 +200,14 @@ def compute_proof(secret: bytes, role: str, hello: Hello, listener: NodeIdentity
     The role is DIALLER_ROLE for the connecting node and LISTENER_ROLE for the listening node.
     """
     transcript = msgspec.msgpack.encode([role, hello, listener, listener_nonce])
-    is_older_release = "." not in hello.identity.incarnation or "." not in listener.incarnation
-    return hmac.new(secret if is_older_release else _normalize_secret(secret), transcript, sha256).digest()
+    return hmac.new(_normalize_secret(secret), transcript, sha256).digest()
 
 
 def _normalize_secret(secret: bytes) -> bytes:
     """Convert a text secret to plain UTF-8, so that the encoding of the secret file does not matter.
 
     The file may be UTF-8 with or without a byte order mark, UTF-16 or UTF-32. A secret that is not text is returned
-    unchanged. Older releases use the file's raw bytes, so compute_proof() skips this step when one of the two nodes is
-    older.
+    unchanged.
     """
     encoding = json.detect_encoding(secret)
     if encoding == "utf-8":
@@ -281,7 +261,7 @@ def _has_host_name(address: str) -> bool:
 
 def check_compatible(own: NodeIdentity, other: NodeIdentity) -> str | None:
     """Return the reason why two nodes must not talk to each other, or None if they may."""
-    if other.protocol not in (STATIC_MEMBERSHIP_PROTOCOL, REBALANCING_PROTOCOL):
+    if other.protocol not in (PROTOCOL_VERSION, CHANGED_MEMBERSHIP_VERSION):
         return (
             f"Protocol version mismatch: {other.name} speaks protocol {other.protocol} and {own.name} speaks "
             f"protocol {own.protocol}. Run the same release on both nodes"

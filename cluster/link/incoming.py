@@ -34,6 +34,7 @@ from kvstore.cluster.link.handshake import (
     LISTENER_ROLE,
     NONCE_BYTES,
     OUT_OF_ORDER,
+    RELEASE_TOO_OLD,
     TLS_ONLY,
     TLS_UNEXPECTED,
     WRONG_SECRET,
@@ -53,6 +54,7 @@ from kvstore.cluster.link.handshake import (
 from kvstore.cluster.link.local_node import LocalNode
 from kvstore.cluster.link.tls import TLS_FIRST_BYTES, TlsServerLayer
 from kvstore.cluster.membership.topology import Member, encode_topology
+from kvstore.cluster.protocol.versions import LATEST_PROTOCOL
 
 UNAUTHENTICATED_MAX = 128
 """The most connections that may be in the handshake at once.
@@ -230,8 +232,8 @@ class _IncomingConnection(FramedConnection):
         self._hello = hello
         self._own_identity = own
         self._nonce = local.random.randbytes(NONCE_BYTES)
-        proofs = (compute_proof(secret, LISTENER_ROLE, hello, own, self._nonce) for secret in local.secrets)
-        self.send_frame(encode_handshake(Welcome(own, self._nonce, *proofs)))
+        proof, *second = (compute_proof(secret, LISTENER_ROLE, hello, own, self._nonce) for secret in local.secrets)
+        self.send_frame(encode_handshake(Welcome(own, self._nonce, proof, b"".join(second))))
 
     def _handle_proof(self, proof: Proof, hello: Hello, own: NodeIdentity) -> None:
         """Verify that the caller knows the cluster secret.
@@ -242,16 +244,19 @@ class _IncomingConnection(FramedConnection):
             raise PeerProtocolError(WRONG_SECRET)
         self._own_identity = None  # Any further message before the listener's decision is out of order.
         caller = hello.identity
-        candidate = None if proof.peer is None else Member(caller.name, -1, *proof.peer, caller.zone)
         if hello.dialled != ANY_NODE:
-            claim = proof.claim or caller.assumed_claim(candidate.peer if candidate else "")
-            if (reason := self._local.on_claim(caller.name, claim)) is not None:
+            if proof.claim is None:
+                raise PeerProtocolError(RELEASE_TOO_OLD)
+            if (reason := self._local.on_claim(caller.name, proof.claim)) is not None:
                 raise PeerProtocolError(reason)  # The rejection has no topology, which a second cluster would adopt.
             source = self.transport.get_extra_info("peername") if self.transport else None
             self._listener._on_authenticated(
                 caller, proof, source[0] if source else "", partial(self._finish_handshake, caller)
             )
             return
+        if proof.sought is None:
+            raise PeerProtocolError(RELEASE_TOO_OLD)
+        candidate = None if proof.peer is None else Member(caller.name, -1, *proof.peer, caller.zone)
         reply = self._local.on_discovery(caller.cluster_id, candidate)
         if reply is None:
             found = self._local.process_in_use(proof.sought)
@@ -276,7 +281,7 @@ class _IncomingConnection(FramedConnection):
         self._heard_s = self._local.clock.monotonic_s()
         self._check_idle()
         self.frame_bytes_max = FRAME_BYTES_MAX
-        self.send_frame(encode_handshake(HandshakeReady(claim=self._local.claim())))
+        self.send_frame(encode_handshake(HandshakeReady(claim=self._local.claim(), protocol=LATEST_PROTOCOL)))
 
     def is_superseded_by(self, identity: NodeIdentity) -> bool:
         """Return True if this connection comes from a different process with the same node name as `identity`."""

@@ -133,6 +133,8 @@ class PeerDialler:
         self._logged_reason = ""
         self.rejection = ""
         """The reason that the peer gave when it last rejected this node. Empty after a successful handshake."""
+        self.is_too_old = False
+        """True if the process that last answered at the peer's address runs a release before 0.6.0."""
         self.has_connected = False
         self._learned: LearnedAddress | None = None
         self._dials_host_name = False
@@ -343,6 +345,7 @@ class _OutgoingConnection(DiallingConnection):
         return Hello(self._local.identity(), self._dialler.peer.name, nonce)
 
     def on_authenticated(self, welcome: Welcome) -> None:
+        self._dialler.is_too_old = False
         if self._only_identifies:
             self.ready.set_result(None)
             return
@@ -352,17 +355,21 @@ class _OutgoingConnection(DiallingConnection):
         self.send_proof(welcome, topology.epoch, address, self._local.claim())
 
     def on_rejected(self, rejection: HandshakeRejected) -> None:
-        self._dialler.rejection = rejection.explanation
+        self._dialler.rejection = rejection.reason
         if self.identity is not None:
             self._local.receive_topology(rejection.topology)
-        raise PeerProtocolError(f"Rejected by the peer: {rejection.explanation}")
+        raise PeerProtocolError(f"Rejected by the peer: {rejection.reason}")
 
-    def on_ready(self, identity: NodeIdentity, claim: ClusterClaim | None) -> None:
+    def on_too_old(self) -> None:
+        self._dialler.is_too_old = True
+        super().on_too_old()
+
+    def on_ready(self, identity: NodeIdentity, claim: ClusterClaim, protocol: int) -> None:
         dialler = self._dialler
         learned = dialler._learned
         if self.is_to_learned_address and not (learned and identity.is_same_process(learned.process)):
             raise PeerProtocolError("Wrong process: the peer no longer runs at the address that it connected from")
-        reason = self._local.on_claim(identity.name, claim or identity.assumed_claim(dialler.peer.peer))
+        reason = self._local.on_claim(identity.name, claim)
         reason = reason or dialler._on_up(dialler.peer.node_id, identity)
         if reason is not None:
             raise PeerProtocolError(reason)

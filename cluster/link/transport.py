@@ -8,7 +8,13 @@ from contextlib import suppress
 from typing import Protocol
 
 from kvstore.cluster.link.discovery import fetch_process_in_use, fetch_topology
-from kvstore.cluster.link.handshake import NodeIdentity, Proof, check_caller_identity, is_vouched_for
+from kvstore.cluster.link.handshake import (
+    CHANGED_MEMBERSHIP_VERSION,
+    NodeIdentity,
+    Proof,
+    check_caller_identity,
+    is_vouched_for,
+)
 from kvstore.cluster.link.incoming import OnDecision, PeerListener
 from kvstore.cluster.link.local_node import LocalNode
 from kvstore.cluster.link.outgoing import NOT_SENT, LearnedAddress, OnReply, PeerDialler
@@ -16,7 +22,6 @@ from kvstore.cluster.link.resolver import is_ip_address
 from kvstore.cluster.membership.failure_detector import HEARTBEAT_INTERVAL_S, FailureDetector, half_rate_peers
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.protocol.messages.replication import NoReply, PeerRequest, PeerResult
-from kvstore.cluster.protocol.versions import REBALANCING_PROTOCOL
 from kvstore.cluster.runtime.clock import sleep_to_tick
 from kvstore.cluster.runtime.tasks import Tasks
 
@@ -274,6 +279,10 @@ class PeerTransport:
                 by_reason.setdefault(dialler.rejection, []).append(dialler.peer.name)
         return by_reason
 
+    def too_old_peers(self) -> list[str]:
+        """Return the names of the peers that this node refuses, because they run a release before 0.6.0."""
+        return [dialler.peer.name for dialler in self._diallers.values() if dialler.is_too_old]
+
     def _on_authenticated(self, identity: NodeIdentity, proof: Proof, source: str, on_decision: OnDecision) -> None:
         """Decide whether to accept an incoming peer that has proved the cluster secret.
 
@@ -354,7 +363,7 @@ class PeerTransport:
 
     def _on_up(self, node_id: int, identity: NodeIdentity) -> str | None:
         # After a membership change the peer may be in a new zone, which its topology will confirm.
-        has_changed_membership = identity.protocol >= REBALANCING_PROTOCOL
+        has_changed_membership = identity.protocol == CHANGED_MEMBERSHIP_VERSION
         reason = None if has_changed_membership else self.local.check_peer(identity.name, identity.zone)
         if reason is not None:
             return reason

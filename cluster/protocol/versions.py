@@ -64,4 +64,6 @@ POLICY_LEASE_PROTOCOL = 21
 """The protocol version from which a node begins a strong write only if it knows that its policies are current."""
 UNVERIFIED_MERGING_PROTOCOL = 21
 """The protocol version from which an unverified member merges its data in a forced recovery. It adds no message."""
+PREVIOUS_PROTOCOL = 21
+"""The protocol of release 0.6.0, which is the oldest that a peer may run."""
 LATEST_PROTOCOL = OVERLAP_PROTOCOL

@@ -9,6 +9,7 @@ from typing import Literal
 import msgspec
 
 from kvstore.cluster.identity.membership_state import MembershipState
+from kvstore.cluster.link.handshake import RELEASE_TOO_OLD
 from kvstore.cluster.link.resolver import is_ip_address
 from kvstore.cluster.link.transport import PeerTransport
 from kvstore.cluster.membership.failure_detector import HEARTBEAT_INTERVAL_S
@@ -217,6 +218,8 @@ class ClusterView:
         cluster = self._cluster
         if node_id == self.node_id:
             return tuple(self._own_health_problems())
+        if self.topology.name_of(node_id) in self._transport.too_old_peers():
+            return (RELEASE_TOO_OLD,)
         clock_problem = cluster.clock_monitor.rejection_reason(node_id)
         flags = cluster.peer_health.flags.get(node_id, HealthFlag(0))
         if clock_problem is None:
@@ -231,6 +234,8 @@ class ClusterView:
         if reasons:
             rejections = self._transport.rejections()
             reasons += [f"rejected by {', '.join(names)}: {reason}" for reason, names in rejections.items()]
+            if too_old := self._transport.too_old_peers():
+                reasons.append(f"it refuses {', '.join(too_old)}: {RELEASE_TOO_OLD}")
         return reasons
 
     def primary(self, partition: int) -> str:

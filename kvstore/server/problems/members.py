@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator, Mapping
 from typing import Any
 
+from kvstore.cluster.link.handshake import RELEASE_TOO_OLD
 from kvstore.cluster.membership.machines import SHARED_MACHINE_ADVICE, describe_shared_machines
 from kvstore.cluster.model.placement import replica_set
 from kvstore.cluster.model.problems import StoreProblem
@@ -17,7 +18,9 @@ def cluster_problems(overview: Overview, reported: Collection[str] = ()) -> Iter
     """Yield the problems that every member can see. The members in `reported` have described their own health."""
     for member in overview["members"]:
         name = member["name"]
-        if member["state"] in ("down", "suspect"):
+        if RELEASE_TOO_OLD in member.get("unfit", ()):
+            yield not_ready(name, RELEASE_TOO_OLD)
+        elif member["state"] in ("down", "suspect"):
             state = "down" if member["state"] == "down" else "unresponsive"
             yield Kind.MEMBER_DOWN.problem(f"{name} is {state}: its heartbeats do not arrive.", member=name)
         if name not in reported and member["state"] != "down":  # A down member's last heartbeat is out of date.

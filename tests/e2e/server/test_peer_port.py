@@ -29,6 +29,7 @@ from kvstore.cluster.link.handshake import (
     decode_handshake,
     encode_handshake,
 )
+from kvstore.cluster.membership.founding import ClusterClaim
 from kvstore.cluster.protocol.versions import REBALANCING_PROTOCOL
 from tests.support.cluster_harness import ClusterHarness, wait_until
 from tests.support.http_client import Client
@@ -65,6 +66,11 @@ def check_healthy(client: Client) -> None:
     assert client.get("peer-port").body == b"value"
     assert time.monotonic() - started < HEALTHY_WITHIN_S
     wait_until(lambda: set(client.states().values()) == {"self", "alive"}, "all members to be alive")
+
+
+def valid_proof(hello: Hello, welcome: Welcome) -> Proof:
+    proof = compute_proof(SECRET, "dialler", hello, welcome.identity, welcome.nonce)
+    return Proof(proof, claim=ClusterClaim(hello.identity.cluster_id, ""))
 
 
 class RawPeer:
@@ -111,7 +117,7 @@ class RawPeer:
         welcome = self.receive()
         assert isinstance(welcome, Welcome), welcome
         assert welcome.proof == compute_proof(SECRET, "listener", hello, welcome.identity, welcome.nonce)
-        self.send(Proof(compute_proof(SECRET, "dialler", hello, welcome.identity, welcome.nonce)))
+        self.send(valid_proof(hello, welcome))
         assert isinstance(self.receive(), HandshakeReady)
 
     def _read(self, count: int) -> bytes:
@@ -163,11 +169,11 @@ def wait_logged(cluster: ClusterHarness, *words: str) -> None:
     ],
 )
 def test_text_encoding_of_the_secret_file_does_not_change_the_proof(saved: bytes, decoded: bytes | None) -> None:
-    """A secret that is not text is used as raw bytes. So is every secret for an older peer, which sends no run id."""
-    current, older = (NodeIdentity(PROTOCOL_VERSION, "c", "n1", incarnation, "", "") for incarnation in ("i.run", "i"))
-    for peer, key in ((current, decoded or saved), (older, saved)):
-        arguments = ("dialler", Hello(peer, "n2", NONCE), current, NONCE)
-        assert compute_proof(saved, *arguments) == hmac.new(key, msgspec.msgpack.encode(arguments), sha256).digest()
+    """A secret that is not text is used as raw bytes."""
+    identity = NodeIdentity(PROTOCOL_VERSION, "c", "n1", "i.run", "", "")
+    arguments = ("dialler", Hello(identity, "n2", NONCE), identity, NONCE)
+    expected = hmac.new(decoded or saved, msgspec.msgpack.encode(arguments), sha256).digest()
+    assert compute_proof(saved, *arguments) == expected
 
 
 @pytest.mark.parametrize(
@@ -246,7 +252,7 @@ def test_peer_that_is_not_at_the_members_address_is_rejected_despite_the_right_s
     raw_peer.send(hello)
     welcome = raw_peer.receive()
     assert isinstance(welcome, Welcome)
-    raw_peer.send(Proof(compute_proof(SECRET, "dialler", hello, welcome.identity, welcome.nonce)))
+    raw_peer.send(valid_proof(hello, welcome))
     assert "start each copy with --new-cluster" in raw_peer.receive_rejection()
     RawPeer(cluster.peer_address("n1")).handshake(n2_identity(n1))
 
@@ -258,7 +264,7 @@ def test_unknown_node_name_is_rejected_despite_the_right_secret(
     raw_peer.send(hello)
     welcome = raw_peer.receive()
     assert isinstance(welcome, Welcome)
-    raw_peer.send(Proof(compute_proof(SECRET, "dialler", hello, welcome.identity, welcome.nonce)))
+    raw_peer.send(valid_proof(hello, welcome))
     assert "not a member" in raw_peer.receive_rejection()
     wait_logged(cluster, "n9", "not a member")
 

@@ -29,6 +29,7 @@ from kvstore.cluster.link.handshake import (
     decode_handshake,
     encode_handshake,
 )
+from kvstore.cluster.membership.founding import ClusterClaim
 from kvstore.tls.authority import Authority
 from tests.support.cli_runner import Cli
 from tests.support.cluster_harness import ClusterHarness, wait_until
@@ -187,7 +188,8 @@ def test_non_member_with_a_valid_certificate_is_not_asked_for_the_topology(tmp_p
         with dial(cluster.peer_address("n1"), web) as connection, socket.create_server(("127.0.0.1", 0)) as listener:
             first = Hello(replace(n1, name="web"), "n1", b"0")
             proof = compute_proof(b"", "dialler", first, n1, send_handshake(connection, first).nonce)
-            assert "not a member" in send_handshake(connection, Proof(proof, 9, listener.getsockname())).reason
+            ahead = Proof(proof, 9, listener.getsockname(), claim=ClusterClaim(n1.cluster_id, ""))
+            assert "not a member" in send_handshake(connection, ahead).reason
             assert not select.select([listener], [], [], 0)[0]
 
 

@@ -31,6 +31,7 @@ from kvstore.cluster.link.frames import (
 from kvstore.cluster.link.handshake import (
     OTHER_CLUSTER_CODE,
     PROTOCOL_VERSION,
+    RELEASE_TOO_OLD,
     WRONG_SECRET,
     HandshakeReady,
     HandshakeRejected,
@@ -42,6 +43,7 @@ from kvstore.cluster.link.incoming import OnDecision, PeerListener
 from kvstore.cluster.link.local_node import LocalNode, OnRequest
 from kvstore.cluster.link.outgoing import LearnedAddress, PeerDialler
 from kvstore.cluster.link.transport import PeerTransport, send_request
+from kvstore.cluster.membership.founding import ClusterClaim
 from kvstore.cluster.membership.topology import Member, Topology, initial_topology
 from kvstore.cluster.model.changes import Merge, PutChange
 from kvstore.cluster.protocol.messages.heartbeats import Heartbeat
@@ -99,6 +101,7 @@ class LinkedPair:
         self.requests: list[tuple[PeerRequest, Respond, int]] = []
         self.downs: list[int] = []
         self.is_alive = False
+        self.without_claim: set[str] = set()
         self.rejections: dict[str, str] = {}
         """The reason to reject a peer's writes, by peer name."""
         self.commit_position = (7, 100)
@@ -121,6 +124,7 @@ class LinkedPair:
             rejection_reason=self.rejections.get,
             commit_position=lambda: self.commit_position,
             on_replies=lambda *position: self.events.append(position),
+            claim=lambda: None if name in self.without_claim else ClusterClaim(TOPOLOGY.cluster_id, f"{HOST}:1"),
         )
 
     def _on_heard(self, _: int, ends_suspicion: bool) -> bool:
@@ -549,20 +553,16 @@ async def test_commit_position_of_a_frame_is_recorded_before_its_replies_are_han
         pair.events.clear()
 
 
-LEGACY_OTHER_CLUSTER = "it belongs to another cluster"
-
-
 @pytest.mark.parametrize(
     ("rejection", "is_other_cluster"),
     [
         (HandshakeRejected.other_cluster("c"), True),
         (HandshakeRejected("any words", code=OTHER_CLUSTER_CODE), True),
-        (HandshakeRejected(f"{LEGACY_OTHER_CLUSTER}, called c; see --cluster-name"), True),
-        (HandshakeRejected(LEGACY_OTHER_CLUSTER, code="a code of a later release"), False),
+        (HandshakeRejected("it belongs to another cluster", code="a code of a later release"), False),
         (HandshakeRejected("it is no member of a cluster itself"), False),
     ],
 )
-async def test_discovery_recognizes_another_cluster_by_its_code_or_by_the_text_of_older_releases(
+async def test_discovery_recognizes_another_cluster_by_its_code(
     pair: LinkedPair, rejection: HandshakeRejected, is_other_cluster: bool
 ) -> None:
     local = dataclasses.replace(pair._local_node("a", lambda: TOPOLOGY), on_discovery=lambda *_: rejection)
@@ -584,25 +584,12 @@ async def test_handshake_succeeds_only_between_nodes_that_share_a_secret(
     assert result == (TOPOLOGY if set(listening) & set(dialling) else DiscoveryFailure(WRONG_SECRET))
 
 
-async def test_discovery_reports_a_release_that_has_no_membership_changes(pair: LinkedPair) -> None:
-    """Such a release replies to Hello with a rejection that has only a reason."""
-
-    async def reject(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        await reader.read(4096)
-        _write_frame(writer, encode([5, f"{LEGACY_OTHER_CLUSTER}; compare --cluster-name"]))
-        writer.close()
-
-    failure = await fetch_topology(HOST, await pair.start_fake_peer(reject), _identity("new"), (SECRET,))
-    assert isinstance(failure, DiscoveryFailure)
-    assert failure.message.startswith("Version too old")
-    assert not failure.is_other_cluster
-
-
-def test_older_releases_find_their_text_in_the_rejection_from_another_cluster() -> None:
-    class OlderRejected(msgspec.Struct, array_like=True, tag=5):
-        reason: str
-        topology: bytes = b""
-
-    decoded = msgspec.msgpack.decode(encode_handshake(HandshakeRejected.other_cluster("c")), type=OlderRejected)
-    assert decoded.reason.startswith(LEGACY_OTHER_CLUSTER)
-    assert decoded.topology == b""
+@pytest.mark.parametrize("old", ["a", "b"])
+async def test_peer_without_a_claim_is_refused_as_too_old(pair: LinkedPair, old: str) -> None:
+    pair.without_claim = {old}
+    dialler = pair.dial(await pair.listen())
+    await until(lambda: dialler.is_too_old if old == "a" else dialler.rejection == RELEASE_TOO_OLD)
+    assert not dialler.has_connected
+    pair.without_claim.clear()
+    await until(lambda: dialler.is_up)
+    assert (dialler.is_too_old, dialler.rejection) == (False, "")

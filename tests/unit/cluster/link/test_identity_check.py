@@ -3,7 +3,7 @@
 import pytest
 from msgspec import structs
 
-from kvstore.cluster.link.handshake import PROTOCOL_VERSION, HandshakeRejected, NodeIdentity, check_caller_identity
+from kvstore.cluster.link.handshake import PROTOCOL_VERSION, NodeIdentity, check_caller_identity
 
 CALLER = NodeIdentity(PROTOCOL_VERSION, "cluster", "n3", "directory.process", "", "n3:7001")
 OTHER = structs.replace(CALLER, incarnation="directory.other")
@@ -24,12 +24,3 @@ def test_only_a_host_name_at_which_nothing_answers_points_to_dns(
 ) -> None:
     reason = str(check_caller_identity("n3", address, CALLER, found))
     assert ("DNS cache" in reason, "--new-cluster" in reason) == (blames_dns, not blames_dns)
-
-    finding = f"nothing answers there ({found})" if isinstance(found, str) else "another process answers there"
-    from_older_release = HandshakeRejected(
-        f"Identity check failed: n3 is the node at {address}, and {finding}. "
-        "The caller runs on a copy of that node's data directory or has moved, so it cannot take part in this cluster. "
-        "To form a separate cluster from copies, start each copy with --new-cluster. "
-        "If the node has moved, use `kvstore cluster address`"
-    )
-    assert from_older_release.explanation == HandshakeRejected(reason).explanation == reason
