@@ -245,7 +245,6 @@ class NodeComponents(ABC):
             on_changed=self._send_heartbeats,
             on_lost=self.topology_register.mark_votes_lost,
         )
-        self.policies.known_peers = lambda: self.state_loss.peers.node_ids
 
     def _build_snapshots_and_heartbeats(self) -> None:
         """Build the snapshot and heartbeat components together, because heartbeats report whether a backup is being

@@ -167,7 +167,6 @@ class Heartbeats:
             has_read_errors=self.services.engine.recent_read_error is not None,
             agreed_ms=self.clock_monitor.agreed_time.now_ms(),
             policies_version=self.policies.reported_version(),
-            members_without_lease=self.policies.members_without_lease(),
         )
         if reply.health_flags and reply.health_flags & STARTING_FLAGS:
             self.unaware_peers_s[heartbeat.node_id] = self._clock.monotonic_s()

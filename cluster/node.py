@@ -121,9 +121,7 @@ class ClusterNode(NodeComponents):
 
     def _has_majority(self, is_counted: Callable[[int], bool]) -> bool:
         topology = self.topology()
-        alive = set(filter(is_counted, topology.by_node_id))
-        partitions = zip(topology.replica_ids, topology.votes, strict=True)
-        return any(votes(alive.intersection(node_ids)) >= topology.majority for node_ids, votes in partitions)
+        return max(topology.votes_by_partition(filter(is_counted, topology.by_node_id))) >= topology.majority
 
     def adopt_topology(self, topology: Topology) -> None:
         """Switch to `topology` if it belongs to this cluster and has a later epoch than the current topology.

@@ -39,7 +39,6 @@ from kvstore.cluster.model.requests import (
     WriteRequest,
 )
 from kvstore.cluster.protocol.messages.replication import ReadBackResult
-from kvstore.cluster.protocol.versions import HISTORY_PAGES_PROTOCOL
 from kvstore.cluster.protocol.writes import retries
 from kvstore.cluster.runtime.workers import batched
 from kvstore.cluster.transactions.outcomes import (
@@ -130,8 +129,8 @@ class PolicyEnforcer:
                 return [WriteOk(result.version, len(replicas), replicas) for result in results]
             case TxnCompleted(OperationFailed(_, Conflict() as conflict), replicas):
                 return [replace(conflict, acks=len(replicas), replicas=replicas)] * len(requests)
-            case TxnCompleted() | TxnKeyReused() | NotYetSupported():  # Only the last can occur, after a downgrade.
-                return [ReplicasUnavailable(first.needed, 0, (), "a member runs an older release")] * len(requests)
+            case TxnCompleted() | TxnKeyReused() | NotYetSupported():  # A plain write causes none of these.
+                return [Unknown(first.needed, 0, (), None)] * len(requests)
             case failure:
                 return [failure] * len(requests)
 
@@ -177,10 +176,8 @@ class PolicyEnforcer:
         if not keys:
             return None
         context = self._services.context
-        protocols = [context.peer_health.protocols.get(node_id, 0) for node_id in self._services.topology().by_node_id]
         coverage = {key: self._policies.table.coverage_of(key) for key in keys}
-        may_page = min(protocols) >= HISTORY_PAGES_PROTOCOL
-        return Recording(coverage, author, context.ballots.now_ms, may_page, ahead_ms=max(context.ballots.error_ms, 0))
+        return Recording(coverage, author, context.ballots.now_ms, ahead_ms=max(context.ballots.error_ms, 0))
 
     def limit_growth(self, key: bytes, operation: AtomicOperation) -> AtomicOperation:
         """Return an operation that fails instead of exceeding its key's size limit. A counter gets a range for that."""

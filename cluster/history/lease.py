@@ -85,6 +85,5 @@ class PolicyLease:
 
 def majorities(topology: Topology, node_ids: Set[int]) -> Iterator[bool]:
     """Yield for each partition whether these members include a majority of its replicas."""
-    for replica_ids, votes in zip(topology.replica_ids, topology.votes, strict=True):
-        included = set(replica_ids) & node_ids
-        yield votes(included) >= topology.majority or len(included) == len(replica_ids)
+    for replica_ids, votes in zip(topology.replica_ids, topology.votes_by_partition(node_ids), strict=True):
+        yield votes >= topology.majority or all(node_id in node_ids for node_id in replica_ids)

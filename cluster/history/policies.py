@@ -2,18 +2,17 @@
 
 A write only consults the copy, so a node without a majority still serves weak writes. A strong write also needs the
 lease in lease.py, or else reads the table first. A change is reported as done once every member has the new table on
-its disk, or once the leases of the others have expired. Releases before POLICY_LEASE_PROTOCOL take no lease, so a
-cluster with such a member needs all members for a change. Raising or removing a quota never needs more than the
-majority that stores it, because a member that misses the change admits no forbidden write.
+its disk, or once the leases of the others have expired. Raising or removing a quota needs only the majority that stores
+it, because a member that misses the change admits no forbidden write.
 
 A node with a new data directory reads the table before its first write. After any other start, strong writes try to
-read it first, because older members do not report a change. Reads, erasures and sweeps of history fail unless they can.
+read it first. Reads, erasures and sweeps of history fail unless they can.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Container, Iterable, Set
+from collections.abc import Callable, Container, Iterable
 from contextlib import suppress
 from math import inf
 
@@ -30,7 +29,6 @@ from kvstore.cluster.model.policies import NO_POLICY, POLICIES_KEY, POLICIES_MAX
 from kvstore.cluster.protocol.messages.heartbeats import HeartbeatReply
 from kvstore.cluster.protocol.messages.policies import AdoptPolicies, PoliciesAdopted
 from kvstore.cluster.protocol.messages.replication import PeerResult, Respond, Unhealthy
-from kvstore.cluster.protocol.versions import POLICY_LEASE_PROTOCOL
 from kvstore.cluster.runtime.tasks import poll_until
 from kvstore.cluster.write_path.batch import RunningWrites
 
@@ -49,12 +47,13 @@ CLEANUP_KEYS_MAX = 10_000
 
 
 class LeaseState(Struct, frozen=True, array_like=True):
-    """What a node must still know after a restart, to take part in changes that some members miss."""
+    """What a node must still know after a restart, to take part in changes that some members miss.
+
+    Stored states may have a list of members as a second field, which is ignored. Do not reuse its position.
+    """
 
     version: int = 0
     """See PolicyLease.version."""
-    members_with_lease: tuple[int, ...] = ()
-    """The other members that had POLICY_LEASE_PROTOCOL when this node last heard from them."""
 
 
 class TooManyPolicies(Exception):
@@ -130,9 +129,6 @@ class Policies:
         self._lease_state = msgpack.decode(saved, type=LeaseState) if saved else LeaseState()
         self.lease = PolicyLease(services.node_id, services.context.clock, services.topology, self._lease_state.version)
         self._is_behind = asyncio.Event()
-        self.known_peers: Callable[[], Set[int]] = frozenset
-        """Returns the peers that this node has ever heard from."""
-        self._reported_without_lease: dict[int, tuple[int, ...]] = {}
 
     @property
     def is_loaded(self) -> bool:
@@ -192,7 +188,7 @@ class Policies:
                     self._on_change()
         self.is_current = True
         self.lease.note_table(max(version, reported), asked_s, asked_ms)
-        self._save_lease_state(self._lease_state.members_with_lease)
+        self._save_lease_state()
         self._update_prefixes()
         self._drop_finished_writes()
 
@@ -226,42 +222,18 @@ class Policies:
             self.lease.is_trusted = True
         return self.lease.version if self.lease.is_trusted else None
 
-    def members_without_lease(self) -> tuple[int, ...]:
-        """Return HeartbeatReply.members_without_lease."""
-        known = self._services.topology().by_node_id.keys() & self.known_peers()
-        return tuple(sorted(known.difference(self._lease_state.members_with_lease)))
-
     def on_heartbeat_reply(self, node_id: int, reply: HeartbeatReply, sent_s: float, sent_ms: int) -> None:
         if reply.policies_version is not None:
             self.lease.note_reply(node_id, reply.policies_version, sent_s, sent_ms)
         if self.lease.is_behind:
             self._is_behind.set()
-        self._reported_without_lease.pop(node_id, None)
-        if reply.members_without_lease:
-            self._reported_without_lease[node_id] = reply.members_without_lease
-        with_lease = self._lease_state.members_with_lease
-        if (reply.protocol >= POLICY_LEASE_PROTOCOL) != (node_id in with_lease):
-            members = self._services.topology().by_node_id.keys()
-            self._save_lease_state(tuple(sorted(members & ({node_id} ^ set(with_lease)))))
 
-    def _save_lease_state(self, members_with_lease: tuple[int, ...]) -> None:
-        if (state := LeaseState(self.lease.version, members_with_lease)) != self._lease_state:
+    def _save_lease_state(self) -> None:
+        if (state := LeaseState(self.lease.version)) != self._lease_state:
             self._lease_state = state
             self._services.commits.set_metadata(SAVED_LEASE_STATE, msgpack.encode(state))
 
     # -- changes -----------------------------------------------------------------------------------------------------
-
-    def older_members(self) -> set[int]:
-        """Return the members that may run a release without leases, according to this node or to a live peer.
-
-        A member that none of them has heard from has never passed its startup check, and so has no table yet.
-        """
-        services = self._services
-        is_alive = services.context.transport.is_alive
-        older = {*services.older_members(POLICY_LEASE_PROTOCOL), *self.members_without_lease()}
-        older = older.union(*(report for node_id, report in self._reported_without_lease.items() if is_alive(node_id)))
-        members = services.topology().by_node_id.keys()
-        return {node_id for node_id in members & older if not services.can_serve(node_id, POLICY_LEASE_PROTOCOL)}
 
     def why_needed(self, absent: Container[str]) -> str | None:
         """Return why a change cannot be put into force without the members with these names, or None if it can."""
@@ -269,8 +241,6 @@ class Policies:
         present = {member.node_id for member in topology.members if member.name not in absent}
         if len(present) == len(topology.members):
             return None
-        if older := topology.names(self.older_members()):
-            return f"every member must confirm a policy while an older release may run on {', '.join(older)}"
         if not all(majorities(topology, present)):
             return "a majority of every partition's replicas must confirm a policy"
         return None
@@ -375,11 +345,10 @@ class Policies:
             topology, waited_s = services.topology(), now_s() - began_s
             is_late = waited_s >= timeout_s
             if not any(map(is_awaited, missing)):
-                has_leases = not self.older_members()
-                if has_leases and self.lease.is_in_force(adopted_s):
+                if self.lease.is_in_force(adopted_s):
                     return topology.names(missing)
                 live = set(filter(services.context.transport.is_alive, missing))
-                may_reach_majority = has_leases and all(majorities(topology, {*adopted_s, *live}))
+                may_reach_majority = all(majorities(topology, {*adopted_s, *live}))
                 can_succeed = may_reach_majority or len(live) == len(missing)
                 is_late |= waited_s >= EXPIRED_AFTER_S and not can_succeed
             if is_late:

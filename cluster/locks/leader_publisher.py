@@ -11,7 +11,6 @@ from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.model.locks.leadership import Leadership
 from kvstore.cluster.model.locks.state import decode
 from kvstore.cluster.protocol.messages.locks import LeaderChanged, ObserveElections
-from kvstore.cluster.protocol.versions import OBSERVER_PROTOCOL
 
 SUBSCRIPTION_S = 6.0
 """A subscription that is not renewed ends after one to two such periods. It outlasts two lost renewals."""
@@ -62,7 +61,7 @@ class LeaderPublisher:
             self._send(subscribers.renewed_s, report)
 
     def _send(self, node_ids: Iterable[int], report: LeaderChanged) -> None:
-        self._services.notify([each for each in node_ids if self._services.can_serve(each, OBSERVER_PROTOCOL)], report)
+        self._services.notify(list(filter(self._services.context.transport.is_alive, node_ids)), report)
 
     def _trim_recent(self) -> None:
         while self._recent and self._recent[0][0] < self._now_s() - RECENT_S:

@@ -15,7 +15,6 @@ from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.link.transport import broadcast
 from kvstore.cluster.protocol.messages.locks import HeldLockKeys, ListHeldLocks
 from kvstore.cluster.protocol.messages.replication import PeerResult, Unhealthy
-from kvstore.cluster.protocol.versions import FORGETTING_PROTOCOL
 from kvstore.storage.ranges import END_OF_KEYS, KeyRange
 
 PAGE_KEYS = 500
@@ -40,7 +39,7 @@ class LockLister:
     ) -> tuple[list[tuple[bytes, bytes]], bytes | None]:
         """Return the keys and stored states of the next locks, and `after` for the next page. Raises NotChanged.
 
-        Without a majority of indexes, as during an upgrade, the page comes from a listing of all locks.
+        Without a majority of indexes, as just after a restart, the page comes from a listing of all locks.
         """
         deadline_s = self._now_s() + timeout_s
         keys = await self._ask_indexes(KeyRange(prefix, prefix + END_OF_KEYS).after(after or b""), timeout_s / 2)
@@ -60,11 +59,7 @@ class LockLister:
             replied = (node_id for node_id, reply in replies.items() if isinstance(reply, HeldLockKeys))
             return votes_below_quorum(topology, replied, topology.majority) is None
 
-        requests = {
-            node_id: ListHeldLocks(keys, PAGE_KEYS)
-            for node_id in context.peer_health.readable(topology.by_node_id)
-            if context.peer_health.supports_protocol(node_id, FORGETTING_PROTOCOL)
-        }
+        requests = dict.fromkeys(context.peer_health.readable(topology.by_node_id), ListHeldLocks(keys, PAGE_KEYS))
         replies = await broadcast(context.transport, requests, timeout_s, is_enough=is_enough)
         if not is_enough(replies) or self._services.topology() is not topology:
             return None

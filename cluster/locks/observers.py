@@ -4,8 +4,8 @@ The node subscribes to an election at every member, so a change of the lock mana
 commits a change reports it (leader_publisher.py). An observer starts from a strong read, and then gets the reports that
 are later than what it has seen, so its terms do not go back even if it moves to another node.
 
-A report is lost if its sender or the link fails, and an older release sends none. The node therefore also rechecks each
-observed lock, as a lock manager does for a lock with waiters. One recheck serves all observers of the election.
+A report is lost if its sender or the link fails. The node therefore also rechecks each observed lock, as a lock manager
+does for a lock with waiters. One recheck serves all observers of the election.
 """
 
 from __future__ import annotations
@@ -24,7 +24,6 @@ from kvstore.cluster.model.locks.leadership import Leadership
 from kvstore.cluster.model.locks.register import NotChanged
 from kvstore.cluster.model.locks.state import decode, lock_key
 from kvstore.cluster.protocol.messages.locks import InspectLocks, LeaderChanged, ObserveElections
-from kvstore.cluster.protocol.versions import OBSERVER_PROTOCOL
 from kvstore.cluster.runtime.workers import batched
 
 SUBSCRIBE_TIMEOUT_S = 0.5
@@ -119,7 +118,7 @@ class ElectionObservers:
 
     def _publishers(self) -> list[int]:
         services = self._services
-        return [node_id for node_id in services.topology().by_node_id if services.can_serve(node_id, OBSERVER_PROTOCOL)]
+        return list(filter(services.context.transport.is_alive, services.topology().by_node_id))
 
     async def _renew(self) -> None:
         """Renew all subscriptions regularly, and at once when a member appears, because it may have restarted."""

@@ -2,7 +2,7 @@
 
 - A lock manager times only the leases that it has seen. If both a holder and its manager have crashed, and nobody asks
   for the lock again, only this sweep shows the lease to the next manager.
-- Older releases give a free lock no expiry time, so the sweep adds it.
+- Stored data can have free locks without an expiry time, so the sweep adds it.
 
 The sweep also builds the replica's index of held locks.
 """
@@ -23,7 +23,6 @@ from kvstore.cluster.model.locks.forgetting import lock_expiry_ms
 from kvstore.cluster.model.locks.state import LOCK_PREFIX, decode
 from kvstore.cluster.model.requests import Condition, ConditionKind
 from kvstore.cluster.protocol.limits import SCAN_VALUE_BYTES_MAX
-from kvstore.cluster.protocol.versions import FORGETTING_PROTOCOL
 from kvstore.cluster.runtime.sweeps import sweep_regularly
 from kvstore.cluster.runtime.workers import for_each_concurrently
 from kvstore.storage.ballot import unix_ms_of
@@ -32,7 +31,7 @@ from kvstore.storage.live_row import LiveRow
 from kvstore.storage.ranges import END_OF_KEYS, UNLIMITED, KeyRange, RangeQuery
 
 PAUSE_FACTOR = 10
-"""The sweep pauses this many times as long as a reading of all locks took, so a long upgrade keeps no disk busy."""
+"""The sweep pauses this many times as long as a reading of all locks took, so that it keeps no disk busy."""
 PAUSE_S_MAX = 60.0
 """A reading takes arbitrarily long if the disk hangs for a while."""
 PAGE_ROWS = 500
@@ -73,7 +72,7 @@ class LockSweeper:
 
     async def _sweep(self) -> bool:
         """Attend to the locks of which this node is the primary. Return False if another sweep should follow soon."""
-        is_settled = not self._services.older_members(FORGETTING_PROTOCOL)
+        is_settled = True
         async for rows in self._rows_without_expiry():
             is_settled &= not any(decode(row.value).is_free for row in rows)
             own = (row for row in rows if self._registers.is_primary_of_key(row.key))

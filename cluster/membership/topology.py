@@ -146,8 +146,8 @@ class Topology(msgspec.Struct, frozen=True, dict=True, omit_defaults=True):
 
     A topology is immutable. A membership change creates new topologies with higher epoch numbers.
 
-    A cluster's first topology sets none of the fields that have defaults, so it encodes to exactly the bytes that nodes
-    of protocol version 4 expect.
+    A cluster's first topology sets none of the fields that have defaults, so its encoding is the same in every
+    release.
     """
 
     cluster_id: str
@@ -252,6 +252,13 @@ class Topology(msgspec.Struct, frozen=True, dict=True, omit_defaults=True):
             len if len(sets) == 1 and len(sets[0]) == self.n else JointVotes(self.n, tuple(map(frozenset, sets)))
             for sets in self.replica_sets
         )
+
+    def votes_by_partition(self, node_ids: Iterable[int]) -> list[int]:
+        """Return, for each partition, how many votes these nodes have towards a quorum of its replicas."""
+        present = set(node_ids)
+        quorums = list(zip(self.replica_ids, self.votes, strict=True))
+        counts = {(ids, votes): votes(present.intersection(ids)) for ids, votes in set(quorums)}  # Most sets repeat.
+        return list(map(counts.__getitem__, quorums))
 
     @cached_property
     def _quorums(self) -> tuple[ReplicaQuorum, ...]:

@@ -383,7 +383,7 @@ class PreparedChange(NamedTuple):
     """The names of the values that are written with the change."""
 
     def finish(
-        self, time_ms: int, now_ms: int, coverage: Coverage, *, skew_ms: int, may_page: bool = True, ahead_ms: int = 0
+        self, time_ms: int, now_ms: int, coverage: Coverage, *, skew_ms: int, ahead_ms: int = 0
     ) -> tuple[Writes, bool]:
         """Return the remaining writes, and whether they add leftovers. `time_ms` is at least `history.last_ms`.
 
@@ -404,10 +404,8 @@ class PreparedChange(NamedTuple):
             history = replace(history, has_leftovers=False)
         adds_leftovers = history.has_leftovers
         history = replace(history, has_leftovers=had_leftovers or adds_leftovers)
-        if may_page:
-            history, page = history.with_new_page()
-            writes |= page
-        return writes | {history_key(history.key): history.encode()}, adds_leftovers
+        history, page = history.with_new_page()
+        return writes | page | {history_key(history.key): history.encode()}, adds_leftovers
 
 
 def decode_page(value: bytes) -> tuple[Entry, ...]:

@@ -15,7 +15,6 @@ from kvstore.cluster.model.outbox import RETIRED_RUNS_KEY, RetiredRun, RetiredRu
 from kvstore.cluster.outbox.delivery import MARKER_PREFIX, TIMEOUT_S
 from kvstore.cluster.outbox.progress import PROGRESS_PREFIX
 from kvstore.cluster.protocol.messages.outbox import InspectOutbox, OutboxSummary
-from kvstore.cluster.protocol.versions import RETIRED_RUNS_PROTOCOL
 from kvstore.cluster.runtime.sweeps import sweep_regularly
 from kvstore.cluster.runtime.workers import for_each_concurrently
 from kvstore.storage.ballot import unix_ms_of
@@ -53,7 +52,7 @@ class MarkerSweeper:
     def _can_ask_all_members(self) -> bool:
         topology = self._services.topology()
         peers = topology.by_node_id.keys() - {self._services.node_id}
-        return topology.change is None and all(self._services.can_serve(peer, RETIRED_RUNS_PROTOCOL) for peer in peers)
+        return topology.change is None and all(map(self._services.context.transport.is_alive, peers))
 
     async def _old_markers(self, prefix: bytes) -> AsyncIterator[tuple[bytes, list[LiveRow]]]:
         """Yield the id and the markers of each run or node that has delivered nothing for RETENTION_MS."""

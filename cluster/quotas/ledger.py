@@ -28,7 +28,6 @@ from kvstore.cluster.model.quotas import NOTHING, Growth, Usage, excess_of
 from kvstore.cluster.model.requests import OverQuota
 from kvstore.cluster.protocol.messages.policies import QuotaUsage, ReadQuotaUsage
 from kvstore.cluster.protocol.messages.replication import Respond
-from kvstore.cluster.protocol.versions import QUOTA_PROTOCOL
 from kvstore.cluster.quotas.tally import Tallies
 from kvstore.cluster.runtime.tasks import poll_until
 
@@ -327,7 +326,7 @@ class QuotaLedger:
         live = [
             node_id
             for node_id in topology.by_node_id
-            if node_id != services.node_id and services.can_serve(node_id, QUOTA_PROTOCOL)
+            if node_id != services.node_id and services.context.transport.is_alive(node_id)
         ]
         well = [node_id for node_id in live if not peer_health.sickness_of(node_id)]
         peers = well if is_majority(well) else live

@@ -15,7 +15,3 @@ class SnapshotGone(SnapshotError):
 
 class ListingTooLarge(SnapshotError):
     """So much of a range has changed during a snapshot listing that the replicas have dropped its old records."""
-
-
-class OlderMembers(SnapshotError):
-    """Some members run a release without snapshot listings. The message has their names."""

@@ -24,7 +24,7 @@ from msgspec.structs import replace
 
 from kvstore.cluster.coordination.reading.listing import EXPIRED_READS_MAX, KeyLister
 from kvstore.cluster.coordination.reading.range_comparison import MergedBlock, votes_below_quorum
-from kvstore.cluster.coordination.services import PROTOCOL_WAIT_S, NodeServices
+from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.coordination.write_gate import DRAIN_SHARE, GAP_SHARE
 from kvstore.cluster.link.transport import broadcast
 from kvstore.cluster.model.consistency import Level, adjusted_quorum_size
@@ -51,9 +51,7 @@ from kvstore.cluster.protocol.messages.snapshots import (
     SealRange,
     SnapshotAck,
 )
-from kvstore.cluster.protocol.versions import LISTING_SNAPSHOT_PROTOCOL
-from kvstore.cluster.runtime.tasks import poll_until
-from kvstore.cluster.snapshots.errors import ListingTooLarge, OlderMembers, SnapshotGone
+from kvstore.cluster.snapshots.errors import ListingTooLarge, SnapshotGone
 from kvstore.storage.ranges import KeyRange, RangeQuery
 from kvstore.storage.record import Record
 
@@ -119,10 +117,9 @@ class SnapshotListings:
     async def first_page(self, request: ListRequest, ranges: Sequence[KeyRange], read_page: ReadPage) -> ListOutcome:
         """Take a snapshot of `ranges`, and return its first page. Failed attempts are repeated within the timeout.
 
-        Raises SnapshotGone if no attempt succeeds in time, ListingTooLarge or OlderMembers.
+        Raises SnapshotGone if no attempt succeeds in time, or ListingTooLarge.
         """
         listing = _Listing(ranges, request, self._now_s() + request.timeout_s, self._context.ballots.cluster_time_ms())
-        await self._require_support(request.timeout_s / 2)
         keys = KeySet(ranges)
         listing.unsettled = {key: len(record.value or b"") for key, record in self._deferred.items() if key in keys}
         take: Callable[[_Listing], Awaitable[ListingSnapshot | _Failure | None]] = self._mark_and_seal
@@ -153,7 +150,7 @@ class SnapshotListings:
 
     def drop(self, snapshot: ListingSnapshot) -> None:
         """Tell all members to free a snapshot. A member that misses the request frees it after an idle timeout."""
-        self._services.notify(self._capable_members(), DropMark(snapshot.name))
+        self._services.notify(self._live_members(), DropMark(snapshot.name))
 
     # -- taking a snapshot -------------------------------------------------------------------------------------------
 
@@ -167,7 +164,7 @@ class SnapshotListings:
         context = self._context
         topology = self._topology()
         needed = adjusted_quorum_size(Level.STRONG, topology.n, listing.request.needed)
-        asked = context.peer_health.readable(self._capable_members())
+        asked = context.peer_health.readable(self._live_members())
         if (votes := votes_below_quorum(topology, asked, needed)) is not None:
             return ReplicasUnavailable(needed, votes, topology.names(asked))
         # The first replies choose the snapshot's replicas, and a node with a bad disk replies at once but reads slowly.
@@ -203,7 +200,7 @@ class SnapshotListings:
     async def _take_under_hold(self, listing: _Listing) -> ListingSnapshot | _Failure | None:
         """Take a snapshot while writes are held. Return None if the range has not stopped changing in time."""
         # The near replicas may differ, so the marks of the distant ones are awaited too.
-        stragglers_s = STRAGGLERS_S + self._context.peer_health.distances.longest_s(self._capable_members())
+        stragglers_s = STRAGGLERS_S + self._context.peer_health.distances.longest_s(self._live_members())
         async with self._hold(listing) as end_s:
             while isinstance(snapshot := await self._mark_and_seal(listing, stragglers_s), ListingSnapshot):
                 if await self._is_sealed(listing, snapshot):
@@ -234,7 +231,7 @@ class SnapshotListings:
     async def _hold(self, listing: _Listing) -> AsyncIterator[float]:
         """Hold the writes to the range on all members. Yield the time by which the hold has expired at the latest."""
         transport = self._context.transport
-        members = self._capable_members()
+        members = self._live_members()
         length_s = self._hold_length_s(listing)
         hold = HoldWrites(self._context.random.randbytes(12).hex(), list(listing.ranges), round(length_s * 1000))
         began_s = self._now_s()  # A member may first have to finish its current period and the gap.
@@ -251,7 +248,7 @@ class SnapshotListings:
             self._services.notify(members, ReleaseWrites(hold.hold))
 
     def _hold_length_s(self, listing: _Listing) -> float:
-        round_trip_s = self._context.peer_health.distances.longest_s(self._capable_members())
+        round_trip_s = self._context.peer_health.distances.longest_s(self._live_members())
         growth = min(1 << listing.outlasted_holds // SHORT_HOLDS, HOLD_GROWTH_MAX)
         return HOLD_S * growth + HOLD_ROUND_TRIPS * round_trip_s
 
@@ -313,20 +310,8 @@ class SnapshotListings:
 
     # -- members -----------------------------------------------------------------------------------------------------
 
-    async def _require_support(self, timeout_s: float) -> None:
-        """Raise OlderMembers if a member runs a release that would ignore holds."""
-        protocols = self._context.peer_health.protocols
-        topology = self._topology()
-        alive = set(filter(self._context.transport.is_alive, topology.by_node_id))
-        await poll_until(lambda: protocols.keys() >= alive, min(PROTOCOL_WAIT_S, timeout_s))
-        known = protocols.keys() & topology.by_node_id
-        if older := [node_id for node_id in known if protocols[node_id] < LISTING_SNAPSHOT_PROTOCOL]:
-            raise OlderMembers(", ".join(topology.names(older)))
-
-    def _capable_members(self) -> list[int]:
-        context = self._context
-        alive = filter(context.transport.is_alive, self._topology().by_node_id)
-        return [node for node in alive if context.peer_health.supports_protocol(node, LISTING_SNAPSHOT_PROTOCOL)]
+    def _live_members(self) -> list[int]:
+        return list(filter(self._context.transport.is_alive, self._topology().by_node_id))
 
 
 def _has_unsettled_keys(listing: _Listing, replies: Mapping[int, PeerResult], *, reads_all: bool) -> bool:

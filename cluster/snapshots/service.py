@@ -5,8 +5,8 @@ the members hold what a power failure of all nodes would have left: every acknow
 later. Each member preserves that state while the snapshot is read (preimages.py).
 
 A page is read like a block of a listing: one replica sends the rows, and the others send digests. All replicas take
-part, because a backup includes a weak write that only one of them has. If a digest differs, or a member runs an older
-release, every replica sends its records for that page.
+part, because a backup includes a weak write that only one of them has. If a digest differs, every replica sends
+its records for that page.
 """
 
 from __future__ import annotations
@@ -37,7 +37,6 @@ from kvstore.cluster.protocol.messages.snapshots import (
     SnapshotRangeReply,
 )
 from kvstore.cluster.protocol.reader import shared_ballot
-from kvstore.cluster.protocol.versions import RANGE_PROTOCOL, SNAPSHOT_PROTOCOL
 from kvstore.cluster.snapshots.errors import SnapshotGone, TooFewReplicas
 from kvstore.cluster.snapshots.preimages import PAUSE_S_MAX, SNAPSHOT_GONE
 from kvstore.storage.ballot import NONE
@@ -83,7 +82,7 @@ class SnapshotService:
         """Take a snapshot of the whole cluster. Raises SnapshotError if any partition lacks a majority."""
         name = self._context.random.randbytes(16).hex()
         topology = self._topology()
-        participants = self._capable_members()
+        participants = self._live_members()
         resumed: dict[int, Any] = {}
         try:
             paused = await self._request_from_quorum(topology, participants, PauseCommits(name, topology.epoch))
@@ -103,7 +102,7 @@ class SnapshotService:
         if (page := await self._page_by_digest(topology, name, after, limit)) is not None:
             return page
         read = ReadSnapshot(name, topology.epoch, after, limit)
-        pages: dict[int, ReadSnapshotReply] = await self._request_from_quorum(topology, self._capable_members(), read)
+        pages: dict[int, ReadSnapshotReply] = await self._request_from_quorum(topology, self._live_members(), read)
         last = min((page.last for page in pages.values() if page.last is not None), default=None)
         keys = sorted({key for page in pages.values() for key in page.records if last is None or key <= last})
         entries = _choose_entries(keys, {node_id: page.records for node_id, page in pages.items()}, topology)
@@ -111,9 +110,7 @@ class SnapshotService:
 
     async def _page_by_digest(self, topology: Topology, name: str, after: bytes, limit: int) -> SnapshotEntries | None:
         """Return the page if all replicas that have the snapshot agree on it, and otherwise None."""
-        members = sorted(self._capable_members(), key=lambda node_id: node_id != self._services.node_id)
-        if not all(self._context.peer_health.supports_protocol(node_id, RANGE_PROTOCOL) for node_id in members):
-            return None
+        members = sorted(self._live_members(), key=lambda node_id: node_id != self._services.node_id)
         keys = KeyRange(b"", END_OF_KEYS).after(after)
         query = RangeQuery(keys, limit, SCAN_VALUE_BYTES_MAX, wants_rows=True, wants_fenced_keys=True)
         records: dict[int, dict[bytes, Record]] = {}
@@ -155,12 +152,10 @@ class SnapshotService:
 
     def drop(self, name: str, *, is_saved: bool) -> None:
         """Tell all members to discard a snapshot. A member that misses the request drops it after an idle timeout."""
-        self._services.notify(self._capable_members(), DropSnapshot(name, is_saved))
+        self._services.notify(self._live_members(), DropSnapshot(name, is_saved))
 
-    def _capable_members(self) -> set[int]:
-        """Return the ids of the members that seem alive and run a release that supports snapshots."""
-        members = self._topology().by_node_id
-        return {node_id for node_id in members if self._services.can_serve(node_id, SNAPSHOT_PROTOCOL)}
+    def _live_members(self) -> set[int]:
+        return set(filter(self._context.transport.is_alive, self._topology().by_node_id))
 
     async def _request_from_quorum(
         self, topology: Topology, node_ids: Collection[int], request: BackupRequest
@@ -185,15 +180,13 @@ class SnapshotService:
         if is_enough(replies):
             return accepted(replies)
         missing = sorted(topology.by_node_id.keys() - accepted(replies))
-        reasons = "; ".join(f"{topology.name_of(node)}: {self._failure_reason(node, replies)}" for node in missing)
+        reasons = "; ".join(f"{topology.name_of(node)}: {_failure_reason(replies.get(node))}" for node in missing)
         may_have_it = [node_id for node_id in topology.by_node_id if replies.get(node_id) != SNAPSHOT_GONE]
         raise TooFewReplicas(reasons) if _has_all_majorities(topology, may_have_it) else SnapshotGone(reasons)
 
-    def _failure_reason(self, node_id: int, replies: dict[int, PeerResult]) -> str:
-        if isinstance(reply := replies.get(node_id), Unhealthy):
-            return reply.reason
-        is_older = self._context.peer_health.protocols.get(node_id, SNAPSHOT_PROTOCOL) < SNAPSHOT_PROTOCOL
-        return "it runs an older release without snapshots" if is_older else "it did not reply"
+
+def _failure_reason(reply: PeerResult | None) -> str:
+    return reply.reason if isinstance(reply, Unhealthy) else "it did not reply"
 
 
 def _choose_entries(
@@ -227,6 +220,4 @@ def _choose_record(key: bytes, pages: Mapping[int, Mapping[bytes, Record]], topo
 
 def _has_all_majorities(topology: Topology, node_ids: Iterable[int]) -> bool:
     """Return True if `node_ids` includes a majority of the replicas of every partition."""
-    replied = set(node_ids)
-    sets = zip(topology.replica_ids, topology.votes, strict=True)
-    return all(votes(replied.intersection(replica_ids)) >= topology.majority for replica_ids, votes in sets)
+    return min(topology.votes_by_partition(node_ids)) >= topology.majority

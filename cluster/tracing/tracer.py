@@ -30,7 +30,6 @@ from kvstore.cluster.protocol.messages.traces import (
     FetchSpansReply,
     TraceSpan,
 )
-from kvstore.cluster.protocol.versions import SNAPSHOT_PROTOCOL
 from kvstore.cluster.runtime.tasks import poll_until
 from kvstore.cluster.tracing.attribution import clip_span, critical_path, shift_span
 
@@ -136,12 +135,12 @@ class Tracer:
     async def _fetch_peer_span(self, wait: RecordedWait, key: bytes | None, budget_s: float) -> TraceSpan | None:
         """Ask a peer for the trace span that shows how it spent its time on one request from this node.
 
-        Return None if the peer is down, runs a release without tracing, or no longer remembers the request.
+        Return None if the peer is down or no longer remembers the request.
         """
         replied_s = wait.replied_s
         requested_s = self._now_s()
         is_lost = wait.end_s < inf and replied_s is None
-        if is_lost or not self._services.can_serve(wait.node_id, SNAPSHOT_PROTOCOL):
+        if is_lost or not self._services.context.transport.is_alive(wait.node_id):
             return None
         took_s = min(wait.end_s, requested_s) - wait.start_s
         as_primary = wait.label == FORWARD

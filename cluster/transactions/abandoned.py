@@ -27,7 +27,6 @@ from kvstore.cluster.protocol.messages.replication import (
     ScanReply,
     TxnRunningReply,
 )
-from kvstore.cluster.protocol.versions import TRANSACTION_PROTOCOL
 from kvstore.cluster.runtime.byte_pool import BytePool
 from kvstore.cluster.transactions import transaction
 from kvstore.cluster.transactions.steps import RESOLVE_TIMEOUT_S, StepRunner
@@ -111,8 +110,6 @@ class AbandonedTransactions:
         """
         node_id = attempt.node_id
         peer_health = self._context.peer_health
-        if peer_health.protocols.get(node_id, 0) < TRANSACTION_PROTOCOL:
-            return False
         sickness = peer_health.sickness_of(node_id)
         is_recent = self._now_s() - queue.held_since_s < HELD_S_MAX
         if sickness is Sickness.HUNG_DISK:
@@ -157,7 +154,7 @@ class AbandonedTransactions:
 
         found = await propose(record_key, READ_BACK)
         txn_outcome = txn_record_of(found.record).outcome if isinstance(found, ReadBackResult) else None
-        if txn_outcome is None or self._services.older_members(TRANSACTION_PROTOCOL):
+        if txn_outcome is None:
             return
         is_unlocked = True
         for key in txn_outcome.versions:  # One key at a time, because the values may be large.

@@ -102,7 +102,6 @@ class HistoryTransaction(Transaction):
             recording.now_ms(),
             coverage,
             skew_ms=skew_ms,
-            may_page=recording.may_page,
             ahead_ms=recording.ahead_ms,
         )
         if has_leftovers:

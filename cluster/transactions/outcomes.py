@@ -71,8 +71,6 @@ class Recording(Struct, frozen=True):
     """The periods of each written key whose changes are recorded."""
     author: Author | None
     now_ms: Callable[[], int]
-    may_page: bool
-    """False while a member runs a release that would drop the pages of a history."""
     keys_with_leftovers: set[bytes] = set()
     """The transaction adds the keys whose old entries it leaves for the background work to delete."""
     ahead_ms: int = 0
@@ -171,7 +169,7 @@ class TxnKeyReused(Struct, frozen=True):
 
 
 class NotYetSupported(Struct, frozen=True):
-    """Reports that some members run a release without atomic operations and transactions. Nothing was applied."""
+    """Reports that some members run a release that lacks an operation of the request. Nothing was applied."""
 
     members: tuple[str, ...]
 

@@ -35,13 +35,6 @@ from kvstore.cluster.model.requests import (
     WriteOk,
 )
 from kvstore.cluster.protocol.messages.replication import ChangeOutcome, ReadBackResult
-from kvstore.cluster.protocol.versions import (
-    BATCH_PROTOCOL,
-    FIRST_BALLOT_PROTOCOL,
-    OUTCOME_LOOKUP_PROTOCOL,
-    PRIORITY_LOCK_PROTOCOL,
-    TRANSACTION_PROTOCOL,
-)
 from kvstore.cluster.transactions import transaction
 from kvstore.cluster.transactions.abandoned import AbandonedTransactions
 from kvstore.cluster.transactions.batch_transaction import Batch, BatchTransaction
@@ -85,7 +78,6 @@ class TransactionService:
         self._first_ballots = FirstBallots(services, unprepared)
         self._services = services
         self._context = services.context
-        self._older_members = services.older_members
         self._coordinator = coordinator
         self._now_s = services.context.clock.monotonic_s
         self._running: set[int] = set()
@@ -112,7 +104,7 @@ class TransactionService:
         pending = self._with_record(request, deadline_s)
         request.record_keys.append(pending.record_key)
         may_share = can_be_batched(request, self._services.topology().majority)
-        outcome = await self._batcher.submit(pending) if may_share and not self._older_members(BATCH_PROTOCOL) else None
+        outcome = await self._batcher.submit(pending) if may_share else None
         outcome = outcome or await self._run_with_retries(pending)
         if isinstance(outcome, TxnCompleted) and outcome.is_replay and isinstance(outcome.result, TxnApplied):
             return await self._replicate_replayed(pending, outcome)
@@ -132,9 +124,8 @@ class TransactionService:
 
     async def _check_request(self, request: TransactionRequest, deadline_s: float) -> TransactionOutcome | None:
         """Return the reason to reject a transaction before any key is locked, or None if the transaction may run."""
-        protocol = max(request.protocol, TRANSACTION_PROTOCOL)  # An older node would return an intent as a value.
-        if self._older_members(protocol):
-            older, unreported = await self._services.settled_older_members(protocol)
+        if self._services.older_members(request.protocol):
+            older, unreported = await self._services.settled_older_members(request.protocol)
             if older:
                 return NotYetSupported(older)
             if unreported:  # After NotYetSupported, a client would retry without its idempotency key.
@@ -242,14 +233,8 @@ class TransactionService:
         return self._first_ballots.claim(key, created_ms[key]) if created_ms.get(key) else NONE
 
     def _can_use_priority(self, request: TransactionRequest) -> bool:
-        """Return True if the lock that gives one transaction priority is reachable and all members support it.
-
-        A primary that runs an older release would not make other transactions yield to the holder, which could cause a
-        deadlock.
-        """
-        return (
-            not self._older_members(PRIORITY_LOCK_PROTOCOL) and self._check_replicas(request, PRIORITY_LOCK_KEY) is None
-        )
+        """Return True if the lock that gives one transaction priority is reachable."""
+        return self._check_replicas(request, PRIORITY_LOCK_KEY) is None
 
     def _new_attempt(
         self, pending: PendingTransaction, strategy: LockStrategy, *, is_first: bool
@@ -267,7 +252,7 @@ class TransactionService:
         if is_first and (
             request.idempotency_key is not None or any(operation.writes for _, operation in request.operations)
         ):
-            if created_ms and not self._older_members(FIRST_BALLOT_PROTOCOL):
+            if created_ms:
                 runner.first_ballot = self._first_ballots.claim(record_key, created_ms)
             if not runner.first_ballot:
                 runner.prepare_commit(record_key)
@@ -289,12 +274,10 @@ class TransactionService:
             if txn.attempt.has_priority:
                 with self._strategies.mark_contested(dict(request.operations).keys() - unlocked_keys):
                     return await self._run_with_priority(txn, _lock_deadline_s(pending), unlocked_keys)
-            # A weak read at an older node does not look up outcomes, and would miss an acknowledged transaction.
-            is_majority = request.needed <= txn.majority
             return await txn.run(
                 in_order=strategy is LockStrategy.IN_ORDER,
                 unlocked_keys=unlocked_keys,
-                may_unlock_later=is_majority and not self._older_members(OUTCOME_LOOKUP_PROTOCOL),
+                may_unlock_later=request.needed <= txn.majority,
                 check_locally=check_locally,
             )
         finally:

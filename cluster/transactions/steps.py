@@ -26,7 +26,6 @@ from kvstore.cluster.model.intents import (
 from kvstore.cluster.model.keys import REGISTER_PREFIX
 from kvstore.cluster.model.requests import ReadOk, ReadOutcome, ReadRequest, TimedOut
 from kvstore.cluster.protocol.messages.replication import Change, ChangeOutcome, ReadBackResult
-from kvstore.cluster.protocol.versions import JOINT_CONFIRMATION_PROTOCOL
 from kvstore.cluster.runtime.tasks import set_result_once
 from kvstore.cluster.transactions.confirmation import IntentChecker
 from kvstore.cluster.transactions.transaction import Observe
@@ -139,7 +138,7 @@ class StepRunner:
             return None
         topology = self._services.topology()
         primary = next(iter(health.writable(topology.replicas_of(record_key))), None)
-        if primary not in health.distances.far or health.protocols.get(primary, 0) < JOINT_CONFIRMATION_PROTOCOL:
+        if primary is None or primary not in health.distances.far:
             return None
         ballots = {}
         for key, outcome in held.items():

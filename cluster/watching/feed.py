@@ -52,7 +52,7 @@ DECIDED_INTENTS_MAX = 10_000
 """How many intents the event feed remembers in order to ignore their entries in slower logs. A duplicate is safe."""
 IDLE_S = 5.0
 """How long the event feed keeps running after its last subscriber has left."""
-NO_QUORUM = "too few replicas of some keys are reachable and healthy, or they run a release without watches"
+NO_QUORUM = "too few replicas of some keys are reachable and healthy"
 Votes = dict[int, ChangeLogEntry]
 """The change log entries in which replicas reported the same write (one ballot of one key), by node id."""
 

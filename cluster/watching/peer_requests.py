@@ -10,7 +10,6 @@ from kvstore.cluster.coordination.reading.sizes import ValueSizes
 from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.requests import ReadOk, ReadRequest
-from kvstore.cluster.protocol.versions import TRANSACTION_PROTOCOL
 from kvstore.cluster.runtime.byte_pool import BytePool
 from kvstore.cluster.runtime.workers import in_batches
 from kvstore.cluster.watching.events import WatchUnavailable
@@ -42,8 +41,8 @@ class WatchRequester:
         self.now_ms = services.context.ballots.cluster_time_ms
 
     def reachable(self, node_ids: Iterable[int]) -> list[int]:
-        """Return the nodes in `node_ids` that seem alive and run a release that keeps a change log."""
-        return [node_id for node_id in node_ids if self.services.can_serve(node_id, TRANSACTION_PROTOCOL)]
+        """Return the nodes in `node_ids` that seem alive."""
+        return list(filter(self.services.context.transport.is_alive, node_ids))
 
     async def first_that_fit(self, keys: Sequence[bytes]) -> Sequence[bytes]:
         """Return as many of the first keys as fit in the memory limit with their values, and at least one key."""

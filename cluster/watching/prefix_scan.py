@@ -18,7 +18,6 @@ from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.model.keys import AFTER_INTERNAL_KEYS
 from kvstore.cluster.protocol.messages.ranges import RangeReply, ReadRange
 from kvstore.cluster.protocol.messages.replication import PeerResult, Scan, ScanReply
-from kvstore.cluster.protocol.versions import RANGE_PROTOCOL
 from kvstore.cluster.watching.peer_requests import READS_AT_ONCE, WatchRequester
 from kvstore.storage.engine import ScanEntry
 from kvstore.storage.keyspace import partition_of
@@ -46,11 +45,7 @@ class PrefixScan:
     """Gets a key, and the records of each member in a range that includes it."""
 
     async def run(self) -> None:
-        services = self.requester.services
         after: bytes | None = AFTER_INTERNAL_KEYS
-        if not all(services.can_serve(node_id, RANGE_PROTOCOL) for node_id in self.node_ids):
-            await self._read_pages(after, END_OF_KEYS, None)
-            return
         while after is not None:
             after = await self._scan_block(after)
 
@@ -70,15 +65,15 @@ class PrefixScan:
             await asyncio.gather(*(self._read_page(Scan(key, None, 1, values=False), [key]) for key in unsettled))
         return last
 
-    async def _read_pages(self, after: bytes | None, last: bytes, wanted: Container[bytes] | None) -> None:
+    async def _read_pages(self, after: bytes | None, last: bytes, wanted: Container[bytes]) -> None:
         while after is not None and after < last:
             after = await self._read_page(Scan(self.prefix, after, PAGE_KEYS, values=False), wanted)
 
-    async def _read_page(self, scan: Scan, wanted: Container[bytes] | None) -> bytes | None:
+    async def _read_page(self, scan: Scan, wanted: Container[bytes]) -> bytes | None:
         pages = await self._ask(scan, ScanReply)
         entries = {node_id: {entry.key: entry for entry in page.entries} for node_id, page in pages.items()}
         keys, last = merged_keys(pages)
-        for key in keys if wanted is None else filter(wanted.__contains__, keys):
+        for key in filter(wanted.__contains__, keys):
             self.on_unsettled(key, entries)
         return last
 

@@ -15,7 +15,6 @@ from kvstore.cluster.protocol.messages.watches import (
     ReadWatchProgress,
     WatchProgress,
 )
-from kvstore.cluster.protocol.versions import WATCH_PROGRESS_PROTOCOL
 from kvstore.cluster.runtime.ballot_clock import CLOCK_JUMP_MS
 from kvstore.cluster.watching.catch_up import missed_since
 from kvstore.cluster.watching.change_log import ChangeLog
@@ -125,7 +124,7 @@ class WatchService:
 
         if node_id == services.node_id and self._progress is not None:
             self._progress.request(watch_ids, on_progress)
-        elif node_id != services.node_id and services.can_serve(node_id, WATCH_PROGRESS_PROTOCOL):
+        elif node_id != services.node_id and services.context.transport.is_alive(node_id):
             services.context.transport.send(node_id, ReadWatchProgress(watch_ids), on_reply)
         else:
             on_progress([None] * len(watch_ids))

@@ -92,9 +92,6 @@ class ForwardedWrites(HasDeadline):
         changes = cast("list[tuple[bytes, PutChange]]", [batch.changes[index] for index in self._waiting.values()])
         if len(changes) == 1:
             key, change = changes[0]
-            if change.request_id is not None and not context.peer_health.keeps_request_logs(primary):
-                self._try_next_node(batch)  # An older release would apply the write without logging its id.
-                return
             is_awaited = isinstance(change, _AWAITED_CHANGES)
             witness_id = choose_witness(context, self._topology, key, primary) if is_awaited else None
             request = Forward(key, change, batch.needed, budget_ms, batch.redirects, witness_id, batch.above)

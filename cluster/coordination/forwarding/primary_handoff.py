@@ -28,8 +28,6 @@ from kvstore.storage.keyspace import partition_of
 HOLD_S = 0.4
 """The longest time that a write is held back during a primary handoff. It allows for many quorum rounds, and is well
 within the one second that a request may take."""
-OLD_PEER_WAIT_S = 0.2
-"""How long a new primary waits for a previous primary whose protocol version has no handoff request."""
 REDIRECT_S = 1.0
 """How long a previous primary redirects writes. By then all nodes know the new primary."""
 REDIRECTS_MAX = 3
@@ -76,16 +74,13 @@ class PrimaryHandoff:
     async def _request_handoff(self, node_id: int) -> None:
         """Ask a previous primary to finish its proposals, and wait for the reply for at most HOLD_S.
 
-        A returning node can become healthy before it has heard from the node that replaced it, so this method first
-        waits to learn that node's protocol version. A node that is too old for the request just gets a short delay.
+        A returning node can become healthy before it is connected to the node that replaced it, so this method first
+        waits for that connection.
         """
-        peer_health = self._context.peer_health
+        is_alive = partial(self._context.transport.is_alive, node_id)
         deadline_s = self._now_s() + HOLD_S
-        await poll_until(lambda: node_id in peer_health.protocols, HOLD_S, POLL_S)
-        await poll_until(
-            partial(peer_health.supports_rebalancing, node_id), min(OLD_PEER_WAIT_S, deadline_s - self._now_s()), POLL_S
-        )
-        if peer_health.supports_rebalancing(node_id):
+        await poll_until(is_alive, HOLD_S, POLL_S)
+        if is_alive():
             await self._services.send(node_id, PrimaryHandoffRequest(self._own_id), deadline_s - self._now_s())
 
     def on_replicas_changed(self, before: Topology) -> None:

@@ -41,7 +41,6 @@ from kvstore.cluster.model.requests import (
     TimedOut,
 )
 from kvstore.cluster.protocol.limits import LACKING_KEYS_MAX
-from kvstore.cluster.protocol.versions import RANGE_PROTOCOL
 from kvstore.cluster.runtime.workers import in_batches
 from kvstore.storage.ballot import NONE
 from kvstore.storage.engine import ScanEntry
@@ -166,7 +165,7 @@ class KeyLister:
             read.possibly_expired += len(block.undecided) - block.differing
             is_clock_usable = query.live_after_ms != UNLIMITED
             if read.possibly_expired > EXPIRED_READS_MAX and is_clock_usable and may_skip_expired:
-                read.dead_until_ms = await self._skip_expired_until_ms(read.topology, read.is_strong)
+                read.dead_until_ms = await self._skip_expired_until_ms(read.is_strong)
                 read.possibly_expired = 0
                 may_skip_expired = False
             elif (block.lacking or len(block.undecided) > READS_PER_BLOCK_MAX) and not query.wants_rows:
@@ -202,21 +201,10 @@ class KeyLister:
         live_after_ms = max(self._context.ballots.cluster_time_ms() if can_tell else UNLIMITED, read.dead_until_ms)
         return replace(read.page.next_query(), dead_until_ms=read.dead_until_ms, live_after_ms=live_after_ms)
 
-    async def _skip_expired_until_ms(self, topology: Topology, is_strong: bool) -> int:
-        """Return the expiry time up to which values may be skipped without a read.
-
-        Older nodes do not let their clocks catch up, so while there are any, a strong listing skips only the values
-        that have expired by every clock.
-        """
-        ballots = self._context.ballots
-        now_ms = ballots.cluster_time_ms()
-        if is_strong:
-            protocols = self._context.peer_health.protocols
-            if any(protocols.get(node_id, RANGE_PROTOCOL) < RANGE_PROTOCOL for node_id in topology.by_node_id):
-                return now_ms - ballots.skew_max_ms
-            if not await self._announce_expiry(now_ms):
-                return 0
-        return now_ms
+    async def _skip_expired_until_ms(self, is_strong: bool) -> int:
+        """Return the expiry time up to which values may be skipped without a read, or 0 if none may be skipped."""
+        now_ms = self._context.ballots.cluster_time_ms()
+        return 0 if is_strong and not await self._announce_expiry(now_ms) else now_ms
 
     async def _decide(self, read: _PageRead, block: MergedBlock, keys: KeyRange) -> Failure | None:
         """Read the undecided keys of a block, and add those that have a value to the block. Return any failure."""

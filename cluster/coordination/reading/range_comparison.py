@@ -167,7 +167,5 @@ def _newest(ballots: Iterable[int]) -> int:
 
 def votes_below_quorum(topology: Topology, replied: Iterable[int], needed: int) -> int | None:
     """Return None if the nodes in `replied` form a quorum in every partition, and otherwise their lowest vote count."""
-    node_ids = set(replied)
-    replica_sets = set(zip(topology.replica_ids, topology.votes, strict=True))
-    fewest = min(votes(node_ids.intersection(replicas)) for replicas, votes in replica_sets)
+    fewest = min(topology.votes_by_partition(replied))
     return fewest if fewest < needed else None

@@ -16,7 +16,6 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from kvstore.cluster.coordination.driver import SLOW_REPLICA_S
-from kvstore.cluster.coordination.reading import legacy_scans
 from kvstore.cluster.coordination.reading.range_comparison import (
     Blocks,
     MergedBlock,
@@ -26,16 +25,14 @@ from kvstore.cluster.coordination.reading.range_comparison import (
     merge_by_key,
     votes_below_quorum,
 )
-from kvstore.cluster.coordination.services import PROTOCOL_WAIT_S, NodeServices
+from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.link.transport import broadcast
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.model.listing_snapshot import ListingSnapshot
 from kvstore.cluster.model.requests import ReplicasUnavailable, TimedOut
 from kvstore.cluster.protocol.messages.ranges import RangeReply, ReadRange
-from kvstore.cluster.protocol.messages.replication import NoReply, PeerRequest, PeerResult, ScanReply
+from kvstore.cluster.protocol.messages.replication import NoReply, PeerRequest, PeerResult
 from kvstore.cluster.protocol.messages.snapshots import MarkRefusal, MarkRefused, ReadMarkedRange
-from kvstore.cluster.protocol.versions import LISTING_SNAPSHOT_PROTOCOL, RANGE_PROTOCOL
-from kvstore.cluster.runtime.tasks import poll_until
 from kvstore.storage.ballot import NONE
 from kvstore.storage.ranges import UNLIMITED, RangeBlock, RangeQuery
 
@@ -56,9 +53,6 @@ The periods follow the wall clock, so that all coordinators change to the same w
 """
 WATERMARK_ATTEMPTS_MAX = 3
 """After this many attempts with different digests, new GC watermarks no longer count as the likely cause."""
-REVERSE_UNSUPPORTED = (
-    "Reverse listing unavailable: too few of the reachable nodes run a release that supports it. Finish the upgrade"
-)
 
 Ask = Callable[[Mapping[int, RangeQuery]], Awaitable[Blocks | None]]
 """Sends each node its query. Returns the blocks, or None unless every node has replied."""
@@ -167,29 +161,23 @@ class RangeReader:
         if (fewest_votes := votes_below_quorum(topology, alive, needed)) is not None:
             merged = None if is_strong or needed > 1 else await self._read_unverified(read, query)
             return merged or ReplicasUnavailable(needed, fewest_votes, topology.names(alive))
-        if not all(map(self._context.peer_health.knows_protocol, alive)):
-            await self._wait_for_protocols(read, alive)
         if self._epoch != topology.epoch:
             self._epoch = topology.epoch
             self._watermarks = self._digest_watermarks = ()
-        capable = [node_id for node_id in alive if self._reads_ranges(node_id)]
         needs_all = is_strong and query.dead_until_ms > 0
-        if (quorums := self._choose(topology, capable, needed, needs_all)) is not None:
+        if (quorums := self._choose(topology, alive, needed, needs_all)) is not None:
             ask = partial(self._ask_for_blocks, read)
             merged = await self._read_by_digest(ask, query, quorums)
             if merged is None and snapshot is not None and len(self._readable(topology, snapshot)) < len(alive):
                 return await self._read(read, query, is_strong)
-            if merged is None and (others := self._choose(topology, capable, needed, needs_all)) not in (None, quorums):
+            if merged is None and (others := self._choose(topology, alive, needed, needs_all)) not in (None, quorums):
                 merged = await self._read_by_digest(ask, query, others or quorums)  # A node was slow.
             if merged is not None:
                 return merged
-        elif query.keys.reverse:
-            return ReplicasUnavailable(needed, len(capable), topology.names(capable), REVERSE_UNSUPPORTED)
         limit = query.limit or COMPARED_ROWS
         query = replace(query, limit=limit, scan_max=COMPARED_ROWS, wants_rows=True, wants_ballots=True)
         query = replace(query, watermarks=self._watermarks)
-        may_ask = self._reads_ranges if query.keys.reverse else self._context.peer_health.knows_protocol
-        blocks = await self._read_all(read, query, list(filter(may_ask, alive)))
+        blocks = await self._read_all(read, query, alive)
         if (fewest_votes := votes_below_quorum(topology, blocks, needed)) is not None:
             failure = TimedOut if self._now_s() >= deadline_s else ReplicasUnavailable
             return failure(needed, fewest_votes, topology.names(sorted(blocks)))
@@ -199,35 +187,18 @@ class RangeReader:
         self._avoid(node_id for node_id, keys in outvoted.items() if keys > OUTVOTED_KEYS_MAX)
         return merged
 
-    async def _wait_for_protocols(self, read: _BlockRead, alive: list[int]) -> None:
-        """Wait briefly until a quorum has reported its protocol versions, which takes one heartbeat after a restart.
-
-        A node whose version is unknown is not asked. The reply to the scan of older releases does not name deferred or
-        displaced writes, so a listing would miss those.
-        """
-
-        def has_quorum() -> bool:
-            known = filter(self._context.peer_health.knows_protocol, alive)
-            return votes_below_quorum(read.topology, known, read.needed) is None
-
-        await poll_until(has_quorum, min(PROTOCOL_WAIT_S, (read.deadline_s - self._now_s()) / 2))
-
     def _readable(self, topology: Topology, snapshot: ListingSnapshot | None) -> list[int]:
         peer_health = self._context.peer_health
         alive = peer_health.readable(topology.by_node_id)
         if snapshot is None:
             return alive
         marked = snapshot.node_ids if snapshot.epoch == topology.epoch else ()
-        return [
-            node for node in alive if node in marked and peer_health.supports_protocol(node, LISTING_SNAPSHOT_PROTOCOL)
-        ]
+        return [node for node in alive if node in marked]
 
-    def _request(self, read: _BlockRead, node_id: int, query: RangeQuery) -> PeerRequest:
+    def _request(self, read: _BlockRead, query: RangeQuery) -> PeerRequest:
         if read.snapshot is not None:
             return ReadMarkedRange(read.snapshot.name, query)
-        request: PeerRequest = ReadRange(query, is_only_replica=read.needed == 1, wants_deferred=read.wants_deferred)
-        if not self._reads_ranges(node_id):
-            request = legacy_scans.as_scan(query)
+        request = ReadRange(query, is_only_replica=read.needed == 1, wants_deferred=read.wants_deferred)
         return self._context.for_epoch(read.topology.epoch, request)
 
     async def _read_unverified(self, read: _BlockRead, query: RangeQuery) -> MergedBlock | None:
@@ -242,15 +213,15 @@ class RangeReader:
 
         topology = read.topology
         running = self._readable(topology, None) + self._context.peer_health.unverified(topology.by_node_id)
-        quorums = self._choose(topology, list(filter(self._reads_ranges, running)), 1, needs_all=False)
+        quorums = self._choose(topology, running, 1, needs_all=False)
         return None if quorums is None else await self._read_by_digest(ask, query, quorums)
 
-    def _choose(self, topology: Topology, capable: list[int], needed: int, needs_all: bool) -> Quorums | None:
+    def _choose(self, topology: Topology, node_ids: list[int], needed: int, needs_all: bool) -> Quorums | None:
         """Choose the nodes whose digests are compared. With `needs_all`, add all others that are not being avoided.
 
         A listing that skips expired values needs all, because a renewal may have reached only one replica so far.
         """
-        preferred = self._in_order_of_preference(capable)
+        preferred = self._in_order_of_preference(node_ids)
         quorums = choose_quorums(topology, preferred, needed)
         if quorums is None or not needs_all:
             return quorums
@@ -266,9 +237,6 @@ class RangeReader:
 
     def _avoid(self, node_ids: Iterable[int]) -> None:
         self._avoided_until_s |= dict.fromkeys(node_ids, self._now_s() + AVOID_S)
-
-    def _reads_ranges(self, node_id: int) -> bool:
-        return self._context.peer_health.supports_protocol(node_id, RANGE_PROTOCOL)
 
     def _in_order_of_preference(self, node_ids: list[int]) -> list[int]:
         """Sort the nodes by distance, and then by id beginning with this node's. Avoided nodes come last."""
@@ -301,7 +269,7 @@ class RangeReader:
 
     async def _ask_for_blocks(self, read: _BlockRead, queries: Mapping[int, RangeQuery]) -> Blocks | None:
         """Send each node its query, and return the blocks, or None unless every node has replied in time."""
-        requests = {node_id: self._request(read, node_id, query) for node_id, query in queries.items()}
+        requests = {node_id: self._request(read, query) for node_id, query in queries.items()}
         timeout_s = (read.deadline_s - self._now_s()) / 2
         replies = await broadcast(
             self._context.transport, requests, timeout_s, is_enough=bool, stragglers_s=DIGEST_STRAGGLERS_S
@@ -333,18 +301,14 @@ class RangeReader:
         """Ask all given nodes for a block. Slow nodes are awaited only while the other replies lack a quorum."""
 
         def is_enough(replies: dict[int, PeerResult]) -> bool:
-            replied = (node_id for node_id, reply in replies.items() if isinstance(reply, RangeReply | ScanReply))
+            replied = (node_id for node_id, reply in replies.items() if isinstance(reply, RangeReply))
             return votes_below_quorum(read.topology, replied, read.needed) is None
 
-        requests = {node_id: self._request(read, node_id, query) for node_id in node_ids}
+        requests = dict.fromkeys(node_ids, self._request(read, query))
         timeout_s = read.deadline_s - self._now_s()
         stragglers_s = 0.0 if any(map(self._context.peer_health.read_penalty, node_ids)) else SLOW_REPLICA_S
         replies = await broadcast(
             self._context.transport, requests, timeout_s, is_enough=is_enough, stragglers_s=stragglers_s
         )
         read.note_replies(replies)
-        return {
-            node_id: reply.block if isinstance(reply, RangeReply) else legacy_scans.as_block(reply, query)
-            for node_id, reply in replies.items()
-            if isinstance(reply, RangeReply | ScanReply)
-        }
+        return {node_id: reply.block for node_id, reply in replies.items() if isinstance(reply, RangeReply)}

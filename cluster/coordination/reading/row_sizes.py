@@ -12,7 +12,6 @@ from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.protocol.messages.replication import Respond, Unhealthy
 from kvstore.cluster.protocol.messages.usage import ReadRowSizes, RowSizesReply
-from kvstore.cluster.protocol.versions import USAGE_PROTOCOL
 from kvstore.cluster.runtime.traffic import TrafficMeter
 from kvstore.storage.engine import StorageError
 from kvstore.storage.keyspace import partition_of
@@ -28,10 +27,8 @@ NODE_ROWS_MIN = 128
 class NoReplica(Exception):
     """No replica of some partition can report its sizes."""
 
-    def __init__(self, replicas: Sequence[str], older: Sequence[str]) -> None:
+    def __init__(self, replicas: Sequence[str]) -> None:
         self.replicas = replicas
-        self.older = older
-        """The replicas that are up, but run an older release."""
 
 
 class RowSizeReader:
@@ -69,13 +66,11 @@ class RowSizeReader:
         running = health.readable(topology.by_node_id)
         running.sort(key=lambda node_id: (services.remoteness(node_id), node_id != services.node_id))
         running += health.unverified(topology.by_node_id)
-        capable = [node_id for node_id in running if health.supports_protocol(node_id, USAGE_PROTOCOL)]
-        ranks = {node_id: rank for rank, node_id in enumerate(capable) if node_id not in self._failed}
+        ranks = {node_id: rank for rank, node_id in enumerate(running) if node_id not in self._failed}
         sources = []
         for owners in topology.owners:
             if not (usable := ranks.keys() & owners):
-                older = [node for node in running if 0 < health.protocols.get(node, 0) < USAGE_PROTOCOL]
-                raise NoReplica(topology.names(owners), topology.names(set(older).intersection(owners)))
+                raise NoReplica(topology.names(owners))
             sources.append(min(usable, key=ranks.__getitem__))
         return sources
 

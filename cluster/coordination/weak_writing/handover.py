@@ -15,7 +15,6 @@ from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.coordination.weak_writing.displaced_writes import DisplacedWrites
 from kvstore.cluster.protocol.messages.replication import Respond, StoreDeferred, Unhealthy, WriteStored
 from kvstore.cluster.protocol.steps import Backoff, Replies, SendRequest, Step
-from kvstore.cluster.protocol.versions import OVERLAP_PROTOCOL
 from kvstore.storage.ballot import NONE
 from kvstore.storage.record import Record
 
@@ -41,8 +40,7 @@ class Handover:
         health = self._services.context.peer_health
         replicas = self._services.topology().lasting_replicas_of(key)
         running = [*filter(health.is_writable, replicas), *health.unverified(replicas)]
-        capable = [node_id for node_id in running if health.supports_protocol(node_id, OVERLAP_PROTOCOL)]
-        return tuple(sorted(capable, key=self._services.remoteness))
+        return tuple(sorted(running, key=self._services.remoteness))
 
     def run(self, key: bytes, record: Record, is_needed: Callable[[], bool]) -> Generator[Step, Replies, int | None]:
         """Ask the nearest replica, and then all, until one has stored the write or that is no longer needed.

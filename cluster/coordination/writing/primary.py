@@ -372,8 +372,6 @@ class Primary:
         if sent is None and not just_promised and queue is not None:
             queue.queued_before_proposal = len(queue.waiting)
         votes = topology.votes_of(key)
-        if change.request_id is not None:
-            votes = retries.count_only_with_request_logs(votes, self.context.peer_health.keeps_request_logs)
         proposer = Proposer(
             key,
             change,

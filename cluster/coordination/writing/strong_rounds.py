@@ -136,11 +136,8 @@ class PrepareRound(Round[StrongRoundOwner]):
         super().begin()
 
     def _on_reply(self, node_id: int, reply: PeerResult) -> None:
-        if self._undecided and type(reply) is PromisedMany:
-            if reply.summaries is not None and len(reply.summaries) == len(self.writes):
-                self._summaries[node_id] = reply.summaries
-            elif self.always_needs_record:  # The peer's release is too old to send summaries.
-                reply = PromisedMany(skipped=list(range(len(self.writes))))
+        if self._undecided and type(reply) is PromisedMany and reply.summaries is not None:
+            self._summaries[node_id] = reply.summaries
         super()._on_reply(node_id, reply)
 
     def on_granted(self, positions: list[int], node_ids: tuple[int, ...]) -> None:

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import msgspec
 
-from kvstore.cluster.protocol.versions import STATIC_MEMBERSHIP_PROTOCOL
 from kvstore.storage.ballot import NONE, Ballot
 
 
@@ -59,27 +58,25 @@ class HeartbeatReply(msgspec.Struct, frozen=True, array_like=True, gc=False, tag
     """How far the heartbeat's sender can trust what the replying node remembers about its data directory. The values
     are defined in recovery/startup_check.py.
     """
-    protocol: int = STATIC_MEMBERSHIP_PROTOCOL
+    protocol: int = 0
     """The highest protocol version that the replying node supports."""
     restore_state: int = 0
-    """What the replying node knows about a restore from a backup (snapshots/restore_status.py). Older nodes ignore it.
-    """
+    """What the replying node knows about a restore from a backup (snapshots/restore_status.py)."""
     expired_until_ms: int = 0
     """A listing has skipped values that expired up to this Unix time, so the receiver's clock must catch up with it."""
     minority_wait_ms: int | None = None
-    """How long the replying node's oldest acknowledged weak write has waited for a majority. Older nodes do not say."""
+    """How long the replying node's oldest acknowledged weak write has waited for a majority."""
     missing_links: dict[int, int | None] = {}
     """See MissingLinks in membership/links.py."""
     delays: Delays | None = None
-    """Older nodes do not say."""
     has_read_errors: bool = False
     """True if a disk read has recently failed on the replying node. It only explains errors, and affects no routing."""
     agreed_ms: int = 0
-    """The last Unix time on which a majority of the clocks agreed (monitors/agreed_time.py). Older nodes do not say."""
+    """The last Unix time on which a majority of the clocks agreed (monitors/agreed_time.py)."""
     policies_version: int | None = 0
     """The version of the replying node's policy table, or None if it may have lost a newer one (history/lease.py)."""
     members_without_lease: tuple[int, ...] = ()
-    """The members that the replying node has heard from, but not with POLICY_LEASE_PROTOCOL when it last did."""
+    """Always empty, and ignored. It reserves this position while peers of protocol 21 are supported, which read it."""
 
 
 class Heartbeat(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=10):
@@ -95,10 +92,9 @@ class Heartbeat(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=10):
     """The id of the sender's data directory."""
     boot_id: int = 0
     """A random number that the sender picks at each start, so that peers can detect a restart."""
-    protocol: int = STATIC_MEMBERSHIP_PROTOCOL
+    protocol: int = 0
     restore_state: int = 0
     """What the sender knows about a restore from a backup (snapshots/restore_status.py)."""
     expired_until_ms: int = 0
     """A listing has skipped values that expired up to this Unix time, so the receiver's clock must catch up with it."""
     delays: Delays | None = None
-    """Older nodes do not say."""

@@ -15,7 +15,6 @@ the write failed. A put that skips the prepare cannot read the log; coordination
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from enum import Enum
 
 from msgspec import msgpack
@@ -24,7 +23,6 @@ from msgspec.structs import replace
 from kvstore.cluster.model.changes import PutChange
 from kvstore.cluster.model.operations import AtomicOperation, InvalidValue, OperationResult
 from kvstore.cluster.model.requests import ConditionKind, Conflict, Unknown, WriteOk
-from kvstore.cluster.protocol.quorum import VoteCounter
 from kvstore.storage.ballot import NONE, unix_ms_of
 from kvstore.storage.record import Record
 from kvstore.storage.request_log import LoggedRequest, RequestId, RequestLog
@@ -141,14 +139,6 @@ def unprepared_record(request_id: RequestId, record: Record) -> Record:
 def outcome_of_retry(outcome: object, needed: int) -> object:
     """Return the outcome to report after a retry. A failure becomes Unknown, as the first attempt may have applied."""
     return outcome if isinstance(outcome, LoggedResult | Unknown) else Unknown(needed, 0, (), None)
-
-
-def count_only_with_request_logs(votes: VoteCounter, keeps_logs: Callable[[int], bool]) -> VoteCounter:
-    """Return a vote counter that ignores replicas whose release is too old to store request ids.
-
-    A quorum that included such a replica could miss that a request was already applied.
-    """
-    return lambda node_ids: votes([node_id for node_id in node_ids if keeps_logs(node_id)])
 
 
 def _appended(log: RequestLog | None, request_id: RequestId, result: int | bytes) -> RequestLog:

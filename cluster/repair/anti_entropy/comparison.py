@@ -40,7 +40,6 @@ from kvstore.cluster.protocol.messages.repair import (
 )
 from kvstore.cluster.protocol.messages.replication import PeerReply, PeerResult, Respond, Unhealthy
 from kvstore.cluster.repair.anti_entropy.differences import (
-    RUN_LEAVES,
     Difference,
     find_differing_rows,
     is_awaiting_purge,
@@ -213,7 +212,7 @@ class ReplicaComparer:
         # TCP sends only a few packets per round trip after an outage, so a quarter of the bytes saves round trips.
         # Short sums cannot confirm a leaf, however.
         confirms = not services.replica.trust.unconfirmed.isdisjoint(services.trees.leaves_of(partition))
-        short = session.is_catching_up and session.has_partition_protocol and not confirms
+        short = session.is_catching_up and not confirms
         while await self._has_purge_ended(partition):
             watermark = watermarks.get(partition)
             sums = pack(services.trees.leaf_sums(partition, short=short), short=short)
@@ -256,14 +255,13 @@ class ReplicaComparer:
             if not is_complete:
                 found.incomplete.add(partition)
 
-        count_max = LEAVES if session.has_partition_protocol else RUN_LEAVES
         runs: deque[tuple[int, int]] = deque()
         while (runs or pending) and not session.should_stop and len(found.differences) < KEYS_PER_BATCH:
             rows_per_leaf = rows / leaves if rows else ROWS_PER_LEAF_GUESSED
             group: list[tuple[int, int]] = []
             expected_rows = 0.0
             while (runs or pending) and len(group) < CONCURRENT_RUNS and expected_rows < KEYS_PER_BATCH:
-                runs = runs or deque(leaf_runs(pending.popleft(), rows_per_leaf, count_max))
+                runs = runs or deque(leaf_runs(pending.popleft(), rows_per_leaf))
                 group.append(runs.popleft())
                 expected_rows += group[-1][1] * rows_per_leaf
             await for_each_concurrently(group, compare, len(group))

@@ -20,7 +20,7 @@ from kvstore.storage.ballot import NONE
 from kvstore.storage.engine import RowSummary
 
 RUN_LEAVES = 16
-"""The most hash tree leaves that nodes before PARTITION_PROTOCOL compare in one request."""
+"""The number of hash tree leaves that one request may compare, however many rows they have."""
 RUN_ROWS = 1_000
 """The approximate number of rows up to which one request compares more than RUN_LEAVES leaves."""
 GAP_LEAVES = 3
@@ -84,10 +84,10 @@ def is_awaiting_purge(difference: Difference, watermark: int, now_ms: int) -> bo
     return not row.fences and (row.tombstone or 0 < row.expires_at_ms <= now_ms)
 
 
-def leaf_runs(leaves: Iterable[int], rows_per_leaf: float = inf, count_max: int = RUN_LEAVES) -> list[tuple[int, int]]:
+def leaf_runs(leaves: Iterable[int], rows_per_leaf: float = inf) -> list[tuple[int, int]]:
     """Group a partition's differing hash tree leaves into (first leaf, count) ranges, one for each request."""
     gap = max(GAP_LEAVES, GAP_ROWS / rows_per_leaf)
-    length = min(count_max, max(RUN_LEAVES, RUN_ROWS // rows_per_leaf))
+    length = min(LEAVES, max(RUN_LEAVES, RUN_ROWS // rows_per_leaf))
     found: list[tuple[int, int]] = []
     for leaf in sorted(leaves):
         if found:

@@ -17,7 +17,6 @@ from kvstore.cluster.protocol.messages.replication import (
     ReadRecord,
     RecordReply,
 )
-from kvstore.cluster.protocol.versions import PARTITION_PROTOCOL
 from kvstore.cluster.repair.anti_entropy.stats import ComparisonCounters
 
 REPLY_TIMEOUT_S = 10.0
@@ -50,10 +49,6 @@ class PeerSession:
         if self._context.epoch != self._epoch:
             return True
         return self._missed_replies >= MISSED_REPLIES_MAX or not self._context.peer_health.is_readable(self.node_id)
-
-    @property
-    def has_partition_protocol(self) -> bool:
-        return self._context.peer_health.supports_protocol(self.node_id, PARTITION_PROTOCOL)
 
     async def compare(self, request: CompareRequest) -> PeerResult:
         """Send a hash tree comparison request to the peer, and return the reply."""

@@ -216,8 +216,7 @@ class TombstoneCollector:
             if node_id != services.node_id:
                 await self._compare(node_id, partition, watermark)
         await self._send_barrier_request(members, ConfirmBarrier(partition, watermark))
-        # A member may have been rolled back to an older release since the tokens were retired.
-        return Purge(partition, watermark, retired if self._retirer.is_supported() else None)
+        return Purge(partition, watermark, retired)
 
     def _healthy_members(self, attempt: _Attempt) -> list[int]:
         """Return the ids of all members. Raises _GcBlocked if one is unhealthy, or if the members are changing."""

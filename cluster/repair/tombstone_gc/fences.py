@@ -23,7 +23,6 @@ from kvstore.cluster.model.locks.state import decode, encode, lock_key
 from kvstore.cluster.model.requests import Condition, ConditionKind, ReadOk, ReadOutcome, ReadRequest, WriteOk
 from kvstore.cluster.model.snapshot_entries import RestoreMarker
 from kvstore.cluster.protocol.messages.repair import RetiredFences
-from kvstore.cluster.protocol.versions import FORGETTING_PROTOCOL
 from kvstore.cluster.replica import fenced_rows
 from kvstore.cluster.runtime.tasks import await_callback
 from kvstore.cluster.runtime.workers import for_each_concurrently
@@ -75,7 +74,7 @@ class FenceRetirer:
     async def retire(self, rows: Sequence[DeadRow], watermark: int) -> RetiredFences | None:
         """Retire as many as possible of the tokens that the rows refuse. Return None if that frees no row."""
         due = [row.record.fences or {} for row in rows if fenced_rows.is_due(row, watermark)]
-        if not due or not self.is_supported():
+        if not due:
             return None
         horizon = fenced_rows.retirement_horizon(watermark)
         lowest_usable: dict[str, int] = {}
@@ -89,11 +88,6 @@ class FenceRetirer:
                 await for_each_concurrently(names[:LOCKS_MAX], retire_lock, LOCKS_AT_ONCE)
         retired = RetiredFences((hash_of(rows[0].key), hash_of(rows[-1].key) + 1), lowest_usable)
         return retired if any(map(retired.covers, due)) else None
-
-    def is_supported(self) -> bool:
-        """Return False while a member of an older release may still have retired tokens in its cache."""
-        supports = self._services.context.peer_health.supports_protocol
-        return all(supports(node_id, FORGETTING_PROTOCOL) for node_id in self._services.topology().by_node_id)
 
     async def _raise_marker(self, horizon: int) -> bool:
         """Store that the tokens below `horizon` are retired. Return False if a restore prevents that."""

@@ -37,4 +37,5 @@ def test_pinned_messages_of_the_lease_are_decoded() -> None:
 
 def test_pinned_lease_state_is_decoded() -> None:
     assert SAVED_LEASE_STATE == "policy_lease"
-    assert msgpack.decode(bytes.fromhex("9205920102"), type=LeaseState) == LeaseState(5, (1, 2))
+    assert msgpack.decode(bytes.fromhex("9205920102"), type=LeaseState) == LeaseState(5)
+    assert msgpack.decode(bytes.fromhex("9105"), type=LeaseState) == LeaseState(5)

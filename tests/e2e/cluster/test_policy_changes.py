@@ -8,10 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.cluster.mixed_cluster import MixedCluster, unpack_release
 from tests.support.cli_runner import Cli
 from tests.support.cluster_harness import ClusterHarness, wait_until
-from tests.support.http_client import Client, until_ok, wait_all_alive
+from tests.support.http_client import Client, until_ok
 
 
 def wait_until_down(cluster: ClusterHarness, name: str) -> None:
@@ -38,34 +37,3 @@ def test_write_that_waits_at_a_paused_member_follows_the_change_that_it_missed(t
             assert connection.getresponse().status in (413, 503)
         wait_until(lambda: client.put("pages/home", b"larger").status == 413, "n3 to refuse the value")
         assert until_ok(lambda: client.get("pages/home")).body == b"large"
-
-
-@pytest.mark.extended
-def test_member_of_an_older_release_is_needed_until_it_has_been_upgraded(tmp_path: Path) -> None:
-    def lose_n3_and_restart_the_others() -> None:
-        cluster.kill("n3")
-        for name in ("n1", "n2"):
-            assert cluster.terminate(name) == 0
-        cluster.spawn("n1")
-        cluster.spawn("n2")
-        cluster.wait_ready("n1", "n2")
-
-    with MixedCluster(tmp_path, unpack_release("ac93259", tmp_path), "kvstore") as cluster:
-        cli = Cli([cluster.url("n1")])
-        assert cli("policy", "set", "b/", "--keys-max=2").code == 0
-        cluster.switch_release("n1")
-        cluster.switch_release("n2")
-        assert cli("policy", "set", "a/", "--keep-versions=2").code == 0
-        lose_n3_and_restart_the_others()
-        refused = cli("policy", "remove", "a/")
-        assert (refused.code, "an older release may run on n3" in refused.err) == (5, True)
-        assert cli("policy", "update", "b/", "--keys-max=3").code == 0
-
-        cluster.old.clear()
-        cluster.restart("n3")
-        for name in cluster.names:
-            with closing(Client(cluster.http_address(name))) as client:
-                wait_all_alive({name: client})
-        lose_n3_and_restart_the_others()
-        removed = cli("policy", "remove", "a/")
-        assert (removed.code, "earlier policy on n3" in removed.err) == (0, True)

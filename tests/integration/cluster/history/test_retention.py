@@ -14,7 +14,6 @@ from kvstore.cluster.model.intents import CommitOrAbort
 from kvstore.cluster.model.locks.register import MayBeChanged
 from kvstore.cluster.model.policies import Policy
 from kvstore.cluster.model.requests import ListRequest, WriteOk, WriteRequest
-from kvstore.cluster.protocol.versions import HISTORY_PAGES_PROTOCOL, POLICY_PROTOCOL
 from tests.integration.cluster.transactions.test_transaction_rounds import hold_back
 from tests.support.in_process_cluster import Cluster, Node, form_cluster, until
 
@@ -107,16 +106,14 @@ async def test_old_entries_are_deleted_in_the_background_after_the_limit_is_lowe
     assert await stored(cluster) == [b"a", b"b"]
 
 
-@pytest.mark.parametrize(("protocol", "head_entries"), [(HISTORY_PAGES_PROTOCOL, 13), (POLICY_PROTOCOL, 30)])
-async def test_head_stays_short_unless_a_member_would_drop_its_pages(protocol: int, head_entries: int) -> None:
+async def test_head_stays_short_because_old_entries_move_to_pages() -> None:
     cluster = await with_policy(Policy(keep_versions=1_000))
     for _ in range(30):
-        cluster.nodes[0].peer_health.protocols |= {1: HISTORY_PAGES_PROTOCOL, 2: protocol}
         await write(cluster, b"a")
     (head,) = (
         await cluster.nodes[1].lister.page(ListRequest(HISTORY_PREFIX, None, 9, True, Level.STRONG, 2, 5.0))
     ).entries
-    assert len(History.decode(KEY, head.value).entries) == head_entries
+    assert len(History.decode(KEY, head.value).entries) == 13
     assert len((await cluster.nodes[2].history.entries(KEY, 0, None, 100, 5.0))[0]) == 30
 
 

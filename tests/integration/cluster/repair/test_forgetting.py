@@ -242,7 +242,7 @@ async def test_expired_values_are_freed_although_their_rows_must_stay(down):
     assert isinstance(await cluster.put(0, b"key", b"v", fence=stale), Conflict)
 
 
-async def test_abandoned_lock_and_free_lock_of_an_older_release_are_forgotten():
+async def test_abandoned_lock_and_free_lock_without_an_expiry_time_are_forgotten():
     cluster = await form_cluster()
     await LockClient(cluster, "crashed").acquire(0, "abandoned")
     await cluster.put(0, lock_key("old"), encode(LockState(cluster.nodes[0].ballots.now_ms())), needed=3)

@@ -14,10 +14,9 @@ from kvstore.cluster.model.operations import AddAction, AtomicOperation
 from kvstore.cluster.model.requests import ListOk, ListRequest, NodeOverloaded, WriteOk, WriteRequest
 from kvstore.cluster.protocol.messages.replication import Accept, Forward
 from kvstore.cluster.protocol.messages.snapshots import HoldWrites, MarkRange, ReleaseWrites
-from kvstore.cluster.protocol.versions import RANGE_PROTOCOL
 from kvstore.cluster.repair.tombstone_gc.collector import PASS_INTERVAL_S, PURGE_AFTER_S
 from kvstore.cluster.snapshots import marks
-from kvstore.cluster.snapshots.errors import ListingTooLarge, OlderMembers, SnapshotGone
+from kvstore.cluster.snapshots.errors import ListingTooLarge, SnapshotGone
 from kvstore.cluster.snapshots.listings import HOLD_S, STRAGGLERS_S
 from kvstore.cluster.transactions.outcomes import TransactionRequest, TxnCompleted
 from kvstore.storage.ballot import NONE
@@ -312,9 +311,3 @@ async def test_duplicate_of_a_mark_does_not_reopen_a_finished_listing() -> None:
         mark = MarkRange(page.snapshot_id.split("-")[0], cluster.topology.epoch, [KeyRange(b"in/", b"in0")])
         await cluster.send(node_id, mark)
     assert isinstance(await snapshot_page(cluster.nodes[0], REQUEST, page), SnapshotGone)
-
-
-async def test_listing_is_refused_while_a_member_runs_an_older_release() -> None:
-    cluster = await cluster_with_keys()
-    cluster.nodes[0].peer_health.note_protocol(2, RANGE_PROTOCOL)
-    assert isinstance(await snapshot_page(cluster.nodes[0], REQUEST), OlderMembers)

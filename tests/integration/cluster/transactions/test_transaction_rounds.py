@@ -24,7 +24,7 @@ from kvstore.cluster.protocol.messages.replication import (
     PrepareMany,
     ReadRecord,
 )
-from kvstore.cluster.protocol.versions import LATEST_PROTOCOL, REQUEST_LOG_PROTOCOL
+from kvstore.cluster.protocol.versions import LATEST_PROTOCOL
 from kvstore.cluster.runtime.tasks import await_callback
 from kvstore.cluster.transactions.abandoned import HELD_S_MAX
 from kvstore.cluster.transactions.outcomes import NotYetSupported, TransactionRequest, TxnCompleted, TxnIdempotencyKey
@@ -127,13 +127,6 @@ async def test_retry_that_needs_more_than_a_majority_succeeds_only_once_enough_r
     retried = await write_new(cluster, keys, needed=3)
     assert (retried.is_replay, len(retried.replicas)) == (True, 3)
     assert [cluster.values_on_disk(key) for key in keys] == [[b"new"] * 3] * 2
-
-
-async def test_transaction_responds_after_the_unlock_while_an_older_node_runs() -> None:
-    cluster, keys = await with_two_keys()
-    cluster.nodes[0].peer_health.protocols[2] = REQUEST_LOG_PROTOCOL
-    assert isinstance(await write_new(cluster, keys), TxnCompleted)
-    assert all(cluster.values_on_disk(key).count(b"new") >= 2 for key in keys)
 
 
 async def test_operation_is_rejected_until_all_members_have_its_protocol() -> None:

@@ -49,9 +49,6 @@ def _permitted_scope(permissions: PermissionSet, prefix: bytes) -> UsageScope:
 
 
 def _unavailable(error: NoReplica) -> Problem:
-    if error.older:
-        detail = f"Not supported yet: an older release is running on {', '.join(error.older)}. Upgrade all nodes first."
-        return Problem("not-yet-supported", detail)
     detail = (
         f"Usage unavailable: some keys are stored only on {', '.join(error.replicas)}, and none of these nodes was "
         "healthy and replied in time. Run `kvstore status`."

@@ -21,7 +21,7 @@ from kvstore.cluster.coordination.reading.page_builder import range_of
 from kvstore.cluster.model.listing_snapshot import ListingSnapshot
 from kvstore.cluster.model.requests import ListOk, ListOutcome, ListRequest, ReplicasUnavailable, TimedOut
 from kvstore.cluster.protocol.limits import SCAN_VALUE_BYTES_MAX
-from kvstore.cluster.snapshots.errors import ListingTooLarge, OlderMembers, SnapshotGone, TooFewReplicas
+from kvstore.cluster.snapshots.errors import ListingTooLarge, SnapshotGone, TooFewReplicas
 from kvstore.cluster.snapshots.marks import INDEX_BYTES_MAX, SAVED_BYTES_MAX
 from kvstore.server.auth.permissions import Permission
 from kvstore.server.http.access.cors import cors_headers
@@ -156,9 +156,6 @@ async def _snapshot_page(context: RequestContext, request: ListRequest, ranges: 
             "changed while the range was listed. List a smaller range, or leave out `snapshot`."
         )
         raise Problem("too-large", detail, limit=SAVED_BYTES_MAX) from None
-    except OlderMembers as names:
-        detail = f"Not supported yet: an older release is running on {names}. Upgrade all nodes first."
-        raise Problem("not-yet-supported", detail) from None
 
 
 async def _joined_page(

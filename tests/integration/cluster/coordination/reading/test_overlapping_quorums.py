@@ -11,7 +11,6 @@ from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.requests import FencingToken, ListOk, ListRequest, ReadRequest, Unknown, WriteOk
 from kvstore.cluster.protocol.limits import LACKING_KEYS_MAX
 from kvstore.cluster.protocol.messages.replication import Accept, Forward, Prepare, StoreDeferred
-from kvstore.cluster.protocol.versions import OVERLAP_PROTOCOL
 from kvstore.storage.ballot import NONE
 from kvstore.storage.record import Record
 from tests.integration.cluster.coordination.test_fenced_reads import grant_three_fences
@@ -245,16 +244,6 @@ async def test_hint_is_unreplicated_only_if_no_replica_has_the_write():
     cluster.network.rejoin(cluster.topology.replicas_of(key)[0])
     written = await cluster.put(coordinator.node_id, key, b"newer", level=Level.EVENTUAL)
     assert (written.hinted, written.unreplicated) == (True, False)
-
-
-async def test_write_waits_for_its_merge_if_the_replicas_are_too_old_to_keep_it():
-    cluster = await with_old_value()
-    via = non_replica_of(cluster, KEY)
-    older = dict.fromkeys(cluster.topology.replicas_of(KEY), OVERLAP_PROTOCOL - 1)
-    cluster.nodes[via].peer_health.protocols.update(older)
-    written = await cluster.put(via, KEY, b"new", level=Level.WEAK)
-    assert written.acks >= 2
-    assert not written.hinted
 
 
 async def test_fenced_read_of_all_replicas_finds_a_deferred_write():

@@ -8,10 +8,9 @@ from msgspec.structs import replace
 
 from kvstore.cluster.coordination.reading import range_reader
 from kvstore.cluster.model.consistency import Level
-from kvstore.cluster.model.requests import Condition, ConditionKind, ListOk, ListRequest, ReplicasUnavailable, WriteOk
+from kvstore.cluster.model.requests import Condition, ConditionKind, ListOk, ListRequest, WriteOk
 from kvstore.cluster.protocol.messages.ranges import ReadRange
 from kvstore.cluster.protocol.messages.replication import Accept, Scan
-from kvstore.cluster.protocol.versions import OUTCOME_LOOKUP_PROTOCOL
 from kvstore.storage.ballot import NONE
 from kvstore.storage.record import Record, ReplicaState
 from tests.support.in_process_cluster import Delivery, form_cluster
@@ -56,17 +55,8 @@ def store(cluster, node_ids, keys, value, expires_at_ms=0):
             cluster.nodes[node_id].replica.states.cache.key_filter.is_complete = False
 
 
-def run_older_release(cluster, node_id, monkeypatch):
-    for node in cluster.nodes:
-        health = node.peer_health
-        health.protocols[node_id] = OUTCOME_LOOKUP_PROTOCOL
-        monkeypatch.setattr(health, "note_protocol", lambda *_: None)
-
-
-@pytest.mark.parametrize(
-    ("count", "fault"), [(3, ""), extended(3, "missed"), extended(5, ""), extended(5, "missed"), extended(3, "older")]
-)
-async def test_ranges_directions_and_delimiters_match_a_model(count, fault, monkeypatch):
+@pytest.mark.parametrize(("count", "fault"), [(3, ""), extended(3, "missed"), extended(5, ""), extended(5, "missed")])
+async def test_ranges_directions_and_delimiters_match_a_model(count, fault):
     rng = random.Random(f"{count} {fault}")
     cluster = await form_cluster(count)
     keys = sorted({"".join(rng.choices("ab/", k=rng.randrange(1, 7))).encode() for _ in range(400)})
@@ -79,29 +69,16 @@ async def test_ranges_directions_and_delimiters_match_a_model(count, fault, monk
             values[key] = rng.choice([None, rng.randbytes(3)])
             assert isinstance(await cluster.put(0, key, values[key]), WriteOk)
     cluster.network.heal()
-    if fault == "older":
-        run_older_release(cluster, 1, monkeypatch)
-        cluster.network.cut_off(2)
     for _ in range(25):
-        node = cluster.nodes[0 if fault == "older" else rng.randrange(count)]
+        node = cluster.nodes[rng.randrange(count)]
         level, needed = rng.choice([(Level.STRONG, 2), (Level.WEAK, 2)])
         request = ListRequest(rng.choice([b"", b"a", b"a/"]), None, rng.choice([3, 40]), True, level, needed, 5.0)
         pages = await all_pages(node, replace(request, limit=0, values=False))
         assert sum(page.count for page in pages) == len(expected(values, request))
         start, end = rng.choice([(b"", b""), sorted(rng.sample(keys, 2))])
-        reverse = fault != "older" and rng.random() < 0.5
+        reverse = rng.random() < 0.5
         request = replace(request, start=start, end=end, reverse=reverse, delimiter=rng.choice([b"", b"/", b"//"]))
         assert await listed(node, request) == expected(values, request), request
-
-
-async def test_reverse_listing_needs_a_quorum_of_upgraded_nodes(monkeypatch):
-    cluster = await form_cluster()
-    run_older_release(cluster, 1, monkeypatch)
-    assert isinstance(await cluster.nodes[0].lister.page(replace(EVERYTHING, reverse=True)), ListOk)
-    cluster.network.cut_off(2)
-    refused = await cluster.nodes[0].lister.page(replace(EVERYTHING, reverse=True))
-    assert isinstance(refused, ReplicasUnavailable)
-    assert "upgrade" in refused.reason
 
 
 async def test_delete_that_reached_one_replica_is_committed_before_a_listing_omits_the_key():

@@ -85,8 +85,7 @@ def test_nearby_leaves_are_compared_in_one_run(leaves: list[int], expected: list
     assert leaf_runs(leaves) == expected
 
 
-def test_leaves_with_few_rows_share_a_request_if_the_peer_allows_it() -> None:
+def test_leaves_with_few_rows_share_a_request() -> None:
     leaves = range(0, 100, 10)
-    assert leaf_runs(leaves, 1.0, 256) == [(0, 91)]
-    assert leaf_runs(leaves, 1.0, RUN_LEAVES) == [(first, 11) for first in range(0, 100, 20)]
-    assert leaf_runs(leaves, 60.0, 256) == [(leaf, 1) for leaf in leaves]
+    assert leaf_runs(leaves, 1.0) == [(0, 91)]
+    assert leaf_runs(leaves, 60.0) == [(leaf, 1) for leaf in leaves]
