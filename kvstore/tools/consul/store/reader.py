@@ -12,9 +12,8 @@ from functools import partial
 
 from kvstore.api.headers.rate_limits import is_rate_limited, retry_after_s
 from kvstore.client.async_client import AsyncClient
-from kvstore.errors import KvstoreError, NotAllowed, NotApplied, Unsupported
+from kvstore.errors import KvstoreError, NotAllowed, NotApplied
 from kvstore.tools.consul.errors import GatewayError
-from kvstore.tools.consul.store import legacy_listings
 from kvstore.tools.consul.store.entries import KeyEntry
 from kvstore.tools.consul.store.sessions import Sessions
 from kvstore.tools.consul.store.state_keys import StateKeys
@@ -59,12 +58,7 @@ class Reader:
             deadline = asyncio.get_running_loop().time() + RETRY_S
             while True:
                 has_run_out = asyncio.get_running_loop().time() >= deadline
-                try:
-                    entries = await list_once(snapshot=True)
-                except Unsupported:
-                    entries = await legacy_listings.list_until_unchanged(
-                        self._client, self._keys, prefix, list_once, deadline
-                    )
+                entries = await list_once(snapshot=True)
                 if not await self._release_ended(entries):
                     return entries
                 if has_run_out:

@@ -18,7 +18,6 @@ from kvstore.client.async_client import AsyncClient
 from kvstore.client.gateway_calls import change_holders
 from kvstore.errors import ConditionFailed, TooLarge
 from kvstore.tools.consul.errors import GatewayError
-from kvstore.tools.consul.store import legacy_listings
 from kvstore.tools.consul.store.entries import SESSION_ID, KeyEntry
 from kvstore.tools.consul.store.operations import WRITE_VERBS, Draft, Operation
 from kvstore.tools.consul.store.sessions import Sessions, decode_session
@@ -124,8 +123,6 @@ class Writer:
     async def _commit(self, draft: Draft, stored: Mapping[str, Value], conditions: Sequence[Compare]) -> Draft:
         """Write the draft's changes, and fill in the indexes of its results."""
         writes = [write for key in draft.changed for write in self._writes_of(key, draft, stored)]
-        if any((key in stored) != (key in draft.entries) for key in draft.changed):
-            writes += legacy_listings.markers(self._keys, draft.changed)
         match writes, conditions:  # A conditional write is several times faster than a transaction.
             case [Put(key, value, content_type=content_type)], [_]:
                 written = [await self._client.put(key, value, content_type=content_type, if_match=stored.get(key))]

@@ -26,15 +26,12 @@ SESSION = Session(KEYS.new_session_id(), "", "node", "release", 0, "", 0, 1)
 OTHER_SESSION = Session(KEYS.new_session_id(), "", "node", "release", 0, "", 0, 1)
 
 
-class ClientWithGaps:
-    """A real client that lets a test act before a transaction, and between the two halves of a listing of `app/`.
-
-    Like the nodes of an older release, it has no snapshot listings.
-    """
+class ClientWithHook:
+    """A real client that lets a test act before a transaction."""
 
     def __init__(self, client):
         self._client = client
-        self.before_txn = self.within_listing = self.after_listing = lambda: asyncio.sleep(0)
+        self.before_txn = lambda: asyncio.sleep(0)
 
     def __getattr__(self, name):
         return getattr(self._client, name)
@@ -42,18 +39,6 @@ class ClientWithGaps:
     async def txn(self, *arguments):
         await self.before_txn()
         return await self._client.txn(*arguments)
-
-    async def list(self, prefix, snapshot=False, **options):
-        if snapshot:
-            raise kvstore.Unsupported("no snapshots")
-        if prefix != "app/":
-            async for entry in self._client.list(prefix, **options):
-                yield entry
-            return
-        for half, gap in (({"end": "app/m"}, self.within_listing), ({"start": "app/m"}, self.after_listing)):
-            async for entry in self._client.list(prefix, **options | half):
-                yield entry
-            await gap()
 
 
 @pytest.fixture
@@ -64,7 +49,7 @@ async def client(tmp_path):
 
 def new_gateway(client):
     """Return the parts of a gateway that work on the store."""
-    client = ClientWithGaps(client)
+    client = ClientWithHook(client)
     sessions = Sessions(client, KEYS, 0)
     writer = Writer(client, KEYS, sessions)
     reader = Reader(client, KEYS, sessions, writer)
@@ -128,27 +113,6 @@ async def test_a_late_release_of_an_ended_session_does_not_remove_the_next_holde
     gateway.client.before_txn = lambda: other.writer.run([Operation("lock", "lock", session=OTHER_SESSION.id)])
     await gateway.writer.release_ended(["lock"])
     assert (await other.reader.get("lock", "strong")).session == OTHER_SESSION.id
-
-
-async def test_without_snapshots_a_listing_notices_transactions_that_hide_a_key_twice_in_a_row(client):
-    gateway, other = new_gateway(client), new_gateway(client)
-    await client.put("app/z", "")
-    moves = iter([("app/z", "app/a"), ("app/a", "app/z")] * 2)
-
-    async def move():
-        for old, new in itertools.islice(moves, 1):
-            await other.writer.run([Operation("delete", old), Operation("set", new)])
-
-    gateway.client.within_listing = gateway.client.after_listing = move
-    assert [entry.key for entry in await gateway.reader.listing("app/", "", True, "strong")] == ["app/z"]
-
-
-async def test_without_snapshots_a_listing_of_changing_keys_asks_for_an_upgrade(client, monkeypatch):
-    monkeypatch.setattr("kvstore.tools.consul.store.reader.RETRY_S", 0)
-    gateway = new_gateway(client)
-    gateway.client.within_listing = lambda: client.incr("app/counter")
-    with pytest.raises(GatewayError, match="Upgrade all nodes"):
-        await gateway.reader.listing("app/", "", True, "strong")
 
 
 async def test_queued_writes_fail_together_during_an_outage(client, monkeypatch):
