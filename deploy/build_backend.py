@@ -20,8 +20,6 @@ from setuptools import build_meta
 BACKEND = "deploy/build_backend.py"
 FILES = ("pyproject.toml", "README.md", "LICENSE", BACKEND)
 PACKAGES = ("kvstore", "cli", "cluster", "storage", "loadtests/loadtest")
-LEFTOVERS = ("build/lib", "kvstore.egg-info")
-"""What releases before 0.3.0 left in a checkout. The first spoils a rollback, and the second reports their version."""
 
 Settings = dict[str, Any]
 
@@ -68,8 +66,6 @@ build_editable = build_meta.build_editable
 def _copy_of_source() -> Iterator[None]:
     """Make a temporary copy of the source the working directory."""
     source = Path.cwd()
-    for name in LEFTOVERS:
-        shutil.rmtree(name, ignore_errors=True)
     with tempfile.TemporaryDirectory(prefix="kvstore-build-") as directory:
         for file in _source_files():
             copy = Path(directory, file)

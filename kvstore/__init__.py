@@ -19,10 +19,6 @@ The marker PYTEST_DONT_REWRITE keeps pytest from warning when a program imports 
 
 from __future__ import annotations
 
-from kvstore import moved_modules
-
-moved_modules.install()
-
 # Each public name is imported on first use, so that a node does not load the client. Type checkers read __init__.pyi.
 _EXPORTS_BY_MODULE = {
     "kvstore.client.connect": ("connect", "connect_async"),

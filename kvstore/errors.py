@@ -384,7 +384,3 @@ def _unpickle_error(
     kind: type[KvstoreError], detail: str, code: str, status: int | None, receipt: Receipt | None, fields: Any
 ) -> KvstoreError:
     return kind(detail, code=code, status=status, receipt=receipt, **fields)
-
-
-_rebuilt = _unpickle_error
-"""The name under which the pickles of version 0.1.0 refer to this function."""

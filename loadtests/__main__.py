@@ -10,7 +10,7 @@ import click
 
 COMMANDS = {
     "locust": ("locust_run:main", "Run a Locust load test and check its thresholds."),
-    "cases": ("bench.__main__:main", "Compare requests over plain HTTP with etcd."),
+    "cases": ("bench.command:main", "Compare requests over plain HTTP with etcd."),
     "calls": ("bench.client:calls_command", "Compare the Python client's call rates with etcd."),
     "work": ("bench.work.command:main", "Count the work of each call, or compare two commits."),
     "cpu": ("bench.client:cpu_command", "Measure the Python client's processor time per get."),
@@ -24,8 +24,8 @@ COMMANDS = {
     "limits": ("bench.rate_limits:main", "Measure latency beside a token over its rate limit."),
     "sick": ("bench.sick_member:main", "Measure puts while one member is sick."),
     "floods": ("bench.floods:main", "Flood a cluster beside a lock holder and other bystanders."),
-    "sites": ("bench.sites.__main__:main", "Compare a cluster at three sites with etcd."),
-    "optimisations": ("bench.optimisations.__main__:main", "Measure the gain of each optimisation."),
+    "sites": ("bench.sites.command:main", "Compare a cluster at three sites with etcd."),
+    "optimisations": ("bench.optimisations.command:main", "Measure the gain of each optimisation."),
     "bulk": ("bench.many_keys.bulk:command", "Compare work on many keys with etcd."),
     "scale": ("bench.many_keys.scale:command", "Load, restart, back up and restore millions of keys."),
     "queue": ("bench.many_keys.queue:command", "Fill and drain queues, and show the disk usage."),
@@ -37,7 +37,7 @@ COMMANDS = {
     "jobs": ("jobs:main", "Run the example job queue while nodes are killed."),
     "throughput": ("scale.throughput:main", "Compare one large cluster with several small ones."),
     "large-cluster": ("scale.real_nodes:main", "Start, check and change a cluster of 30 nodes."),
-    "placement": ("scale.__main__:main", "Rewrite the placement table in docs/design/scale.md."),
+    "placement": ("scale.command:main", "Rewrite the placement table in docs/design/scale.md."),
 }
 """The location of each command in this package, and its line in `--help`."""
 

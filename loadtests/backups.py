@@ -71,7 +71,3 @@ def main(keys: int, rate: int) -> None:
             same = Counter(original == copy for original, copy in zip_longest(*listings))
     print(f"{same[True]:,} keys are equal, {same[False]:,} differ", *errors[:5], sep="\n")
     sys.exit(bool(errors) or same != Counter({True: keys}))
-
-
-if __name__ == "__main__":
-    main()

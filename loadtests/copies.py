@@ -141,7 +141,3 @@ def main(keys: int, rate: int) -> None:
         log(f"exit {exit_code}; the application made {application.writes:,} writes, {application.errors} failed")
         is_exact = compare(old, etcd.address, application.acknowledged)
     sys.exit(bool(exit_code) or not is_exact)
-
-
-if __name__ == "__main__":
-    main()

@@ -65,7 +65,3 @@ def main(seconds: float) -> None:
     """Measure puts, increments and transactions on a fresh three-node cluster. A failed call ends the run."""
     with fresh_cluster() as cluster:
         cluster.run(_measure(list(cluster.urls.values()), seconds))
-
-
-if __name__ == "__main__":
-    main()

@@ -106,7 +106,3 @@ def main(jobs: int, workers: int, kills: int) -> None:
         click.echo(f"The run was aborted: {failures.exceptions[0]}", err=True)
         passed = False
     raise SystemExit(0 if passed else 1)
-
-
-if __name__ == "__main__":
-    main()

@@ -166,7 +166,3 @@ def main(keys: int, rate: int, verify: bool) -> None:
     environment = plain_environment()
     with claim, tempfile.TemporaryDirectory() as directory:
         sys.exit(not asyncio.run(run(LocalCluster(replace(layout, joiners=4).plans(Path(directory), environment)))))
-
-
-if __name__ == "__main__":
-    main()

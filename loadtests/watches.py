@@ -101,7 +101,3 @@ def main(watchers: int, prefixes: int, puts: int, rate: float) -> None:
     with fresh_cluster() as cluster:
         raise_open_file_limit(watchers)
         cluster.run(measure(cluster, watchers, prefixes, puts, rate))
-
-
-if __name__ == "__main__":
-    main()

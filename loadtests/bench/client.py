@@ -12,9 +12,7 @@ import importlib.util
 import itertools
 import random
 import shutil
-import signal
 import statistics
-import sys
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack, suppress
@@ -236,13 +234,7 @@ def _sync_cpu_us(urls: Sequence[str], key: str, count: int) -> float:
         return 1e6 * (time.process_time() - began_s) / count
 
 
-@click.group(context_settings={"show_default": True})
-def main() -> None:
-    """Measure the Python client with its default options on a fresh cluster of three nodes."""
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(128 + signal.SIGTERM))  # This lets the clusters be stopped.
-
-
-@main.command("calls")
+@click.command("calls")
 @click.argument("names", nargs=-1, type=click.Choice(list(TITLES)))
 @click.option("--rounds", type=click.IntRange(1), default=3, help="Rounds per call and store. The medians are shown.")
 @click.option("--seconds", type=click.FloatRange(0, min_open=True), default=2.0, help="The length of a round.")
@@ -261,7 +253,7 @@ def calls_command(names: tuple[str, ...], rounds: int, seconds: float, keys: int
     print_markdown(caption, headings, rows)
 
 
-@main.command("cpu")
+@click.command("cpu")
 @click.option("--rounds", type=click.IntRange(1), default=5, help="Rounds per client. The medians are shown.")
 @click.option("--gets", type=click.IntRange(1), default=3_000, help="The number of gets in a round.")
 def cpu_command(rounds: int, gets: int) -> None:
@@ -283,7 +275,3 @@ def cpu_command(rounds: int, gets: int) -> None:
     medians = [statistics.median(column) for column in zip(*times, strict=True)]
     rows = [(name, f"{us:.0f}", f"{us / medians[0]:.2f}") for name, us in zip(clients, medians, strict=True)]
     print_markdown("The client's processor time per strong get. Lower is better.", ("client", "µs", "ratio"), rows)
-
-
-if __name__ == "__main__":
-    main()

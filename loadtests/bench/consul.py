@@ -116,7 +116,3 @@ def main(waiters: int, changes: int) -> None:
                     gateway.kill()
     title = f"The time from sending a write until a blocking query has its response, with {waiters:,} queries open."
     print_markdown(title, ("blocking queries", "median ms", "p95 ms", "gateway MiB"), rows)
-
-
-if __name__ == "__main__":
-    main()

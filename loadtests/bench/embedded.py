@@ -132,7 +132,3 @@ def main(seconds: float, rounds: int, directory: Path | None, as_json: bool) -> 
         click.echo(json.dumps([{**asdict(comparison), "ratio": comparison.ratio} for comparison in comparisons]))
     else:
         Console().print(table(comparisons))
-
-
-if __name__ == "__main__":
-    main()

@@ -99,7 +99,3 @@ def main(rate: int) -> None:
 
 def _fill(addresses: Addresses, workload: BenchWorkload) -> None:
     run_closed_loop(addresses, scripts.fill(workload, False, 1), None)
-
-
-if __name__ == "__main__":
-    main()

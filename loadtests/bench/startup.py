@@ -51,7 +51,3 @@ def main(rounds: int) -> None:
     ]
     headings = ("command", "elapsed ms", "ratio", "processor ms", "ratio")
     print_markdown(f"The time of one command, as the median of {rounds} runs. Lower is better.", headings, rows)
-
-
-if __name__ == "__main__":
-    main()

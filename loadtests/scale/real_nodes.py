@@ -97,7 +97,3 @@ def main(nodes: int, seconds: int, rate: int, base_port: int, logs: Path | None)
             runner.run(cluster.stop())
             if logs is not None:
                 cluster.save_logs(logs)
-
-
-if __name__ == "__main__":
-    main()

@@ -1,14 +1,12 @@
-"""Programs can record and check a history through the import paths and names that version 0.1 documented."""
+"""Programs can record and check a history through the import paths and names that the manual shows."""
 
-from importlib import import_module
 from itertools import count
 
 import pytest
 
-from kvstore import moved_modules
-from kvstore.verify.history import Kind, Recorder
-from kvstore.verify.judge import Budget, judge
-from kvstore.verify.verdict import Judgement, Verdict
+from kvstore.verify.history import OperationKind, Recorder
+from kvstore.verify.judge import SearchBudget, judge
+from kvstore.verify.verdict import CheckResult, Verdict
 
 
 def test_stale_read_is_reported_through_the_documented_names():
@@ -19,17 +17,21 @@ def test_stale_read_is_reported_through_the_documented_names():
 
     result = judge(recorder.history())
 
-    assert isinstance(result, Judgement)
+    assert isinstance(result, CheckResult)
     assert result.verdict is Verdict.VIOLATED
     (finding,) = result.findings
-    assert "not linearizable" in finding.what
+    assert "not linearizable" in finding.message
     read = finding.operations[-1]
-    assert (read.kind, read.may_be_done, read.more) == (Kind.READ, True, read.extra)
+    assert (read.kind, read.may_have_applied) == (OperationKind.READ, True)
 
 
 @pytest.mark.parametrize(
     ("budget", "verdict"),
-    [(Budget(steps=1000), "valid"), (Budget(steps=0), "undecided"), (Budget(is_over=lambda: True), "undecided")],
+    [
+        (SearchBudget(steps=1000), "valid"),
+        (SearchBudget(steps=0), "undecided"),
+        (SearchBudget(is_expired=lambda: True), "undecided"),
+    ],
 )
 def test_budget_bounds_the_search(budget, verdict):
     recorder = Recorder(count().__next__)
@@ -37,12 +39,5 @@ def test_budget_bounds_the_search(budget, verdict):
     recorder.ok(recorder.begin("p2", "read", "k"), value="1")
     history = recorder.history()
 
-    assert [read.result for read in history.of("read")] == ["1"]
+    assert [read.result for read in history.of_kinds("read")] == ["1"]
     assert judge(history, budget=budget).verdict == verdict
-
-
-def test_every_old_module_and_name_resolves():
-    for module, current in moved_modules._CURRENT_NAMES.items():
-        import_module(current)
-        for name in moved_modules._RENAMED.get(module, ()):
-            assert getattr(import_module(module), name)

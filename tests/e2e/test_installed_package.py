@@ -234,7 +234,7 @@ def test_editable_install_needs_no_symbolic_links(source: Path, tmp_path: Path) 
     ids=["wheel", "editable", "build"],
 )
 def test_build_neither_uses_nor_leaves_files_in_the_checkout(source: Path, tmp_path: Path, command: str) -> None:
-    """Releases before 0.3.0 leave these files, and package whatever they find there."""
+    """Plain setuptools leaves these files, and packages whatever it finds there."""
     checkout, output = shutil.copytree(source, tmp_path / "checkout"), tmp_path / "output"
     for name, text in {
         "build/lib/kvstore/removed.py": "",
@@ -243,9 +243,10 @@ def test_build_neither_uses_nor_leaves_files_in_the_checkout(source: Path, tmp_p
     }.items():
         (checkout / name).parent.mkdir(parents=True, exist_ok=True)
         (checkout / name).write_text(text)
+    before = files_in(checkout)
 
     run(sys.executable, "-m", *(word.format(output) for word in command.split()), cwd=checkout)
 
-    assert files_in(checkout) == files_in(source)
+    assert files_in(checkout) == before
     if "-e" not in command.split():
         assert files_in_wheel(output) == expected_in_wheel(source)

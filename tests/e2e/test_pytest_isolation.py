@@ -173,7 +173,7 @@ class TestPlugin:
     def test_is_idle(self, number, request):
         plugin = "kvstore.integrations.pytest_plugin"
         modules = {name for name in sys.modules if name.startswith("kvstore")}
-        assert modules == {"kvstore", "kvstore.moved_modules", "kvstore.integrations", plugin}
+        assert modules == {"kvstore", "kvstore.integrations", plugin}
         assert not {"aiohttp", "msgspec", "sqlite3"} & sys.modules.keys()
         plugins = dict(request.config.pluginmanager.list_name_plugin())
         assert [name for name in plugins if name.startswith("kvstore")] == [plugin]

@@ -37,7 +37,7 @@ class _Attachments:
 class MirroredValue(_Attachments):
     """The value of a key in a mirror. It never changes, because each write replaces it with another object."""
 
-    __slots__ = ("key", "value", "version")  # In early Python 3.11, `slots=True` would replace __setstate__().
+    __slots__ = ("key", "value", "version")
 
     key: str
     """The key, including the mirror's prefix."""
@@ -48,10 +48,6 @@ class MirroredValue(_Attachments):
 
     def __reduce__(self) -> tuple[type[MirroredValue], tuple[str, bytes, str]]:
         return MirroredValue, (self.key, self.value, self.version)
-
-    def __setstate__(self, state: list[Any]) -> None:
-        """Load a pickle of release 0.4.0 or 0.5.0, in which cached results follow the three fields."""
-        MirroredValue.__init__(self, *state[:3])
 
     @property
     def text(self) -> str:

@@ -218,16 +218,6 @@ class Operation(msgspec.Struct, frozen=True):
         return self.outcome not in (Outcome.FAIL, Outcome.CONFLICT)
 
     @property
-    def more(self) -> Mapping[str, Any]:
-        """An alias of `extra`, kept for compatibility with kvstore 0.1."""
-        return self.extra
-
-    @property
-    def may_be_done(self) -> bool:
-        """An alias of `may_have_applied`, kept for compatibility with kvstore 0.1."""
-        return self.may_have_applied
-
-    @property
     def is_open(self) -> bool:
         """True if the outcome is unknown, so the operation may take effect at any time after its start, or never."""
         return self.completed is None
@@ -260,9 +250,6 @@ class History:
     def of_kinds(self, *kinds: str) -> list[Operation]:
         """Return the operations of the given kinds."""
         return [operation for operation in self.operations if operation.kind in kinds]
-
-    of = of_kinds
-    """The name of `of_kinds` in version 0.1."""
 
     def by_key(self, *kinds: str) -> dict[str, list[Operation]]:
         """Return the operations of the given kinds, grouped by key."""
@@ -373,9 +360,6 @@ class HistoryBuilder:
     def in_flight_kind(self, process: Process) -> str | None:
         """Return the kind of the operation that `process` has in flight, or None if it has none."""
         return self._in_flight[process][1]["op"] if process in self._in_flight else None
-
-    in_flight = in_flight_kind
-    """The name of `in_flight_kind` in version 0.1."""
 
     def history(self, source: str = "", notes: Iterable[str] = ()) -> History:
         """Return the history built so far. Operations without a completion have the outcome unknown."""

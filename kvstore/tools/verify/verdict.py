@@ -39,11 +39,6 @@ class Finding(msgspec.Struct, frozen=True):
     details: dict[str, Any] = {}
     """Machine-readable details of the violation, such as lost elements, counter bounds or fencing tokens."""
 
-    @property
-    def what(self) -> str:
-        """An alias of `message`, kept for compatibility with kvstore 0.1."""
-        return self.message
-
 
 class CheckResult(msgspec.Struct, frozen=True):
     """The result of one checker on a history, or the combined result of several checkers."""

@@ -21,11 +21,8 @@ from typing import Any
 import msgspec
 import structlog
 
-from kvstore.backends.file import store as file_store
-from kvstore.client.sync import background_loop
 from kvstore.cluster.link import frames
 from kvstore.cluster.protocol.prepared import PREPARED_MS_MAX
-from kvstore.storage.sqlite import engine
 from kvstore.storage.sqlite.writing.writer import SqliteWriter
 from loadtests.bench.work import cases
 from loadtests.bench.work.counters import Work, count_bytecodes, count_instructions
@@ -40,7 +37,7 @@ WARM_UP_S = 6
 SETTLE_S = 0.15
 """Counting goes on for this long after the last response, to include the cleanup of transactions."""
 EVENTS = [
-    ("peer messages", vars(frames).get("Outbox") or frames.SendBuffer, "put", 1),  # Release 0.5.0 has the first name.
+    ("peer messages", frames.SendBuffer, "put", 1),
     ("socket writes", VirtualNetworkLoop, "write_or_lose", 1),
     ("commits", SqliteWriter, "commit", 1),
     ("tasks", BaseEventLoop, "create_task", 1),
@@ -57,18 +54,7 @@ class _DefaultCluster(Cluster):
     version_lag_s = PREPARED_MS_MAX / 1000
 
 
-def _add_missing_names() -> None:
-    """Give release 0.5.0 and older versions the internal names that the virtual environment replaces."""
-    if not hasattr(engine, "DatabaseThread"):
-        names = vars(engine)
-        names["DatabaseThread"] = None
-        names["WorkerThread"] = lambda name: names["DatabaseThread"](name)  # noqa: PLW0108 - it is replaced later
-        vars(background_loop).update(_ProcessState=None, _process_state=None)
-        vars(file_store).update(WorkerThread=None)
-
-
 def measure(case: str, callers: int, calls: int, count: Count) -> Work:
-    _add_missing_names()
     with VirtualEnvironment() as environment:
         random.seed(0)
         random_bytes = random.Random(0).randbytes

@@ -6,10 +6,10 @@ import asyncio
 from pathlib import Path
 
 import pytest
-from kvstore.engines.etcd import Etcd
 
 import kvstore
 from kvstore import Delete, Put
+from kvstore.backends.engines.etcd import Etcd
 from kvstore.engines.engine import Write
 from tests.support.cluster_harness import wait_until
 from tests.support.etcd import EtcdCluster, put_with_long_lease

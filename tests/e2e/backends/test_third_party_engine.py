@@ -1,37 +1,20 @@
-"""Engines that were written for version 0.1, or that have no optional member, load and work."""
+"""Third-party engines that lack optional features load and work."""
 
 from __future__ import annotations
 
 import pytest
-from kvstore.client.over_http.connections import Connections
-from kvstore.engines.etcd import Etcd
 
 import kvstore
-from kvstore import addresses
+from kvstore.backends.engines.etcd import Etcd
 from tests.support.client_helpers import next_changes, next_events
 from tests.support.etcd import EtcdCluster
 from tests.support.mirrors import texts
 
 
-class OldEngine(Etcd):
-    """Uses the imports and method names of version 0.1, and reports previous values only for deletions."""
+class SparseEngine(Etcd):
+    """Reports previous values only for deletions."""
 
     reports_previous_values = False
-
-    def __init__(self, address):
-        super().__init__(address)
-        self.urls = [f"http://{addresses.Address(host, port)}" for host, port in address.members]
-        self.connections = Connections(self.urls, address.credentials)
-        self.connections.open()
-
-    async def ready(self):
-        response = await self.connections.ask(self.urls[0], "GET", "/version", 30, with_token=False)
-        assert b"etcdserver" in response.body
-        await super().ready()
-
-    async def close(self):
-        await self.connections.close()
-        await super().close()
 
     async def changes(self, first, end, after):
         async for changes in super().changes(first, end, after):
@@ -51,11 +34,11 @@ class MinimalEngine:
 
 @pytest.fixture(autouse=True)
 def registered_engines(tmp_path, monkeypatch):
-    metadata = tmp_path / "kvstore_old-0.1.dist-info"
+    metadata = tmp_path / "kvstore_plugin-0.1.dist-info"
     metadata.mkdir()
-    (metadata / "METADATA").write_text("Metadata-Version: 2.1\nName: kvstore-old\nVersion: 0.1\n")
+    (metadata / "METADATA").write_text("Metadata-Version: 2.1\nName: kvstore-plugin\nVersion: 0.1\n")
     (metadata / "entry_points.txt").write_text(
-        f"[kvstore.engines]\nold = {__name__}:OldEngine\nminimal = {__name__}:MinimalEngine\n"
+        f"[kvstore.engines]\nsparse = {__name__}:SparseEngine\nminimal = {__name__}:MinimalEngine\n"
     )
     monkeypatch.syspath_prepend(tmp_path)
 
@@ -71,8 +54,8 @@ def test_engine_without_optional_members_serves_ttls_and_mirrors(tmp_path):
 
 
 @pytest.mark.cluster
-def test_watch_on_an_old_engine_resumes_after_overwrites_without_a_reset(tmp_path):
-    with EtcdCluster(tmp_path, 1) as etcd, kvstore.connect(f"old://{etcd.hosts[0]}", timeout=30) as db:
+def test_watch_without_previous_values_resumes_after_overwrites_without_a_reset(tmp_path):
+    with EtcdCluster(tmp_path, 1) as etcd, kvstore.connect(f"sparse://{etcd.hosts[0]}", timeout=30) as db:
         db.put("a/1", "first")
         with db.watch("a/") as watch:
             for value in ("second", "third"):

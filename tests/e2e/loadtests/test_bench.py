@@ -22,7 +22,7 @@ def test_each_case_is_measured_and_nothing_fails(tmp_path: Path) -> None:
     file = tmp_path / "figures.json"
     options = ("--quick", "--seconds", "0.5", "--beside", "none", "--json", str(file))
     process = subprocess.run(
-        [sys.executable, "-m", "loadtests.bench", *GROUPS, *options],
+        [sys.executable, "-m", "loadtests", "cases", *GROUPS, *options],
         cwd=ROOT, env=clean_environment(), capture_output=True, text=True, timeout=150, check=False,
     )  # fmt: skip
 

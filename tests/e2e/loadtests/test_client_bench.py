@@ -25,7 +25,7 @@ def run(command: str, **variables: str) -> tuple[str, list[list[str]]]:
 
 
 def test_without_etcd_all_calls_are_measured_on_kvstore_alone() -> None:
-    caption, rows = run("loadtests.bench.client calls --rounds 1 --seconds 0.01 --keys 200", PATH="")
+    caption, rows = run("loadtests calls --rounds 1 --seconds 0.01 --keys 200", PATH="")
     assert "etcd is not installed" in caption
     assert [callers for _, callers, _ in rows] == ["1", "64"] * 7
     assert all(float(rate.replace(",", "")) > 0 for _, _, rate in rows)

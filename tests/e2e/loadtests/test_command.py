@@ -14,31 +14,6 @@ from loadtests import locust_run
 from loadtests.__main__ import COMMANDS, main
 from tests.support.repository import ROOT
 
-RELEASED_FORMS = {
-    "bench": "cases",
-    "bench.client calls": "calls",
-    "bench.client cpu": "cpu",
-    "bench.consul": "consul",
-    "bench.embedded": "embedded",
-    "bench.many_keys bulk": "bulk",
-    "bench.many_keys dead": "dead",
-    "bench.many_keys interference": "interference",
-    "bench.many_keys queue": "queue",
-    "bench.many_keys scale": "scale",
-    "bench.optimisations": "optimisations",
-    "bench.rate_limits": "limits",
-    "bench.sites": "sites",
-    "bench.startup": "cli",
-    "backups": "backups",
-    "copies": "copies",
-    "edits": "edits",
-    "jobs": "jobs",
-    "moves": "moves",
-    "scale": "placement",
-    "scale.real_nodes": "large-cluster",
-    "watches": "watches",
-}
-
 
 @pytest.fixture(autouse=True)
 def keep_signal_handlers(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -48,10 +23,6 @@ def keep_signal_handlers(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def python(*arguments: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run([sys.executable, *arguments], cwd=ROOT, capture_output=True, text=True, check=True)
-
-
-def options_in(help_text: str) -> list[str]:
-    return re.findall(r"(?m)^  (--[\w-]+)", help_text)
 
 
 def test_help_lists_every_command_without_importing_any() -> None:
@@ -65,12 +36,6 @@ def test_every_command_has_help(name: str) -> None:
     result = CliRunner().invoke(main, [name, "--help"], catch_exceptions=False)
     assert result.exit_code == 0
     assert f" {name} [OPTIONS]" in result.output
-
-
-@pytest.mark.parametrize(("released", "name"), RELEASED_FORMS.items())
-def test_released_form_has_the_options_of_its_command(released: str, name: str) -> None:
-    old_help = python("-m", *f"loadtests.{released} --help".split()).stdout
-    assert options_in(old_help) == options_in(CliRunner().invoke(main, [name, "--help"]).output) != []
 
 
 @pytest.mark.parametrize(

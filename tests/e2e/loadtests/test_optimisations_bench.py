@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from loadtests.bench.optimisations.__main__ import gain_interval, gain_percent, main
+from loadtests.bench.optimisations.command import gain_interval, gain_percent, main
 from loadtests.bench.optimisations.patches import PATCHES
 from loadtests.bench.optimisations.workloads import WORKLOADS
 from tests.e2e.loadtests.tables import rows_of

@@ -19,7 +19,7 @@ STORES = ["kvstore"] if etcd_unavailable_reason() else ["kvstore", "etcd"]
 def run(arguments: str) -> dict[str, dict[str, str]]:
     """Return the cells of the printed table by row title and column heading."""
     process = subprocess.run(
-        [sys.executable, "-m", "loadtests.bench.sites", "--rtt-ms", "10", *arguments.split()],
+        [sys.executable, "-m", "loadtests", "sites", "--rtt-ms", "10", *arguments.split()],
         cwd=ROOT, env=clean_environment(), capture_output=True, text=True, timeout=150, check=False,
     )  # fmt: skip
     assert process.returncode == 0, process.stderr

@@ -76,12 +76,6 @@ class SearchBudget(msgspec.Struct, frozen=True):
     """The most iterations of the linearizability search for all keys together."""
     is_expired: Callable[[], bool] = lambda: False
     """Called periodically during the search. Returning True stops the search, for example at a deadline."""
-    is_over: Callable[[], bool] = lambda: False
-    """The name of `is_expired` in version 0.1."""
-
-    def must_stop(self) -> bool:
-        """Return True if either callback stops the search."""
-        return self.is_expired() or self.is_over()
 
 
 Explain = Callable[[Sequence[Operation], Any, int], Finding]
@@ -114,7 +108,7 @@ def check(
     stuck, undecided = search_all(keys, initial, budget, progress)
     findings = []
     for number, (key, stuck_at) in enumerate(stuck.items()):
-        if number >= EXPLAINED_MAX or (number and budget.must_stop()):
+        if number >= EXPLAINED_MAX or (number and budget.is_expired()):
             findings.append(_unexplained_finding(keys[key]))
         else:
             findings.append((explain or _bare_finding)(keys[key], initial, stuck_at))
@@ -136,12 +130,12 @@ def search_all(
     steps_per_key = budget.steps_per_key
     while undecided:
         for key, paused in list(undecided.items()):
-            if steps_left <= 0 or budget.must_stop():
+            if steps_left <= 0 or budget.is_expired():
                 return stuck, undecided
             search = paused or Translation(keys[key], initial).search()
             before = search.steps
             end = min(steps, steps_per_key, before + steps_left)
-            while search.is_linearizable is None and search.steps < end and not budget.must_stop():
+            while search.is_linearizable is None and search.steps < end and not budget.is_expired():
                 search.run(min(SLICE_STEPS, end - search.steps))
             steps_left -= search.steps - before
             stuck_at = search.stuck_at if search.is_linearizable is False else None

@@ -48,7 +48,3 @@ def main(parts: tuple[str, ...], rtt_ms: float, keys: int, seconds: float | None
             print_failover(stores, rtt_ms, seconds or FAILOVER_S)
         else:
             print_cut_off(rtt_ms, seconds or CUT_OFF_S)
-
-
-if __name__ == "__main__":
-    main()

@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import random
-import signal
 import statistics
-import sys
 from collections.abc import Sequence
 from contextlib import AsyncExitStack, ExitStack
 from dataclasses import replace
@@ -96,8 +94,3 @@ def main(names: tuple[str, ...], rounds: int, seconds: float, keys_max: int | No
         low, high = gain_interval(rates)
         gain = [f"{gain_percent(rates):z,.0f}", f"{low:z,.0f} to {high:z,.0f}"]
         print_row([name, workload.title, str(workload.callers), *means, *gain])
-
-
-if __name__ == "__main__":
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(128 + signal.SIGTERM))  # This lets the clusters be stopped.
-    main()

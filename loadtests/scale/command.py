@@ -25,7 +25,3 @@ def main() -> None:
     rows = "".join(map(table_row, compute_figures(SIZES, PARTITIONS_DEFAULT)))
     PAGE.write_text(re.sub(r"(?m)(^\| \d.*\n)+", rows, PAGE.read_text("utf-8")), "utf-8")
     print(f"wrote {PAGE}")
-
-
-if __name__ == "__main__":
-    main()

@@ -278,7 +278,3 @@ def main(
             for name, by_system in (results | security_costs).items()
         }
         file.write_text(json.dumps(plain, indent=2) + "\n")
-
-
-if __name__ == "__main__":
-    main()
