@@ -306,7 +306,7 @@ class HistoryService:
 
 
 def _of_application_keys(histories: Sequence[History]) -> list[History]:
-    """Leave out the idempotency records that release 0.2 recorded under a policy for the empty prefix."""
+    """Leave out histories of idempotency records, which stored data can have under a policy for the empty prefix."""
     return [history for history in histories if not history.key.startswith(REGISTER_PREFIX)]
 
 

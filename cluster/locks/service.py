@@ -151,8 +151,8 @@ class ClusterLocks:
     ) -> outcomes.BreakResult | outcomes.LockFailure:
         """Remove the holders of a lock that have these fencing tokens, and raise the lock's fencing token.
 
-        This node changes the lock's register itself, so the lock manager may run an older release. If the manager
-        misses the announcement, it finds the free permit when it next rechecks the register.
+        This node changes the lock's register itself. If the lock manager misses the announcement, it finds the free
+        permit when it next rechecks the register.
         """
         key = lock_key(name)
         lock = RegisterLock(key, self.registers.of(key), LeaseTracker(self._context.clock))

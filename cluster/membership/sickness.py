@@ -140,7 +140,7 @@ class SicknessJudge:
 
         Args:
             now_s: The monotonic time.
-            others: The delays of each live peer, or None if its release neither reports nor understands them.
+            others: The delays of each live peer, or None if it has not reported them yet.
             round_trip_s: The round trip to the farthest peer.
             is_needed: Returns True if some partition has no majority without this member.
         """
@@ -166,7 +166,7 @@ class SicknessJudge:
         if commit_s >= ALWAYS_HUNG_S or (commit_s >= HUNG_S and is_much_slower(commit_s, disks_ms) and not is_needed()):
             return Sickness.HUNG_DISK
         processes_ms = [delays.process_ms for delays in others if delays is not None]
-        if len(processes_ms) < len(others):  # An older release would still treat this member as the primary.
+        if len(processes_ms) < len(others):  # The comparison needs the delays of every live peer.
             return Sickness.NONE
         if is_much_slower(self.process.low_estimate_s(now_s), processes_ms):
             return Sickness.STARVED

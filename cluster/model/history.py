@@ -6,7 +6,7 @@ value has an internal key of its own. Neither is ever rewritten, so the cost of 
 A change only forgets the entries that exceed the limits. Their pages and values are *leftovers*, which the store
 deletes afterwards. timeline.py reads a history.
 
-Release 0.2 ignores the fields that it does not know, and drops them when it writes a head.
+A stored head can lack any field that has a default.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ HEAD_ENTRIES_MAX = 24
 HEAD_ENTRIES_MIN = 8
 """How many entries then stay in the head."""
 PAGE_ENTRIES_MAX = 32
-"""Only the long heads of release 0.2 fill a page this far. They shrink by one page with each change."""
+"""Only a long head that was stored without pages fills a page this far. It shrinks by one page with each change."""
 DELETES_PER_CHANGE_MAX = 2
 """How many old values a change deletes by itself, which is enough for a history that stays at its limit."""
 SPANS_MAX = 8
@@ -44,7 +44,7 @@ EXPIRY_TOLERANCE_MS = 1_000
 SET_BACK_MS = 10_000
 """A clock that is further behind an earlier entry has been set back. The nodes' clocks can differ by less."""
 VERSION_LEAD_MS = 60_000
-"""A version that is further ahead counts as a clock jump. Clock offsets and members of release 0.5.0 cause less."""
+"""A version that is further ahead counts as a clock jump. Clock offsets cause less."""
 _NAME_BYTES_MAX = 960
 """A longer key is cut to this length and followed by its hash, so that the name of its history is a valid key."""
 
@@ -65,7 +65,7 @@ class Before(IntEnum):
     """What the key held just before an entry, which says how far the previous entry can be trusted."""
 
     OLDER_RELEASE = 0
-    """Release 0.2 wrote the entry, and did not record this."""
+    """The entry was stored without this field."""
     PREVIOUS = 1
     """The very version of the previous entry."""
     SAME_VALUE = 2
@@ -93,9 +93,9 @@ class Entry(Struct, frozen=True, array_like=True):
     """The time of the tombstone that the change replaced, if there was one."""
     is_registration: bool = False
     is_renewed: bool = False
-    """True if the next entry is a touch or a registration's renewal of this value. Releases before 0.5 drop this."""
+    """True if the next entry is a touch or a registration's renewal of this value."""
     clock_ms: int = 0
-    """The clock's time, if `time_ms` is later than clock skew explains. Releases before 0.5 drop this."""
+    """The clock's time, if `time_ms` is later than clock skew explains."""
 
     @classmethod
     def of(cls, record: Record, time_ms: int, author: Author | None = None) -> Entry:
@@ -160,11 +160,11 @@ class Page(Struct, frozen=True, array_like=True):
     replaced_ms: int
     """The time of the entry that follows the page."""
     size: int | None = None
-    """The History.size_of() the entries. Releases before peer protocol 18 drop this field."""
+    """The History.size_of() the entries, or None if the reference was stored without it."""
 
 
 class History(Struct, frozen=True, array_like=True):
-    """The head of a history. If all entries are gone, it holds a placeholder, because release 0.2 expects an entry."""
+    """The head of a history. If all entries are gone, its stored form has a placeholder entry and a count of 0."""
 
     key: bytes
     entries: tuple[Entry, ...] = ()
@@ -182,7 +182,7 @@ class History(Struct, frozen=True, array_like=True):
     """The spans of removed entries that had the state of the newest one. A repeated rollback needs them."""
     has_leftovers: bool = False
     ahead_until_ms: int = 0
-    """The time of the latest entry with a `clock_ms`, even if it was removed. Releases before 0.5 drop this."""
+    """The time of the latest entry with a `clock_ms`, even if it was removed."""
 
     @classmethod
     def decode(cls, key: bytes, value: bytes | None) -> History:
@@ -190,7 +190,6 @@ class History(Struct, frozen=True, array_like=True):
         return replace(history, entries=()) if history.count == 0 else history
 
     def encode(self) -> bytes:
-        # The version is below that of any record, so release 0.2 shows the key's current value above the placeholder.
         return msgpack.encode(
             self if self.entries else replace(self, entries=(Entry(1, self.since_ms, None),), count=0)
         )

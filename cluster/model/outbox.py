@@ -56,7 +56,7 @@ class WaitingChange(Struct, frozen=True, array_like=True, gc=False):
     """True if the key had or would have got that expiry time. The change is then not meant for a later value."""
     requests: int = 1
     ttl_ms: int = 0
-    """The request's TTL. Release 0.3 did not store this field or the following ones."""
+    """The request's TTL. A stored change can lack this field and the following ones."""
     version: int = NONE
     """The provisional version, a ballot of the change's node. It rises with `number`, and no record ever has it."""
     value_bytes: int = 0

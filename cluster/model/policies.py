@@ -38,7 +38,7 @@ class Policy(Struct, frozen=True):
     """How long an entry is kept after a newer one has replaced it."""
     value_bytes_max: int = 0
     keys_max: int = 0
-    """This field and the next are the quota. Releases before peer protocol 18 drop them when they change any policy."""
+    """This field and the next are the quota."""
     bytes_max: int = 0
 
     @property
@@ -82,7 +82,7 @@ class PolicyTable(Struct, frozen=True):
     changed_ms: dict[bytes, int] = {}
     """When the policy of each prefix was last set or removed, if that was recently. A quota does not count."""
     since_ms: dict[bytes, int] = {}
-    """Since when each prefix has kept history under its current limits. Release 0.2 drops this and the next field."""
+    """Since when each prefix has kept history under its current limits. A stored table can lack this and `ended`."""
     ended: tuple[Period, ...] = ()
 
     @classmethod
@@ -136,7 +136,7 @@ class PolicyTable(Struct, frozen=True):
         ]
 
     def _since_ms(self, prefix: bytes) -> int:
-        """A policy of release 0.2 whose start is forgotten counts as having always been there."""
+        """A policy that was stored without its start, and has no recent change, counts as having always been there."""
         return self.since_ms.get(prefix, self.changed_ms.get(prefix, -FOREVER))
 
     def coverage_of(self, key: bytes) -> Coverage:

@@ -20,7 +20,7 @@ MARGIN_MS_MAX = 86_400_000
 AGE_MS_MAX = 7 * MARGIN_MS_MAX
 """A higher age is not added, because a clock that was years behind may have dated the backup."""
 USUAL_LEAD_MS_MAX = 30_000
-"""A restore waits out a lead of up to this. Clock offsets cause such leads, as did the recoveries of release 0.5.0."""
+"""A restore waits out a lead of up to this. Clock offsets cause such leads."""
 
 
 class Snapshot(Struct, frozen=True):

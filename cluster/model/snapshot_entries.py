@@ -45,8 +45,7 @@ class SnapshotEntry(Struct, frozen=True, array_like=True, gc=False):
 class RestoreMarker(Struct, frozen=True):
     """Describes the most recent restore from a backup that was started. It is stored under RESTORE_KEY.
 
-    The marker also says which fencing tokens are retired (locks/forgetting.py). Older releases refuse the tokens below
-    `fence` too, so a rollback admits no stale holder.
+    The marker also says which fencing tokens are retired (locks/forgetting.py).
     """
 
     backup: str = ""

@@ -64,7 +64,7 @@ class StatsSample(msgspec.Struct, frozen=True, omit_defaults=True):
     history: list[TrafficInterval] = []
     """The traffic of the last 15 minutes. The list is empty unless the request asked for it."""
     version: str | None = None
-    """The node's release. Older releases report neither this field nor the following ones."""
+    """The node's release."""
     uptime_s: int | None = None
     data_bytes: int | None = None
     """The total size of the files in the node's data directory."""

@@ -31,7 +31,7 @@ from kvstore.storage.ballot import unix_ms_of
 from kvstore.storage.record import Record
 
 OLDER_TRANSACTION_MS = 60_000
-"""The longest time by which a node of release 0.2 can have moved one entry of a transaction away from the others."""
+"""The longest time between the entries of one transaction, if they are marked Before.OLDER_RELEASE."""
 VERSION_LAG_MS = 60_000
 """How much older than its write the time in a version can be in a cluster, which reuses a prepared ballot that long."""
 
@@ -129,7 +129,7 @@ class Timeline:
     def step_to(self, at_ms: int, *, has_one_clock: bool) -> RollbackStep | None:
         """Return what restores the key's state at this time, if anything. A "put" must still pass through settled().
 
-        `has_one_clock` is True in a file, where versions have exact times and release 0.2 did not split transactions.
+        `has_one_clock` is True in a file, where versions have exact times and no stored transaction is split.
         """
         written_ms = _certainly_before_ms(at_ms, has_one_clock=has_one_clock)
         state = self._state_at(at_ms, written_ms) if has_one_clock or not self._may_split_transaction(at_ms) else None
@@ -234,9 +234,10 @@ class Timeline:
         return next_ms <= self._now_ms + SET_BACK_MS and self._may_be_misdated(at_ms)
 
     def _may_split_transaction(self, at_ms: int) -> bool:
-        """Return True if release 0.2 may have put this key's part of a transaction after the time, and the rest before.
+        """Return True if this key's part of a transaction may be dated after the time, and the rest before it.
 
-        It gave each entry the start time of its request, but raised that to the time of the key's previous entry.
+        An entry marked Before.OLDER_RELEASE has the start time of its request, or the time of the key's previous entry
+        if that is later.
         """
         return any(
             entry.before is Before.OLDER_RELEASE

@@ -7,8 +7,8 @@ value is lowered whenever a write may have used an earlier time:
 - Nodes without a majority for their clock adopt the lowest value among them. Every majority has a node that has seen
   the latest agreement.
 - A node that issues ballots lowers the value to its own clock.
-- An older release does not update the value. So it is stored with a checksum of the metadata that changes when a node
-  coordinates or replicates writes, and is discarded if that no longer matches.
+- A data directory can have a value that is older than its last writes. So the value is stored with a checksum of the
+  metadata that changes when a node coordinates or replicates writes, and is discarded if that no longer matches.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Holds a node's waiting changes in memory and in its node metadata, which older releases load but ignore."""
+"""Holds a node's waiting changes in memory and in its node metadata."""
 
 from __future__ import annotations
 

@@ -13,7 +13,7 @@ from kvstore.storage.record import Record
 class HeldLocks:
     """The keys of all locks that are held according to this replica.
 
-    The index may also have locks that an older release has freed or that have moved away, until its next rebuild.
+    The index may also have locks that have moved away, until its next rebuild.
     """
 
     def __init__(self) -> None:

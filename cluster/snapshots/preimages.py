@@ -43,7 +43,7 @@ PAGE_KEYS = 2_000
 SNAPSHOT_GONE = Unhealthy("it does not have the snapshot")
 """The reply of a replica that does not have the requested snapshot.
 
-Peers, including older releases, compare the text, so it must not change.
+Peers compare the text, so it must not change.
 """
 
 

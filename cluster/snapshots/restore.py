@@ -140,8 +140,7 @@ class BackupRestorer:
     async def follow_marker(self) -> None:
         """Read the restore marker at startup, and regularly while a restore is unfinished. Runs until it is cancelled.
 
-        Heartbeats do not cover a marker that an older release wrote, or one whose writer crashed before its next
-        heartbeat.
+        Heartbeats do not cover a marker whose writer crashed before its next heartbeat.
         """
         has_read = False
         while True:

@@ -36,7 +36,7 @@ class WatchedIntent(NamedTuple):
     version: int
     """The version of the record that the intent replaced."""
     attempt: int | None
-    """The number of the transaction attempt, or None if the intent comes from a scan or from an older member."""
+    """The number of the transaction attempt, or None if the intent comes from a scan."""
 
 
 class WatchSubscriber(Protocol):

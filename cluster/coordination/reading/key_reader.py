@@ -346,9 +346,8 @@ class _ReadRun:
     def _on_read_back(self, outcome: ChangeOutcome) -> None:
         """Complete a strong read with the record that the key's primary committed for it, or report the failure.
 
-        An unknown outcome is reported as a timeout.
+        An unknown outcome is reported as a timeout. So is an intent, which must never be returned as a value.
         """
-        # A primary of an older release returns an intent instead of waiting until the intent is resolved.
         if isinstance(outcome, ReadBackResult) and not is_intent(outcome.record):
             names = tuple(sorted({*outcome.replicas, *self.topology.names(self._read.held)}))
             call_safely(self.on_outcome, ReadOk(outcome.record, len(names), names))

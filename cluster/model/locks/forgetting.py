@@ -35,7 +35,7 @@ def lowest_usable_fence(state: LockState, retired_below: int) -> int:
 
 
 def without_retired_fences(state: LockState, retired_below: int) -> LockState:
-    """Remove the retired tokens from a lock's recent ones, because older releases accept every recent token."""
+    """Remove the retired tokens from a lock's recent ones, so that its record lists only usable tokens."""
     lowest = lowest_usable_fence(state, retired_below)
     return replace(state, recent=tuple(fence for fence in state.recent if fence >= lowest))
 

@@ -31,7 +31,7 @@ class VoteDecision(msgspec.Struct, frozen=True, array_like=True, gc=False):
     decided_ms: int
     """The time of the decision in Unix milliseconds, by the clock of the node that proposed the change."""
     expires_at_ms: int = 0
-    """When the decision is forgotten, or 0 for never. Older releases skip this field."""
+    """When the decision is forgotten, or 0 for never."""
 
 
 class VoteOutcome(msgspec.Struct, frozen=True, gc=False):

@@ -89,7 +89,7 @@ class InspectLocksReply(msgspec.Struct, frozen=True, array_like=True, gc=False, 
     queues: list[tuple[int, list[tuple[int, float]]]]
     """For each lock, the number of waiters and a (fencing token, seconds left on the lease) pair for each grant."""
     first_waiters: list[list[WaiterStatus]] = []
-    """For each lock, the waiters at the front of its queue. Older nodes send an empty list."""
+    """For each lock, the waiters at the front of its queue."""
 
 
 # -- requests --------------------------------------------------------------------------------------------------

@@ -13,13 +13,13 @@ class PoliciesAdopted(msgspec.Struct, frozen=True, array_like=True, gc=False, ta
     epoch: int
     """The member's topology epoch, which shows whether the sender may have missed a new member."""
     age_ms: int = 0
-    """For how long the member has reported this table in its heartbeat replies. Peer protocol 21 adds this field."""
+    """For how long the member has reported this table in its heartbeat replies."""
 
 
 class AdoptPolicies(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=121):
     """Asks a member to read the policies, and to reply once it enforces them and has them on its disk.
 
-    From peer protocol 20 on, the member also waits for its writes that follow the earlier policies.
+    The member also waits for its writes that follow the earlier policies.
     """
 
 
@@ -40,4 +40,4 @@ class QuotaUsage(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=90)
     counting: list[bytes]
     """The prefixes whose usage is too low, because the member is still counting their keys."""
     policies_version: int = 0
-    """The version of the member's policy table. Peer protocol 20 adds this field."""
+    """The version of the member's policy table."""

@@ -19,7 +19,7 @@ class RangeReply(Struct, frozen=True, array_like=True, omit_defaults=True, gc=Fa
 
 
 class ReadRange(Struct, frozen=True, array_like=True, omit_defaults=True, gc=False, tag=110):
-    """Asks a replica for the digest of a key range, and optionally for its rows. It needs RANGE_PROTOCOL."""
+    """Asks a replica for the digest of a key range, and optionally for its rows."""
 
     query: RangeQuery
     allows_unverified: bool = False

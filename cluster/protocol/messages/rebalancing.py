@@ -1,4 +1,4 @@
-"""The messages between nodes for membership changes (the cluster.rebalancing package). They need protocol version 5."""
+"""The messages between nodes for membership changes (the cluster.rebalancing package)."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ class ListPartitionReply(msgspec.Struct, frozen=True, array_like=True, gc=False,
     watermark: Ballot
     promise: Ballot
     digest: bytes | None = None
-    """Release 0.2 sends this instead of the rows if the request has `wants_digest`."""
+    """Unused. Peers of protocol 21 send and read this position, so it is reserved."""
 
 
 class ListPartition(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=53):
@@ -50,7 +50,7 @@ class ListPartition(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=
     after: tuple[int, bytes] | None
     limit: int
     wants_digest: bool = False
-    """Release 0.2 sets this to ask for a digest, but also accepts the rows, which every other release sends."""
+    """Unused. Peers of protocol 21 send and read this position, so it is reserved."""
 
 
 class FetchStatesReply(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=52):

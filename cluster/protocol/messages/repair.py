@@ -62,7 +62,7 @@ class CompareLeaves(msgspec.Struct, frozen=True, array_like=True, gc=False, omit
     partition: int
     sums: bytes
     short: bool = False
-    """True if `sums` has only the low 16 bits of each checksum. This needs PARTITION_PROTOCOL."""
+    """True if `sums` has only the low 16 bits of each checksum."""
 
 
 class CompareEntries(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=13):

@@ -241,7 +241,7 @@ class DigestRead(msgspec.Struct, frozen=True, array_like=True, omit_defaults=Tru
 
     keys: list[Key]
     wants_sizes: bool = False
-    """Asks for the sizes of the values in place of the ballots. Older nodes ignore it, and send no sizes."""
+    """Asks for the sizes of the values in place of the ballots."""
     wants_deferred: bool = False
     """As in ReadRecord."""
 
@@ -259,8 +259,7 @@ class PrepareMany(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=9)
 
     prepares: list[Prepare]
     wants_summaries: bool = False
-    """True to ask for a short summary of each key's record, for writes that depend on the value. Older nodes ignore it.
-    """
+    """True to ask for a short summary of each key's record, for writes that depend on the value."""
 
 
 @final
@@ -284,7 +283,7 @@ class AcceptMany(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=7):
 
 @final
 class StoreDeferred(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=130):
-    """Asks a replica to keep a deferred write whose coordinator is no replica of the key. It needs OVERLAP_PROTOCOL."""
+    """Asks a replica to keep a deferred write whose coordinator is no replica of the key."""
 
     reply_type: ClassVar[type] = WriteStored
     key: Key
@@ -300,7 +299,7 @@ class Forward(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=4):
     budget_ms: int
     """The time that was left until the deadline when the request was sent."""
     hops: int = 0
-    """How many former primaries have forwarded the request onwards. Older nodes ignore the field."""
+    """How many former primaries have forwarded the request onwards."""
     witness_id: int | None = None
     """A replica near the sender, if the sender wants an EarlyReply."""
     above: int = NONE

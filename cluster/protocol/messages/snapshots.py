@@ -63,11 +63,11 @@ class ReadSnapshot(Struct, frozen=True, array_like=True, gc=False, tag=72):
     epoch: int
     after: bytes
     limit: int = 0
-    """The most keys in the page, or 0 to leave that to the member. Older nodes ignore it."""
+    """The most keys in the page, or 0 to leave that to the member."""
 
 
 class ReadSnapshotRange(Struct, frozen=True, array_like=True, gc=False, tag=111):
-    """Asks a member for a block of a key range as it was at the time of the snapshot. It needs RANGE_PROTOCOL."""
+    """Asks a member for a block of a key range as it was at the time of the snapshot."""
 
     reply_type: ClassVar[type] = SnapshotRangeReply
     snapshot: str
@@ -84,7 +84,7 @@ class DropSnapshot(Struct, frozen=True, array_like=True, gc=False, tag=73):
     """True if a complete backup was made from the snapshot."""
 
 
-# -- snapshot listings, which need LISTING_SNAPSHOT_PROTOCOL -----------------------------------------------------------
+# -- snapshot listings -------------------------------------------------------------------------------------------------
 
 
 class MarkRefusal(IntEnum):

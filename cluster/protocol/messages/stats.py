@@ -19,6 +19,6 @@ class StatsRequest(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=8
     """Asks a member for its recent performance statistics."""
 
     with_traffic: bool = False
-    """Whether to include the traffic of the last 15 minutes. An older node ignores this field."""
+    """Whether to include the traffic of the last 15 minutes."""
     with_report: bool = False
-    """Whether to include the report of the member's problems. An older node ignores this field."""
+    """Whether to include the report of the member's problems."""

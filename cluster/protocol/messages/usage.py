@@ -1,4 +1,4 @@
-"""The messages with which a node reads the sizes of a replica's rows. They need USAGE_PROTOCOL."""
+"""The messages with which a node reads the sizes of a replica's rows."""
 
 from __future__ import annotations
 

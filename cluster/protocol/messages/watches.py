@@ -22,7 +22,7 @@ class ChangeLogEntry(msgspec.Struct, frozen=True, array_like=True, gc=False):
     previous_rank: int
     """The `rank` (place in the key's history) of the record that this write replaced on the replica."""
     attempt: int | None = None
-    """For an intent, the number of its transaction attempt. Members below protocol 20 neither send nor read it."""
+    """For an intent, the number of its transaction attempt."""
 
 
 class ChangeLogPage(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=61):

@@ -40,7 +40,7 @@ BATCH_KEYS_MAX = 2_048
 BATCH_BYTES_MAX = 4 << 20
 """The limit for the values of one repair batch. Client requests may have to wait behind them on the connection."""
 VALUE_BYTES_GUESSED = 64 << 10
-"""The size that is assumed for a value if its replica reports none, as the oldest releases do."""
+"""The size that is assumed for a value if its replica does not reply to the request for sizes."""
 KEYS_PER_STEP = 256
 """The number of repairs that start together, before client requests get a turn."""
 BUSY_PROTOCOL_RUNS = 16
