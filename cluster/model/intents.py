@@ -116,13 +116,11 @@ class TxnOutcome(Struct, frozen=True, array_like=True):
     versions: dict[bytes, int]
     """For each key, the version of the write that the transaction committed."""
     fingerprint: bytes
-    """The request's legacy fingerprint. It detects an idempotency key reused for another request."""
+    """A copy of `versioned_fingerprint`, a request id, or an obsolete hash (see api/idempotency/fingerprints.py)."""
     result: TxnApplied | OperationFailed
     """The result that is replayed when the request is retried."""
     versioned_fingerprint: bytes = b""
-    """A hash of the request as the client sent it, which detects an idempotency key reused for another request. Older
-    releases drop the field, so it is empty if one of them stored this outcome.
-    """
+    """The fingerprint that detects a reused idempotency key. It is empty for a request id and in a record of 0.1.0."""
 
     def version_of(self, attempt: TxnAttempt, key: bytes) -> int:
         """Return the version that this attempt of the transaction committed at `key`, or NONE if it committed none."""

@@ -35,14 +35,14 @@ class TxnIdempotencyKey(Struct, frozen=True):
     name: bytes
     """The caller's identity combined with the idempotency key that the caller sent. It is the same in every retry."""
     fingerprint: bytes
-    """The legacy fingerprint, with which older releases tell a retry from a different request."""
+    """The fingerprint or the request id. A stored outcome with the same value belongs to this request."""
     is_unique: bool = False
     """True if this idempotency key is never used for a request on other keys.
 
     The stored result of the request can then live on the same replicas as the request's first key.
     """
     versioned_fingerprint: bytes = b""
-    """A hash that tells a retry from a different request. It covers only what the caller sent, and no node settings."""
+    """The fingerprint again, which the HTTP layer compares. It is empty if the request has a request id."""
     created_ms: int = 0
     """The time at which the client generated the key, if the key contains it (first_ballots.py)."""
     earlier_record_id: bytes | None = None
@@ -160,8 +160,8 @@ class TxnCompleted(Struct, frozen=True):
 class TxnKeyReused(Struct, frozen=True):
     """Reports that an idempotency key seems to have been used for a different request. This attempt wrote nothing.
 
-    Only the legacy fingerprint was compared, and it depends on node settings. The request can therefore still be a true
-    retry that was first sent to a node with other settings. The HTTP layer decides that.
+    Only the first fingerprint field was compared, in which 0.6.0 and earlier stored an obsolete hash. The request can
+    therefore still be a true retry. The HTTP layer decides that.
     """
 
     stored_outcome: TxnOutcome

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from kvstore import values
 from kvstore.api import limits
 from kvstore.api.failures.error_mapping import conflict_error, expires_in_s, operation_error, outcome_verb, rfc3339
-from kvstore.api.idempotency import fingerprints, legacy_messages
+from kvstore.api.idempotency import fingerprints
 from kvstore.api.idempotency.erased_results import result_erased
 from kvstore.api.operations import Operands, spec_of, spec_of_action
 from kvstore.api.rules import size_limits, validation
@@ -68,9 +68,7 @@ def validate_operation(operation: values.TxnStep, level: Level) -> ValidatedOp:
     return ValidatedOp(validation.key(operation.key.encode()), _to_edit(operation, level), {})
 
 
-def validate_batch(
-    operations: Sequence[values.BatchStep], level: Level, validate: Callable[[values.BatchStep, Level], ValidatedOp]
-) -> list[BatchItem]:
+def validate_batch(operations: Sequence[values.BatchStep], level: Level) -> list[BatchItem]:
     """Validate each operation of a batch separately, and put an error in the place of each invalid operation.
 
     Raise TooLarge if the batch as a whole has too many operations or too many bytes of values.
@@ -81,7 +79,7 @@ def validate_batch(
     items: list[BatchItem] = []
     for operation in operations:
         try:
-            items.append(validate(operation, level))
+            items.append(validate_operation(operation, level))
         except KvstoreError as error:
             items.append(error)
     return items
@@ -147,8 +145,8 @@ def parse_version_argument(name: str, text: str | None) -> int:
     try:
         return NONE if text is None else parse_version(text)
     except ValueError as error:
-        invalid = validation.invalid_parameter(name, f"{error}; pass the version that a read or a write returned")
-        raise legacy_messages.attach(invalid, legacy_messages.invalid_version(name, text or "")) from None
+        advice = "pass the version that a read or a write returned"
+        raise validation.invalid_parameter(name, f"{error}; {advice}") from None
 
 
 def _parse_fence(fence: values.Fence | values.Fencing | None, level: Level, verb: str) -> FencingToken | None:
@@ -323,7 +321,7 @@ def fingerprint(operations: Sequence[ValidatedOp]) -> bytes:
 
 def pack_result(result: object) -> object:
     """Convert the result or the error of an operation to a form that an idempotency record can store as JSON."""
-    if isinstance(result, values.Value) and result.expires_in is not None:  # Older releases ignore `read_ms`.
+    if isinstance(result, values.Value) and result.expires_in is not None:
         return msgspec.to_builtins(result) | {"read_ms": SystemClock().wall_ms()}
     return [result.code, result.detail, result.fields] if isinstance(result, KvstoreError) else result
 

@@ -31,9 +31,6 @@ class LocalStore(ABC):
     operations against its storage, and implements the remaining methods of Store.
     """
 
-    _validate = staticmethod(local_ops.validate_operation)
-    """Validates one get, put or delete. The file backend replaces this function."""
-
     def __init__(self, timeout_s: float) -> None:
         self.timeout_s = timeout_s
         self.cleanups = Cleanups()
@@ -61,7 +58,7 @@ class LocalStore(ABC):
             (written,) = await self.txn([], [operation], options)
         else:
             level = self._consistency_level(options)
-            results = await self._run_operation(self._validate(operation, level), level, options)
+            results = await self._run_operation(local_ops.validate_operation(operation, level), level, options)
             (written,) = self._finish(results, options)
         return written
 
@@ -86,7 +83,7 @@ class LocalStore(ABC):
     async def batch(self, operations: Sequence[values.BatchStep], options: CallOptions) -> BatchResults:
         """Run independent operations, and return the result or the error of each, in order."""
         level = self._consistency_level(options)
-        items = local_ops.validate_batch(operations, level, self._validate)
+        items = local_ops.validate_batch(operations, level)
         return await self._run_batch(operations, items, level, options)
 
     async def acquire(

@@ -1,4 +1,4 @@
 """Request fingerprints, which distinguish a retry from a different request that reuses the same idempotency key.
 
-Start with fingerprints.py. legacy.py reproduces the fingerprints that older releases store and compare.
+Start with fingerprints.py.
 """

@@ -3,21 +3,21 @@
 All backends use `fingerprint()`. It hashes only what the caller sent and what determines the effect of the write. It
 leaves out node settings, Python names, and delivery options (consistency level, r, w, timeout).
 
-A second fingerprint, in the format of older releases (legacy.py), is always stored too, because older releases that
-share the store compare only that one.
+An idempotency record has two fields for the fingerprint, and both get the same value. Records that 0.6.0 or earlier
+wrote have an obsolete 16-byte hash in the first field. Those of 0.1.0 have only that hash, so they cannot be compared.
+The first field must not stay empty, because a node of 0.6.0 treats transactions with equal first fields as retries.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from enum import Enum, auto
 from hashlib import blake2b
-from typing import assert_never
+from typing import NamedTuple, assert_never
 
-from msgspec import UNSET, Struct, msgpack
+from msgspec import UNSET, msgpack
 
 from kvstore import values
-from kvstore.api.idempotency import legacy
 from kvstore.api.limits import DEFAULT_CONTENT_TYPE
 from kvstore.api.operations import fingerprint_fields
 from kvstore.cluster.model.operations import AtomicOperation
@@ -41,6 +41,23 @@ _CONDITIONS = {
     ConditionKind.IF_ABSENT: "if-absent",
 }
 
+Preconditions = tuple[frozenset[int] | str | None, int | None, frozenset[int] | str | None]
+"""The If-Match, If-Unmodified-Since and If-None-Match headers of a request that has more than one simple condition.
+
+The date is always None in a request, but stored fingerprints include its position.
+"""
+
+
+class HttpRequest(NamedTuple):
+    """The parts of a batch, prefix delete, lock, election or vote request that are hashed to recognise a retry."""
+
+    method: str
+    path: str
+    lock_token: str | None
+    page: tuple[str, str, int, bool] | None
+    """The parameters `prefix`, `after`, `limit` and `all` of a prefix delete."""
+    body: bytes
+
 
 def fingerprint(kind: str, *parts: object) -> bytes:
     """Hash a request. Each part must be None, a boolean, a number, text, bytes, or a sequence of such values."""
@@ -48,7 +65,7 @@ def fingerprint(kind: str, *parts: object) -> bytes:
 
 
 def atomic_write_fingerprint(
-    edits: Iterable[tuple[bytes, AtomicOperation]], preconditions: legacy.Preconditions | None = None
+    edits: Iterable[tuple[bytes, AtomicOperation]], preconditions: Preconditions | None = None
 ) -> bytes:
     """Return the fingerprint (the hash that identifies a retry) of a single-key write or a transaction.
 
@@ -73,7 +90,7 @@ def prefix_delete_fingerprint(prefix: bytes, after: bytes | None) -> bytes:
     return fingerprint("delete-prefix", prefix, after)
 
 
-def http_request_fingerprint(request: legacy.HttpRequest) -> bytes:
+def http_request_fingerprint(request: HttpRequest) -> bytes:
     """Return the hash that identifies a retry of a cluster's batch, prefix delete, lock, election or vote call."""
     method, path, lock_token, page, body = request
     return fingerprint("http", method, ascii(path), ascii(lock_token), page, body)
@@ -109,50 +126,30 @@ class FingerprintMatch(Enum):
     SAME = auto()
     DIFFERENT = auto()
     UNSURE = auto()
-    """It is unknown whether the request is a retry.
-
-    Another release stored the earlier request's hash, and computed it from information that this process lacks.
-    """
+    """The record has no fingerprint in the current format, so the request may or may not be a retry."""
 
 
-class Fingerprints(Struct, frozen=True):
-    """The hashes of one request, in the current format and in that of older releases, used to detect a retry."""
+def compare(request: bytes, stored: bytes) -> FingerprintMatch:
+    """Compare the fingerprint of a request with the one that is stored under its idempotency key."""
+    if stored == request:
+        return FingerprintMatch.SAME
+    is_same_format = len(stored) == len(request) and stored[0] == VERSION
+    return FingerprintMatch.DIFFERENT if is_same_format else FingerprintMatch.UNSURE
 
-    versioned: bytes
-    """The hash of the request in the current format, as `fingerprint()` computes it."""
-    legacy: bytes
-    """The hash that an older release computes for the request, if it has the same settings as this process."""
-    other_legacy: Callable[[], Iterable[bytes]] = tuple
-    """A function that returns the hashes that an older release computes for the request if it has other settings."""
-    is_exhaustive: bool = True
-    """False if an older release may compute a hash for this request that is in neither `legacy` nor `other_legacy`."""
 
-    def match(self, stored_versioned: bytes, stored_legacy: bytes) -> FingerprintMatch:
-        """Return whether the request is a retry, by comparing it with the hashes stored under its idempotency key.
-
-        `stored_versioned` is empty if an older release stored them.
-        """
-        if stored_versioned == self.versioned or stored_legacy == self.legacy:
-            return FingerprintMatch.SAME
-        if stored_versioned[:1] == self.versioned[:1]:
-            return FingerprintMatch.DIFFERENT
-        if stored_legacy in self.other_legacy():
-            return FingerprintMatch.SAME
-        return FingerprintMatch.DIFFERENT if self.is_exhaustive else FingerprintMatch.UNSURE
-
-    def require_same(self, stored_versioned: bytes, stored_legacy: bytes) -> None:
-        """Raise BadRequest if the idempotency key was used for another request, or OutcomeUnknown if unsure."""
-        match = self.match(stored_versioned, stored_legacy)
-        if match is FingerprintMatch.UNSURE:
-            raise incomparable_record_error()
-        if match is FingerprintMatch.DIFFERENT:
-            raise BadRequest(KEY_REUSED_DETAIL, code="idempotency-key-reused")
+def require_same(request: bytes, stored: bytes) -> None:
+    """Raise BadRequest if the idempotency key was used for another request, or OutcomeUnknown if unsure."""
+    match = compare(request, stored)
+    if match is FingerprintMatch.UNSURE:
+        raise incomparable_record_error()
+    if match is FingerprintMatch.DIFFERENT:
+        raise BadRequest(KEY_REUSED_DETAIL, code="idempotency-key-reused")
 
 
 def incomparable_record_error() -> OutcomeUnknown:
     """Return the error for a request that cannot be compared with the record stored under its idempotency key."""
     return OutcomeUnknown(
-        "Outcome unknown: an older release recorded a request with this idempotency key, and that record cannot be "
+        "Outcome unknown: another release recorded a request with this idempotency key, and that record cannot be "
         "compared with this request. Nothing was written now, but the first request may have been applied. "
         "Read the data before you retry.",
         code="idempotency-key-reused",

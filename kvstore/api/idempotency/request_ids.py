@@ -23,6 +23,8 @@ CLUSTER_TIME = "KV-Time"
 
 Nodes send the header only once all members support request ids, the generated ids that make a write safe to retry.
 """
+REQUEST_ID_NAMES = {"put": "set", "delete": "set", "incr": "add"}
+"""The operations that have another name in the checksum of a request id. Replicas store it, so never change them."""
 _FIELDS = re.compile(re.escape(PREFIX) + "-".join(["([0-9a-f]{1,15})"] * 4))
 _DATED_KEY = re.compile(re.escape(GENERATED_KEY_PREFIX) + "[0-9a-f]{32}-at-([0-9a-f]{1,15})")
 _HEXADECIMAL = (16, 16, 16, 16)

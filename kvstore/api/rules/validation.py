@@ -2,9 +2,6 @@
 
 Each function raises BadRequest, or a subclass of BadRequest, if its input is invalid. Most functions return the
 validated value.
-
-A check that can reject one operation of a batch also attaches the wording that an older release used. That wording is
-part of a stored hash by which retries are recognised (see idempotency/legacy_messages.py).
 """
 
 from __future__ import annotations
@@ -13,7 +10,6 @@ from collections.abc import Mapping, Sequence
 from typing import Any, get_args
 
 from kvstore.api import limits
-from kvstore.api.idempotency import legacy_messages
 from kvstore.api.operations import Operands, OperationSpec
 from kvstore.api.parsers.durations import shortest_duration_text
 from kvstore.cluster.model.consistency import Level, QuorumTooLarge, QuorumTooSmall, quorum_size
@@ -66,11 +62,7 @@ def _text_problem(encoded: bytes, bytes_min: int, bytes_max: int) -> str | None:
 
 def key(encoded: bytes) -> bytes:
     """Validate a key, and return it unchanged."""
-    try:
-        return text("key", encoded, KEY_BYTES_MAX, code="bad-key")
-    except BadRequest as error:
-        legacy_messages.attach(error, legacy_messages.invalid_key(encoded))
-        raise
+    return text("key", encoded, KEY_BYTES_MAX, code="bad-key")
 
 
 def lock_name(encoded: bytes) -> str:
@@ -85,11 +77,7 @@ def owner(name: str, value: str) -> str:
 
 def content_type(value: str) -> str:
     """Validate the content type that is stored with a value."""
-    try:
-        return _header_value("Content-Type", value, 0, limits.CONTENT_TYPE_CHARACTERS_MAX)
-    except BadRequest as error:
-        legacy_messages.attach(error, legacy_messages.INVALID_CONTENT_TYPE)
-        raise
+    return _header_value("Content-Type", value, 0, limits.CONTENT_TYPE_CHARACTERS_MAX)
 
 
 def token(value: str, name: str = "token") -> str:
@@ -135,11 +123,7 @@ def time_ms(name: str, duration_ms: float, min_s: float, max_s: float) -> int:
 
 def ttl_ms(duration_ms: float) -> int:
     """Validate the TTL of a value, and return it in whole milliseconds."""
-    try:
-        return time_ms("ttl", duration_ms, limits.TTL_S_MIN, limits.TTL_S_MAX)
-    except BadRequest as error:
-        legacy_messages.attach(error, legacy_messages.invalid_ttl(duration_ms))
-        raise
+    return time_ms("ttl", duration_ms, limits.TTL_S_MIN, limits.TTL_S_MAX)
 
 
 def lease_ms(duration_ms: float) -> int:
@@ -162,8 +146,7 @@ def total_wait_s(seconds: float) -> float:
 def value_size(size: int, bytes_max: int) -> None:
     """Raise TooLarge if a value of `size` bytes exceeds the limit `bytes_max`."""
     if size > bytes_max:
-        error = TooLarge(f"Value too large: the limit is {bytes_max:,} bytes. Nothing was written.", limit=bytes_max)
-        raise legacy_messages.attach(error, legacy_messages.VALUE_TOO_LARGE)
+        raise TooLarge(f"Value too large: the limit is {bytes_max:,} bytes. Nothing was written.", limit=bytes_max)
 
 
 def policy(given: Mapping[PolicySetting, float | None], parameter: str = "policy") -> Policy:
@@ -270,14 +253,12 @@ def fence(lock: bytes, number: object, consistency: Level, verb: str) -> Fencing
     """Validate the fencing token of a request. `verb` is "read" or "written", for the error message."""
     if (problem := _text_problem(lock, 1, state.NAME_BYTES_MAX)) is not None:
         reason = f"the lock name must be 1 to {state.NAME_BYTES_MAX} bytes of UTF-8 without NUL, but it {problem}"
-        legacy_message = legacy_messages.invalid_fence_lock(lock, verb)
     elif isinstance(number, bool) or not isinstance(number, int) or not 1 <= number <= limits.FENCE_MAX:
         reason = f"it must be a number from 1 to {limits.FENCE_MAX}, not {number!a:.40}"
-        legacy_message = legacy_messages.invalid_fence_number(number, verb)
     else:
         require_strong("fence", consistency, verb)
         return FencingToken(lock.decode(), number)
-    raise legacy_messages.attach(BadFence(f"Invalid fencing token: {reason}. Nothing was {verb}."), legacy_message)
+    raise BadFence(f"Invalid fencing token: {reason}. Nothing was {verb}.")
 
 
 def require_strong(feature: str, consistency: Level, verb: str) -> None:
@@ -288,8 +269,7 @@ def require_strong(feature: str, consistency: Level, verb: str) -> None:
     """
     if consistency is not Level.STRONG:
         alternative = f", or without the {feature}" if feature in ("condition", "fence") else ""
-        error = NeedsStrong(
+        raise NeedsStrong(
             f"Strong consistency required: a {feature} works only at the strong level, but this request is "
             f"{consistency}. Nothing was {verb}. Retry at the strong level{alternative}."
         )
-        raise legacy_messages.attach(error, legacy_messages.needs_strong(feature, consistency.value, verb))

@@ -13,8 +13,7 @@ from typing import Annotated, Any
 
 import msgspec
 
-from kvstore.api.idempotency import legacy
-from kvstore.api.idempotency.fingerprints import Fingerprints, fingerprint
+from kvstore.api.idempotency.fingerprints import fingerprint, require_same
 from kvstore.backends import local_ops
 from kvstore.backends.engines import layout
 from kvstore.backends.engines.calls import EngineCall
@@ -28,14 +27,14 @@ class _StoredRecord(msgspec.Struct, omit_defaults=True):
     """The JSON form of an idempotency record in the engine."""
 
     attempt: int
-    legacy_fingerprint: _Hex = msgspec.field(default="", name="asked")
-    """The hash of the request as older releases compute it, in hexadecimal. It detects a reused idempotency key."""
+    fingerprint_copy: _Hex = msgspec.field(default="", name="asked")
+    """A copy of `fingerprint`, or an obsolete hash (see api/idempotency/fingerprints.py)."""
     results: list[Any] = []
     fingerprint: _Hex = ""
-    """The hash of the request in the current format, in hexadecimal. Older releases neither write nor read it."""
+    """The request's fingerprint in hexadecimal, which detects a reused key. It is empty in a record of 0.1.0."""
 
 
-_BATCH_CHUNK = Fingerprints(fingerprint("batch-part"), legacy.engine_batch_part())
+_BATCH_CHUNK = fingerprint("batch-part")
 """The placeholder request hash in the idempotency records of the individual commits of a batch.
 
 A constant is enough, because the hash of the whole batch is checked before any of its commits.
@@ -46,7 +45,7 @@ class IdempotencyRecord:
     """The stored result of one write, kept under its idempotency key so that a retry is not applied twice."""
 
     def __init__(
-        self, idempotency_key: str | None = None, request: Fingerprints = _BATCH_CHUNK, *, is_generated: bool = False
+        self, idempotency_key: str | None = None, request: bytes = _BATCH_CHUNK, *, is_generated: bool = False
     ) -> None:
         """Prepare the idempotency record for a write, without storing it yet.
 
@@ -62,7 +61,7 @@ class IdempotencyRecord:
         self._attempt_results: list[list[Any]] = []
 
     async def locate(self, call: EngineCall) -> None:
-        """Move the key to the user's own records, unless a client of an earlier release has stored the shared one."""
+        """Move the key to the user's own records, unless a client of 0.6.0 has stored it among the shared ones."""
         if self._is_located:
             return
         tenant = await call.tenant()
@@ -83,8 +82,7 @@ class IdempotencyRecord:
         """Return the put that stores this idempotency record, with the given results, in the engine."""
         stored = _StoredRecord(len(self._attempt_results))
         if self.idempotency_key:
-            stored.legacy_fingerprint = self._request.legacy.hex()
-            stored.fingerprint = self._request.versioned.hex()
+            stored.fingerprint = stored.fingerprint_copy = self._request.hex()
             stored.results = [*map(local_ops.pack_result, results)]
         self._attempt_results.append(results)
         return Write(self.key, msgspec.json.encode(stored), lease)
@@ -94,5 +92,5 @@ class IdempotencyRecord:
         stored = layout.decode(found, _StoredRecord)
         if not self.idempotency_key:
             return self._attempt_results[stored.attempt]
-        self._request.require_same(bytes.fromhex(stored.fingerprint), bytes.fromhex(stored.legacy_fingerprint))
+        require_same(self._request, bytes.fromhex(stored.fingerprint))
         return [*map(local_ops.unpack_result, stored.results)]

@@ -18,7 +18,6 @@ from urllib.parse import quote, unquote
 import msgspec
 
 from kvstore.api.bodies.copy_state import PROMOTION_KEY
-from kvstore.api.idempotency import legacy_messages
 from kvstore.api.limits import DEFAULT_CONTENT_TYPE
 from kvstore.api.rules import validation
 from kvstore.backends.engines.engine import Cell
@@ -143,7 +142,7 @@ def check_not_reserved(key: bytes) -> None:
             f"Unsupported key: on an engine such as etcd, the prefix {RESERVED.decode()} is reserved for kvstore's own "
             "data. Nothing was done. Choose another key."
         )
-        raise legacy_messages.attach(Unsupported(detail, feature="reserved-prefix"), legacy_messages.RESERVED_KEY)
+        raise Unsupported(detail, feature="reserved-prefix")
 
 
 def is_visible(key: bytes) -> bool:

@@ -7,7 +7,6 @@ from collections import Counter
 from collections.abc import Mapping
 from functools import partial
 
-from kvstore.api.idempotency import legacy_messages
 from kvstore.api.limits import TTL_S_MIN
 from kvstore.backends.engines.calls import EngineCall, map_concurrently
 from kvstore.backends.engines.server_clock import wall_ms
@@ -46,14 +45,12 @@ class LeaseCache:
         """Raise Unsupported if a TTL is shorter than the shortest lease that the engine grants."""
         self._shortest_s = self._shortest_s or (await call.retry(call.engine.lease, TTL_S_MIN)).ttl_s
         if ttl_ms < self._shortest_s * 1000:
-            error = Unsupported(
+            raise Unsupported(
                 f"Unsupported TTL: {ttl_ms / 1000:g}s is too short for this {call.name}, whose shortest lease is "
                 f"{self._shortest_s:g}s. Nothing was done. Use a TTL of at least {self._shortest_s:g}s.",
                 feature="ttl",
                 limit=self._shortest_s,
             )
-            legacy_message = legacy_messages.ttl_below_shortest_lease(ttl_ms, call.name, self._shortest_s)
-            raise legacy_messages.attach(error, legacy_message)
 
     async def for_values(self, call: EngineCall, ttls_s: Mapping[bytes, float], *, is_bulk: bool) -> dict[bytes, int]:
         """Return, for each key, the id of a lease that lasts at least the key's TTL.

@@ -17,8 +17,7 @@ import msgspec
 from kvstore import errors, values
 from kvstore.api.failures.error_mapping import lock_lost_error
 from kvstore.api.failures.outages import WRITE_OUTAGES
-from kvstore.api.idempotency import fingerprints, legacy
-from kvstore.api.idempotency.fingerprints import Fingerprints
+from kvstore.api.idempotency import fingerprints
 from kvstore.api.limits import LIST_LIMIT_MAX
 from kvstore.api.operations import returns_stored_value
 from kvstore.api.paths import GENERATED_KEY_PREFIX, is_generated_key
@@ -162,7 +161,7 @@ class EngineStore(LocalStore):
         level = self._consistency_level(options)
         bounds = local_ops.validate_page_bounds(prefix, after)
         call = self._call(options.timeout_s)
-        request = Fingerprints(fingerprints.prefix_delete_fingerprint(*bounds), legacy.engine_prefix_delete(*bounds))
+        request = fingerprints.prefix_delete_fingerprint(*bounds)
         record = IdempotencyRecord(options.idempotency_key, request)
         if record.has_caller_key and (found := await record.find(call)):
             deleted, next_after = record.results(found)
@@ -223,12 +222,9 @@ class EngineStore(LocalStore):
         the engine's settings. The first call therefore stores which operations were invalid.
         """
         invalid = [item if isinstance(item, errors.KvstoreError) else None for item in items]
-        versioned = fingerprints.batch_fingerprint(operations)
-        request = Fingerprints(versioned, legacy.engine_batch(items), is_exhaustive=not any(invalid))
+        request = fingerprints.batch_fingerprint(operations)
         results = [len(items), *invalid] if any(invalid) else [len(items)]
         first_results = await self._store_record(call, IdempotencyRecord(key, request), results)
-        if not first_results:  # An older release wrote the record, and found the same operations invalid.
-            return items
         return [
             error or local_ops.validate_operation(operation, Level.STRONG)
             for operation, error in zip_longest(operations, first_results[1:])
@@ -278,13 +274,13 @@ class EngineStore(LocalStore):
     def _idempotency_record(self, operations: Sequence[ValidatedOp], options: CallOptions) -> IdempotencyRecord | None:
         """Return the idempotency record to commit with the operations, or None if they need no record."""
         if options.idempotency_key is not None:
-            return IdempotencyRecord(options.idempotency_key, _fingerprints(operations))
+            return IdempotencyRecord(options.idempotency_key, local_ops.fingerprint(operations))
         if not self._idempotent or not any(local_ops.may_change(operation.edit) for operation in operations):
             return None
         if any(returns_stored_value(operation.edit) for operation in operations):
             return IdempotencyRecord()  # Store a second copy of a value only if the caller gave a key.
         generated_key = GENERATED_KEY_PREFIX + secrets.token_hex(16)
-        return IdempotencyRecord(generated_key, _fingerprints(operations), is_generated=True)
+        return IdempotencyRecord(generated_key, local_ops.fingerprint(operations), is_generated=True)
 
     async def _store_record(self, call: EngineCall, record: IdempotencyRecord, results: list[Any]) -> list[Any]:
         """Commit an idempotency record by itself unless it already exists, and return the results that it holds."""
@@ -409,10 +405,6 @@ class EngineStore(LocalStore):
                     feature=argument,
                 )
         return Level.STRONG if options.consistency is None else validation.level(options.consistency)
-
-
-def _fingerprints(operations: Sequence[ValidatedOp]) -> Fingerprints:
-    return Fingerprints(local_ops.fingerprint(operations), legacy.engine_steps(operations))
 
 
 async def _holder_lease(call: EngineCall, name: str, token: str) -> int:

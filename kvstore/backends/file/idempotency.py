@@ -1,11 +1,11 @@
 """Idempotency records in a shared SQLite file, which make a write safe to retry for ten minutes.
 
 A write stores its results in the same transaction as its data, and a retry returns the stored results. The records are
-internal rows that listings do not show, so a release without idempotency keys can still share the file.
+internal rows that listings do not show.
 
-Each record has two rows. The first has the results and the request's hash in the format of older releases, and is the
-only row that those releases read. The second has the request's hash in the current format. Each row has an index row
-whose name contains the expiry time, so that any release deletes both rows when they expire.
+Each record has two rows. The first has the results, and the second has the request's fingerprint. The metadata of both
+is a copy of the fingerprint, or an obsolete hash (see api/idempotency/fingerprints.py). Each row has an index row whose
+name contains the expiry time.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from typing import Any
 
 import msgspec
 
-from kvstore.api.idempotency.fingerprints import Fingerprints
+from kvstore.api.idempotency.fingerprints import require_same
 from kvstore.backends import local_ops
 from kvstore.backends.file.entries import SWEEP_MAX
 from kvstore.cluster.model.intents import OUTCOME_RETENTION_MS
@@ -35,7 +35,7 @@ _SCAN_BYTES = 4 << 20
 _EXPIRY_PREFIX = REGISTER_PREFIX + b"answer-until/"
 
 
-def run_once(idempotency_key: str, request: Fingerprints, work: Work, file: WriteTransaction, now_ms: int) -> list[Any]:
+def run_once(idempotency_key: str, request: bytes, work: Work, file: WriteTransaction, now_ms: int) -> list[Any]:
     """Run `work` and record its results, or return the recorded results if the idempotency key was used before.
 
     Also delete a few expired records. Raise KvstoreError if the key was used for a different request.
@@ -44,9 +44,9 @@ def run_once(idempotency_key: str, request: Fingerprints, work: Work, file: Writ
     if (results := recorded_results(idempotency_key, request, file)) is not None:
         return results
     results = work(file, now_ms)
-    contents = msgspec.json.encode([*map(local_ops.pack_result, results)]), request.versioned
+    contents = msgspec.json.encode([*map(local_ops.pack_result, results)]), request
     for name, content in zip(_register_names(idempotency_key), contents, strict=True):
-        file.put_register(_RECORD_PREFIX + name, RegisterRow(content, request.legacy))
+        file.put_register(_RECORD_PREFIX + name, RegisterRow(content, request))
         file.put_register(_expiry_key(now_ms + OUTCOME_RETENTION_MS) + name, RegisterRow())
     return results
 
@@ -76,17 +76,17 @@ def erase_values(file: WriteTransaction, is_erased: Callable[[bytes, bytes], boo
                     file.put_register(name, RegisterRow(msgspec.json.encode(kept), row.metadata))
 
 
-def recorded_results(idempotency_key: str, request: Fingerprints, file: ReadTransaction) -> list[Any] | None:
+def recorded_results(idempotency_key: str, request: bytes, file: ReadTransaction) -> list[Any] | None:
     """Return the results recorded under an idempotency key, or None if there is no record.
 
     Raise KvstoreError if the key was used for a different request.
     """
-    results, versioned = (file.register(_RECORD_PREFIX + name) for name in _register_names(idempotency_key))
+    results, fingerprint = (file.register(_RECORD_PREFIX + name) for name in _register_names(idempotency_key))
     if results.value is None:
         return None
     # The two entries may be deleted at different times, so the second can be left from an earlier use of the key.
-    is_same_record = versioned.metadata == results.metadata
-    request.require_same((versioned.value or b"") if is_same_record else b"", results.metadata or b"")
+    stored = fingerprint.value if fingerprint.metadata == results.metadata else results.metadata
+    require_same(request, stored or b"")
     return [*map(local_ops.unpack_result, msgspec.json.decode(results.value))]
 
 

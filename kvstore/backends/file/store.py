@@ -19,8 +19,7 @@ from msgspec import UNSET, UnsetType
 
 from kvstore import values
 from kvstore.api.failures.error_mapping import lock_lost_error
-from kvstore.api.idempotency import fingerprints, legacy
-from kvstore.api.idempotency.fingerprints import Fingerprints
+from kvstore.api.idempotency import fingerprints
 from kvstore.api.rules import validation
 from kvstore.api.rules.usage_scan import UsageScan, UsageScope
 from kvstore.backends import local_ops
@@ -32,7 +31,6 @@ from kvstore.backends.file.boot_id import monotonic_clock_id
 from kvstore.backends.file.calls import FileCall, client_errors
 from kvstore.backends.file.copy_state import FileCopyState, read_promotion
 from kvstore.backends.file.history import FileHistory
-from kvstore.backends.file.legacy import validate_file_operation, with_legacy_fingerprints
 from kvstore.backends.file.lock_waiter import FileLockWaiter
 from kvstore.backends.file.policies import WriteScope, blame_history
 from kvstore.backends.file.register import FileLeaseTracker, LockRegister, VoteRegister
@@ -82,7 +80,6 @@ tasks.
 class FileStore(LocalStore):
     """A store in one file that the processes of a host share. The Store protocol documents each method in full."""
 
-    _validate = staticmethod(validate_file_operation)
     works_between_calls = False
 
     def __init__(
@@ -189,10 +186,7 @@ class FileStore(LocalStore):
         """Delete one page of the keys with a prefix, in one transaction."""
         level = self._consistency_level(options)
         bounds = local_ops.validate_page_bounds(prefix, after)
-
-        def identify() -> Fingerprints:
-            return Fingerprints(fingerprints.prefix_delete_fingerprint(*bounds), legacy.file_prefix_delete(*bounds))
-
+        identify = partial(fingerprints.prefix_delete_fingerprint, *bounds)
         is_repeatable = options.idempotency_key is not None
         work = partial(file_listing.delete_page, bounds[0], ListCursor(prefix, after), level, is_repeatable)
         deleted, next_after = await self._write_once(identify, work, options, bounds[0])
@@ -268,25 +262,22 @@ class FileStore(LocalStore):
             call = self._call(options.timeout_s)
             return await call.read(call.timed(work))
 
-        def identify() -> Fingerprints:
-            versioned = local_ops.fingerprint(valid) if batch is None else fingerprints.batch_fingerprint(batch)
-            return with_legacy_fingerprints(versioned, items, level)
+        def identify() -> bytes:
+            return local_ops.fingerprint(valid) if batch is None else fingerprints.batch_fingerprint(batch)
 
         return await self._write_once(identify, work, options, valid)
 
     async def _run_transaction(self, operations: Sequence[ValidatedOp], options: CallOptions) -> list[Any]:
-        def identify() -> Fingerprints:
-            return Fingerprints(local_ops.fingerprint(operations), legacy.file_transaction(operations))
-
+        identify = partial(local_ops.fingerprint, operations)
         work = partial(entries.run_transaction, operations, _author_of(options))
         return await self._write_once(identify, work, options, operations)
 
     async def _write_once(
-        self, identify: Callable[[], Fingerprints], work: idempotency.Work, options: CallOptions, scope: WriteScope
+        self, identify: Callable[[], bytes], work: idempotency.Work, options: CallOptions, scope: WriteScope
     ) -> list[Any]:
         """Run `work` in a write transaction, or replay the results recorded under the call's idempotency key.
 
-        `identify` computes the hashes that identify the request. It is called only if there is an idempotency key.
+        `identify` computes the fingerprint of the request. It is called only if there is an idempotency key.
         """
         call = self._call(options.timeout_s)
         is_read = not isinstance(scope, bytes) and not any(operation.edit.writes for operation in scope)

@@ -1,6 +1,7 @@
 """Sends one request of each form with an idempotency key, and reads back the fingerprints that the store recorded.
 
-fingerprints.json holds the output of this module when it is run as a script against commit 4ccdb3c.
+Each record has two fingerprint fields. fingerprints.json holds the second, as this module prints it when it is run as a
+script against commit 5c0f149, without the request that is now refused.
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ import sqlite3
 import tempfile
 from base64 import b64decode, b64encode
 from contextlib import closing, suppress
+from operator import itemgetter
 from pathlib import Path
 
 from msgspec import msgpack
@@ -54,7 +56,7 @@ def send_calls(address):
 
 
 def send_invalid_batches(address):
-    """Send each kind of invalid operation, because the file and etcd backends hash the error of such an operation."""
+    """Send each kind of invalid operation, because the fingerprint of a batch includes such operations too."""
     operations = [
         Put("k" * 1_025, "v"),
         Get("nul\0"),
@@ -92,8 +94,10 @@ def recorded_by_file(directory):
     send_calls(f"file:{directory / 'app.db'}")
     send_invalid_batches(f"file:{directory / 'app.db'}")
     with closing(sqlite3.connect(directory / "app.db")) as database:
-        rows = database.execute("SELECT key, beside FROM registers").fetchall()
-    return {key[8:].hex(): fingerprint.hex() for key, fingerprint in rows if key.startswith(b"\0answer/")}
+        rows = database.execute("SELECT key, beside, value FROM registers").fetchall()
+    records = [(key[8:].hex(), first, value) for key, first, value in rows if key.startswith(b"\0answer/")]
+    second = {first: value for _, first, value in records if not value.startswith(b"[")}  # The others hold results.
+    return {name: [first.hex(), second[first].hex()] for name, first, _ in records}
 
 
 def recorded_by_node(directory):
@@ -104,9 +108,11 @@ def recorded_by_node(directory):
         (file,) = (path for path in cluster.data("n1").iterdir() if path.suffix in (".db", ".sqlite", ".sqlite3"))
         with closing(sqlite3.connect(file)) as database:
             rows = database.execute("SELECT key, value FROM records WHERE value IS NOT NULL").fetchall()
-    responses = {key: msgpack.decode(value)[0] for key, value in rows if key.startswith(b"\0answer/")}
-    outcomes = {key: msgpack.decode(value)[0][2] for key, value in rows if key.startswith(b"\0decision/")}
-    return {key[1:].decode(): fingerprint.hex() for key, fingerprint in (responses | outcomes).items()}
+    responses = {key: itemgetter(0, 5)(msgpack.decode(value)) for key, value in rows if key.startswith(b"\0answer/")}
+    outcomes = {
+        key: itemgetter(2, 4)(msgpack.decode(value)[0]) for key, value in rows if key.startswith(b"\0decision/")
+    }
+    return {key[1:].decode(): [field.hex() for field in fields] for key, fields in (responses | outcomes).items()}
 
 
 def recorded_by_etcd(directory):
@@ -116,11 +122,18 @@ def recorded_by_etcd(directory):
         first, end = (b64encode(key).decode() for key in (b"__kvstore/once/", b"__kvstore/once0"))
         entries = etcd.call("kv/range", key=first, range_end=end)["kvs"]
     records = {b64decode(entry["key"]).decode(): json.loads(b64decode(entry["value"])) for entry in entries}
-    return {key.rpartition("/")[2]: record["asked"] for key, record in records.items() if "asked" in record}
+    return {
+        key.rpartition("/")[2]: [record["asked"], record["fingerprint"]]
+        for key, record in records.items()
+        if "asked" in record
+    }
 
 
 STORES = {"file": recorded_by_file, "node": recorded_by_node, "etcd": recorded_by_etcd}
 
 if __name__ == "__main__":
     with tempfile.TemporaryDirectory() as temporary:
-        print(json.dumps({name: run(Path(temporary)) for name, run in STORES.items()}, indent=1, sort_keys=True))
+        pins = {
+            store: {name: fields[1] for name, fields in run(Path(temporary)).items()} for store, run in STORES.items()
+        }
+        print(json.dumps(pins, indent=1, sort_keys=True))

@@ -9,7 +9,6 @@ import pytest
 from msgspec import json, msgpack
 
 from kvstore.api.headers.sessions import SessionVersions
-from kvstore.api.idempotency.fingerprints import Fingerprints
 from kvstore.backends.engines.idempotency import _StoredRecord
 from kvstore.backends.file import idempotency
 from kvstore.backends.local_ops import unpack_result
@@ -60,7 +59,7 @@ def test_pinned_name_of_a_progress_marker() -> None:
 def test_pinned_idempotency_record_of_etcd_is_decoded() -> None:
     written = b'{"attempt":1,"asked":"6c","results":[7],"fingerprint":"76"}'
     assert json.decode(written, type=_StoredRecord) == _StoredRecord(
-        1, legacy_fingerprint="6c", results=[7], fingerprint="76"
+        1, fingerprint_copy="6c", results=[7], fingerprint="76"
     )
 
 
@@ -71,14 +70,10 @@ def test_pinned_value_in_an_idempotency_record_counts_down_if_it_has_a_time(read
     assert (value.value, value.expires_in) == (b"v", expires_in)
 
 
-def test_file_backend_stores_the_versioned_fingerprint_in_a_second_register(tmp_path: Path) -> None:
+def test_file_backend_stores_the_fingerprint_in_a_second_register(tmp_path: Path) -> None:
     file = SharedFile(tmp_path / "file.db")
     try:
-        file.write(
-            lambda transaction: idempotency.run_once(
-                "order-7", Fingerprints(b"v", b"l"), lambda *_: [7], transaction, 0
-            )
-        )
+        file.write(lambda transaction: idempotency.run_once("order-7", b"v", lambda *_: [7], transaction, 0))
         stored = dict(
             file.read(
                 lambda transaction: transaction.registers(
@@ -89,7 +84,7 @@ def test_file_backend_stores_the_versioned_fingerprint_in_a_second_register(tmp_
     finally:
         file.close()
     assert stored[REGISTER_PREFIX + b"answer/" + bytes.fromhex("bb8768db1adeef494af15a07366b8496")] == RegisterRow(
-        b"v", b"l"
+        b"v", b"v"
     )
 
 

@@ -10,7 +10,7 @@ from msgspec import msgpack
 
 from kvstore import Delete, Fence, Get, Put
 from kvstore.api.idempotency import fingerprints
-from kvstore.api.idempotency.legacy import HttpRequest
+from kvstore.api.idempotency.fingerprints import HttpRequest
 from kvstore.cluster.model.intents import TxnApplied, TxnOutcome
 from kvstore.cluster.model.operations import AddAction, AppendAction, AtomicOperation, SetAction, TouchAction
 from kvstore.cluster.model.requests import Condition, ConditionKind
@@ -23,9 +23,11 @@ RELEASED = json.loads(Path(__file__).with_name("fingerprints.json").read_text())
 @pytest.mark.parametrize(
     "store", ["file", *(pytest.param(name, marks=pytest.mark.cluster) for name in ("node", "etcd"))]
 )
-def test_idempotency_records_keep_their_released_names_and_legacy_fingerprints(store, tmp_path):
+def test_idempotency_records_keep_their_released_names_and_have_the_fingerprint_in_both_fields(store, tmp_path):
     recorded = STORES[store](tmp_path)
-    assert {name: recorded.get(name) for name in RELEASED[store]} == RELEASED[store]
+    assert {name: recorded.get(name) for name in RELEASED[store]} == {
+        name: [fingerprint] * 2 for name, fingerprint in RELEASED[store].items()
+    }
 
 
 def test_version_1_fingerprints_do_not_change():

@@ -112,6 +112,9 @@ def test_cluster_keeps_its_members_keys_locks_tokens_and_idempotency_records(ope
 
     for request, original in expected["repeatable"]:
         retried = last.call(*request)
+        if commit == "4ccdb3c":  # Its records have no fingerprint that can be compared.
+            assert (retried.code, retried.json()["outcome"]) == ("idempotency-key-reused", "unknown")
+            continue
         assert_includes([retried.status, retried.json()], original)
         assert retried.headers["idempotent-replayed"] == "true"
     for request, original in expected.get("logged", ()):  # Only the key's request log knows of these writes.

@@ -44,8 +44,18 @@ def test_file_keeps_its_keys_events_votes_locks_and_idempotency_records(open_sam
             with pytest.raises(kvstore.Fenced):
                 db.put(key, "late", fence=kvstore.Fence("job", stale_fence))
         assert db.put("new", "").version > expected["highest"]
-        assert db.incr("paid", 20, idempotency_key="invoice 7") == seen["repeated"][0]
-        assert db.txn([kvstore.Incr("paid", 1)], idempotency_key="order 7") == [seen["repeated"][1]]
+        paid = db.get("paid")
+        retries = [
+            lambda: db.incr("paid", 20, idempotency_key="invoice 7"),
+            lambda: db.txn([kvstore.Incr("paid", 1)], idempotency_key="order 7")[0],
+        ]
+        for retry, result in zip(retries, seen["repeated"], strict=True):
+            if commit == "4ccdb3c":  # Its records have no fingerprint that can be compared.
+                with pytest.raises(kvstore.OutcomeUnknown):
+                    retry()
+            else:
+                assert retry() == result
+        assert db.get("paid").version == paid.version
 
 
 @pytest.mark.parametrize("commit", [*map(extended, ["32bb0d1", "f5cd2a7", "d637f23", "ac93259"]), "5c0f149"])

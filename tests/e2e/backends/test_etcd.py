@@ -87,7 +87,7 @@ def test_stored_key_layout_is_stable(etcd: EtcdCluster, db: Client) -> None:
         "__kvstore/once/cd5c3bbe27b754004cdf55f0a248f612": ANY,
         "__kvstore/once/58d51652099628a3af82ea6ffd036497": {
             "attempt": ANY,
-            "asked": "898ec08a2b51cceb69d664405b634b4f",
+            "asked": "01c48c8db0270263e5598f1a0a5503be9e",
             "fingerprint": "01c48c8db0270263e5598f1a0a5503be9e",
             "results": [{"key": "x", **written}],
         },

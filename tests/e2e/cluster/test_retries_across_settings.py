@@ -8,7 +8,6 @@ from itertools import permutations
 
 import pytest
 
-import kvstore
 from tests.e2e.cluster.mixed_cluster import MixedCluster, unpack_release
 from tests.support.http_client import JSON, Client, until_ok, wait_all_alive
 
@@ -20,9 +19,9 @@ pytestmark = pytest.mark.extended
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory):
-    """Start n1 on the first release with idempotency keys, n2 with the same settings, and n3 with other settings."""
+    """Start n1 on the previous release, n2 with the same settings, and n3 with other settings."""
     directory = tmp_path_factory.mktemp("settings")
-    mixed = MixedCluster(directory, unpack_release("4ccdb3c", directory), "kvstore")
+    mixed = MixedCluster(directory, unpack_release("5c0f149", directory), "kvstore")
     mixed.old = {"n1"}
     mixed.node_flags = {
         "n1": LARGE_STRONG_FLAGS,
@@ -89,24 +88,19 @@ def test_different_request_with_the_same_idempotency_key_is_rejected(cluster):
         assert (rejected.code, rejected.json()["outcome"]) == ("idempotency-key-reused", "not-applied")
 
 
-def test_an_append_that_does_not_match_an_old_record_has_an_unknown_outcome(cluster):
-    assert send(cluster, "n1", "unsure", "POST", "/v1/append/unsure", b"x").status == 200
-    rejected = send(cluster, "n3", "unsure", "POST", "/v1/append/unsure", b"y")
-    assert (rejected.code, rejected.json()["outcome"]) == ("idempotency-key-reused", "unknown")
+@pytest.mark.parametrize(("first", "second"), permutations(["n1", "n2"]))
+@pytest.mark.parametrize("kind", ["append", "transaction", "batch"])
+def test_key_that_was_used_at_the_other_release_is_rejected_for_another_request(cluster, kind, first, second):
+    key = f"other-{kind}-{first}"
+    assert send(cluster, first, key, *requests_for(key)[kind]).status == 200
+    rejected = send(cluster, second, key, *requests_for(f"{key}-2")[kind])
+    assert (rejected.code, rejected.json()["outcome"]) == ("idempotency-key-reused", "not-applied")
 
 
 def test_a_retry_is_replayed_when_its_replica_count_is_no_longer_valid(cluster):
     applied = send(cluster, "n3", "count", "PUT", "/v1/kv/count?w=1", b"x")
     again = send(cluster, "n2", "count", "PUT", "/v1/kv/count?w=1", b"x")
     assert (applied.status, again.json()) == (200, applied.json())
-
-
-def test_client_skips_an_old_node_that_mistakes_a_retry_for_a_reused_key(cluster):
-    with kvstore.connect(cluster.url("n3"), timeout=30) as db:
-        applied = db.append("mistaken", "x", idempotency_key="mistaken")
-    with kvstore.connect([cluster.url("n1"), cluster.url("n2")], timeout=30, routing=False) as db:
-        assert db.append("mistaken", "x", idempotency_key="mistaken").version == applied.version
-        assert db.get("mistaken").value == b"x"
 
 
 def test_retry_that_needs_a_stopped_replica_is_never_reported_as_not_applied(cluster):

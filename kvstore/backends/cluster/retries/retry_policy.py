@@ -30,7 +30,6 @@ from kvstore.api.paths import GENERATED_KEY_PREFIX
 from kvstore.backends.cluster.encoding.responses import NOT_FOUND, is_foreign, rejects_secret, unconfirmed_write_error
 from kvstore.backends.cluster.node_request import AlreadyApplied, Request
 from kvstore.backends.cluster.pool.node_pool import NodePool
-from kvstore.backends.cluster.retries.older_nodes import may_mistake_retry
 from kvstore.backends.cluster.transport.node_endpoints import reasons_by_url
 from kvstore.backends.store import TIMEOUT_S
 from kvstore.cluster.runtime.backoff import BackoffSchedule
@@ -180,10 +179,6 @@ class RetryPolicy:
             may_retry = request.waits_for_rate_limit or self.may_be_applied
         if isinstance(error, OutcomeUnknown):
             may_retry = self._note_unknown_outcome(endpoint, error)
-        if may_mistake_retry(request, error):  # Another node may recognise the request.
-            self.error = error
-            self.not_before_s[endpoint] = math.inf
-            return
         if self._is_in_doubt:
             is_final = is_replay or error.fields.get("interrupted") or error.code == "idempotency-key-reused"
             if (isinstance(error, ConditionFailed) and self.key) or is_final:

@@ -6,16 +6,10 @@ retry can always learn whether the write was applied.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from functools import partial
+from collections.abc import Sequence
 
-from kvstore.api.idempotency import legacy, request_ids
-from kvstore.api.idempotency.fingerprints import (
-    FingerprintMatch,
-    Fingerprints,
-    atomic_write_fingerprint,
-    incomparable_record_error,
-)
+from kvstore.api.idempotency import request_ids
+from kvstore.api.idempotency.fingerprints import atomic_write_fingerprint
 from kvstore.cluster.model.intents import TxnApplied, txn_record_of
 from kvstore.cluster.model.operations import AtomicOperation
 from kvstore.cluster.protocol.versions import OUTCOME_LOOKUP_PROTOCOL
@@ -25,7 +19,6 @@ from kvstore.server.http.idempotency.replays import NoRecord, RecordUnreadable, 
 from kvstore.server.http.idempotency.replication import replicate_keys
 from kvstore.server.http.parsing.conditions import IDEMPOTENCY_KEY, Preconditions
 from kvstore.server.http.pipeline.context import RequestContext
-from kvstore.server.http.responses.problems import Problem, idempotency_key_reused
 from kvstore.storage.ballot import NONE
 
 Edits = Sequence[tuple[bytes, AtomicOperation]]
@@ -38,38 +31,11 @@ A client waits slightly longer than this for a silent node before it retries at 
 """
 
 
-def fingerprints_of_write(
-    context: RequestContext, key: bytes, edit: AtomicOperation, headers: Preconditions | None
-) -> Fingerprints | None:
-    """Return hashes that identify a single-key write, to detect an idempotency key reused for a different request.
-
-    Return None if the write has no idempotency key.
-    """
-    conditions = None if headers is None else (headers.match, None, headers.none_match)
-    return _fingerprints(context, [(key, edit)], conditions, partial(legacy.cluster_write, key, edit, conditions))
-
-
-def fingerprints_of_transaction(context: RequestContext, edits: Edits) -> Fingerprints | None:
-    """Return hashes that identify a transaction, to detect an idempotency key reused for a different request.
-
-    Return None if the transaction has no idempotency key.
-    """
-    return _fingerprints(context, edits, None, partial(legacy.cluster_transaction, edits))
-
-
-def _fingerprints(
-    context: RequestContext, edits: Edits, conditions: legacy.Preconditions | None, at_limit: Callable[[int], bytes]
-) -> Fingerprints | None:
+def fingerprint_of(context: RequestContext, edits: Edits, headers: Preconditions | None = None) -> bytes | None:
+    """Return the fingerprint of a single-key write or a transaction, or None if it has no idempotency key."""
     if not keys.has_key(context):
         return None
-    legacy_fingerprint = at_limit(context.service.value_bytes_max)
-    limits = legacy.value_limits(edits)
-    return Fingerprints(
-        atomic_write_fingerprint(edits, conditions),
-        legacy_fingerprint,
-        lambda: map(at_limit, limits),
-        is_exhaustive=not limits,
-    )
+    return atomic_write_fingerprint(edits, None if headers is None else (headers.match, None, headers.none_match))
 
 
 async def read(context: RequestContext, first_key: bytes) -> TxnKeyReused:
@@ -113,25 +79,17 @@ def _is_likely_retry(context: RequestContext) -> bool:
     return request_id is not None and context.service.wall_ms() - request_id.created_ms >= RETRY_AGE_MS
 
 
-async def replay(
-    context: RequestContext, found: TxnKeyReused, fingerprints: Fingerprints | None, edits: Edits
-) -> TxnCompleted:
+async def replay(context: RequestContext, found: TxnKeyReused, fingerprint: bytes | None, edits: Edits) -> TxnCompleted:
     """Return the stored outcome if it belongs to this request.
 
     Raises Problem if the idempotency key was reused, or if the writes cannot reach the request's `w`.
     """
-    assert fingerprints is not None
+    assert fingerprint is not None
     stored = found.stored_outcome
-    match = fingerprints.match(stored.versioned_fingerprint, stored.fingerprint)
-    if match is FingerprintMatch.SAME:
-        replicas, needed = found.replicas, context.params.writes_needed
-        written = {key: NONE for key, edit in edits if edit.writes and isinstance(stored.result, TxnApplied)}
-        if written and needed > context.service.view.topology.majority:  # The record proves only a majority.
-            context.idempotency.has_record = True
-            replicas = await replicate_keys(context, written)
-        return TxnCompleted(stored.result, replicas[:needed], is_replay=True)
-    is_same_shape = isinstance(stored.result, TxnApplied) and len(stored.result.results) == len(edits)
-    if match is FingerprintMatch.UNSURE and is_same_shape:
-        error = incomparable_record_error()
-        raise Problem(error.code, error.detail, outcome="unknown")
-    raise idempotency_key_reused()
+    keys.require_same_request(fingerprint, stored.versioned_fingerprint)
+    replicas, needed = found.replicas, context.params.writes_needed
+    written = {key: NONE for key, edit in edits if edit.writes and isinstance(stored.result, TxnApplied)}
+    if written and needed > context.service.view.topology.majority:  # The record proves only a majority.
+        context.idempotency.has_record = True
+        replicas = await replicate_keys(context, written)
+    return TxnCompleted(stored.result, replicas[:needed], is_replay=True)

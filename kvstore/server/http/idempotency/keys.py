@@ -8,7 +8,7 @@ import zlib
 from msgspec import msgpack
 
 from kvstore.api.idempotency import request_ids, secret_checksums
-from kvstore.api.idempotency.fingerprints import Fingerprints
+from kvstore.api.idempotency.fingerprints import FingerprintMatch, compare, incomparable_record_error
 from kvstore.api.operations import GETSET
 from kvstore.api.paths import GENERATED_KEY_PREFIX
 from kvstore.api.rules.validation import invalid_parameter
@@ -18,7 +18,7 @@ from kvstore.cluster.transactions.outcomes import TxnIdempotencyKey
 from kvstore.server.http.access.authorization import secret_from_authorization
 from kvstore.server.http.parsing.conditions import IDEMPOTENCY_KEY
 from kvstore.server.http.pipeline.context import RequestContext
-from kvstore.server.http.responses.problems import Problem
+from kvstore.server.http.responses.problems import Problem, idempotency_key_reused
 from kvstore.storage.request_log import RequestId
 
 DELETE_WITHOUT_KEY = "the disk is too full for an idempotency record; retry the delete without an Idempotency-Key"
@@ -27,7 +27,6 @@ RETRY_WITH_SAME_KEY = (
 )
 """The advice in the error response to a write that has an idempotency key and an unknown outcome."""
 _KEY = re.compile("[ -~]{1,255}")
-_NO_FINGERPRINTS = Fingerprints(b"", b"")
 
 
 def has_key(context: RequestContext) -> bool:
@@ -45,7 +44,7 @@ def key_in_header(context: RequestContext) -> str:
     return key
 
 
-def idempotency_key_of(context: RequestContext, fingerprints: Fingerprints = _NO_FINGERPRINTS) -> TxnIdempotencyKey:
+def idempotency_key_of(context: RequestContext, fingerprint: bytes = b"") -> TxnIdempotencyKey:
     """Return the idempotency key of a request, scoped to the caller's access token. Raises BadRequest or Problem.
 
     To find the record of an attempt with another secret, call a function of record_pointers.py first.
@@ -62,7 +61,17 @@ def idempotency_key_of(context: RequestContext, fingerprints: Fingerprints = _NO
         raise Problem("outcome-unknown", secret_checksums.OTHER_SECRET, outcome="unknown")
     name = msgpack.encode((key, secret))
     created_ms, record_id = request_ids.creation_time_of(key), context.idempotency.record_id
-    return TxnIdempotencyKey(name, fingerprints.legacy, is_unique, fingerprints.versioned, created_ms, record_id)
+    return TxnIdempotencyKey(name, fingerprint, is_unique, fingerprint, created_ms, record_id)
+
+
+def require_same_request(fingerprint: bytes, stored: bytes) -> None:
+    """Raise Problem unless the fingerprint in an idempotency record shows that the request is a retry."""
+    match = compare(fingerprint, stored)
+    if match is FingerprintMatch.UNSURE:
+        error = incomparable_record_error()
+        raise Problem(error.code, error.detail, outcome="unknown")
+    if match is FingerprintMatch.DIFFERENT:
+        raise idempotency_key_reused()
 
 
 def request_id_of(context: RequestContext, operation: bytes, value: bytes | None = None) -> RequestId | None:

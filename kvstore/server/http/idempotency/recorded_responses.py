@@ -22,8 +22,7 @@ from typing import Any
 from msgspec import Struct, msgpack
 from msgspec.structs import replace
 
-from kvstore.api.idempotency import legacy
-from kvstore.api.idempotency.fingerprints import FingerprintMatch, Fingerprints, http_request_fingerprint
+from kvstore.api.idempotency.fingerprints import HttpRequest, http_request_fingerprint
 from kvstore.api.paths import BATCH, LISTING
 from kvstore.api.rules.validation import invalid_parameter
 from kvstore.cluster.model import requests
@@ -33,13 +32,18 @@ from kvstore.cluster.model.keys import REGISTER_PREFIX
 from kvstore.cluster.transactions.outcomes import RECORD_NEEDS_SPACE
 from kvstore.errors import KvstoreError
 from kvstore.server.http.idempotency import erased_values, record_pointers
-from kvstore.server.http.idempotency.keys import has_key, idempotency_key_of, reject_weak_automatic_key
+from kvstore.server.http.idempotency.keys import (
+    has_key,
+    idempotency_key_of,
+    reject_weak_automatic_key,
+    require_same_request,
+)
 from kvstore.server.http.idempotency.replays import Replay, read_record
 from kvstore.server.http.idempotency.replication import FirstAttempt
 from kvstore.server.http.parsing.conditions import IF_ABSENT
 from kvstore.server.http.pipeline.context import Handler, RequestContext
 from kvstore.server.http.responses.failures import failure_problem
-from kvstore.server.http.responses.problems import Problem, idempotency_key_reused
+from kvstore.server.http.responses.problems import Problem
 from kvstore.server.http.responses.response import REPLAYED, Response
 from kvstore.server.member.cluster_operations import await_outcome
 
@@ -72,17 +76,16 @@ class _ResponseRecord(Struct, array_like=True):
     """The stored idempotency record of one request. `status` is 0 while the request is still running."""
 
     fingerprint: bytes
+    """A copy of `versioned_fingerprint`, or an obsolete hash (see api/idempotency/fingerprints.py)."""
     run_id: bytes
     """Identifies the attempt that is running the request: eight random bytes, followed by the two-byte id of its node.
-    Older releases omit the node id.
+    A stored record may lack the node id.
     """
     status: int = 0
     headers: str = ""
     compressed_body: bytes = b""
     versioned_fingerprint: bytes = b""
-    """The request's current fingerprint, which detects a reused idempotency key. Older releases leave this
-    field empty and compare only `fingerprint`.
-    """
+    """The request's fingerprint, which detects a reused idempotency key. It is empty in a record of 0.1.0."""
 
 
 def idempotent(serve: Handler, body_bytes_max: int, replicate: Replicate | None = None) -> Handler:
@@ -123,16 +126,12 @@ async def look_up_recorded(body_bytes_max: int, context: RequestContext, replica
     return partial(run.replay, await read_record(context, run.key))
 
 
-def _fingerprints_of(context: RequestContext, body: bytes) -> Fingerprints:
+def _fingerprint_of(context: RequestContext, body: bytes) -> bytes:
     http = context.request
     params = context.params
     path = http.raw_path.partition("?")[0]
     page = (params.prefix, params.after, params.limit, params.all) if path == LISTING else None
-    request = legacy.HttpRequest(http.method, path, http.headers.get("KV-Lock-Token"), page, body)
-    at_level = partial(legacy.cluster_request, request)
-    return Fingerprints(
-        http_request_fingerprint(request), at_level(params.level.value), lambda: map(at_level, legacy.LEVELS)
-    )
+    return http_request_fingerprint(HttpRequest(http.method, path, http.headers.get("KV-Lock-Token"), page, body))
 
 
 class _IdempotentRun:
@@ -141,12 +140,12 @@ class _IdempotentRun:
     def __init__(self, context: RequestContext, body: bytes, replicate: Replicate | None) -> None:
         self._context = context
         self._replicate = replicate
-        self._fingerprints = fingerprints = _fingerprints_of(context, body)
+        self._fingerprint = _fingerprint_of(context, body)
         self._cluster = context.service.cluster
         self.key = REGISTER_PREFIX + b"answer/" + idempotency_key_of(context).record_id
         context.traced_keys = (self.key,)
         run_id = secrets.token_bytes(8) + context.service.view.node_id.to_bytes(2)
-        self._running = _ResponseRecord(fingerprints.legacy, run_id, versioned_fingerprint=fingerprints.versioned)
+        self._running = _ResponseRecord(self._fingerprint, run_id, versioned_fingerprint=self._fingerprint)
         self._quorum_options = Level.STRONG, context.service.view.topology.majority, context.params.timeout_s
         self._is_sole_writer = context.params.idempotency == "auto"
         """True while this seems to be the only attempt. Only a retry has the same generated key."""
@@ -165,8 +164,7 @@ class _IdempotentRun:
         Raises Problem if the record belongs to a different request with the same idempotency key, or if the
         writes cannot reach this request's `w`. `version` is that of the idempotency record.
         """
-        if self._fingerprints.match(entry.versioned_fingerprint, entry.fingerprint) is not FingerprintMatch.SAME:
-            raise idempotency_key_reused()
+        require_same_request(self._fingerprint, entry.versioned_fingerprint)
         if not entry.status:
             return None
         response = Response(entry.status, entry.headers + REPLAYED, zlib.decompress(entry.compressed_body))

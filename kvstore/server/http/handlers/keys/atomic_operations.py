@@ -16,8 +16,7 @@ from msgspec import Raw
 from msgspec.structs import replace
 
 from kvstore.api.failures.error_mapping import operation_error, outcome_verb, rfc3339
-from kvstore.api.idempotency.fingerprints import Fingerprints
-from kvstore.api.idempotency.legacy import REQUEST_ID_NAMES
+from kvstore.api.idempotency.request_ids import REQUEST_ID_NAMES
 from kvstore.api.limits import VALUE_BYTES_CEILING
 from kvstore.api.operations import Operands, OperationSpec, fingerprint_fields, spec_of_action
 from kvstore.api.paths import value_fields
@@ -97,13 +96,13 @@ async def look_up(spec: OperationSpec[Any], context: RequestContext) -> Replay:
         found = await atomic_writes.read(context, context.name)
         await context.read_body(VALUE_BYTES_CEILING)  # The context keeps the body for parse_action().
     edit, preconditions = edit_of(context, await parse_action(spec, context))
-    fingerprints = atomic_writes.fingerprints_of_write(context, context.name, edit, preconditions)
+    fingerprint = atomic_writes.fingerprint_of(context, [(context.name, edit)], preconditions)
     queue_ticket_from_headers(context.request.headers)  # An invalid request gets no replay.
     sessions.attach(context)
     record = found or await atomic_writes.read(context, context.name)
 
     async def replay() -> Response:
-        completed = await atomic_writes.replay(context, record, fingerprints, [(context.name, edit)])
+        completed = await atomic_writes.replay(context, record, fingerprint, [(context.name, edit)])
         return await _response(context, edit, completed)
 
     return replay
@@ -115,14 +114,14 @@ async def write(context: RequestContext, action: Action) -> Response:
     edit, preconditions = edit_of(context, action)
     level = context.params.level
     request_id = _request_id_of(context, action) if preconditions is None else None
-    fingerprints = None if request_id else atomic_writes.fingerprints_of_write(context, key, edit, preconditions)
-    if not ((fingerprints or request_id) and isinstance(action, SetAction | AddAction | AppendAction)):
+    fingerprint = None if request_id else atomic_writes.fingerprint_of(context, [(key, edit)], preconditions)
+    if not ((fingerprint or request_id) and isinstance(action, SetAction | AddAction | AppendAction)):
         validation.require_strong("change that depends on the value", level, "written")
     if preconditions is not None:
         await sessions.follow_changes(context, [key])
         edit = replace(edit, condition=await _resolve_preconditions(context, preconditions))
     edit = replace(edit, queue_ticket=queue_ticket_from_headers(context.request.headers) or 0, request_id=request_id)
-    completed = await transact(context, [(key, edit)], fingerprints)
+    completed = await transact(context, [(key, edit)], fingerprint)
     if request_id and _needs_transaction(edit, completed.result):
         completed = await _getset_as_transaction(context, edit, request_id)
     return await _response(context, edit, completed)
@@ -182,8 +181,8 @@ async def _getset_as_transaction(context: RequestContext, edit: AtomicOperation,
         raise failure_problem(Unknown(context.params.writes_needed, 0, (), None), "written")
     left_s = context.params.timeout_s - (monotonic() - context.started_s)
     edit = replace(edit, request_id=None)
-    fingerprints = atomic_writes.fingerprints_of_write(context, context.name, edit, None)
-    return await transact(context, [(context.name, edit)], fingerprints, timeout_s=left_s)
+    fingerprint = atomic_writes.fingerprint_of(context, [(context.name, edit)])
+    return await transact(context, [(context.name, edit)], fingerprint, timeout_s=left_s)
 
 
 async def _resolve_preconditions(context: RequestContext, preconditions: Preconditions) -> Condition:
@@ -200,11 +199,11 @@ async def _resolve_preconditions(context: RequestContext, preconditions: Precond
 
 
 async def transact(
-    context: RequestContext, edits: Edits, fingerprints: Fingerprints | None, timeout_s: float = inf
+    context: RequestContext, edits: Edits, fingerprint: bytes | None, timeout_s: float = inf
 ) -> TxnCompleted:
     """Run operations as one transaction, or replay its stored outcome. Raises Problem if it has no definite result.
 
-    `fingerprints` is None if the request needs no idempotency record.
+    `fingerprint` is None if the request needs no idempotency record.
     """
     await sessions.follow_changes(context, (key for key, _ in edits))
     is_optional = context.params.idempotency == "auto"
@@ -212,10 +211,10 @@ async def transact(
     context.upgrade_to_strong()
     needed = context.params.writes_needed
     idempotency_key, pointer_s = None, 0.0
-    if fingerprints is not None:
+    if fingerprint is not None:
         began_s = monotonic()
         await record_pointers.create_or_follow(context)
-        idempotency_key, pointer_s = keys.idempotency_key_of(context, fingerprints), monotonic() - began_s
+        idempotency_key, pointer_s = keys.idempotency_key_of(context, fingerprint), monotonic() - began_s
     too_large, sizes, left_s = await context.service.budget.reserve_transaction(context, edits, idempotency_key)
     began_s = monotonic()
     recorded = await atomic_writes.read_if_likely_retry(context, edits) if idempotency_key else None
@@ -225,7 +224,7 @@ async def transact(
     context.traced_keys = chain((key for key, _ in edits), request.record_keys)
     match recorded or await context.service.cluster.transact(request, context.author):
         case TxnKeyReused() as found:
-            return await atomic_writes.replay(context, found, fingerprints, edits)
+            return await atomic_writes.replay(context, found, fingerprint, edits)
         case TxnCompleted(txn_result, replicas, is_replay):
             # List no more replicas than were required, so that every replay gets the same receipt.
             return TxnCompleted(txn_result, replicas[:needed], is_replay)

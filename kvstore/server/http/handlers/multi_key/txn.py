@@ -55,20 +55,20 @@ async def post_txn(context: RequestContext) -> Response:
     validation.require_strong("transaction", context.params.level, "written")
     edits, locations = await _parse_request(context, context.service.value_bytes_max)
     context.count_operations(len(edits))
-    fingerprints = atomic_writes.fingerprints_of_transaction(context, edits)
-    completed = await atomic_operations.transact(context, edits, fingerprints)
+    fingerprint = atomic_writes.fingerprint_of(context, edits)
+    completed = await atomic_operations.transact(context, edits, fingerprint)
     return await _response(context, edits, locations, completed)
 
 
 async def look_up_txn(context: RequestContext) -> Replay:
     """Find the stored response to a transaction. Its values may be as large as any node allows."""
     edits, locations = await _parse_request(context, VALUE_BYTES_CEILING)
-    fingerprints = atomic_writes.fingerprints_of_transaction(context, edits)
+    fingerprint = atomic_writes.fingerprint_of(context, edits)
     sessions.attach(context)
     found = await atomic_writes.read(context, min(key for key, _ in edits))
 
     async def replay() -> Response:
-        completed = await atomic_writes.replay(context, found, fingerprints, edits)
+        completed = await atomic_writes.replay(context, found, fingerprint, edits)
         return await _response(context, edits, locations, completed)
 
     return replay

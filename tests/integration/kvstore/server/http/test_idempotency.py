@@ -58,10 +58,11 @@ async def test_idempotency_record_has_a_stable_key_and_fingerprint(node: HttpNod
     batch = {"operations": [{"op": "delete", "key": "k"}]}
     await node.request("POST", "/v1/batch", json=batch, headers={"Idempotency-Key": "once"})
     *_, record = (request for request in node.operations.requests if request.key.startswith(b"\0"))
-    fingerprint, _, status, *_ = msgpack.decode(record.value)
+    copy, _, status, _, _, fingerprint = msgpack.decode(record.value)
+    assert copy == fingerprint
     assert (record.key, fingerprint.hex(), status) == (
         b"\x00answer/81599b28ccfb9014816d8875274ed135",
-        "576e2d0c59dd05b165127b174f68e8df",
+        "015dc511307292e1d141f0f1c18dadbc53",
         200,
     )
 
