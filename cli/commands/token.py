@@ -8,7 +8,6 @@ from __future__ import annotations
 import json
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
-from http import HTTPStatus
 from math import inf
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Any
@@ -34,7 +33,7 @@ from kvstore.cli.common.options import (
 )
 from kvstore.cli.common.signals import track_change
 from kvstore.cli.common.terminal.output import escape_unprintable, note, show_fields, show_rows, sync_stdout, wants_json
-from kvstore.errors import KvstoreError, NotApplied, OutcomeUnknown, Unsupported
+from kvstore.errors import KvstoreError, OutcomeUnknown
 from kvstore.output_files import NotSynced, sync_content, sync_file
 from kvstore.server.auth.permissions import PermissionGrant
 from kvstore.server.auth.rates import parse_rate, rate_text
@@ -351,31 +350,17 @@ def _send_change(
     `description` names the action for the message that is printed if the command is interrupted.
     """
     from kvstore.backends.cluster.encoding.responses import decode_response  # noqa: PLC0415 - `--help` must not load the client
+    from kvstore.backends.cluster.encoding.unsupported import NOT_YET_SUPPORTED  # noqa: PLC0415
     from kvstore.backends.cluster.nodes import Request  # noqa: PLC0415
-    from kvstore.backends.cluster.older_nodes import OLDER_MEMBER, send_skipping_older_nodes  # noqa: PLC0415
 
     async def work(nodes: Nodes) -> dict[str, Any]:
         headers = {"Content-Type": "application/json"} if fields else {}
         body = json.dumps(fields).encode() if fields else b""
-        request = Request(method, path, {}, headers, body, is_timed=False, lasting_code=OLDER_MEMBER)
-        try:
-            sending = send_skipping_older_nodes(nodes, request, TIMEOUT_S, _is_from_older_node)
-            response = await track_change(description, sending)
-        except NotApplied as error:
-            if not _is_from_older_node(error):
-                raise
-            detail = (
-                "Unsupported feature: a node runs an older release, which cannot extend or rotate a token. "
-                "Nothing was changed. Upgrade all nodes, or create a token with another name."
-            )
-            raise Unsupported(detail, status=error.status, feature="token renewal") from error
+        request = Request(method, path, {}, headers, body, is_timed=False, lasting_code=NOT_YET_SUPPORTED)
+        response = await track_change(description, nodes.send(request, TIMEOUT_S))
         return decode_response(response, lambda received: dict(received.json()), is_read=False)
 
     return with_nodes(options, work)
-
-
-def _is_from_older_node(error: KvstoreError) -> bool:
-    return error.status == HTTPStatus.METHOD_NOT_ALLOWED
 
 
 def _format_token(token: Token, options: CliOptions) -> Token:
@@ -384,7 +369,7 @@ def _format_token(token: Token, options: CliOptions) -> Token:
         return token
     shown = {**token, "allow": " ".join(token["allow"]) or "-"}
     shown["expires_at"] = in_whole_seconds(token["expires_at"] or "never")
-    shown |= {field: token.get(field) or "-" for field in ("offline", "rate")}  # Older nodes do not send these fields.
+    shown |= {field: token.get(field) or "-" for field in ("offline", "rate")}
     if (ends := shown.pop("old_secrets_expire_at", None)) is not None:
         shown["grace_until"] = " ".join(map(in_whole_seconds, ends)) or "-"
     return shown

@@ -53,7 +53,6 @@ def trace_command(options: CliOptions, /, *, key: str, write: str | None, fence:
     """
     from kvstore.backends.cluster.encoding.requests import request_of  # noqa: PLC0415
     from kvstore.backends.cluster.nodes import Nodes, Request  # noqa: PLC0415 - the client is slow to import
-    from kvstore.backends.cluster.older_nodes import send_skipping_older_nodes  # noqa: PLC0415
 
     call_options = to_call_options(options)
     timeout_s = options.timeout or TIMEOUT_S
@@ -65,12 +64,12 @@ def trace_command(options: CliOptions, /, *, key: str, write: str | None, fence:
 
     async def send_traced(nodes: Nodes) -> object:
         probe = Request("GET", WHOAMI, is_timed=False)
-        endpoint = (await send_skipping_older_nodes(nodes, probe, max(timeout_s, TIMEOUT_S))).endpoint
+        endpoint = (await nodes.send(probe, max(timeout_s, TIMEOUT_S))).endpoint
         request = replace(untraced, query=query, headers=headers, only=endpoint, is_timed=False)
         pending = nodes.send(request, timeout_s + FETCH_SPANS_TIMEOUT_S + 1)
         response = await track_change("" if write is None else f"the write of {escape_unprintable(key)!r}", pending)
         if HEADER not in response.headers:
-            message = f"The request succeeded, but {endpoint} does not support tracing; upgrade it or use another node"
+            message = f"The request succeeded, but {endpoint} returned no trace; check that no proxy drops {HEADER}"
             raise CommandFailed(message)
         return response.json()["trace"]
 
@@ -78,8 +77,6 @@ def trace_command(options: CliOptions, /, *, key: str, write: str | None, fence:
         _show_trace(key, with_nodes(options, send_traced), options.output)
     except KvstoreError as error:
         if "trace" not in error.fields:
-            if error.status == 404 and "base_path" not in error.fields:
-                raise CommandFailed("The node does not support tracing; upgrade it or use another node") from None
             raise
         _show_trace(key, error.fields["trace"], options.output)
         if error.status != 404:

@@ -24,7 +24,7 @@ def set_promoted(options: CliOptions, address: str, is_promoted: bool) -> None:
         if location.kind != "cluster":
             raise
         raise CommandFailed(
-            "Unsupported feature: a node runs release 0.3 or older, or a proxy blocks /v1/promotion. Nothing was "
+            "Unsupported feature: a node is older than 0.6.0, or a proxy blocks /v1/promotion. Nothing was "
             "changed. Upgrade all nodes, or kill every copy into this cluster and revoke its access token.",
             exit_code_of(error),
         ) from None

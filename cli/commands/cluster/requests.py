@@ -105,9 +105,8 @@ class MembershipClient:
             # An error response from a node says more than a failure to connect.
             responses = (failure.error for failure in failures if failure.error.status is not None)
             raise next(responses, all_failed_error(failures))
-        return sorted(self._overviews, key=lambda address: _recency(self._overviews[address]), reverse=True)[
-            :TRIED_NODES_MAX
-        ]
+        ranked = sorted(self._overviews, key=lambda address: _recency(self._overviews[address]), reverse=True)
+        return ranked[:TRIED_NODES_MAX]
 
     def _advertised_addresses(self) -> list[str]:
         """Return the known member addresses that are not among the configured endpoints."""

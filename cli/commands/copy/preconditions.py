@@ -106,7 +106,7 @@ async def require_policy_access(location: CopyLocation, store: StoreEndpoint, wa
         with suppress(NotAllowed):  # The check below explains which permission is missing.
             await store.policies()
     except Unsupported as error:
-        reason = "runs an older release; upgrade all its nodes" if location.kind == "cluster" else "is etcd"
+        reason = "is older than 0.6.0; upgrade all its nodes" if location.kind == "cluster" else "is etcd"
         raise CommandFailed(
             f"Unsupported feature: {role} has no policies, because it {reason}. Nothing was copied. "
             "To copy only the keys, leave out --policies.",

@@ -87,7 +87,7 @@ class Plan:
 
 
 def _ttl_of(step: RollbackStep) -> float | None:
-    """Return the seconds until the step's value expires. A node of an older release sends only the expiry time."""
+    """Return the seconds until the step's value expires. Without a TTL, the entry's expiry time counts."""
     if step.ttl is None and step.entry is not None and step.entry.expires_at is not None:
         return step.entry.expires_at.timestamp() - SystemClock().wall_ms() / 1000
     return step.ttl

@@ -11,14 +11,10 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from msgspec import structs
-
 from kvstore.api.failures.connection_problems import combined_problem_fields
 from kvstore.api.parsers.addresses import backend_kind, without_user
 from kvstore.api.paths import WHOAMI
-from kvstore.backends.cluster.encoding.operation_bodies import transaction_of
-from kvstore.backends.cluster.nodes import GET_JSON_TIMEOUT_S, Nodes
-from kvstore.backends.store import CallOptions
+from kvstore.backends.cluster.nodes import Nodes
 from kvstore.cli.commands.verify.render import check_with_progress, print_result
 from kvstore.cli.common.admin.client import AdminClient, all_failed_error
 from kvstore.cli.common.errors import CommandFailed, ExitCode
@@ -27,7 +23,7 @@ from kvstore.cli.common.store_probe import probe_members
 from kvstore.cli.common.terminal.output import note, print_table
 from kvstore.cli.common.terminal.progress import ProgressDisplay
 from kvstore.client.stores import store_for_address
-from kvstore.errors import BadRequest, KvstoreError, NoNodeReachable, NotAllowed
+from kvstore.errors import BadRequest, NoNodeReachable, NotAllowed
 from kvstore.output_files import sync_tree
 from kvstore.server.auth.permissions import Permission, PermissionGrant, PermissionSet
 from kvstore.storage.file_modes import PRIVATE_DIRECTORY, make_private_directory
@@ -36,16 +32,11 @@ from kvstore.tools.verify.faults.fault import Fault
 from kvstore.tools.verify.faults.schedule import parse_fault_kinds
 from kvstore.tools.verify.history import History, Outcome
 from kvstore.tools.verify.load import RunProgress
-from kvstore.tools.verify.plan import TRANSACTION_ERA_WORKLOADS, RunPlan
+from kvstore.tools.verify.plan import RunPlan
 from kvstore.tools.verify.runs import RunResult, run_local, run_on_nodes
 from kvstore.tools.verify.verdict import Verdict
-from kvstore.tools.verify.workloads.atomic_mirrors import AtomicMirrorWorkload
 from kvstore.tools.verify.workloads.capabilities import unsupported_workloads
-from kvstore.tools.verify.workloads.mirrors import MirrorWorkload
 from kvstore.tools.verify.workloads.quorums import QuorumWorkload
-from kvstore.tools.verify.workloads.snapshots import SnapshotWorkload
-from kvstore.tools.verify.workloads.weak_changes import WeakChangeWorkload
-from kvstore.values import Get
 
 NEEDS_REPLICAS = "convergence"
 """The workload that compares replicas, and so needs kvstore nodes with at least two replicas per key."""
@@ -154,34 +145,15 @@ async def _survey_nodes(plan: RunPlan, endpoints: Sequence[str]) -> Survey:
         overviews = {status.address: status.overview for status in discovered.statuses}
         if authenticated := [address for address, overview in overviews.items() if overview.authentication]:
             _require_permissions(plan, (await nodes.get_json(WHOAMI, only=authenticated[0]))["allow"])
-        skipped = await _workloads_too_new(plan, nodes, list(overviews))
     if not overviews:
         raise all_failed_error(discovered.failures)
     for failure in discovered.failures:
         note(f"kvstore verify: {failure.address} is not responding: {failure.reason}")
+    skipped = {}
     if NEEDS_REPLICAS in plan.workloads and max(overview.replica_count for overview in overviews.values()) < 2:
         skipped[NEEDS_REPLICAS] = "this cluster has only one replica per key, so there is nothing to compare"
     names = {address: overview.node for address, overview in overviews.items()}
     return {names.get(address, address): address for address in nodes.endpoints}, skipped
-
-
-async def _workloads_too_new(plan: RunPlan, nodes: Nodes, addresses: Sequence[str]) -> dict[str, str]:
-    """Return the workloads to skip because a node runs an older release that would reject or misinterpret them."""
-    newer = [kind.name for kind in TRANSACTION_ERA_WORKLOADS if kind.name in plan.workloads]
-    probe = transaction_of([], [Get(plan.prefix + name) for name in "ab"], CallOptions("strong"))
-    for address in addresses if newer else ():
-        try:
-            await nodes.send(structs.replace(probe, only=address), GET_JSON_TIMEOUT_S)
-        except KvstoreError as error:
-            if error.status == 404 or error.code == "not-yet-supported":
-                return dict.fromkeys(newer, "a node runs an older kvstore version that lacks the required features")
-    newest = SnapshotWorkload, WeakChangeWorkload, MirrorWorkload, AtomicMirrorWorkload
-    probed = [kind.name for kind in newest if kind.name in newer]
-    skipped: dict[str, str] = {}
-    for address in addresses if probed else ():
-        store = store_for_address([address], plan.credentials, idempotent=False)
-        skipped |= await unsupported_workloads(store, probed, plan.prefix)
-    return skipped
 
 
 def _require_permissions(plan: RunPlan, allowed: Iterable[str]) -> None:

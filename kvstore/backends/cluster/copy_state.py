@@ -14,14 +14,11 @@ from kvstore.api.paths import CLUSTER, COPY, COPY_MARKS, COPY_SOURCES, PROMOTION
 from kvstore.backends.cluster.encoding.requests import JSON
 from kvstore.backends.cluster.encoding.responses import Result, decode_response
 from kvstore.backends.cluster.nodes import Nodes, Request
-from kvstore.errors import BadRequest, DiskFull, KvstoreError, Unavailable, Unsupported
+from kvstore.errors import DiskFull, KvstoreError, Unavailable, Unsupported
 
 
 class HttpCopyState:
-    """Implements CopyState for a cluster.
-
-    A node of an older release is not passed over, because the lineage must come from the node that serves the reads.
-    """
+    """Implements CopyState for a cluster."""
 
     def __init__(self, nodes: Nodes, prefix: str, timeout_s: float) -> None:
         self._nodes = nodes
@@ -39,11 +36,8 @@ class HttpCopyState:
         return Lineage()
 
     async def _add_mark(self, mark: Mark, token_mark: TokenMark | None) -> Lineage:
-        if token_mark is not None:
-            with suppress(BadRequest):  # A node of release 0.3 rejects the field.
-                body = asdict(mark) | {"token_mark": token_mark}
-                return await self._send(self._write("POST", COPY_MARKS, body), _lineage_of)
-        return await self._send(self._write("POST", COPY_MARKS, mark), _lineage_of)
+        body = asdict(mark) | ({} if token_mark is None else {"token_mark": token_mark})
+        return await self._send(self._write("POST", COPY_MARKS, body), _lineage_of)
 
     async def records(self) -> dict[str, str]:
         request = Request("GET", COPY_SOURCES, self._query)
@@ -64,7 +58,7 @@ class HttpCopyState:
             response = await self._nodes.send(request, self._timeout_s)
         except KvstoreError as error:
             if error.status in (404, 405) or error.code == "status-403":
-                detail = f"Unsupported route {request.path}: the node runs an older release, or a proxy blocks it."
+                detail = f"Unsupported route {request.path}: a proxy blocks it, or the node is older than 0.6.0."
                 raise Unsupported(detail, status=error.status, feature="copy-state") from error
             raise
         return decode_response(response, lambda response: decode(response.json()), is_read=request.is_read)

@@ -17,14 +17,14 @@ from kvstore.api.parsers.durations import duration_text, parse_duration
 from kvstore.api.paths import CHANGES, HISTORY, POLICIES
 from kvstore.backends.cluster.encoding.requests import JSON
 from kvstore.backends.cluster.encoding.responses import Result, decode_response, value_bytes_of
+from kvstore.backends.cluster.encoding.unsupported import NOT_YET_SUPPORTED
 from kvstore.backends.cluster.nodes import Nodes, Request
-from kvstore.backends.cluster.older_nodes import OLDER_MEMBER, send_skipping_older_nodes
 from kvstore.backends.history import ChangesPage, HistoryPage, PlanPage, PolicyResult, Restorable
 from kvstore.cluster.model.policies import Policy, PolicyUpdate
 from kvstore.cluster.model.policy_settings import SETTINGS
 from kvstore.cluster.model.restoration import OWNED, Restoration
 from kvstore.cluster.runtime.clock import SystemClock
-from kvstore.errors import KvstoreError, NotApplied, NotFound, Unsupported
+from kvstore.errors import NotApplied, NotFound, Unsupported
 
 _LAST_KEY = "\U0010ffff" * 8
 log = logging.getLogger("kvstore.client")
@@ -87,25 +87,16 @@ class HttpHistory:
     async def _send(
         self, method: str, path: str, query: Mapping[str, str], decode: Callable[[Any], Result], body: bytes = b""
     ) -> Result:
-        request = Request(method, path, query, JSON if body else {}, body, lasting_code=OLDER_MEMBER)
+        request = Request(method, path, query, JSON if body else {}, body, lasting_code=NOT_YET_SUPPORTED)
         try:
-            response = await send_skipping_older_nodes(self._nodes, request, self._timeout_s, _is_unknown_route)
+            response = await self._nodes.send(request, self._timeout_s)
         except NotApplied as error:
-            if (_is_unknown_route(error) and "base_path" not in error.fields) or error.code == OLDER_MEMBER:
-                detail = (
-                    "Unsupported feature: a node runs an older release that lacks this part of history or policies. "
-                    "Nothing was done. Upgrade all nodes."
-                )
-                raise Unsupported(detail, status=error.status, feature="history") from error
-            if error.code == "not-found":
+            if error.code == NOT_YET_SUPPORTED:
+                raise Unsupported(error.detail, status=error.status, feature="history") from error
+            if error.code == "not-found" and not isinstance(error, Unsupported):
                 raise NotFound(error.detail, code=error.code, status=error.status) from None
             raise
         return decode_response(response, lambda response: decode(response.json()), is_read=request.is_read)
-
-
-def _is_unknown_route(error: KvstoreError) -> bool:
-    """The client has validated the body, so a node that rejects it does not know one of its settings."""
-    return "is_unknown_path" in error.fields or error.code in ("method-not-allowed", "bad-json")
 
 
 def _path(key: str) -> str:
@@ -131,7 +122,7 @@ def _restorable_of(key: str, body: Mapping[str, Any]) -> Restorable | None:
     entry = entries[0]
     if "rollback" in body:
         return entry.value, convert(body["rollback"], Restoration)
-    if body.get("owned"):  # A node before 0.7.0 says only this, and the time at which the value expires.
+    if body.get("owned"):  # A node of release 0.6.0 says only this, and the time at which the value expires.
         return entry.value, Restoration(refusal=OWNED)
     expires_at_ms = round(entry.expires_at.timestamp() * 1000) if entry.expires_at else 0
     return entry.value, Restoration.of_value(entry.content_type, expires_at_ms, SystemClock().wall_ms())

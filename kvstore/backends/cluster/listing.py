@@ -16,13 +16,12 @@ from kvstore.backends.cluster.encoding import responses
 from kvstore.backends.cluster.encoding.requests import query_of
 from kvstore.backends.cluster.encoding.responses import Result
 from kvstore.backends.cluster.nodes import Nodes, Request
-from kvstore.backends.cluster.older_nodes import OLDER_MEMBER, send_with_new_listing_options
 from kvstore.backends.cluster.transport.messages import NodeResponse
 from kvstore.backends.store import CallOptions, PageCount, ReceivedPage
 from kvstore.values import Entry, ListPage, common_prefix_entry
 
 _ACCEPT = {"Accept": f"{PACKED_PAGE_TYPE}, application/json"}
-"""Asks for the compact form of a page. Older nodes respond in JSON, and reject a header that excludes JSON."""
+"""Asks for the compact form of a page. The client also decodes a page in JSON."""
 _ACCEPT_LARGE = {"Accept": f"{PACKED_PAGE_TYPE};{LARGE_PAGES}, application/json"}
 RELEASE_TIMEOUT_S = 0.5
 """The timeout for freeing a snapshot early. It is short, because the caller waits, and an idle snapshot ends anyway."""
@@ -41,7 +40,7 @@ class HttpPageReader:
         self._timeout_s = timeout_s
 
     async def page(self, prefix: str, after: str | None, limit: int, is_large: bool) -> ReceivedPage:
-        """Return one page of a listing. Raise Unsupported if no node knows the listing's options."""
+        """Return one page of a listing."""
         if self._options.snapshot is not None:
             limit = min(limit, LIST_LIMIT_MAX)
         values = "true" if self._options.with_values else None
@@ -51,19 +50,18 @@ class HttpPageReader:
         texts = {"start": listing.start, "end": listing.end, "reverse": reverse, "delimiter": listing.delimiter}
         parameters = {name: text for name, text in texts.items() if text}
         request = Request("GET", LISTING, query | parameters, _ACCEPT_LARGE if is_large else _ACCEPT)
-        return await self._fetch(request, list(parameters), _received_page_of)
+        return await self._fetch(request, _received_page_of)
 
     async def count(self, prefix: str, after: str | None) -> PageCount:
         """Return the number of keys in one page, and the key after which to continue."""
         query = query_of(self._options, prefix=prefix or None, after=after)
-        return await self._fetch(Request("GET", COUNT, query, is_open_ended=True), [], _count_of)
+        return await self._fetch(Request("GET", COUNT, query, is_open_ended=True), _count_of)
 
-    async def _fetch(self, request: Request, new_options: list[str], decode: _PageDecoder[Result]) -> Result:
+    async def _fetch(self, request: Request, decode: _PageDecoder[Result]) -> Result:
         """Send the request for a page. With a snapshot, read the page from it, and note its id for the next page."""
         if (snapshot := self._options.snapshot) is not None:
             query = {**request.query, "snapshot": snapshot.id or "true"}
-            request = replace(request, query=query, lasting_code=OLDER_MEMBER)
-            new_options = [*new_options, "snapshot"]
+            request = replace(request, query=query)
 
         def decode_and_note_id(response: NodeResponse) -> Result:
             result, (next_after, snapshot_id) = decode(response)
@@ -79,7 +77,7 @@ class HttpPageReader:
                 snapshot.release = partial(self._nodes.send, release, min(self._timeout_s, RELEASE_TIMEOUT_S))
             return result
 
-        response = await send_with_new_listing_options(self._nodes, request, self._timeout_s, new_options)
+        response = await self._nodes.send(request, self._timeout_s)
         return responses.decode_response(response, decode_and_note_id, is_read=True)
 
 

@@ -2,7 +2,7 @@
 
 A node keeps one request open for at most ten minutes, and ends the request when the node shuts down. A longer wait is
 therefore a series of requests. Each request reports how long the caller has waited (`KV-Waited`), which restores the
-caller's position in the queue. Older nodes ignore that header and put the request at the end of the queue.
+caller's position in the queue.
 
 Each request carries a new lock token, the secret that identifies the holder. If the caller never sees the response,
 because the connection broke or the call was cancelled, the token may hold the lock without anyone using it. Such

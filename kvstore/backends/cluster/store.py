@@ -43,7 +43,6 @@ from kvstore.errors import (
     OutcomeUnknown,
     Overloaded,
     ReadFailed,
-    Unsupported,
     VersionMismatch,
 )
 from kvstore.scheduling import waits
@@ -202,16 +201,7 @@ class HttpStore:
 
     async def edit(self, operation: values.AtomicUpdate, options: CallOptions) -> Any:
         """Apply an atomic operation, such as an increment or an append, to one key."""
-        try:
-            return await self._send_write(operation, options, partial(_atomic_result, operation))
-        except BadRequest as error:
-            if error.fields.get("parameter") != "change_id":
-                raise
-            detail = (
-                "Unsupported consistency level: the node runs an older release, which increments and appends only at "
-                "the strong level. Nothing was written. Upgrade the nodes, or use the strong level."
-            )
-            raise Unsupported(detail, status=error.status, feature="consistency", outcome="not-applied") from error
+        return await self._send_write(operation, options, partial(_atomic_result, operation))
 
     async def _send_write(
         self, operation: values.TxnStep, options: CallOptions, decoder: ResponseDecoder[Result]
@@ -272,21 +262,13 @@ class HttpStore:
         were written after the call returned.
 
         The node decides where the page ends, unless the caller has chosen an idempotency key. A repeated call must send
-        the same requests as the first call, even if the first call was made by an older client.
+        the same requests as the first call.
         """
-
-        async def send(limit: int | None) -> PageCount:
-            query = query_of(options, prefix=prefix or None, all=None if prefix else "true", after=after, limit=limit)
-            request = Request("DELETE", LISTING, query, is_open_ended=limit is None)
-            return await self._send_non_atomic(request, options, partial(responses.page_count_of, "deleted"))
-
-        if options.idempotency_key is None or is_generated_key(options.idempotency_key):
-            try:
-                return await send(None)
-            except BadRequest as error:  # Older clients also send a limit with a generated key.
-                if error.code != "idempotency-key-reused" or options.idempotency_key is None:
-                    raise
-        return await send(LIST_LIMIT_MAX)
+        is_chosen = options.idempotency_key is not None and not is_generated_key(options.idempotency_key)
+        limit = LIST_LIMIT_MAX if is_chosen else None
+        query = query_of(options, prefix=prefix or None, all=None if prefix else "true", after=after, limit=limit)
+        request = Request("DELETE", LISTING, query, is_open_ended=limit is None)
+        return await self._send_non_atomic(request, options, partial(responses.page_count_of, "deleted"))
 
     async def page(self, prefix: str, after: str | None, limit: int, options: CallOptions) -> values.ListPage:
         """Return one page of the keys with this prefix."""
@@ -317,11 +299,11 @@ class HttpStore:
 
     async def batch(self, operations: Sequence[values.BatchStep], options: CallOptions) -> BatchResults:
         """Run a batch of independent operations, and return one result per operation, in the same order."""
-        from kvstore.backends.cluster.encoding import legacy_batch_body  # noqa: PLC0415 - for a fast CLI start
+        from kvstore.backends.cluster.encoding import canonical_batch_body  # noqa: PLC0415 - for a fast CLI start
 
         kinds = set(map(type, operations))
         reads = [issubclass(kind, values.Get) for kind in kinds]
-        body = legacy_batch_body.batch_body(operations)
+        body = canonical_batch_body.batch_body(operations)
         has_values = any(issubclass(kind, values.Get | values.Incr | values.Append) for kind in kinds)
         first_key = operations[0].key.encode() if operations and not has_values else None
         request = Request("POST", BATCH, query_of(options), JSON, body, may_repeat=all(reads), routing_key=first_key)
@@ -386,11 +368,9 @@ class HttpStore:
 
     async def break_lock(self, name: str, fences: Sequence[int], *, timeout_s: float | None) -> BreakResult:
         """Remove the holders that have these fencing tokens, and raise the lock's fencing token if there were any."""
-        from kvstore.backends.cluster.older_nodes import send_skipping_older_nodes  # noqa: PLC0415 - for a fast CLI start
-
         body = orjson.dumps({"fences": fences})
         request = Request("POST", _path("break-lock", name), {}, JSON, body, may_repeat=True)
-        reply = await send_skipping_older_nodes(self._nodes, request, self._timeout(timeout_s))
+        reply = await self._nodes.send(request, self._timeout(timeout_s))
         return responses.decode_response(reply, lambda reply: convert(reply.json(), BreakResult), is_read=False)
 
     async def lock_info(self, name: str, *, timeout_s: float | None) -> values.LockInfo | None:

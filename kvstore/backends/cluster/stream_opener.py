@@ -23,7 +23,7 @@ from kvstore.backends.cluster.retries.retry_policy import BACKOFF
 from kvstore.backends.cluster.secret_changes import on_new_secret
 from kvstore.backends.cluster.transport.messages import NodeResponse
 from kvstore.backends.cluster.transport.node_endpoints import reasons_by_url, url_of
-from kvstore.errors import KvstoreError, NoNodeReachable, NotAllowed, ReadFailed, TooLarge, Unsupported
+from kvstore.errors import KvstoreError, NoNodeReachable, NotAllowed, ReadFailed, TooLarge
 from kvstore.process.redaction import redact_message
 from kvstore.scheduling import pauses, timers
 from kvstore.scheduling.race import Race
@@ -226,11 +226,7 @@ def _rate_limit_among(errors: dict[str, KvstoreError]) -> KvstoreError | None:
 async def _require_event_stream(response: aiohttp.ClientResponse, endpoint: str) -> None:
     if response.status >= 400:
         failure = NodeResponse(response.status, response.headers, await response.read(), endpoint)
-        error = error_of_fields(failure.status, problem_fields_of(failure), failure.headers, True)
-        if error.fields.get("parameter") == "progress":
-            detail = "Unsupported mirror: the node runs an older release. Upgrade the nodes, or use a watch."
-            raise Unsupported(detail, status=error.status, feature="mirror") from error
-        raise error
+        raise error_of_fields(failure.status, problem_fields_of(failure), failure.headers, True)
     if response.content_type != EVENT_STREAM:
         raise ReadFailed("the server is not a kvstore node", is_lasting=True)
 

@@ -14,7 +14,6 @@ from kvstore.api.bodies.snapshot_pages import PACKED_SNAPSHOT_TYPE, SnapshotInte
 from kvstore.api.paths import ACCEPT_PARTIAL, RESTORE, SNAPSHOTS
 from kvstore.backends.cluster.encoding.responses import decode_response
 from kvstore.backends.cluster.nodes import Nodes, Request
-from kvstore.backends.cluster.older_nodes import send_skipping_older_nodes
 from kvstore.backends.cluster.transport.messages import NodeResponse
 from kvstore.cluster.model.keys import TOKENS_KEY
 from kvstore.cluster.model.locks.forgetting import RETENTION_MS
@@ -141,12 +140,12 @@ async def accept_partial(nodes: Nodes) -> bool:
 
 async def _post(nodes: Nodes, path: str, body: object, kind: type[T], timeout_s: float, **headers: str) -> T:
     def decode(response: NodeResponse) -> T:
-        """Decode JSON, or the MessagePack in which nodes of newer releases send the pages of a snapshot."""
+        """Decode JSON, or the MessagePack in which nodes send the pages of a snapshot."""
         if response.headers.get("Content-Type") == PACKED_SNAPSHOT_TYPE:
             return msgspec.msgpack.decode(response.body, type=kind)
         return msgspec.json.decode(response.body, type=kind)
 
     headers = {"Content-Type": "application/json", **headers}
     request = Request("POST", path, {}, headers, msgspec.json.encode(body), may_repeat=True, is_timed=False)
-    response = await send_skipping_older_nodes(nodes, request, timeout_s)
+    response = await nodes.send(request, timeout_s)
     return decode_response(response, decode, is_read=not path.startswith(RESTORE))

@@ -25,7 +25,7 @@ from kvstore.tools.verify.workloads.watches import WatchWorkload
 from kvstore.tools.verify.workloads.weak_changes import WeakChangeWorkload
 from kvstore.tools.verify.workloads.worker import Workload
 
-BASIC_WORKLOADS: tuple[type[Workload], ...] = (
+_KINDS: tuple[type[Workload], ...] = (
     RegisterWorkload,
     SetWorkload,
     CounterWorkload,
@@ -33,9 +33,6 @@ BASIC_WORKLOADS: tuple[type[Workload], ...] = (
     VoteWorkload,
     ConvergenceWorkload,
     MixedWorkload,
-)
-"""The workloads that every kvstore release supports."""
-TRANSACTION_ERA_WORKLOADS: tuple[type[Workload], ...] = (
     BankWorkload,
     IncrementWorkload,
     IdempotencyWorkload,
@@ -48,8 +45,7 @@ TRANSACTION_ERA_WORKLOADS: tuple[type[Workload], ...] = (
     AtomicMirrorWorkload,
     QuorumWorkload,
 )
-"""The test workloads that need transactions or other newer features, and so cannot run on older kvstore nodes."""
-WORKLOADS: Mapping[str, type[Workload]] = {kind.name: kind for kind in BASIC_WORKLOADS + TRANSACTION_ERA_WORKLOADS}
+WORKLOADS: Mapping[str, type[Workload]] = {kind.name: kind for kind in _KINDS}
 """All workload classes, by the name used in `--workload`."""
 
 

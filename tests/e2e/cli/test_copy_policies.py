@@ -252,5 +252,5 @@ async def test_older_node_is_rejected_before_anything_is_copied(cli: Cli, files:
     older = ScriptedNode(Respond(200, {"keys": []}), problem(404, "not-found", detail=UNKNOWN_PATH_DETAIL))
     async with serve_nodes(older) as urls:
         result = await asyncio.to_thread(cli, "copy", files[0], urls[0], "--policies")
-    assert (result.code, "TO has no policies, because it runs an older release" in result.err) == (2, True), result.err
+    assert (result.code, "TO has no policies, because it is older than 0.6.0" in result.err) == (2, True), result.err
     assert len(older.requests) == 2

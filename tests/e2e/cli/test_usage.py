@@ -12,7 +12,6 @@ import pytest
 
 import kvstore
 from kvstore.cli.common.errors import ExitCode
-from tests.e2e.cluster.mixed_cluster import MixedCluster, unpack_release
 from tests.support.cli_runner import Cli
 from tests.support.cluster_harness import ClusterHarness, wait_until
 from tests.support.etcd import EtcdCluster, put_with_long_lease
@@ -132,13 +131,3 @@ def test_one_replica_suffices_and_members_that_hold_back_tombstones_are_named(cl
     for name in cluster.others("n1"):
         cluster.spawn(name)
     cluster.wait_ready(*cluster.names)
-
-
-@pytest.mark.extended
-def test_older_nodes_are_explained_and_skipped(tmp_path: Path) -> None:
-    with MixedCluster(tmp_path, unpack_release("f5cd2a7", tmp_path), "kvstore") as nodes:
-        cli = Cli(nodes.endpoints)
-        assert cli("put", "k", "v", "-w", "all").code == ExitCode.DONE
-        assert "older release" in cli("usage").err
-        nodes.switch_release("n3")
-        assert counts(cli, "k") == {"keys": 1}

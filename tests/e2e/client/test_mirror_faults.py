@@ -211,19 +211,6 @@ def test_atomic_mirror_advances_while_nodes_report_no_intents(tmp_path: Path) ->
                     follow_transfers(reader.mirror("app/", atomic=True), states=3)
 
 
-def test_mirror_needs_one_upgraded_node(tmp_path: Path) -> None:
-    release = unpack_release("f5cd2a7", tmp_path)
-    with MixedCluster(tmp_path, release, "kvstore") as cluster, connect(cluster.endpoints, None) as db:
-        with pytest.raises(kvstore.Unsupported, match="Upgrade the nodes"):
-            db.mirror()
-        cluster.switch_release("n3")
-        mirror = db.mirror(max_staleness=BOUND_S)
-        for name in cluster.names:
-            with connect(cluster.url(name), None) as writer:
-                writer.put("key", name)
-            assert_reaches(mirror, {"key": name})
-
-
 @pytest.mark.usefixtures("db")
 async def test_clients_spread_their_mirrors_over_the_nodes(cluster: ClusterHarness) -> None:
     async with AsyncExitStack() as stack:

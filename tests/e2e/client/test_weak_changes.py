@@ -14,7 +14,6 @@ from limits.strategies import FixedWindowRateLimiter
 import kvstore
 import kvstore.integrations.limits
 from kvstore.server.http.pipeline.change_ids import TRANSIT_S
-from tests.e2e.cluster.mixed_cluster import MixedCluster, unpack_release
 from tests.support.client_helpers import get_existing
 from tests.support.cluster_harness import ClusterHarness, wait_until
 from tests.support.cut_off_site import cut_off_n1, sites_with_offline_token
@@ -65,16 +64,6 @@ def test_unsent_change_goes_to_the_next_node(cluster3: ClusterHarness, ports: Po
     with kvstore.connect([f"127.0.0.1:{ports.base}", cluster3.url("n1")], timeout=30) as db:
         assert db.incr("unsent", consistency="weak") == 1
         assert get_existing(db, "unsent", consistency="weak").value == b"1"
-
-
-@pytest.mark.extended
-def test_older_node_gives_a_clear_error(tmp_path: Path) -> None:
-    with (
-        MixedCluster(tmp_path, unpack_release("32bb0d1", tmp_path), "kvstore") as cluster,
-        kvstore.connect(cluster.endpoints, timeout=30) as db,
-        pytest.raises(kvstore.Unsupported, match="older release"),
-    ):
-        db.incr("old", consistency="weak")
 
 
 @pytest.mark.extended

@@ -13,8 +13,7 @@ from typing import Any
 import aiohttp
 from aiohttp import web
 
-from kvstore.api.failures.error_origin import PROBLEM_TYPE_PREFIX
-from kvstore.api.paths import BATCH, CHANGES, COUNT, HISTORY, LISTING, WATCH_PROGRESS
+from kvstore.api.paths import BATCH, COUNT, HISTORY, LISTING, WATCH_PROGRESS
 
 INJECTION_RATE = 0.3
 """The probability that the proxy misbehaves when it has the chance. It always takes the first one."""
@@ -25,9 +24,9 @@ STALE_ROUTES = {"stale-batch": BATCH, "stale-listing": LISTING, "stale-count": C
 BUGS = (
     "none", "lost-write", "lost-element", "stale-read", "two-winners", "two-holders", "double-count",
     "half-transaction", "torn-snapshot", "no-compare", "refused-but-applied", "double-increment", "forgotten-key",
-    "lost-event", "late-event", "older-version", "no-snapshots", "older-member", "plain-listing",
-    "lost-entry", "short-plan", "no-change-listing", "lost-append", "late-append", "forgotten-change-id",
-    "frozen-mirror", "no-mirrors", "torn-mirror", "stale-batch", "stale-listing", "stale-count",
+    "lost-event", "late-event", "no-transactions", "plain-listing",
+    "lost-entry", "short-plan", "lost-append", "late-append", "forgotten-change-id",
+    "frozen-mirror", "torn-mirror", "stale-batch", "stale-listing", "stale-count",
 )  # fmt: skip
 
 
@@ -78,12 +77,7 @@ class FaultyNode:
         await self._session.close()
 
     async def _serve(self, request: web.BaseRequest) -> web.StreamResponse:
-        if request.path == CHANGES and self._bug == "no-change-listing":
-            return await self._forward(request.clone(rel_url="/v1/no-such-route"), b"")
         body = await request.read()
-        if "progress" in request.query and self._bug == "no-mirrors":
-            problem = {"code": "bad-parameter", "parameter": "progress", "detail": "Unknown parameter."}
-            return web.json_response({"type": f"{PROBLEM_TYPE_PREFIX}bad-parameter", **problem}, status=400)
         if request.path == WATCH_PROGRESS and self._bug in ("frozen-mirror", "torn-mirror"):
             return web.json_response({"events": [0] * len(json.loads(body)["watches"])})
         if request.path == "/v1/watch":
@@ -92,12 +86,6 @@ class FaultyNode:
             return await self._repeat_first_read(request, body)
         if request.path == "/v1/txn":
             return await self._transact(request, json.loads(body))
-        if "snapshot" in request.query and self._bug == "no-snapshots":
-            problem = {"code": "bad-parameter", "parameter": "snapshot", "detail": "Unknown parameter."}
-            return web.json_response({"type": f"{PROBLEM_TYPE_PREFIX}bad-parameter", **problem}, status=400)
-        if "snapshot" in request.query and self._bug == "older-member":
-            problem = {"code": "not-yet-supported", "detail": "Not supported yet."}
-            return web.json_response({"type": f"{PROBLEM_TYPE_PREFIX}not-yet-supported", **problem}, status=503)
         if "snapshot" in request.query and self._bug == "plain-listing":
             return await self._list_without_snapshot(request)
         if request.method == "GET" and request.path.startswith(HISTORY):
@@ -129,7 +117,7 @@ class FaultyNode:
             return await self._forward(request, json.dumps(transaction | overrides).encode(), key_suffix)
 
         operations = transaction["operations"]
-        if self._bug == "older-version":
+        if self._bug == "no-transactions":
             return web.json_response({"code": "no-such-route"}, status=404)
         if operations[0]["op"] == "get":
             if self._injects("torn-snapshot"):

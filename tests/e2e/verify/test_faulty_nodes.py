@@ -131,36 +131,10 @@ async def test_finding_describes_the_injected_bug(
     assert any(message in finding.message for finding in await findings_for(node, bug, workload, tmp_path))
 
 
-def test_workloads_that_an_older_node_does_not_support_are_skipped(node: ClusterHarness, tmp_path: Path) -> None:
-    with FaultyNode(node.url("n1"), "older-version") as older:
-        result = verify(older.url, tmp_path, "register,bank,watch", "0.3s")
-    assert result.code == ExitCode.DONE, result.err
-    assert "skipped bank, watch: a node runs an older kvstore version" in result.err
-
-
-@pytest.mark.extended
-@pytest.mark.parametrize("bug", ["no-snapshots", "older-member"])
-def test_snapshot_workload_is_skipped_without_snapshots(node: ClusterHarness, tmp_path: Path, bug: str) -> None:
-    with FaultyNode(node.url("n1"), bug) as older:
-        result = verify(older.url, tmp_path, "register,snapshot", "0.3s")
-    assert result.code == ExitCode.DONE, result.err
-    assert "skipped snapshot: not supported by the store" in result.err
-
-
-@pytest.mark.extended
-def test_history_workload_is_skipped_on_a_release_with_known_faults(node: ClusterHarness, tmp_path: Path) -> None:
-    with FaultyNode(node.url("n1"), "no-change-listing") as older:
-        result = verify(older.url, tmp_path, "register,history", "0.3s")
-    assert result.code == ExitCode.DONE, result.err
-    assert "skipped history: not supported by the store" in result.err
-
-
-@pytest.mark.extended
-def test_mirror_workload_is_skipped_without_mirrors(node: ClusterHarness, tmp_path: Path) -> None:
-    with FaultyNode(node.url("n1"), "no-mirrors") as older:
-        result = verify(older.url, tmp_path, "register,mirror", "0.3s")
-    assert result.code == ExitCode.DONE, result.err
-    assert "skipped mirror: not supported by the store" in result.err
+def test_run_is_undecided_if_a_node_lacks_the_route_of_a_workload(node: ClusterHarness, tmp_path: Path) -> None:
+    with FaultyNode(node.url("n1"), "no-transactions") as faulty:
+        result = verify(faulty.url, tmp_path, "register,bank", "0.3s")
+    assert (result.code, "kvstore verify: undecided" in result.err) == (1, True), result.err
 
 
 @pytest.mark.extended

@@ -19,7 +19,7 @@ from kvstore.api.operations import spec_of
 from kvstore.api.parsers.addresses import base_path
 from kvstore.api.parsers.durations import parse_duration
 from kvstore.api.paths import UNKNOWN_PATH_DETAIL
-from kvstore.backends.cluster.encoding.legacy_errors import unsupported_error
+from kvstore.backends.cluster.encoding.unsupported import unsupported_error
 from kvstore.backends.cluster.transport.connection_errors import port_hint
 from kvstore.backends.cluster.transport.messages import NodeResponse
 from kvstore.backends.cluster.transport.node_endpoints import url_of
@@ -288,7 +288,7 @@ def error_of_fields(status: int, fields: Mapping[str, Any], headers: Mapping[str
     """Convert the JSON fields of an error response, or of one failed operation of a batch, to an exception."""
     code = str(fields.get("code") or f"status-{status}")
     detail = str(fields.get("detail") or fields.get("title") or f"Request failed: HTTP {status} without details.")
-    if "lost_version" in fields:  # A node may use the code `quorum-unavailable` for the sake of older clients.
+    if "lost_version" in fields:  # A read with `at-least` reports this with the code `quorum-unavailable`.
         code = errors.VersionLost.code
     extra = {name: value for name, value in fields.items() if name not in _STANDARD_FIELDS}
     retry_after = headers.get("Retry-After", "")

@@ -132,9 +132,7 @@ class MemberFollower:
         identity = self._identities.get(endpoint)
         is_configured = url_of(endpoint) in self._configured
         if identity is None:
-            # A node of an older release can be identified only by its report, which is safe to request without a token.
-            is_harmless = endpoint in self._identities and not self._pool.connections.credentials.headers()
-            return None if is_configured or is_harmless else "the node did not identify itself"
+            return None if is_configured else "the node did not identify itself"
         if identity.cluster_id == self.known.cluster_id and (
             is_configured or self.known.has_incarnation(identity.incarnation)
         ):

@@ -129,7 +129,7 @@ def response_of(method: str, parser: ResponseParser, endpoint: str) -> NodeRespo
     if (length := parser.headers.get(VALUE_LENGTH)) is not None:
         if length != str(len(body)):
             return lost_response_error(method, f"the response has {len(body)} of the value's {length} bytes")
-    elif parser.may_be_cut_off and method == "GET" and "ETag" in parser.headers:  # The node runs an older release.
+    elif parser.may_be_cut_off and method == "GET" and "ETag" in parser.headers:  # Nothing states the length.
         return lost_response_error(method, "the connection broke, so the value in the response may be incomplete")
     return NodeResponse(parser.status, parser.headers, body, endpoint)
 

@@ -3,16 +3,14 @@
 from __future__ import annotations
 
 import re
-from pathlib import Path
 from typing import Any
 from urllib.parse import urlencode
 
 import pytest
-from playwright.sync_api import Browser, Locator, Page, expect
+from playwright.sync_api import Locator, Page, expect
 
 from kvstore.cluster.model.policies import POLICIES_MAX
 from kvstore.cluster.model.policy_settings import SETTINGS
-from tests.e2e.cluster.mixed_cluster import MixedCluster, unpack_release
 from tests.support.cluster_harness import ClusterHarness, wait_until
 from tests.support.console import (
     MARKUP,
@@ -22,7 +20,6 @@ from tests.support.console import (
     click,
     create_token,
     follow,
-    open_console,
     sign_in,
 )
 from tests.support.http_client import kv_path, until_ok
@@ -208,21 +205,6 @@ def test_page_is_offered_only_to_administrators(page: Page, cluster: ClusterHarn
     expect(page.get_by_text("Your token does not cover this page")).to_be_visible()
     expect(page.get_by_role("link", name="Policies")).to_be_hidden()
     expect(page.get_by_role("button", name="New policy")).to_be_hidden()
-
-
-@pytest.mark.extended
-def test_page_works_without_tokens_beside_members_of_release_0_4(browser: Browser, tmp_path: Path) -> None:
-    with MixedCluster(tmp_path, unpack_release("d637f23", tmp_path), "kvstore") as mixed:
-        mixed.switch_release("n1")
-        change(mixed, "a/", keep_versions=5)
-        with open_console(browser, mixed.url("n1")) as page:
-            page.goto("/ui#policies")
-            click(page, "Edit")
-            save(page, keep_versions="", keys_max="5")
-            expect(page.get_by_role("alertdialog")).to_contain_text("turns history off")
-            click(page, "Keep less history")
-            expect(page.get_by_text("0 of 5 keys")).to_be_visible()
-        assert stored(mixed) == {"a/": {"keys_max": 5}}
 
 
 @pytest.mark.extended

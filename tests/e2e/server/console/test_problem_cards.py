@@ -3,15 +3,12 @@
 from __future__ import annotations
 
 import re
-from pathlib import Path
 
 import pytest
-from playwright.sync_api import Browser, Page, expect
+from playwright.sync_api import Page, expect
 
-from tests.e2e.cluster.mixed_cluster import MixedCluster, unpack_release
-from tests.support.cluster_harness import ClusterHarness, wait_until
-from tests.support.console import call_as_root, card, follow, open_console, sign_in
-from tests.support.http_client import kv_path, until_ok
+from tests.support.cluster_harness import ClusterHarness
+from tests.support.console import card, follow, sign_in
 
 
 @pytest.mark.extended
@@ -73,27 +70,3 @@ def test_start_stays_steady_if_the_nodes_behind_a_proxy_disagree(page: Page) -> 
     assert shown(24, 3, is_exact=True) == [(21, True, 3)]
     assert shown(26, None) == []
     assert shown(28, 28) == [(28, False, 0)]
-
-
-@pytest.mark.extended
-def test_console_works_during_an_upgrade_from_release_0_5(browser: Browser, tmp_path: Path) -> None:
-    with MixedCluster(tmp_path, unpack_release("ac93259", tmp_path), "kvstore") as mixed:
-        until_ok(lambda: call_as_root(mixed, "PUT", "/v1/policies?prefix=q/", {"keys_max": 1}))
-        until_ok(lambda: call_as_root(mixed, "PUT", kv_path("q/a"), b"1"))
-        mixed.switch_release("n1")
-        mixed.kill("n3")
-        wait_until(lambda: b"member-down" in call_as_root(mixed, "GET", "/v1/cluster?problems=true").body, "n3")
-
-        def answer_from_older_node(route) -> None:
-            """Do what a load balancer may do."""
-            route.fulfill(response=route.fetch(url=route.request.url.replace(mixed.url("n1"), mixed.url("n2"))))
-
-        with open_console(browser, mixed.url("n1")) as page:
-            expect(card(page, "Quota full")).to_contain_text("ince 20")
-            page.route(re.compile("/v1/"), answer_from_older_node)
-            expect(card(page, "Quota full")).not_to_contain_text("ince 20")
-            expect(card(page, "Member down: n3")).to_contain_text("No more nodes may fail")
-            follow(page, "Show the policy")
-            expect(page.get_by_role("columnheader", name="Maximum keys")).to_be_visible()
-            expect(page.locator("td .badge")).to_have_text("Quota full")
-            page.unroute_all(behavior="wait")

@@ -28,7 +28,7 @@ const COLUMNS = [
   { label: "Waiters", value: ({ lock }) => lock.waiters },
 ];
 
-/** Return how many seconds a lock's queue has not advanced, or -1 without waiters. Older nodes only count waiters. */
+/** Return how many seconds a lock's queue has not advanced, or -1 without waiters. */
 function blockedSeconds({ waiters, waiting, holders }) {
   return waiters ? Math.min(waiting[0]?.waited ?? Infinity, ...holders.map((holder) => holder.held_for)) : -1;
 }

@@ -46,7 +46,7 @@ export function timeBars(times) {
   return (ms) => (ms == null ? "–" : [millis(ms), bar(ms / scale)]);
 }
 
-/** Show a member's version and uptime, which older releases do not report. */
+/** Show a member's version and uptime, if it has reported them. */
 const release = (figures) =>
   figures?.version && note(h("small", {}, `version ${figures.version}, up for ${duration(figures.uptime_s)}`));
 

@@ -13,15 +13,7 @@ import { describeValidInput, labelledTexts, parseSetting, settingTexts } from ".
 const PATH = "/v1/policies";
 const NO_LOSS = "none";
 
-export async function readPolicies() {
-  const listing = await get(PATH, { details: true, timeout });
-  for (const setting of listing.settings) setting.label ??= olderLabel(setting.name);
-  return listing;
-}
-
-/** Make a label for a node of release 0.5.0, which sends none: `keys_max` becomes "Maximum keys". */
-const olderLabel = (name) =>
-  name.replace(/^(.*)_max$/, "maximum $1").replaceAll("_", " ").replace(/^./, (first) => first.toUpperCase());
+export const readPolicies = () => get(PATH, { details: true, timeout });
 
 export const prefixName = (prefix) => (prefix ? keyName(prefix) : "all keys");
 

@@ -1,5 +1,5 @@
 // Shows the node's list of problems, which `kvstore status` prints too. The node judges them, and says which belong
-// together. A node of release 0.5.0 sends only the kind, severity, title, cause, action and subject of each.
+// together.
 
 import { get, shared } from "./api.js";
 import { badge, card, code, h, keyed, link, note, p } from "./dom.js";
@@ -11,12 +11,6 @@ import { managesItself } from "./token-api.js";
 const TONES = { critical: "bad", warning: "warn" };
 /** More cards of one kind than this go into a list that scrolls, so that they do not hide the other kinds. */
 const UNSCROLLED_MAX = 3;
-const OLDER_NODE = {
-  severity: "warning",
-  title: "Problems may be missing",
-  cause: "The node that answered runs an older release, which does not list problems.",
-  action: "Run `kvstore status`, or open the console of an upgraded node.",
-};
 
 /** For each `page` of a problem, a function that returns the link to it, unless the caller cannot use that page. */
 const LINKS = {
@@ -32,18 +26,8 @@ const LINKS = {
 };
 
 export const fetchProblems = shared(() =>
-  get("/v1/cluster", { problems: true })
-    .catch((error) => (error.status === 400 ? {} : Promise.reject(error)))
-    .then(({ problems }) => withSteadyStarts((problems ?? [OLDER_NODE]).map(withDefaults))),
+  get("/v1/cluster", { problems: true }).then(({ problems }) => withSteadyStarts(problems)),
 );
-
-/** Fill in what an older node leaves out. Without its judgement, no quorum may rely on a member that has a problem. */
-function withDefaults(problem) {
-  const { kind, member, prefix, token, cause } = problem;
-  const page = prefix != null ? "policies" : token && "tokens";
-  const id = [kind, member, prefix, token].join(":");
-  return { id, detail: cause, affects_replica: member != null, page, ...problem };
-}
 
 export const toneOf = ({ severity }) => TONES[severity] ?? "";
 

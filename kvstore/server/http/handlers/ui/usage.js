@@ -58,8 +58,8 @@ export function usagePage({ prefix = "" }, caller) {
       } while (cursor !== undefined && content.isConnected);
       content.replaceChildren(h("div", {}, drawReport(prefix, report), row(button("Measure again", measure))));
     } catch (problem) {
-      const reason = problem.status === 404 ? "The node runs an older release. Upgrade all nodes." : problem.message;
-      content.replaceChildren(alertCard("Cannot measure the usage", p(reason), row(button("Try again", measure))));
+      const retry = row(button("Try again", measure));
+      content.replaceChildren(alertCard("Cannot measure the usage", p(problem.message), retry));
     }
   };
   measure();

@@ -1,4 +1,4 @@
-"""Tests how the calls for history and policies treat older nodes and lost responses."""
+"""Tests how the calls for history and policies treat unsupported features and lost responses."""
 
 from __future__ import annotations
 
@@ -12,21 +12,15 @@ UNKNOWN_PATH = problem(404, "not-found", detail=UNKNOWN_PATH_DETAIL)
 
 
 @pytest.mark.parametrize("response", [UNKNOWN_PATH, problem(503, "not-yet-supported")], ids=case_id)
-async def test_older_release_makes_the_calls_unsupported_at_once(response: Respond) -> None:
+async def test_missing_feature_makes_the_calls_unsupported_at_once(
+    response: Respond,
+) -> None:
     node = ScriptedNode(response)
     async with serve_nodes(node) as urls, kvstore.connect(urls) as client:
         for call in (client.set_policy("a", keep_versions=2), client.erase_history("a"), anext(client.history("a"))):
-            with pytest.raises(kvstore.Unsupported, match="older release"):
+            with pytest.raises(kvstore.Unsupported):
                 await call
     assert len(node.requests) == 3
-
-
-async def test_release_with_only_the_history_of_keys_makes_the_prefix_calls_unsupported() -> None:
-    node = ScriptedNode(UNKNOWN_PATH, problem(405, "method-not-allowed"))
-    async with serve_nodes(node) as urls, kvstore.connect(urls) as client:
-        for call in (anext(client.prefix_history("a")), client.erase_prefix_history("a")):
-            with pytest.raises(kvstore.Unsupported, match="older release"):
-                await call
 
 
 async def test_prefix_erasure_that_fails_on_a_later_page_says_that_entries_were_erased() -> None:
@@ -35,13 +29,6 @@ async def test_prefix_erasure_that_fails_on_a_later_page_says_that_entries_were_
         with pytest.raises(kvstore.OutcomeUnknown, match="at least 2 entries were erased"):
             await client.erase_prefix_history("a")
     assert [request.query.get("after") for request in node.requests] == [None, "a1"]
-
-
-async def test_node_without_the_route_is_skipped() -> None:
-    older, newer = ScriptedNode(UNKNOWN_PATH), ScriptedNode(Respond(200, {"erased": 2}))
-    async with serve_nodes(older, newer) as urls, kvstore.connect(urls, routing=False) as client:
-        assert await client.erase_history("a") == 2
-    assert (len(older.requests), len(newer.requests)) == (1, 1)
 
 
 async def test_change_is_not_sent_again_after_a_lost_response() -> None:

@@ -27,7 +27,7 @@ class FakeNode:
     incarnation: str = ""
     epoch: int = 1
     members: list[dict[str, Any]] = field(default_factory=list)
-    is_older_release: bool = False
+    omits_identity: bool = False
     url: str = ""
     requests: list[tuple[str, str | None]] = field(default_factory=list)
 
@@ -35,7 +35,7 @@ class FakeNode:
         self.requests.append((request.path, request.headers.get("Authorization")))
         if request.path == LIVE:
             identity = f"{self.cluster_id} {self.incarnation or self.name} {self.epoch}"
-            return web.Response(headers={} if self.is_older_release else {IDENTITY: identity})
+            return web.Response(headers={} if self.omits_identity else {IDENTITY: identity})
         if request.path == CLUSTER:
             members = [{**m, "state": "self" if m["name"] == self.name else "alive"} for m in self.members]
             return web.json_response(
@@ -80,7 +80,7 @@ async def two_refreshes(node: FakeNode) -> None:
 
 @pytest.mark.parametrize(
     "stranger",
-    [{"cluster_id": "theirs"}, {"incarnation": "same-settings-other-disk"}, {"is_older_release": True}],
+    [{"cluster_id": "theirs"}, {"incarnation": "same-settings-other-disk"}, {"omits_identity": True}],
     ids=["other-cluster", "twin-cluster", "cannot-identify-itself"],
 )
 async def test_token_is_not_sent_to_a_stranger_that_takes_over_an_advertised_address(stranger: dict[str, Any]) -> None:
@@ -118,8 +118,8 @@ async def test_one_https_address_rules_out_plain_http_for_advertised_addresses()
     assert n2.requests == []
 
 
-async def test_older_nodes_are_followed_without_a_token_and_unusable_addresses_are_left_out() -> None:
-    n1, n2 = FakeNode("n1", is_older_release=True), FakeNode("n2", is_older_release=True)
+async def test_unusable_addresses_are_left_out() -> None:
+    n1, n2 = FakeNode("n1"), FakeNode("n2")
     with reserve_unreachable_url() as url:
         async with serve_nodes(n1, n2), kvstore.connect_async(n1.url, follow_members=True) as client:
             wildcard = n2.url.replace("http://127.0.0.1", "0.0.0.0")

@@ -129,14 +129,11 @@ def listing_page(key: str, *, is_last: bool = False) -> Respond:
     return Respond(200, {"keys": [item]} | ({} if is_last else {"next": key}))
 
 
-async def test_listing_option_that_older_nodes_reject_goes_to_a_newer_node_or_is_unsupported() -> None:
-    rejection = problem(400, "bad-parameter", parameter="reverse")
+async def test_listing_option_that_the_node_does_not_know_is_unsupported() -> None:
+    rejection = problem(400, "bad-parameter", parameter="reverse", detail="The route does not accept this parameter.")
     async with serve_nodes(ScriptedNode(rejection)) as urls, kvstore.connect(urls) as client:
-        with pytest.raises(kvstore.Unsupported, match="older release"):
+        with pytest.raises(kvstore.Unsupported, match="Unsupported reverse"):
             await anext(client.list(reverse=True))
-    nodes = ScriptedNode(rejection), ScriptedNode(listing_page("a", is_last=True))
-    async with serve_nodes(*nodes) as urls, kvstore.connect(urls) as client:
-        assert [entry.key async for entry in client.list(reverse=True)] == ["a"]
 
 
 async def test_long_listing_requests_a_page_early_and_reports_its_error_in_order(

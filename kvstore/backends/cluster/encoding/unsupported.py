@@ -1,4 +1,4 @@
-"""Recognizes the errors with which a node of an older release rejects a route, a parameter or a field that it lacks.
+"""Recognizes the errors with which a node rejects a route, a parameter or a field that it does not know.
 
 Those errors have the same codes as invalid input, so only their texts tell them apart. Released texts never change.
 """
@@ -9,10 +9,12 @@ import re
 
 from kvstore.errors import KvstoreError, Unsupported
 
-_UNKNOWN_IN_BODY = re.compile(r"unknown field `(\w+)`|Invalid (?:enum )?value '(\w+)' - at `[^`]*\.op`")
-_UNKNOWN_PARAMETER = re.compile("does not accept this parameter|does not take it")
-_ORIGINAL_PARAMETERS = ("consistency", "r", "w", "ttl")
-"""Every release has these, so a node rejects one only if it does not fit the request."""
+NOT_YET_SUPPORTED = "not-yet-supported"
+"""The error code of a node that has a feature, but cannot use it until it knows that all members have it."""
+_UNKNOWN_FIELD = re.compile(r"unknown field `(\w+)`")
+_UNKNOWN_PARAMETER = "does not accept this parameter"
+_COMMON_PARAMETERS = ("consistency", "r", "w", "ttl")
+"""Every node knows these, so a node rejects one only if it does not fit the request."""
 
 
 def unsupported_error(error: KvstoreError) -> Unsupported | None:
@@ -20,9 +22,9 @@ def unsupported_error(error: KvstoreError) -> Unsupported | None:
     parameter = error.fields.get("parameter")
     if "is_unknown_path" in error.fields or error.code == "method-not-allowed":
         feature = "route"
-    elif error.code == "bad-json" and (unknown := _UNKNOWN_IN_BODY.search(error.detail)):
-        feature = unknown[1] or unknown[2]
-    elif parameter and parameter not in _ORIGINAL_PARAMETERS and _UNKNOWN_PARAMETER.search(error.detail):
+    elif error.code == "bad-json" and (unknown := _UNKNOWN_FIELD.search(error.detail)):
+        feature = unknown[1]
+    elif parameter and parameter not in _COMMON_PARAMETERS and _UNKNOWN_PARAMETER in error.detail:
         feature = parameter
     else:
         return None
@@ -34,6 +36,6 @@ def unsupported_error(error: KvstoreError) -> Unsupported | None:
         code = Unsupported.code  # With the code `not-found`, a wrong path would look like a missing key.
         detail = (
             f"Unknown route: check the path {path} in the address, which a proxy must strip. A node's own address has "
-            "no path. If the path is right, the node runs an older release, so upgrade the nodes."
+            "no path."
         )
     return Unsupported(detail, code=code, status=error.status, **{**error.fields, "feature": feature})
