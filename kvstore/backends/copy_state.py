@@ -12,7 +12,7 @@ from kvstore.api.bodies.copy_state import Lineage, Mark, TokenMark, decode_recor
 
 BARRIER_ID = "0" * 16
 BARRIER_RECORD = '{"promoted":true}'
-"""A source record that release 0.3 cannot read. It ignores a promotion, but this record stops its start."""
+"""The source record of a promoted store. It is invalid, so that even a copy that ignores promotions cannot start."""
 
 
 class CopyState(Protocol):

@@ -14,8 +14,6 @@ PACKED_PAGE_TYPE = "application/vnd.kvstore.page+msgpack"
 """The media type of a PackedPage in MessagePack."""
 LARGE_PAGES = "pages=large"
 """A parameter of that media type in the Accept header. It allows pages of LARGE_PAGE_FACTOR times the requested limit.
-
-Older nodes ignore the parameter, whereas they would reject a higher limit.
 """
 LARGE_PAGE_FACTOR = 4
 

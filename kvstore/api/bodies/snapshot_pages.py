@@ -29,8 +29,6 @@ class SnapshotPage(Struct, frozen=True, omit_defaults=True):
     """How many stored values the snapshot page covers, including those hidden from the caller. Used for progress."""
     lacks: list[str]
     """Human-readable descriptions of the kinds of data that were left out of this page of the snapshot."""
-    ahead: bytes | None = None
-    """A guess at the `next` field of the following page. Only nodes of release 0.2 send it."""
 
 
 class SnapshotIntentResolver:

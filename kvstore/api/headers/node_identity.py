@@ -33,7 +33,7 @@ class Identity(NamedTuple):
 
     @classmethod
     def from_headers(cls, headers: Mapping[str, str]) -> Identity | None:
-        """Return the identity in a response, or None if there is no valid one, as with a node of an older release."""
+        """Return the identity in a response, or None if there is no valid one."""
         try:
             cluster_id, incarnation, epoch = headers.get(IDENTITY, "").split()[:3]
             return cls(cluster_id, incarnation, int(epoch))

@@ -6,7 +6,7 @@ recorded version. The guarantee therefore holds for any number of keys, and only
 
 A weak increment or append gets its version only when it is delivered. The session notes it in a second entry of the
 key, which has twice its provisional version, plus one once the delivery is known. Like a version, that number only
-rises, so copies of a session still merge entry by entry, and older releases pass the entry on.
+rises, so copies of a session still merge entry by entry.
 """
 
 from __future__ import annotations

@@ -7,7 +7,7 @@ import os
 WATCH_ID = "KV-Watch"
 """The response header with the id of a watch that accepts progress requests."""
 WATCH_INTENTS = "KV-Watch-Intents"
-"""Asks for notices of intents, and confirms them in the response. An older node would reject a query parameter."""
+"""Asks for notices of intents, and confirms them in the response."""
 WATCH_ID_PATTERN = "^[0-9]{1,5}-[0-9a-f]{24}$"
 PREFER = "Prefer"
 EARLY_HEADERS = "early-headers"

@@ -18,7 +18,7 @@ OTHER_SECRET = (
     "or read the data before you retry."
 )
 _MARKER = "5ec0"
-"""Tells a key with a checksum from one that an older client or another kind of store has generated."""
+"""Tells a key with a checksum from a generated key without one, such as that of another kind of store."""
 _RANDOM_END = len(GENERATED_KEY_PREFIX) + 20
 _CHECKSUM_END = len(GENERATED_KEY_PREFIX) + 32
 

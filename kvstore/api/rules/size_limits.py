@@ -13,7 +13,7 @@ from kvstore.cluster.model.operations import AppendAction, AtomicOperation, Inva
 from kvstore.errors import TooLarge
 
 _EXCEEDED = {
-    "stored": (  # Only an older node checks this limit, but any node may replay the failure that it recorded.
+    "stored": (  # No node checks this limit, but a stored idempotency record can hold this failure.
         32 << 20,
         "Transaction too large: its keys hold more than {:,} bytes of values together. Nothing was written. "
         "Split it into transactions with fewer keys.",

@@ -30,7 +30,7 @@ def covers_prefix(omitted: Sequence[str], prefix: str) -> bool:
 
 
 def own_policies(prefix: bytes, table: PolicyTable) -> dict[bytes, Policy]:
-    """Return the policies within a prefix, except the empty ones that release 0.3 leaves when it drops a quota."""
+    """Return the policies within a prefix, except stored ones that have no setting."""
     return {
         other: policy for other, policy in table.by_prefix.items() if other.startswith(prefix) and policy != NO_POLICY
     }

@@ -200,6 +200,6 @@ class Copier:
                 groups.setdefault(covering, []).append(pair)
         for covering, group in groups.items():
             await retry(group, covering)
-        if remaining := over_limit():  # A node of release 0.4 or older ignores the exemption.
+        if remaining := over_limit():  # A proxy may have dropped the header with the exemption.
             await policies.raise_limits()
             await retry(remaining)

@@ -15,7 +15,7 @@ REFUSED_MAX = 10_000
 """The most refused keys that a copy remembers. More point to a problem with the whole store."""
 SIZE_LIMIT_ADVICE = (
     "raise the limit in TO, with `kvstore policy update` if a policy sets it; with --policies, a limit that comes from "
-    "FROM refuses nothing, unless TO runs release 0.4.0 or older or a proxy drops the header KV-Exempt-Policies"
+    "FROM refuses nothing, unless a proxy drops the header KV-Exempt-Policies"
 )
 
 

@@ -149,7 +149,7 @@ class SourceGuard:
         return bool(position.mark.number or position.samples) and not await self._source.sample_keys()
 
     async def _is_only_source_empty(self) -> bool:
-        """Look for the one sign of a new source that a copy by an older release, which has no record, can find."""
+        """Look for the one sign of a new source that a copy without a source record can find."""
         return not await self._source.sample_keys() and bool(await self._records.store.sample_keys())
 
     async def is_other_store(self, node: StoreEndpoint) -> bool:

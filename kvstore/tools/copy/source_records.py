@@ -1,7 +1,7 @@
 """The record in which a copy remembers its source, and the place where that record is kept.
 
-The record belongs in the target, where a copy finds it from any machine. If the target cannot store it, because it runs
-an older release or denies the write, a file in the state directory takes its place.
+The record belongs in the target, where a copy finds it from any machine. If the target cannot store it, because it
+denies the write or a proxy blocks the route, a file in the state directory takes its place.
 """
 
 from __future__ import annotations

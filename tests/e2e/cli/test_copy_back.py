@@ -156,7 +156,7 @@ def test_rejected_token_names_the_empty_target(cli: Cli, secured: Source, tmp_pa
 @pytest.mark.timeout(300)
 def test_marks_of_a_token_survive_a_rolling_upgrade_and_downgrade(cli: Cli, standby: str, tmp_path: Path) -> None:
     (tmp_path / "root").write_text(ROOT_TOKEN)
-    release = unpack_release("f5cd2a7", tmp_path)
+    release = unpack_release("5c0f149", tmp_path)
     with MixedCluster(tmp_path, release, "kvstore", flags=["--root-token-file", f"{tmp_path}/root"]) as cluster:
         store = source_of(cluster)
         with following(cli, store.address, standby, "--delete", f"--token-file={tmp_path}/root") as copy:
@@ -167,7 +167,4 @@ def test_marks_of_a_token_survive_a_rolling_upgrade_and_downgrade(cli: Cli, stan
                 with kvstore.connect(store.address, token=ROOT_TOKEN, timeout=60) as client:
                     client.put(key := f"step {step}", "1")
                 wait_until(lambda key=key: key in contents(standby), "the write to be copied")
-                if step == 0:
-                    result = cli("promote", store.address, f"--token-file={tmp_path}/root")
-                    assert (result.code, "Upgrade all nodes" in result.err) == (2, True), result.err
             finish(copy)

@@ -112,17 +112,11 @@ def test_rollback_warns_that_the_history_of_a_nested_prefix_has_aged_out(local: 
 
 
 @pytest.mark.extended
-def test_nodes_that_report_no_gaps_are_not_taken_for_complete_and_reject_an_update(tmp_path: Path) -> None:
+def test_nodes_that_report_no_gaps_are_not_taken_for_complete(tmp_path: Path) -> None:
     with MixedCluster(tmp_path, unpack_release("f5cd2a7", tmp_path), "kvstore") as cluster:
         older = Cli(cluster.endpoints)
         assert older("policy", "set", "c/", "--keep-versions", "5").code == 0
         assert [gap["reason"] for gap in older("history", "--prefix", "c/").json()["gaps"]] == ["older-release"]
-        assert "Unsupported feature" in older("policy", "update", "c/", "--keep-for", "1d").err
-
-        cluster.switch_release("n3")
-        assert older("policy", "update", "c/", "--keep-for", "1d").code == 0
-        (policy,) = Cli([cluster.url("n1")])("policy", "list").json()["policies"]
-        assert (policy["keep_versions"], policy["keep_for"]) == (5, "1d")
 
 
 @pytest.mark.parametrize(
@@ -356,27 +350,6 @@ def test_prefix_rollback_retries_a_batch_without_writing_twice(cluster3: Cluster
         assert (result.code, result.json()["restored"]) == (0, 5), result.err
         assert values(client, prefix) == old
         assert {len([*client.history(key)]) for key in old} == {3}
-
-
-@pytest.mark.extended
-def test_older_nodes_roll_back_a_prefix_with_its_expiry_but_cannot_list_or_erase_it(tmp_path: Path) -> None:
-    with (
-        MixedCluster(tmp_path, unpack_release("32bb0d1", tmp_path), "kvstore") as cluster,
-        kvstore.connect(cluster.endpoints, timeout=60) as client,
-    ):
-        older = Cli(cluster.endpoints)
-        client.set_policy("c/", keep_versions=5)
-        client.put("c/k", "old", ttl=600)
-        time = checkpoint()
-        client.delete("c/k")
-        for arguments in ((), ("--erase", "--yes")):
-            assert "Unsupported feature" in older("history", "--prefix", "c/", *arguments).err
-        result = older("rollback", "--prefix", "c/", "--to", time, "--yes")
-        assert (result.code, result.json()["is_covered"]) == (1, False)  # These nodes do not report gaps.
-        assert 300 < (restored := client.get("c/k")).expires_in < 660
-        client.put("c/k", "new")
-        assert older("rollback", "c/k", restored.version).code == 0
-        assert 300 < client.get("c/k").expires_in < 660
 
 
 @pytest.mark.extended

@@ -3,11 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-import os
-import subprocess
-import sys
 import time
-from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -24,7 +20,6 @@ from tests.e2e.cli.test_copy import contents, following, write
 from tests.e2e.cli.test_copy_back import create_token, secured
 from tests.e2e.cli.test_copy_source import cli, main, paused, recommended_command, result_of
 from tests.e2e.cli.test_copy_target import target, wait_until_equal
-from tests.e2e.cluster.mixed_cluster import unpack_release
 from tests.support.cli_runner import Cli, CommandResult
 from tests.support.tiers import quick_first
 
@@ -128,32 +123,6 @@ def test_promotion_of_a_mistyped_path_creates_no_store(cli: Cli, tmp_path: Path)
 def test_cluster_of_an_older_release_cannot_be_promoted(cli: Cli, target: Source) -> None:
     result = cli("promote", target.address)
     assert (result.code, "Upgrade all nodes" in result.err) == (2, True), result.err
-
-
-@pytest.mark.extended
-@pytest.mark.parametrize("target", STORES, indirect=True)
-def test_copy_of_release_0_3_does_not_start_and_stops_at_a_cluster(
-    cli: Cli, main: Source, target: Source, tmp_path: Path
-) -> None:
-    release = unpack_release("f5cd2a7", tmp_path)
-    command = [sys.executable, "-m", "kvstore", "copy", main.address, target.address, "--delete", "--prefix=app/"]
-    options = {"cwd": release, "env": cli.environment(PYTHONPATH=os.fspath(release)), "stderr": subprocess.PIPE}
-    is_cluster = target.address.startswith("http")
-    with subprocess.Popen([*command, "--follow"], **options) as copy, closing(copy.stderr):
-        try:
-            assert any(line.startswith(b"caught up") for line in copy.stderr)
-            assert cli("promote", target.address).code == 0
-            if is_cluster:
-                write(main.writable, Put("app/a", "late"))
-                assert copy.wait(120) == 4
-        finally:
-            copy.kill()
-    write(target.writable, Put("app/new", "1"))
-    result = subprocess.run(command, check=False, **options)
-    assert (result.returncode, b"Target promoted" in result.stderr) == (4 if is_cluster else 1, False), result.stderr
-    assert [value for value, *_ in contents(target.address).values()] == [b"1"] * 3
-    assert cli("demote", target.address).code == 0
-    assert subprocess.run(command, check=False, **options).returncode == 0
 
 
 @pytest.mark.extended

@@ -108,7 +108,7 @@ def test_disk_faults_are_listed_until_they_are_mended(cluster: ClusterHarness) -
 
 @pytest.mark.extended
 def test_quotas_and_promotion_are_listed_before_and_during_an_upgrade(tmp_path: Path) -> None:
-    with MixedCluster(tmp_path, unpack_release("d637f23", tmp_path), "kvstore") as nodes:
+    with MixedCluster(tmp_path, unpack_release("5c0f149", tmp_path), "kvstore") as nodes:
         cli = Cli([nodes.url("n1")])
         for command in ("policy set shop/ --keys-max 1", "put shop/a 1", f"promote {nodes.url('n1')}"):
             run(cli, command)

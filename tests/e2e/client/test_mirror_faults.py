@@ -13,7 +13,6 @@ import psutil
 import pytest
 
 import kvstore
-from tests.e2e.cluster.mixed_cluster import MixedCluster, unpack_release
 from tests.support.cli_runner import Cli
 from tests.support.cluster_harness import ClusterHarness, wait_until
 from tests.support.faulty_links import ProxiedCluster
@@ -200,15 +199,6 @@ def test_atomic_mirror_with_a_narrow_token_outlasts_its_node(cluster: ProxiedClu
             cluster.restart("n1")
         follow_transfers(mirror)
         assert "app/accounts/new" in mirror
-
-
-def test_atomic_mirror_advances_while_nodes_report_no_intents(tmp_path: Path) -> None:
-    with MixedCluster(tmp_path, unpack_release("d637f23", tmp_path), "kvstore") as cluster:
-        cluster.switch_release("n3")
-        with connect(cluster.endpoints, None) as db, constant_transfers(db, "app/"):
-            for name in ("n1", "n3"):
-                with connect(cluster.url(name), None) as reader:
-                    follow_transfers(reader.mirror("app/", atomic=True), states=3)
 
 
 @pytest.mark.usefixtures("db")

@@ -3,7 +3,6 @@
 import pytest
 
 import kvstore
-from tests.e2e.cluster.mixed_cluster import MixedCluster, unpack_release
 from tests.support.cluster_harness import wait_until
 from tests.support.etcd import EtcdCluster
 from tests.support.faulty_links import ProxiedCluster
@@ -36,21 +35,6 @@ def test_observer_moves_away_from_a_failed_node(tmp_path, fault):
             getattr(cluster, fault)(node)
         check_next_term([*map(cluster.url, cluster.others(node))], observer)
         assert observer.is_connected
-
-
-@pytest.mark.extended
-@pytest.mark.timeout(300)
-def test_observer_works_from_the_first_upgraded_node_on(tmp_path):
-    cluster = MixedCluster(tmp_path, unpack_release("f5cd2a7", tmp_path), "kvstore")
-    with cluster, kvstore.connect(cluster.endpoints, timeout=30) as client:
-        with pytest.raises(kvstore.Unsupported):
-            client.election("e").observe()
-        cluster.switch_release("n3")
-        observer = client.election("e").observe()
-        for name in ("n1", "n2", "n3"):  # The last switch is a rollback.
-            check_next_term(cluster.endpoints, observer)
-            cluster.switch_release(name)
-        check_next_term(cluster.endpoints, observer)
 
 
 @pytest.mark.extended

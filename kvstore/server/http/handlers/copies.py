@@ -125,14 +125,14 @@ async def list_records(context: RequestContext) -> Response:
 async def save_record(context: RequestContext) -> Response:
     body = await context.read_json(2 * RECORD_LENGTH_MAX, lambda body: decode_strictly(body, SourceRecordBody))
     if COPY not in context.request.headers:
-        await _stop_older_copy_if_promoted(context)
+        await _refuse_record_if_promoted(context)
     key = copy_state.records_key(context.params.prefix)
     await _change(context, key, partial(copy_state.with_record, body.copy_id, body.record))
     return json_response({})
 
 
-async def _stop_older_copy_if_promoted(context: RequestContext) -> None:
-    """Stop a copy of release 0.3, which saves its record before it writes, with an error code that it knows."""
+async def _refuse_record_if_promoted(context: RequestContext) -> None:
+    """Stop a copy that does not mark its writes with KV-Copy. It saves its record before it writes."""
     try:
         await require_not_promoted(context)
     except ConditionFailed as error:

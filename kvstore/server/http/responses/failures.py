@@ -157,7 +157,7 @@ def version_lost_problem(
     """Return the HTTP error for a read that requires a version of a key that the cluster does not have.
 
     A read with `at-least` gets the documented status 503, unless the version was lost by restoring a backup. The
-    `lost_version` field tells newer clients not to retry.
+    `lost_version` field tells clients not to retry.
     """
     error = version_lost_error(request.at_least)
     code = error.code if has_session or outcome.is_before_restore else "quorum-unavailable"

@@ -207,11 +207,10 @@ def _keys_of(group: str) -> list[str]:
 
 
 def _delivery_flags(receipt: Receipt) -> dict[str, bool]:
-    """Return how a write was stored. Release 0.5.0 reports only `hinted`, also if the write has reached no replica."""
-    is_only_hint = receipt.hinted and receipt.level == "eventual" and set(receipt.replicas) <= {receipt.coordinator}
+    """Return how a write was stored."""
     if receipt.deferred:
         return {"deferred": True}
-    return {"unreplicated": True} if receipt.unreplicated or is_only_hint else {}
+    return {"unreplicated": True} if receipt.unreplicated else {}
 
 
 async def _batch(client: AsyncClient, steps: list[BatchStep], **options: Any) -> list[Any]:
