@@ -42,7 +42,6 @@ from kvstore.cluster.protocol.messages.replication import ReadBackResult
 from kvstore.cluster.protocol.writes import retries
 from kvstore.cluster.runtime.workers import batched
 from kvstore.cluster.transactions.outcomes import (
-    NotYetSupported,
     Recording,
     TransactionOutcome,
     TransactionRequest,
@@ -129,7 +128,7 @@ class PolicyEnforcer:
                 return [WriteOk(result.version, len(replicas), replicas) for result in results]
             case TxnCompleted(OperationFailed(_, Conflict() as conflict), replicas):
                 return [replace(conflict, acks=len(replicas), replicas=replicas)] * len(requests)
-            case TxnCompleted() | TxnKeyReused() | NotYetSupported():  # A plain write causes none of these.
+            case TxnCompleted() | TxnKeyReused():  # A plain write causes neither.
                 return [Unknown(first.needed, 0, (), None)] * len(requests)
             case failure:
                 return [failure] * len(requests)

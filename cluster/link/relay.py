@@ -32,7 +32,6 @@ from kvstore.cluster.membership.links import LinkReports
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.protocol.messages.relays import Relay, RelayedReply, RelayFailed
 from kvstore.cluster.protocol.messages.replication import NoReply, PeerRequest, PeerResult
-from kvstore.cluster.protocol.versions import PARTITION_PROTOCOL
 from kvstore.cluster.runtime.clock import Clock
 from kvstore.cluster.runtime.tasks import call_safely
 
@@ -182,8 +181,7 @@ class Relays:
         return any(self._may_relay(via, target) for via in self._topology().peers_of(self._own_id) if via != target)
 
     def _may_relay(self, via: int, target: int) -> bool:
-        is_able = self.direct.is_alive(via) and self.peer_health.supports_protocol(via, PARTITION_PROTOCOL)
-        return is_able and target not in self.links.missing_at(via)
+        return self.direct.is_alive(via) and target not in self.links.missing_at(via)
 
     def _on_probe_reply(self, target: int, via: int, reply: PeerResult) -> None:
         if type(reply) is RelayedReply and target not in self._routes and self.direct.is_quiet(target):

@@ -24,7 +24,6 @@ from kvstore.cluster.protocol.messages.replication import (
     has_more,
     is_safe_with_bad_clock,
 )
-from kvstore.cluster.protocol.versions import PARTITION_PROTOCOL
 
 HEARTBEAT_AGE_MS_MAX = 500
 """A relayed heartbeat that was delayed for longer is refused. Its sender may have restarted since, and the old process
@@ -48,7 +47,7 @@ class RelayHandler:
         direct = self.relays.direct
         if target == self.own_id:
             self._serve(relay, relay.age_ms + age_ms, respond, token)
-        elif direct.is_alive(target) and self.relays.peer_health.supports_protocol(target, PARTITION_PROTOCOL):
+        elif direct.is_alive(target):
             direct.send(target, replace(relay, age_ms=age_ms), partial(_pass_back, respond, token))
         else:
             respond(token, RelayFailed(sent=False))

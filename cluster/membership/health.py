@@ -14,7 +14,7 @@ from enum import IntFlag
 from kvstore.cluster.membership.distances import Distances
 from kvstore.cluster.membership.sickness import Sickness
 from kvstore.cluster.protocol.messages.heartbeats import Delays
-from kvstore.cluster.protocol.versions import LATEST_PROTOCOL, REBALANCING_PROTOCOL, REQUEST_LOG_PROTOCOL
+from kvstore.cluster.protocol.versions import LATEST_PROTOCOL, REQUEST_LOG_PROTOCOL
 
 
 class HealthFlag(IntFlag):
@@ -189,8 +189,11 @@ class PeerHealth:
         return self.supports_protocol(node_id, REQUEST_LOG_PROTOCOL)
 
     def supports_rebalancing(self, node_id: int) -> bool:
-        """Return True if the node appears to be alive and its release supports membership changes."""
-        return self.protocols.get(node_id, 0) >= REBALANCING_PROTOCOL and self._is_alive(node_id)
+        return self.is_reporting(node_id)
+
+    def is_reporting(self, node_id: int) -> bool:
+        """Return True if the node appears to be alive, and this node has had a heartbeat with its health flags."""
+        return (node_id in self.flags or node_id == self._own_id) and self._is_alive(node_id)
 
     def note_flags(self, node_id: int, flags: int) -> None:
         """Record the health flags from a peer's heartbeat."""

@@ -18,7 +18,6 @@ from kvstore.cluster.membership.steps import Balance, Join, MembershipStep, Repl
 from kvstore.cluster.membership.topology import ChangePhase, Member, Topology
 from kvstore.cluster.model.consistency import majority
 from kvstore.cluster.protocol.messages.rebalancing import MeasurePartition, MeasurePartitionReply
-from kvstore.cluster.protocol.versions import MERGING_PROTOCOL, UNVERIFIED_MERGING_PROTOCOL
 from kvstore.cluster.rebalancing import readiness
 from kvstore.cluster.rebalancing.outcomes import (
     ChangePlan,
@@ -168,23 +167,18 @@ class MembershipAdmin:
                 )
 
     async def _changeable_topology(self) -> Topology:
-        """Return the current topology, if this node is a member and all nodes support membership changes."""
+        """Return the current topology, if this node is a member. Wait briefly for live peers to report."""
         services = self._services
 
-        def older() -> list[int]:
+        def have_all_reported() -> bool:
             alive = filter(services.context.transport.is_alive, services.topology().by_node_id)
-            return [node_id for node_id in alive if not services.context.peer_health.supports_rebalancing(node_id)]
+            return all(map(services.context.peer_health.is_reporting, alive))
 
-        await poll_until(lambda: not older(), DOWN_GRACE_S)
+        await poll_until(have_all_reported, DOWN_GRACE_S)
         topology = services.topology()
         if services.node_id not in topology.by_node_id or not topology.epoch:
             raise ChangeUnavailable(
                 "This node is not a member of a cluster. Nothing was changed. Send the command to a member"
-            )
-        if node_ids := older():
-            raise ChangeRefused(
-                "Upgrade required: an older release that does not support membership changes runs on "
-                f"{', '.join(topology.names(node_ids))}. Nothing was changed. Upgrade all nodes first"
             )
         return topology
 
@@ -325,12 +319,10 @@ class MembershipAdmin:
             raise ChangeUnavailable(
                 f"Timeout: these members are up but did not reply in time: {names}. Nothing was changed. Try again"
             )
-        supports = self._services.context.peer_health.supports_protocol
         recovering = {node_id for node_id, report in reports.items() if report.health_flags & HealthFlag.RECOVERING}
         unverified = {node_id for node_id, report in reports.items() if report.health_flags & HealthFlag.UNVERIFIED}
-        merging = {node_id for node_id in unverified if supports(node_id, UNVERIFIED_MERGING_PROTOCOL)}
-        intact = [node_id for node_id in reports if node_id not in recovering | merging]
-        voting = [node_id for node_id in intact if reports[node_id].is_voting and node_id not in unverified]
+        intact = [node_id for node_id in reports if node_id not in recovering | unverified]
+        voting = [node_id for node_id in intact if reports[node_id].is_voting]
         needed = majority(len(topology.voters))
         can_decide = len(set(voting).intersection(topology.voters)) >= needed
         change = topology.change
@@ -341,18 +333,6 @@ class MembershipAdmin:
                 "To remove a dead member, use `kvstore cluster replace` or `kvstore cluster leave`. "
                 "To cancel a stuck membership change, use `kvstore cluster abort`"
             )
-        if older := [node_id for node_id in recovering if not supports(node_id, MERGING_PROTOCOL)]:
-            raise ChangeRefused(
-                f"Upgrade needed: these recovering members run a release that would discard the data that they still "
-                f"have: {', '.join(topology.names(older))}. Nothing was changed. Upgrade them, and try again"
-            )
-        # A member of an older release that a majority has not verified would go on waiting for the removed members.
-        if (waiting := unverified - merging) and len(set(intact).intersection(topology.voters)) >= needed:
-            raise ChangeRefused(
-                "Upgrade needed: these members have not passed their startup check, and run a release that would keep "
-                f"waiting for it after a recovery: {', '.join(topology.names(waiting))}. Nothing was changed. "
-                "Upgrade them, and try again"
-            )
         if missing := topology.by_node_id.keys() - reports.keys() - searched:
             if running := await self.find_running(missing):
                 raise ChangeRefused(describe_running_members(running))
@@ -361,7 +341,7 @@ class MembershipAdmin:
         forced = epochs.force_change(
             topology, reports, intact, voting or intact[:1] or [own], own, keep_tokens=keep_tokens
         )
-        loss = assess_data_loss(topology, forced, intact, merging)
+        loss = assess_data_loss(topology, forced, intact, unverified)
         if not accept:
             return loss
         if loss_id not in (None, loss.id):

@@ -11,7 +11,6 @@ from math import inf
 
 from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.membership.health import HealthFlag
-from kvstore.cluster.protocol.versions import PARTITION_PROTOCOL
 from kvstore.cluster.rebalancing.admin import MembershipAdmin
 from kvstore.cluster.rebalancing.outcomes import ChangeError
 from kvstore.cluster.runtime.tasks import poll_until
@@ -52,11 +51,10 @@ class FirstBalance:
     def _are_all_up(self) -> bool:
         peer_health = self._services.context.peer_health
         members = self._services.topology().by_node_id
-        return all(peer_health.is_writable(node_id) and node_id in peer_health.protocols for node_id in members)
+        return all(peer_health.is_writable(node_id) and peer_health.is_reporting(node_id) for node_id in members)
 
     def _is_new(self) -> bool:
-        """Return False if the cluster has changed, has an older release, or had this member before it lost its data."""
+        """Return False if the cluster has changed, or had this member before it lost its data."""
         services = self._services
         is_recovering = services.health.flags & HealthFlag.RECOVERING
-        is_older = min(services.context.peer_health.protocols.values()) < PARTITION_PROTOCOL
-        return not (services.topology().is_changed or is_recovering or is_older)
+        return not (services.topology().is_changed or is_recovering)

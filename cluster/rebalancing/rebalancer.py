@@ -223,7 +223,7 @@ class Rebalancer:
         self._unreachable_since_s = {
             node_id: self._unreachable_since_s.get(node_id, self._now_s())
             for node_id in topology.by_node_id
-            if not self._services.context.peer_health.supports_rebalancing(node_id)
+            if not self._services.context.peer_health.is_reporting(node_id)
         }
 
     def long_unreachable_members(self) -> list[int]:
@@ -249,7 +249,7 @@ class Rebalancer:
 
     async def collect_reports(self, topology: Topology, request: ProgressRequest | None = None) -> Reports:
         """Return the progress reports of all members that reply. Raises EpochEnded if the topology has changed."""
-        node_ids = filter(self._services.context.peer_health.supports_rebalancing, topology.by_node_id)
+        node_ids = filter(self._services.context.peer_health.is_reporting, topology.by_node_id)
         replies = await self._services.broadcast(node_ids, request or ProgressRequest(), REPLY_TIMEOUT_S)
         if self._services.topology() is not topology:
             raise EpochEnded

@@ -98,8 +98,6 @@ class TransactionRequest(Struct, frozen=True):
     """
     stored_sizes: Mapping[bytes, int] = {}
     """The estimated size of every key's current value. If this is empty, all keys are locked at once."""
-    protocol: int = 0
-    """The lowest peer protocol that all members need to run these operations."""
     history: Recording | None = None
     """How to record the changes, if any written key has history."""
     above: int = 0
@@ -168,16 +166,9 @@ class TxnKeyReused(Struct, frozen=True):
     replicas: tuple[str, ...]
 
 
-class NotYetSupported(Struct, frozen=True):
-    """Reports that some members run a release that lacks an operation of the request. Nothing was applied."""
-
-    members: tuple[str, ...]
-
-
 TransactionOutcome = (
     TxnCompleted
     | TxnKeyReused
-    | NotYetSupported
     | InvalidFence
     | ReplicasUnavailable
     | NodeOverloaded

@@ -43,7 +43,6 @@ from kvstore.cluster.transactions.first_ballots import FirstBallots
 from kvstore.cluster.transactions.history_transaction import HistoryTransaction
 from kvstore.cluster.transactions.outcomes import (
     RECORD_NEEDS_SPACE,
-    NotYetSupported,
     PendingTransaction,
     TransactionOutcome,
     TransactionRequest,
@@ -124,12 +123,6 @@ class TransactionService:
 
     async def _check_request(self, request: TransactionRequest, deadline_s: float) -> TransactionOutcome | None:
         """Return the reason to reject a transaction before any key is locked, or None if the transaction may run."""
-        if self._services.older_members(request.protocol):
-            older, unreported = await self._services.settled_older_members(request.protocol)
-            if older:
-                return NotYetSupported(older)
-            if unreported:  # After NotYetSupported, a client would retry without its idempotency key.
-                return ReplicasUnavailable(request.needed, 0, (), f"{unreported[0]} has not reported its release yet")
         if request.idempotency_key is not None and (created_ms := request.idempotency_key.created_ms):
             if self._unprepared.is_in_the_future(created_ms):
                 return ReplicasUnavailable(request.needed, 0, (), KEY_FROM_THE_FUTURE)

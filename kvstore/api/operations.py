@@ -64,8 +64,6 @@ class OperationSpec(Struct, Generic[A], frozen=True, kw_only=True):
     """Builds the action, or raises BadRequest."""
     fingerprint: Callable[[A], tuple[str | bytes | bool | None, ...]] = lambda _: ()
     """Returns the fields that identify a retry, with the main operand first. Stored hashes depend on them."""
-    protocol: int
-    """The lowest peer protocol (cluster/protocol/versions.py) that all members need to run the action."""
 
 
 def _addition(given: Operands) -> model.AddAction:
@@ -87,7 +85,6 @@ GET = OperationSpec(
     result="value",
     action=model.GetAction,
     build=lambda _: model.GetAction(),
-    protocol=6,
 )
 PUT = OperationSpec(
     name="put",
@@ -102,7 +99,6 @@ PUT = OperationSpec(
     action=model.SetAction,
     build=lambda given: model.SetAction(given.value, given.content_type, given.keep_ttl),
     fingerprint=lambda action: (action.value, action.content_type, action.keeps_ttl),
-    protocol=6,
 )
 DELETE = OperationSpec(
     name="delete",
@@ -114,7 +110,6 @@ DELETE = OperationSpec(
     result="version",
     action=model.SetAction,
     build=lambda _: model.SetAction(None),
-    protocol=6,
 )
 INCR = OperationSpec(
     name="incr",
@@ -132,7 +127,6 @@ INCR = OperationSpec(
     action=model.AddAction,
     build=_addition,
     fingerprint=lambda action: (action.by, action.minimum, action.maximum),
-    protocol=6,
 )
 APPEND = OperationSpec(
     name="append",
@@ -146,7 +140,6 @@ APPEND = OperationSpec(
     action=model.AppendAction,
     build=lambda given: model.AppendAction(given.value, given.content_type, given.value_bytes_max),
     fingerprint=lambda action: (action.value, action.content_type),
-    protocol=6,
 )
 TOUCH = OperationSpec(
     name="touch",
@@ -159,7 +152,6 @@ TOUCH = OperationSpec(
     result="expiry",
     action=model.TouchAction,
     build=lambda _: model.TouchAction(),
-    protocol=6,
 )
 GETSET = OperationSpec(
     name="getset",
@@ -173,7 +165,6 @@ GETSET = OperationSpec(
     action=model.SetAction,
     build=lambda given: model.SetAction(given.value, given.content_type, given.keep_ttl, returns_old=True),
     fingerprint=PUT.fingerprint,
-    protocol=6,
 )
 
 ATOMIC: tuple[OperationSpec[Any], ...] = (INCR, APPEND, TOUCH, GETSET)

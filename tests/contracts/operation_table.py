@@ -17,28 +17,20 @@ import kvstore
 from kvstore.api.operations import ATOMIC, OPERATIONS, Operands, OperationSpec
 from kvstore.cli.main import ATOMIC_COMMANDS
 from kvstore.cluster.model.operations import Action
-from kvstore.cluster.protocol.versions import LATEST_PROTOCOL, STATIC_MEMBERSHIP_PROTOCOL
 from kvstore.server.http.responses.problems import OPENAPI_JSON
 from kvstore.values import operations
 
 TABLE = "kvstore/api/operations.py"
-ACTION_TAGS: dict[int, set[int]] = {
-    **{protocol: set() for protocol in range(4, 6)},
-    **{protocol: {1, 2, 3, 4, 5} for protocol in range(6, 22)},
-}
-"""The tags of the actions that the nodes of each protocol version can decode.
-
-Add an entry for each new version. Never change an existing entry, because nodes with that version may be running.
-"""
+PREVIOUS_ACTION_TAGS = {1, 2, 3, 4, 5}
+"""The tags of the actions that the previous release can decode."""
+GATED_OPERATIONS: set[str] = set()
+"""The names of the newer operations, whose handlers call require_upgraded_members()."""
 
 
 def omissions() -> Iterator[str]:
     specs = OPERATIONS.values()
     for kind in {*get_args(operations.TxnStep), *get_args(Action)} - {k for s in specs for k in (s.step, s.action)}:
         yield f"{TABLE}: {kind.__name__} has no row"
-    for protocol in range(STATIC_MEMBERSHIP_PROTOCOL, LATEST_PROTOCOL + 1):
-        if protocol not in ACTION_TAGS:
-            yield f"tests/contracts/operation_table.py: add the tags of protocol {protocol} to ACTION_TAGS"
     for spec in specs:
         yield from _check_row(spec)
         yield from _check_fingerprint(spec)
@@ -59,12 +51,10 @@ def _check_row(spec: OperationSpec) -> Iterator[str]:
         yield f"{TABLE}: {spec.name} changes the key, so it needs the permission `write`"
     if spec.result in ("value", "old value", "number") and "read" not in spec.permissions:
         yield f"{TABLE}: {spec.name} returns the key's value, so it needs the permission `read`"
-    if spec.protocol > LATEST_PROTOCOL:
-        yield f"cluster/protocol/versions.py: {spec.name} needs protocol {spec.protocol}, which does not exist"
-    elif spec.protocol in ACTION_TAGS and spec.action.__struct_config__.tag not in ACTION_TAGS[spec.protocol]:
+    if spec.action.__struct_config__.tag not in PREVIOUS_ACTION_TAGS and spec.name not in GATED_OPERATIONS:
         yield (
-            f"{TABLE}: nodes with protocol {spec.protocol} cannot decode {spec.action.__name__}; "
-            "a new action needs a new version in cluster/protocol/versions.py"
+            f"{TABLE}: the previous release cannot decode {spec.action.__name__}; call require_upgraded_members() "
+            "before it runs, and list it in GATED_OPERATIONS in tests/contracts/operation_table.py"
         )
 
 

@@ -35,7 +35,6 @@ from kvstore.cluster.node import ClusterNode
 from kvstore.cluster.snapshots.errors import SnapshotError
 from kvstore.cluster.snapshots.service import REPLY_TIMEOUT_S, Snapshot
 from kvstore.cluster.transactions.outcomes import (
-    NotYetSupported,
     TransactionRequest,
     TxnCompleted,
     TxnIdempotencyKey,
@@ -127,7 +126,7 @@ class TransactionClient(SimulatedClient):
             raise Violation(f"{self.name} got TxnKeyReused, but no other request used the idempotency key of {request}")
         if isinstance(outcome, TxnCompleted):
             call.note_result(outcome.result, self.history.timestamp(self.loop.time()))
-        return NOT_APPLIED if isinstance(outcome, NotYetSupported) else outcome
+        return outcome
 
     # -- the shared keys, which are also recorded per key in the operation history ---------------------------------
 

@@ -19,9 +19,8 @@ from kvstore.cli.common.admin.client import AdminClient, DiscoveredNodes, NodeSt
 from kvstore.cli.common.errors import TOKEN_ADVICE
 from kvstore.cli.common.global_options import CliOptions
 from kvstore.cluster.link.discovery import fetch_identity
-from kvstore.cluster.link.handshake import PROTOCOL_VERSION, NodeIdentity
+from kvstore.cluster.link.handshake import CHANGED_MEMBERSHIP_VERSION, PROTOCOL_VERSION, NodeIdentity
 from kvstore.cluster.membership.topology import Member, Topology
-from kvstore.cluster.protocol.versions import REBALANCING_PROTOCOL
 from kvstore.cluster.runtime.workers import for_each_concurrently
 from kvstore.errors import KvstoreError
 
@@ -105,7 +104,7 @@ async def _find_http_endpoint(member: Member, topology: Topology) -> str | None:
 
     Only the port in the reply is used, so that the user's access token is never sent to a host other than the member's.
     """
-    protocol = REBALANCING_PROTOCOL if topology.is_changed else PROTOCOL_VERSION
+    protocol = CHANGED_MEMBERSHIP_VERSION if topology.is_changed else PROTOCOL_VERSION
     caller = NodeIdentity(protocol, topology.cluster_id, "check", "", "", "")
     reply = await fetch_identity(member.peer_host, member.peer_port, caller)
     if reply is not None and reply.cluster_id == topology.cluster_id:

@@ -169,14 +169,6 @@ class ClusterOperations:
     def has_history_under(self, prefix: bytes) -> bool:
         return self._cluster.policies.table.has_history_under(prefix)
 
-    async def members_without(self, protocol: int) -> tuple[Sequence[str], Sequence[str]]:
-        """Return the names of the members that are down or silent, and of those whose protocol is below `protocol`."""
-        older, unreported = await self._cluster.services.settled_older_members(protocol)
-        topology = self._state.topology()
-        is_alive = self._cluster.context.transport.is_alive
-        down = [node_id for node_id in topology.by_node_id if not is_alive(node_id)]
-        return topology.names(down) + unreported, older
-
     def watches(self) -> WatchService:
         """Return the service that runs watches. Raises WatchUnavailable if this node is not serving."""
         if not self._state.is_serving:

@@ -17,7 +17,6 @@ from kvstore.cluster.membership.health import FLAG_DESCRIPTIONS, HealthFlag
 from kvstore.cluster.membership.sickness import SICKNESS_DESCRIPTIONS, Sickness
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.node import ClusterNode
-from kvstore.cluster.protocol.versions import REQUEST_LOG_PROTOCOL
 from kvstore.cluster.protocol.writes.retries import LONG_LOG_RETENTION_MS
 from kvstore.cluster.snapshots.restore_status import UNFINISHED
 from kvstore.server.config.node_config import NodeConfig
@@ -107,7 +106,6 @@ class ClusterView:
         self.cluster_name = config.cluster_name
         self._started_s = float("inf")
         self.restore_status = cluster.restore_status
-        self.older_members = cluster.peer_health.older_members
         self.cluster_time_ms = cluster.ballots.cluster_time_ms
         store = partial(cluster.commits.set_metadata, HTTP_ADDRESSES)
         self._addresses = KnownAddresses(cluster.engine.metadata.get(HTTP_ADDRESSES), state.topology, store)
@@ -129,8 +127,7 @@ class ClusterView:
             return False  # The clocks were set back. An id from before the last purge would have an unknown outcome.
         if unix_ms_of(self._highest_ballot()) > cluster.ballots.now_ms() + LONG_LOG_RETENTION_MS:
             return False  # So would any id for a key that has forgotten later ids while the clocks were ahead.
-        protocols = [cluster.peer_health.protocols.get(node_id, 0) for node_id in self.topology.by_node_id]
-        return not cluster.health.flags & HealthFlag.BAD_CLOCK and min(protocols, default=0) >= REQUEST_LOG_PROTOCOL
+        return not cluster.health.flags & HealthFlag.BAD_CLOCK
 
     def _highest_ballot(self) -> int:
         """Include the ballots of writable peers, because this node also forwards writes of keys that it never saw."""

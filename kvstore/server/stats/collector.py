@@ -12,7 +12,6 @@ from kvstore.cluster.model.problems import MemberReport
 from kvstore.cluster.model.stats import StatsSample
 from kvstore.cluster.protocol.messages.replication import NoReply
 from kvstore.cluster.protocol.messages.stats import StatsReply, StatsRequest
-from kvstore.cluster.protocol.versions import SNAPSHOT_PROTOCOL
 from kvstore.server.stats.slow_node import find_slow_members
 
 REPLY_TIMEOUT_S = 1.5
@@ -26,19 +25,14 @@ async def collect_cluster_stats(
 
     `node` is the name of this node. The call takes at most REPLY_TIMEOUT_S.
     """
-    protocols = context.peer_health.protocols
-    supported = [member.node_id for member in members if protocols.get(member.node_id, 0) >= SNAPSHOT_PROTOCOL]
-    results = await broadcast(context.transport, dict.fromkeys(supported, request), REPLY_TIMEOUT_S)
+    results = await broadcast(context.transport, {member.node_id: request for member in members}, REPLY_TIMEOUT_S)
 
     def state_of(node_id: int) -> tuple[StatsStatus, StatsSample | None]:
-        match results.get(node_id):
+        match results[node_id]:
             case StatsReply(sample):
                 return "ok", sample
             case NoReply(sent):
                 return "silent" if sent else "down", None
-            case None:
-                is_older = 0 < protocols.get(node_id, 0) < SNAPSHOT_PROTOCOL and context.transport.is_alive(node_id)
-                return "older" if is_older else "down", None
             case _:
                 return "changing", None
 

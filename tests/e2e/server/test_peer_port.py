@@ -17,6 +17,7 @@ import pytest
 
 from kvstore.cluster.link.frames import FRAME_BYTES_MAX, LENGTH_BYTES
 from kvstore.cluster.link.handshake import (
+    CHANGED_MEMBERSHIP_VERSION,
     PROTOCOL_VERSION,
     HandshakeMessage,
     HandshakeReady,
@@ -30,7 +31,6 @@ from kvstore.cluster.link.handshake import (
     encode_handshake,
 )
 from kvstore.cluster.membership.founding import ClusterClaim
-from kvstore.cluster.protocol.versions import REBALANCING_PROTOCOL
 from tests.support.cluster_harness import ClusterHarness, wait_until
 from tests.support.http_client import Client
 from tests.support.tiers import extended
@@ -231,7 +231,7 @@ def test_reflecting_the_nodes_own_proof_is_rejected(n1: Client, raw_peer: RawPee
     ("other", "reason"),
     [
         ({"cluster_id": "0" * 32}, "another cluster"),
-        ({"protocol": REBALANCING_PROTOCOL + 1}, f"protocol {REBALANCING_PROTOCOL + 1}"),
+        ({"protocol": CHANGED_MEMBERSHIP_VERSION + 1}, f"protocol {CHANGED_MEMBERSHIP_VERSION + 1}"),
         ({"name": "n1"}, "Duplicate node name"),
     ],
     ids=["cluster", "version", "name"],

@@ -33,7 +33,6 @@ from kvstore.cluster.model.policies import (
 from kvstore.cluster.model.policy_settings import QUOTA_SETTINGS, SETTINGS, PolicySetting
 from kvstore.cluster.model.restoration import OWNED
 from kvstore.cluster.model.timeline import RollbackStep
-from kvstore.cluster.protocol.versions import POLICY_PROTOCOL, QUOTA_PROTOCOL
 from kvstore.server.auth.permissions import NameRange, Permission
 from kvstore.server.http.handlers.copies import reject_copy_if_promoted
 from kvstore.server.http.parsing.json_bodies import decode_strictly, documented
@@ -140,11 +139,7 @@ async def _change_policy(context: RequestContext, change: PolicyChange) -> tuple
     context.exclude_from_latency()
     with _errors("changed"):
         policies = cluster.policies
-        sets_quota = change is not None and any(getattr(change, setting.field) for setting in QUOTA_SETTINGS)
-        down, older = await cluster.members_without(QUOTA_PROTOCOL if sets_quota else POLICY_PROTOCOL)
-        if older:
-            detail = f"an older release is running on {', '.join(older)}. Nothing was changed. Upgrade all nodes first."
-            raise Problem("not-yet-supported", f"Not supported yet: {detail}")
+        down = cluster.down_members()
         need = policies.why_needed(down)
         try:
             before, after = await policies.change(

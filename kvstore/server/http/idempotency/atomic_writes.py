@@ -12,7 +12,6 @@ from kvstore.api.idempotency import request_ids
 from kvstore.api.idempotency.fingerprints import atomic_write_fingerprint
 from kvstore.cluster.model.intents import TxnApplied, txn_record_of
 from kvstore.cluster.model.operations import AtomicOperation
-from kvstore.cluster.protocol.versions import OUTCOME_LOOKUP_PROTOCOL
 from kvstore.cluster.transactions.outcomes import TxnCompleted, TxnKeyReused
 from kvstore.server.http.idempotency import keys, record_pointers
 from kvstore.server.http.idempotency.replays import NoRecord, RecordUnreadable, read_record
@@ -71,10 +70,7 @@ async def read_if_likely_retry(context: RequestContext, edits: Edits) -> TxnKeyR
 def _is_likely_retry(context: RequestContext) -> bool:
     key = context.request.headers.get(IDEMPOTENCY_KEY, "").strip('"')
     if created_ms := request_ids.creation_time_of(key):
-        if context.service.wall_ms() - created_ms < TXN_RETRY_AGE_MS:
-            return False
-        view = context.service.view  # A weak read at an older node misses a transaction until its keys are unlocked.
-        return not view.older_members(view.topology.by_node_id.keys(), OUTCOME_LOOKUP_PROTOCOL)
+        return context.service.wall_ms() - created_ms >= TXN_RETRY_AGE_MS
     request_id = request_ids.parse(key, 0)
     return request_id is not None and context.service.wall_ms() - request_id.created_ms >= RETRY_AGE_MS
 

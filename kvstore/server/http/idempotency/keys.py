@@ -13,7 +13,6 @@ from kvstore.api.operations import GETSET
 from kvstore.api.paths import GENERATED_KEY_PREFIX
 from kvstore.api.rules.validation import invalid_parameter
 from kvstore.cluster.model.consistency import Level
-from kvstore.cluster.protocol.versions import REQUEST_LOG_PROTOCOL
 from kvstore.cluster.transactions.outcomes import TxnIdempotencyKey
 from kvstore.server.http.access.authorization import secret_from_authorization
 from kvstore.server.http.parsing.conditions import IDEMPOTENCY_KEY
@@ -79,7 +78,7 @@ def request_id_of(context: RequestContext, operation: bytes, value: bytes | None
 
     A request id is an idempotency key in a special format that the Python client generates. A write that has one always
     uses strong consistency, and its result is stored with the written key instead of in a separate record. Raises
-    BadRequest if the request or the cluster cannot use request ids.
+    BadRequest if the request cannot use request ids.
     """
     key = context.request.headers.get(IDEMPOTENCY_KEY, "").strip('"')
     if (request_id := request_ids.parse(key, zlib.crc32(value or b"", zlib.crc32(operation)))) is None:
@@ -87,12 +86,6 @@ def request_id_of(context: RequestContext, operation: bytes, value: bytes | None
     if context.params.level is not Level.STRONG:
         reject_weak_automatic_key(context)
         context.upgrade_to_strong()
-    view = context.service.view
-    if view.older_members(view.topology.by_node_id.keys(), REQUEST_LOG_PROTOCOL):
-        raise invalid_parameter(
-            "idempotency",
-            "a member runs an older release that does not support request ids; use another Idempotency-Key",
-        )
     return request_id
 
 

@@ -12,8 +12,7 @@ from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.intents import CommitOrAbort, ResolveIntent
 from kvstore.cluster.model.operations import AppendAction, AtomicOperation, SetAction
 from kvstore.cluster.model.outbox import ChangeRequest
-from kvstore.cluster.model.requests import ReadOk, ReplicasUnavailable, TimedOut, Unknown
-from kvstore.cluster.protocol.messages.heartbeats import Heartbeat
+from kvstore.cluster.model.requests import ReadOk, TimedOut, Unknown
 from kvstore.cluster.protocol.messages.replication import (
     Accept,
     AcceptMany,
@@ -24,10 +23,9 @@ from kvstore.cluster.protocol.messages.replication import (
     PrepareMany,
     ReadRecord,
 )
-from kvstore.cluster.protocol.versions import LATEST_PROTOCOL
 from kvstore.cluster.runtime.tasks import await_callback
 from kvstore.cluster.transactions.abandoned import HELD_S_MAX
-from kvstore.cluster.transactions.outcomes import NotYetSupported, TransactionRequest, TxnCompleted, TxnIdempotencyKey
+from kvstore.cluster.transactions.outcomes import TransactionRequest, TxnCompleted, TxnIdempotencyKey
 from kvstore.storage.ballot import NONE
 from kvstore.storage.record import Record, is_intent
 from tests.integration.cluster.replica_helpers import ballot_above_all
@@ -127,30 +125,6 @@ async def test_retry_that_needs_more_than_a_majority_succeeds_only_once_enough_r
     retried = await write_new(cluster, keys, needed=3)
     assert (retried.is_replay, len(retried.replicas)) == (True, 3)
     assert [cluster.values_on_disk(key) for key in keys] == [[b"new"] * 3] * 2
-
-
-async def test_operation_is_rejected_until_all_members_have_its_protocol() -> None:
-    cluster, (key, _) = await with_two_keys()
-    node = cluster.nodes[0]
-    request = TransactionRequest([(key, AtomicOperation(SetAction(b"new")))], 3, 5.0, protocol=LATEST_PROTOCOL)
-    node.peer_health.protocols[2] = LATEST_PROTOCOL - 1
-    assert isinstance(await node.transactions.execute(request), NotYetSupported)
-    assert cluster.values_on_disk(key) == [b"old"] * 3
-    node.peer_health.protocols[2] = LATEST_PROTOCOL
-    assert isinstance(await node.transactions.execute(request), TxnCompleted)
-
-
-async def test_member_whose_first_heartbeat_is_late_does_not_count_as_an_older_release() -> None:
-    """A client would give up its idempotency key for an older release, and a lost response would then be unknown."""
-    cluster, keys = await with_two_keys()
-    cluster.network.add_rule(Delivery.SILENT, Heartbeat)
-    await asyncio.sleep(2 * ROUND_TRIP_S)
-    del cluster.nodes[0].peer_health.protocols[2]
-    outcome = await write_new(cluster, keys)
-    assert isinstance(outcome, ReplicasUnavailable)
-    assert "has not reported its release" in outcome.reason
-    cluster.network.heal()
-    assert isinstance(await write_new(cluster, keys), TxnCompleted)
 
 
 @pytest.mark.parametrize(("level", "needed"), [(Level.WEAK, 1), (Level.WEAK, 2), (Level.EVENTUAL, 1)])

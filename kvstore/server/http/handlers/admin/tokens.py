@@ -17,7 +17,6 @@ from kvstore.api.limits import TTL_S_MAX
 from kvstore.api.parsers.durations import shortest_duration_text
 from kvstore.api.rules.validation import invalid_parameter
 from kvstore.cluster.model.keys import TOKENS_KEY
-from kvstore.cluster.protocol.versions import POLICY_PROTOCOL, TOKEN_ROTATION_PROTOCOL
 from kvstore.server.auth import renewal, tokens
 from kvstore.server.auth.expiry import needs_renewal
 from kvstore.server.auth.keyring import Caller
@@ -147,8 +146,6 @@ async def create(context: RequestContext) -> Response:
         raise access.permission_denied(caller, PermissionGrant(Permission.ADMIN, unmanaged.prefix))
     if access is not None and (excess := _beyond_own_limits(caller, offline_ms, rate_per_s)):
         raise _cannot_grant(context, excess, "No token was created")
-    if rate_per_s:
-        _require_rate_support(context)
     secret = tokens.new_secret()
     now_ms = context.service.wall_ms()
     requested_ms = None if new.expires is None else now_ms + _limited_duration_ms("expires", new.expires)
@@ -183,8 +180,7 @@ async def extend(context: RequestContext) -> Response:
 async def rotate(context: RequestContext) -> Response:
     """Handle POST /v1/tokens/{name}: give an access token a new secret, which only this response contains."""
     body = await context.read_json(BODY_BYTES_MAX, lambda body: decode_strictly(body, RotateTokenBody))
-    if grace_ms := _limited_duration_ms("grace", body.grace, ms_min=0):
-        _require_rotation_support(context)
+    grace_ms = _limited_duration_ms("grace", body.grace, ms_min=0)
     secret = tokens.new_secret()
 
     def change(token: Token, now_ms: int, had_expired: bool) -> Token:
@@ -316,27 +312,6 @@ def _not_found() -> Problem:
         "If it has expired and was removed, create it again."
     )
     return Problem("not-found", detail)
-
-
-def _require_rotation_support(context: RequestContext) -> None:
-    """Raise Problem if a member would revoke only one secret of a token that has several."""
-    view = context.service.view
-    if older := view.older_members(view.topology.by_node_id.keys(), TOKEN_ROTATION_PROTOCOL):
-        detail = (
-            "Not supported yet: a grace period needs a newer release on every member, including "
-            f"{', '.join(view.topology.names(older))}. Nothing was changed. Finish the upgrade, or extend the token."
-        )
-        raise Problem("not-yet-supported", detail)
-
-
-def _require_rate_support(context: RequestContext) -> None:
-    """Raise Problem if a member might ignore a rate limit, and erase it when it next changes the token table."""
-    if older := [member.name for member in context.service.view.members if (member.protocol or 0) < POLICY_PROTOCOL]:
-        detail = (
-            f"Not supported yet: rate limits need a newer release on every member, but {', '.join(older)} reported an "
-            "older release or none. No token was created. Upgrade or start these members."
-        )
-        raise Problem("not-yet-supported", detail)
 
 
 def _manages(caller: Caller, token: Token) -> bool:

@@ -44,7 +44,7 @@ from kvstore.cluster.model.requests import (
     Unknown,
 )
 from kvstore.cluster.protocol.writes.retries import RETENTION_MS
-from kvstore.cluster.transactions.outcomes import NotYetSupported, TransactionRequest, TxnCompleted, TxnKeyReused
+from kvstore.cluster.transactions.outcomes import TransactionRequest, TxnCompleted, TxnKeyReused
 from kvstore.server.http.handlers.copies import reject_copy_if_promoted
 from kvstore.server.http.idempotency import atomic_writes, erased_values, keys, record_pointers
 from kvstore.server.http.idempotency.atomic_writes import Edits
@@ -219,8 +219,7 @@ async def transact(
     began_s = monotonic()
     recorded = await atomic_writes.read_if_likely_retry(context, edits) if idempotency_key else None
     left_s = min(left_s, timeout_s) - pointer_s - (monotonic() - began_s)
-    protocol = max((spec_of_action(edit.action).protocol for _, edit in edits if edit.action is not None), default=0)
-    request = TransactionRequest(edits, needed, left_s, idempotency_key, [], too_large, sizes, protocol)
+    request = TransactionRequest(edits, needed, left_s, idempotency_key, [], too_large, sizes)
     context.traced_keys = chain((key for key, _ in edits), request.record_keys)
     match recorded or await context.service.cluster.transact(request, context.author):
         case TxnKeyReused() as found:
@@ -228,14 +227,6 @@ async def transact(
         case TxnCompleted(txn_result, replicas, is_replay):
             # List no more replicas than were required, so that every replay gets the same receipt.
             return TxnCompleted(txn_result, replicas[:needed], is_replay)
-        case NotYetSupported(members):
-            reason = f"an older release is running on {', '.join(members)}"
-            detail = f"Not supported yet: {reason}. Nothing was written. Upgrade all nodes first."
-            raise (
-                invalid_parameter("idempotency", f"{reason}; retry without an Idempotency-Key")
-                if is_optional
-                else Problem("not-yet-supported", detail)
-            )
         case NoDiskSpace(is_for_history=False) if is_optional and request.only_deletes:
             raise invalid_parameter("idempotency", keys.DELETE_WITHOUT_KEY)
         case failure:

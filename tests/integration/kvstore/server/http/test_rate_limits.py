@@ -13,7 +13,6 @@ import pytest
 
 import kvstore
 from kvstore.backends.cluster import nodes
-from kvstore.cluster.protocol.versions import POLICY_PROTOCOL
 from kvstore.server.http.admission.rejection_delay import TRIAL_DELAY_S
 from kvstore.server.http.pipeline import paced_responses
 from tests.integration.kvstore.server.http.in_process_node import HttpNode, HttpResponse, StartNode
@@ -160,13 +159,6 @@ async def test_only_an_administrator_of_all_keys_grants_more_than_its_own_rate(n
     assert [await status(limited, rate) for rate in ("100/s", "101/s", None)] == [201, 403, 403]
     assert await status(await create_token(node, "admin", rate="100/s"), None) == 201
     assert [await status(ROOT, rate) for rate in ("0/s", "5", "1.5/s", "5/m", "1000001/s", "")] == [400] * 6
-
-
-async def test_rate_is_refused_while_a_member_has_an_older_release(node: HttpNode) -> None:
-    node.cluster.peer_health.protocols[node.view.node_id] = POLICY_PROTOCOL - 1
-    refused = await call(node, ROOT, "POST", "/v1/tokens", {"name": "job", "rate": "5/s"})
-    assert refused.json["code"] == "not-yet-supported"
-    await create_token(node, name="job")
 
 
 async def test_rejected_retry_of_a_write_with_an_unknown_outcome_stays_unknown(node: HttpNode) -> None:

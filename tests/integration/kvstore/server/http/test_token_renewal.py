@@ -14,7 +14,6 @@ import pytest
 from structlog.testing import capture_logs
 
 import kvstore
-from kvstore.cluster.protocol.versions import TOKEN_ROTATION_PROTOCOL
 from kvstore.server.auth.expiry import DAY_MS, REPORTED_TOKENS_MAX
 from kvstore.server.auth.renewal import OLD_SECRETS_MAX
 from tests.integration.kvstore.server.http.in_process_node import HttpNode, StartNode
@@ -154,13 +153,6 @@ async def test_renewal_grants_no_more_than_the_caller_has(node: HttpNode, method
     invalid = ({"expires": "0s"}, {"expires": "soon"}, {"grace": "-1s"}, {"grace": "4000d"}, {"allow": ["admin"]})
     assert [await status("shop", **body) for body in invalid] == [400] * 5
     assert [await status("shop", grace="0s") for _ in range(2)] == [200] * 2
-
-
-async def test_grace_period_is_refused_while_a_member_has_an_older_release(node: HttpNode) -> None:
-    await create(node, "shop")
-    node.cluster.peer_health.protocols[node.view.node_id] = TOKEN_ROTATION_PROTOCOL - 1
-    assert (await call(node, ROOT_TOKEN, "POST", "/v1/tokens/shop", grace="1h")).json["code"] == "not-yet-supported"
-    assert (await call(node, ROOT_TOKEN, "POST", "/v1/tokens/shop", grace="0s")).status == 200
 
 
 async def rotate(node, name):
