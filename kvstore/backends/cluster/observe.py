@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator
-from contextlib import closing
+from contextlib import aclosing, closing
 from urllib.parse import quote
 
 import aiohttp
 import orjson
 
+from kvstore.api.parsers.server_sent_events import EventParser
 from kvstore.api.paths import OBSERVE
 from kvstore.backends.cluster.nodes import Nodes
 from kvstore.backends.cluster.stream_opener import START_TIMEOUT, StreamOpener, as_read_failure, receive
@@ -34,11 +35,11 @@ async def leaders(nodes: Nodes, name: str, timeout_s: float) -> AsyncGenerator[L
         else:
             opener.take_reports()  # The stream has made them obsolete.
             with closing(stream.response), opener.reading(stream):
-                while True:
-                    leader = await _next_leader(stream.response, name)
-                    last_id = str(leader.term if leader else 0)
-                    opener.note_batch()
-                    yield leader
+                async with aclosing(_read_leaders(stream.response, name)) as reported:
+                    async for leader in reported:
+                        last_id = str(leader.term if leader else 0)
+                        opener.note_batch()
+                        yield leader
             if not last_id:
                 await _pause(opener, tries)
         for reason in opener.take_reports():
@@ -57,10 +58,12 @@ async def _pause(opener: StreamOpener, tries: int) -> None:
         await timers.sleep(OLDER_NODE_PAUSE_S)
 
 
-async def _next_leader(response: aiohttp.ClientResponse, name: str) -> Leader | None:
+async def _read_leaders(response: aiohttp.ClientResponse, name: str) -> AsyncGenerator[Leader | None]:
+    """Yield the leaders that one node reports. The stream always ends by raising KvstoreError."""
+    parser = EventParser()
     with as_read_failure():
         while True:
-            line = await receive(response.content.readline)
-            if line.startswith(b"data:") and line.endswith(b"\n"):
-                event = orjson.loads(line.removeprefix(b"data:"))
-                return None if event["leader"] is None else Leader(name, event["leader"], event["term"])
+            for fields in parser.feed(await receive(response.content.readany)):
+                if b"data" in fields:
+                    event = orjson.loads(fields[b"data"])
+                    yield None if event["leader"] is None else Leader(name, event["leader"], event["term"])

@@ -13,6 +13,7 @@ import orjson
 from msgspec.structs import replace
 
 from kvstore.api.headers.watch_progress import WATCH_ID, WATCH_INTENTS
+from kvstore.api.parsers.server_sent_events import EventFields, EventParser
 from kvstore.api.paths import WATCH
 from kvstore.backends.cluster.encoding.responses import value_bytes_of
 from kvstore.backends.cluster.nodes import Nodes
@@ -42,25 +43,25 @@ async def changes(
     query = {"prefix": prefix, "values": str(with_values).lower(), "timeout": START_TIMEOUT}
     if checks is not None:
         query["progress"] = "true"
-    parser = _EventStreamParser(after or "")
+    decoder = _BatchDecoder(after or "")
     opener = StreamOpener(
         nodes, f"{WATCH}?{urlencode(query, quote_via=quote)}", timeout_s, is_mirror=checks is not None
     )
     if checks is not None and checks.freshness.wants_intents:
         opener.headers[WATCH_INTENTS] = "true"
     while True:
-        stream = await opener.open(parser.id)
+        stream = await opener.open(decoder.id)
         try:
             for reason in opener.take_reports():
-                yield EventBatch((), id=parser.id, error=reason)
+                yield EventBatch((), id=decoder.id, error=reason)
             if stream is None:
                 await opener.pause()
                 continue
             if checks is None:
-                batches = _batches(stream.response, parser)
+                batches = _batches(stream.response, decoder)
             else:
                 compare = partial(find_differences, partial(send_comparison, nodes, stream.endpoint, prefix), prefix)
-                batches = _checked_batches(stream, parser, checks, compare)
+                batches = _checked_batches(stream, decoder, checks, compare)
             with opener.reading(stream):
                 async with aclosing(batches):
                     async for batch in batches:
@@ -70,28 +71,25 @@ async def changes(
             if stream is not None:
                 stream.response.close()
         for reason in opener.take_reports():
-            yield EventBatch((), id=parser.id, error=reason)
+            yield EventBatch((), id=decoder.id, error=reason)
 
 
-async def _batches(response: aiohttp.ClientResponse, parser: _EventStreamParser) -> AsyncGenerator[EventBatch]:
+async def _batches(response: aiohttp.ClientResponse, decoder: _BatchDecoder) -> AsyncGenerator[EventBatch]:
     """Yield the event batches from one node. The stream always ends by raising KvstoreError."""
-    pending = bytearray()
+    parser = EventParser()
     with as_read_failure():
         while True:
-            data = await receive(response.content.readany)
-            pending += data
-            if (end := pending.rfind(b"\n\n", -len(data) - 1)) >= 0:
-                yield parser.parse(bytes(pending[:end]))
-                del pending[: end + 2]
+            if received := parser.feed(await receive(response.content.readany)):
+                yield decoder.decode(received)
 
 
 async def _checked_batches(
-    stream: Stream, parser: _EventStreamParser, checks: Checks, compare: Compare
+    stream: Stream, decoder: _BatchDecoder, checks: Checks, compare: Compare
 ) -> AsyncGenerator[EventBatch]:
     """Yield the batches from one node, and make progress requests for them."""
     if (watch_id := stream.response.headers.get(WATCH_ID)) is None:
         raise ReadFailed(f"a proxy has removed the response header {WATCH_ID}", is_lasting=True)
-    async with aclosing(_batches(stream.response, parser)) as batches:
+    async with aclosing(_batches(stream.response, decoder)) as batches:
         first = await anext(batches)
         while not first.id:  # The node is still scanning the prefix, or has sent only notices, which have no id.
             batch = await anext(batches)
@@ -108,22 +106,21 @@ async def _checked_batches(
                 checked.note_applied(len(batch.events) + len(batch.intents))
 
 
-class _EventStreamParser:
-    """Parses the server-sent events of a watch, and remembers the last event id so that the watch can resume."""
+class _BatchDecoder:
+    """Turns the events of a watch into batches, and remembers the last event id so that the watch can resume."""
 
     def __init__(self, after: str) -> None:
         self.id = after
         self._first_id = after
         """The event id at which the watch started. A node repeats this id until it has sent all the missed events."""
 
-    def parse(self, blocks: bytes) -> EventBatch:
-        """Parse complete server-sent events into a batch. Raise ValueError or KeyError if an event is malformed."""
+    def decode(self, received: list[EventFields]) -> EventBatch:
+        """Return the batch of these events. Raise ValueError or KeyError if one is malformed."""
         events = []
         intents = []
         last_id = self.id
         is_reset = False
-        for block in blocks.split(b"\n\n"):
-            fields = dict(line.partition(b": ")[::2] for line in block.split(b"\n"))
+        for fields in received:
             is_resuming = bool(last_id) and last_id == self._first_id
             last_id = fields.get(b"id", b"").decode() or last_id
             if is_resuming and b"retry" in fields:  # The start of a stream repeats the id in the node's own spelling.

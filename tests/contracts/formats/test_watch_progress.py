@@ -2,7 +2,8 @@
 
 from msgspec import msgpack
 
-from kvstore.backends.cluster.watch import _EventStreamParser
+from kvstore.api.parsers.server_sent_events import EventParser
+from kvstore.backends.cluster.watch import _BatchDecoder
 from kvstore.backends.events import IntentNotice
 from kvstore.cluster.protocol.messages.watches import ChangeLogEntry, ReadWatchProgress, WatchProgress
 
@@ -19,5 +20,6 @@ def test_pinned_log_entries_are_decoded_with_and_without_an_attempt() -> None:
 
 
 def test_pinned_notice_of_an_intent_is_parsed() -> None:
-    batch = _EventStreamParser("").parse(b'event: intent\ndata: {"key":"k","after":"03","transaction":"2a"}')
+    events = EventParser().feed(b'event: intent\ndata: {"key":"k","after":"03","transaction":"2a"}\n\n')
+    batch = _BatchDecoder("").decode(events)
     assert (batch.events, batch.intents) == ([], [IntentNotice("k", "03", "2a")])

@@ -17,6 +17,7 @@ from typing import Any
 import aiohttp
 import orjson
 
+from kvstore.api.parsers.server_sent_events import EventParser
 from kvstore.api.paths import EVENT_STREAM, WATCH
 from kvstore.backends.cluster.nodes import Nodes
 from kvstore.backends.cluster.stream_opener import SILENCE_S
@@ -123,8 +124,8 @@ async def _watch_raw_stream(worker: WorkloadClient, nodes: Nodes, prefix: str) -
         endpoint = worker.rng.choice(worker.endpoints)
         with suppress(KvstoreError, aiohttp.ClientError, OSError, ValueError, KeyError):  # A reset event has no "key".
             async with nodes.stream(endpoint, target, {"Accept": EVENT_STREAM}, SILENCE_S) as response:
-                async for line in response.content:
-                    if line.startswith(b"data:"):
-                        event = orjson.loads(line.removeprefix(b"data:"))
+                parser = EventParser()
+                async for data in response.content.iter_any():
+                    for event in (orjson.loads(fields[b"data"]) for fields in parser.feed(data) if b"data" in fields):
                         worker.record_event(watcher, event["key"], event.get("value"), event["version"])
         await asyncio.sleep(RETRY_S)
