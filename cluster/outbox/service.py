@@ -128,6 +128,7 @@ class Outbox:
         found: object,
         charge: Charge | None = None,
     ) -> None:
+        """Apply a change to the key's estimate, charge its quotas, store it, and respond once it is durable."""
         key = request.key
         now_ms = self._ballots.now_ms()
         current = found.record if isinstance(found, ReadOk) else None
@@ -139,10 +140,7 @@ class Outbox:
         before, omitted_bytes = summary or (self.store.estimate(key, outbox, current, cluster_ms), 0)
         expiry = expiry_of(request, start, before, outbox.last, now_ms)
         operation = AtomicOperation(action, ttl_ms=request.ttl_ms, now_ms=now_ms)
-        is_limited = key.startswith(self._policies.prefixes)
-        limited = self._enforcer.limit_growth(key, operation) if is_limited else operation
-        if omitted_bytes and isinstance(append := limited.action, AppendAction):
-            limited = replace(limited, action=replace(append, bytes_max=append.bytes_max - omitted_bytes))
+        limited = self._with_size_limit(key, operation, omitted_bytes)
         version = self._ballots.next_ballot(request.above)
         evaluated = evaluate((limited,), before, version)
         if isinstance(evaluated, OperationFailed):
@@ -150,8 +148,7 @@ class Outbox:
             return
         result = replace(evaluated.results[0], size=evaluated.results[0].size + omitted_bytes)
         if charge is None and key.startswith(self._quotas.prefixes):
-            old = usage_of(key, None if before is None or before.value is None else len(before.value) + omitted_bytes)
-            growth = growth_of([(key, usage_of(key, result.size) - old)], self._quotas.quotas)
+            growth = self._growth(key, before, omitted_bytes, result.size)
             if (charge := self._quotas.try_charge(growth)) is None:
                 self._services.tasks.spawn(
                     self._wait_for_quota(request, growth, deadline_s, on_outcome), "check a quota"
@@ -166,22 +163,7 @@ class Outbox:
             or type(action) is not AddAction
             or not self.store.add_to_last(outbox, action.by, expiry, request.above)
         ):
-            self._ballots.check_durable()  # The bound of the ballots then reaches the disk no later than the change.
-            expires_at_ms, ends_with_key = expiry
-            stored = self._store(
-                WaitingChange(
-                    number=self.store.last_number + 1,
-                    run=self._run_id,
-                    key=key,
-                    action=action,
-                    created_ms=now_ms,
-                    expires_at_ms=expires_at_ms,
-                    ends_with_key=ends_with_key,
-                    ttl_ms=request.ttl_ms,
-                    version=version,
-                    value_bytes=result.size,
-                )
-            )
+            stored = self._store_change(request, now_ms, expiry, version, result.size)
             if stored is None:
                 on_outcome(OutboxFull())
                 return
@@ -199,6 +181,19 @@ class Outbox:
             self.store.on_removed[self.store.last_number] = response.send
         else:
             self._services.commits.on_durable(outbox.ticket, response.send)
+
+    def _with_size_limit(self, key: bytes, operation: AtomicOperation, omitted_bytes: int) -> AtomicOperation:
+        """Add the size limit of the key's policy, and lower an append's limit by the bytes that the estimate omits."""
+        if key.startswith(self._policies.prefixes):
+            operation = self._enforcer.limit_growth(key, operation)
+        if omitted_bytes and isinstance(append := operation.action, AppendAction):
+            return replace(operation, action=replace(append, bytes_max=append.bytes_max - omitted_bytes))
+        return operation
+
+    def _growth(self, key: bytes, before: Record | None, omitted_bytes: int, new_bytes: int) -> Growth:
+        """Return what a change adds to the usage of the key's quotas."""
+        old = usage_of(key, None if before is None or before.value is None else len(before.value) + omitted_bytes)
+        return growth_of([(key, usage_of(key, new_bytes) - old)], self._quotas.quotas)
 
     def _lacks_majority(self, key: bytes) -> bool:
         return not has_majority(self._services, self._services.trees.partition_of(key))
@@ -220,7 +215,24 @@ class Outbox:
         left_s = deadline_s - self._services.context.clock.monotonic_s()
         self.begin_change(replace(request, timeout_s=left_s), report, verdict)
 
-    def _store(self, change: WaitingChange) -> KeyOutbox | None:
+    def _store_change(
+        self, request: ChangeRequest, now_ms: int, expiry: tuple[int, bool], version: int, value_bytes: int
+    ) -> KeyOutbox | None:
+        """Store a request as a new waiting change, and return its key's outbox, or None if there is no space."""
+        self._ballots.check_durable()  # The bound of the ballots then reaches the disk no later than the change.
+        expires_at_ms, ends_with_key = expiry
+        change = WaitingChange(
+            number=self.store.last_number + 1,
+            run=self._run_id,
+            key=request.key,
+            action=request.action,
+            created_ms=now_ms,
+            expires_at_ms=expires_at_ms,
+            ends_with_key=ends_with_key,
+            ttl_ms=request.ttl_ms,
+            version=version,
+            value_bytes=value_bytes,
+        )
         if (stored := self.store.add(change)) is not None:
             return stored
         self._discard_expired()

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from math import inf
+from typing import TYPE_CHECKING
 
 import click
 
@@ -20,6 +22,9 @@ from kvstore.cli.common.options import (
     option,
     output_option,
 )
+
+if TYPE_CHECKING:
+    from kvstore.cli.common.locations import CopyLocation
 
 DEFAULT_TIMEOUT_S = 60.0
 """This is long enough for a node to restart. With --metrics there is no limit, because the lag reports an outage."""
@@ -109,30 +114,18 @@ def copy_command(
     To use a different access token for each side, set KVSTORE_FROM_TOKEN and KVSTORE_TO_TOKEN.
     """
     from kvstore.cli.commands.copy import render, run  # noqa: PLC0415 - `--help` starts faster without them
-    from kvstore.cli.common import locations  # noqa: PLC0415
     from kvstore.cli.common.backups.files import backup_errors_as_failures  # noqa: PLC0415
 
-    if only_checks and (follow or delete):
-        raise click.UsageError("--check writes nothing, so it cannot be combined with --follow or --delete")
-    if into_promoted and follow:
-        raise click.UsageError("--into-promoted cannot be combined with --follow; demote TO to make it a standby again")
-    if metrics and not follow:
-        raise click.UsageError("--metrics needs --follow, because only a continuous copy has a lag")
+    _reject_conflicting_options(
+        follow=follow, only_checks=only_checks, delete=delete, into_promoted=into_promoted, metrics=metrics
+    )
     if timeout is None:
         timeout = inf if metrics else DEFAULT_TIMEOUT_S
     credential_files = options.credential_files | {name: file for name, file in files.items() if file}
     with backup_errors_as_failures():
-        sides = [
-            locations.parse_location("FROM", source_text, credential_files, must_exist=True),
-            locations.parse_location("TO", target_text, credential_files, must_exist=only_checks),
-        ]
-        source, target = locations.add_encryption_keys(sides, files, credential_files)
-        if source.overlaps(target):
-            raise click.UsageError(locations.SAME_STORE_MESSAGE)
-        if target.kind != "backup" and not only_checks:
-            refuse_inherited_fence("A copy")
-        if follow and "backup" in (source.kind, target.kind):
-            raise click.UsageError("--follow cannot be used with a backup, which is a fixed snapshot")
+        source, target = _parse_sides(
+            source_text, target_text, files, credential_files, follow=follow, only_checks=only_checks
+        )
         report = run.CopyJob(
             source,
             target,
@@ -148,3 +141,40 @@ def copy_command(
             credential_files=credential_files,
         ).run()
     render.show_copy_report(report, options.output, only_checks=only_checks)
+
+
+def _reject_conflicting_options(
+    *, follow: bool, only_checks: bool, delete: bool, into_promoted: bool, metrics: HostPort | None
+) -> None:
+    if only_checks and (follow or delete):
+        raise click.UsageError("--check writes nothing, so it cannot be combined with --follow or --delete")
+    if into_promoted and follow:
+        raise click.UsageError("--into-promoted cannot be combined with --follow; demote TO to make it a standby again")
+    if metrics and not follow:
+        raise click.UsageError("--metrics needs --follow, because only a continuous copy has a lag")
+
+
+def _parse_sides(
+    source_text: str,
+    target_text: str,
+    files: Mapping[str, str | None],
+    credential_files: Mapping[str, str],
+    *,
+    follow: bool,
+    only_checks: bool,
+) -> tuple[CopyLocation, CopyLocation]:
+    """Return FROM and TO with their credentials and encryption keys. Raise UsageError if they do not suit the copy."""
+    from kvstore.cli.common import locations  # noqa: PLC0415 - `--help` starts faster without it
+
+    sides = [
+        locations.parse_location("FROM", source_text, credential_files, must_exist=True),
+        locations.parse_location("TO", target_text, credential_files, must_exist=only_checks),
+    ]
+    source, target = locations.add_encryption_keys(sides, files, credential_files)
+    if source.overlaps(target):
+        raise click.UsageError(locations.SAME_STORE_MESSAGE)
+    if target.kind != "backup" and not only_checks:
+        refuse_inherited_fence("A copy")
+    if follow and "backup" in (source.kind, target.kind):
+        raise click.UsageError("--follow cannot be used with a backup, which is a fixed snapshot")
+    return source, target
