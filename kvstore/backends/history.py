@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Protocol
 
 from kvstore import values
-from kvstore.backends.store import Store
+from kvstore.backends.store import Store, optional_member
 from kvstore.cluster.model.policies import Policy, PolicyUpdate
 from kvstore.cluster.model.policy_settings import SETTINGS
 from kvstore.cluster.model.quotas import Usage
@@ -68,15 +68,14 @@ class HistoryStore(Protocol):
 
 def history_store_of(store: Store, timeout_s: float | None) -> HistoryStore:
     """Return a store's history interface, whose calls have this timeout. Raise Unsupported if the store has none."""
-    if not hasattr(store, "history_store"):
+    if (history_store := optional_member(store, lambda full: full.history_store)) is None:
         raise Unsupported(
             "Unsupported feature: this store has no history and no policies. With an engine such as etcd, each client "
             "writes directly, so nothing could enforce a policy for all of them. Nothing was done. "
             "Use a kvstore cluster or a file.",
             feature="history",
         )
-    history: HistoryStore = store.history_store(store.timeout_s if timeout_s is None else timeout_s)
-    return history
+    return history_store(store.timeout_s if timeout_s is None else timeout_s)
 
 
 def to_public_policy(prefix: str, policy: Policy, usage: Usage | None = None) -> values.Policy:

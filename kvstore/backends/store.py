@@ -11,7 +11,7 @@ includes self-renewing lock objects, value comparison, iteration over listings, 
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
-from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, runtime_checkable
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeVar, cast
 
 from msgspec import Struct, UnsetType
 
@@ -23,7 +23,11 @@ from kvstore.errors import KvstoreError
 
 if TYPE_CHECKING:
     from kvstore.backends.copy_state import CopyState
+    from kvstore.backends.history import HistoryStore
     from kvstore.cluster.model.usage import UsagePage, UsageQuery
+    from kvstore.scheduling.cleanups import Cleanups
+
+T = TypeVar("T")
 
 BatchResults = list[values.Value | values.Written | int | KvstoreError | None]
 """The results of a batch: one result or error per operation, in order."""
@@ -123,7 +127,6 @@ class PageReader(Protocol):
         """Read a page like Store.page(). With `is_large`, it may have LARGE_PAGE_FACTOR times `limit` entries."""
 
 
-@runtime_checkable
 class PrefetchingStore(Protocol):
     """A store from which a listing may request its next page early, because cancelling that request is cheap."""
 
@@ -146,8 +149,7 @@ class Store(Protocol):
 
     The methods raise KvstoreError. They raise ValueError or TypeError only for arguments that no backend accepts.
 
-    A store that offers history and policies also has the method `history_store()`, which history.py describes. A
-    store that releases locks in the background has the attribute `cleanups`, to which its client adds its own releases.
+    FullStore lists the optional members.
     """
 
     timeout_s: float
@@ -296,6 +298,31 @@ class DirectReads(Protocol):
         Return UNSET if that is not possible or if anything fails. The caller then uses read(), which raises the proper
         error. Sessions, `at_least` and `newer_than` are not applied.
         """
+
+
+class KeepsHistory(Protocol):
+    """A backend that offers history and policies."""
+
+    def history_store(self, timeout_s: float) -> HistoryStore: ...
+
+
+class HasCleanups(Protocol):
+    """A backend that releases locks in the background."""
+
+    cleanups: Cleanups
+    """The releases that are still running, to which the client adds its own."""
+
+
+class FullStore(Store, BlockingStore, DirectReads, PrefetchingStore, KeepsHistory, HasCleanups, Protocol):
+    """A store that has every optional member."""
+
+
+def optional_member(store: Store, select: Callable[[FullStore], T]) -> T | None:
+    """Return the member that `select` reads from the store, or None if the store lacks it. mypy checks `select`."""
+    try:
+        return select(cast("FullStore", store))
+    except AttributeError:
+        return None
 
 
 StoreOpener = Callable[[], Awaitable[Store]]

@@ -11,7 +11,7 @@ import weakref
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any, Literal, Self, TypeVar, Unpack, cast, overload
+from typing import Any, Literal, Self, TypeVar, Unpack, overload
 
 from kvstore.api.rules import validation
 from kvstore.backends.arguments import (
@@ -27,7 +27,7 @@ from kvstore.backends.arguments import (
 )
 from kvstore.backends.events import PutEvent, RemovalEvent
 from kvstore.backends.namespace.store import NamespacedStore
-from kvstore.backends.store import BlockingStore, Store
+from kvstore.backends.store import Store, optional_member
 from kvstore.client.client_loop import ClientLoop
 from kvstore.client.locks.async_locks import AsyncElection, AsyncLock
 from kvstore.client.locks.lease_holder import AsyncLeaseHolder
@@ -82,7 +82,7 @@ class AsyncClient(AsyncHistory, AsyncBatches, AsyncPrefixes):
         self._clock = clock
         self._pickled_as = partial(AsyncClient, consistency=consistency), (store,)
         self._opening = asyncio.Lock()
-        self._loop = ClientLoop(getattr(store, "cleanups", None))
+        self._loop = ClientLoop(optional_member(store, lambda full: full.cleanups))
         self._is_open = False
         self._needs_closing = False
         """True once the store has begun to open, even if that call was cancelled."""
@@ -133,8 +133,8 @@ class AsyncClient(AsyncHistory, AsyncBatches, AsyncPrefixes):
         self._loop.run_soon(self.close)
         if not self._loop.is_running:  # The loop may never run again.
             self._is_closed = True
-            if hasattr(self._store, "close_blocking"):
-                cast(BlockingStore, self._store).close_blocking()
+            if close_blocking := optional_member(self._store, lambda full: full.close_blocking):
+                close_blocking()
 
     def _stop_background_work(self) -> None:
         """End all renewals and watches without waiting, so that even an interrupted close() leaves none running."""

@@ -22,7 +22,6 @@ from kvstore.backends.namespace.listing import Listing, NamespacedPageReader
 from kvstore.backends.namespace.names import Names, RelativeErrors
 from kvstore.backends.store import (
     BatchResults,
-    BlockingStore,
     CallOptions,
     DirectReads,
     LeaderReport,
@@ -30,6 +29,7 @@ from kvstore.backends.store import (
     PrefetchingStore,
     Store,
     StoreIdentity,
+    optional_member,
 )
 from kvstore.cluster.model.locks.outcomes import BreakResult
 from kvstore.errors import BadRequest, KvstoreError, Unsupported
@@ -52,13 +52,12 @@ class NamespacedStore:
         self._errors = RelativeErrors(names)
         self.namespace: str = names.prefix
         self.timeout_s = store.timeout_s
-        self.cleanups = getattr(store, "cleanups", None)
-        if hasattr(store, "close_blocking"):
-            self.close_blocking = store.close_blocking
-            self.works_between_calls = cast(BlockingStore, store).works_between_calls
-        if hasattr(store, "read_direct"):
+        self.cleanups = optional_member(store, lambda full: full.cleanups)
+        self.close_blocking = optional_member(store, lambda full: full.close_blocking)
+        self.works_between_calls = optional_member(store, lambda full: full.works_between_calls)
+        if optional_member(store, lambda full: full.read_direct):
             self.read_direct = partial(_read_direct, cast(DirectReads, store), names)
-        if hasattr(store, "page_reader"):
+        if optional_member(store, lambda full: full.page_reader):
             self.page_reader = partial(NamespacedPageReader, cast(PrefetchingStore, store), names)
 
     def __reduce__(self) -> tuple[Any, ...]:

@@ -11,7 +11,7 @@ from collections.abc import AsyncGenerator
 from kvstore.api.bodies.list_pages import LARGE_PAGE_FACTOR
 from kvstore.api.limits import LIST_LIMIT_MAX
 from kvstore.backends import snapshots
-from kvstore.backends.store import CallOptions, PrefetchingStore, ReceivedPage, StoreOpener
+from kvstore.backends.store import CallOptions, ReceivedPage, StoreOpener, optional_member
 from kvstore.process.forks import this_process
 from kvstore.scheduling import timers
 from kvstore.scheduling.tasks import cancel_from_anywhere, ignore_error
@@ -107,7 +107,8 @@ class KeyPager:
     async def _may_prefetch(self) -> bool:
         store = await self._open_store()
         timeout_s = store.timeout_s if self._options.timeout_s is None else self._options.timeout_s
-        return isinstance(store, PrefetchingStore) and timeout_s >= PREFETCH_TIMEOUT_S_MIN
+        has_reader = optional_member(store, lambda full: full.page_reader) is not None
+        return has_reader and timeout_s >= PREFETCH_TIMEOUT_S_MIN
 
     def _suits_large_page(self, previous: ReceivedPage, seconds_per_entry: float) -> bool:
         """Return True if the values are small, and the caller wants a whole large page and will consume it in time."""
@@ -124,8 +125,8 @@ class KeyPager:
             return ReceivedPage.of(ListPage(tuple(whole.entries), None))
         limit = self._page_keys if self._remaining is None else min(self._remaining, self._page_keys)
         store = await self._open_store()
-        if isinstance(store, PrefetchingStore):
-            return await store.page_reader(self._options).page(self._prefix, self._after, limit, is_large)
+        if page_reader := optional_member(store, lambda full: full.page_reader):
+            return await page_reader(self._options).page(self._prefix, self._after, limit, is_large)
         return ReceivedPage.of(await store.page(self._prefix, self._after, limit, self._options))
 
     def _advance(self, page: ReceivedPage) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TypeVar
 
+from kvstore.backends.namespace.store import NamespacedStore
 from kvstore.backends.store import Store
 from kvstore.errors import BadRequest
 from kvstore.values import Versioned, Written
@@ -12,7 +13,7 @@ Result = TypeVar("Result")
 
 
 def namespace_of(store: Store) -> str:
-    return getattr(store, "namespace", "")
+    return store.namespace if isinstance(store, NamespacedStore) else ""
 
 
 def with_namespace(result: Result, store: Store) -> Result:

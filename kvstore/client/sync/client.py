@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any, Concatenate, Literal, ParamSpec, Self, Ty
 from msgspec import UNSET
 
 from kvstore.backends.events import PutEvent, RemovalEvent
-from kvstore.backends.store import BatchResults, BlockingStore, DirectReads, Store
+from kvstore.backends.store import BatchResults, BlockingStore, DirectReads, Store, optional_member
 from kvstore.client.async_client import AsyncClient, _AsyncNamespace
 from kvstore.client.client_loop import Result, Work
 from kvstore.client.locks.sync_locks import Election, Lock
@@ -236,10 +236,11 @@ class Client(SyncKeys):
         """
         self._async: AsyncClient = AsyncClient(store, consistency=consistency)
         self._runner = BlockingRunner()
-        self._blocking_store = cast(BlockingStore, store) if hasattr(store, "close_blocking") else None
+        can_block = optional_member(store, lambda full: full.close_blocking) is not None
+        self._blocking_store = cast(BlockingStore, store) if can_block else None
         self._background = BackgroundLoop(partial(_close_on_loop, self._async, self._blocking_store), store.timeout_s)
         self._is_async = False
-        self._direct = cast(DirectReads, store) if hasattr(store, "read_direct") else None
+        self._direct = cast(DirectReads, store) if optional_member(store, lambda full: full.read_direct) else None
         self._finalizer = weakref.finalize(
             self, _close_dropped_client, self._background, self._runner, self._blocking_store
         )

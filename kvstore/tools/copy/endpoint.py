@@ -26,7 +26,7 @@ from kvstore.api.limits import LIST_LIMIT_MAX, OPERATIONS_MAX, TTL_S_MIN
 from kvstore.backends.copy_state import CopyState
 from kvstore.backends.halving import send_halving_if_too_large
 from kvstore.backends.history import history_store_of, to_stored_policy
-from kvstore.backends.store import BatchResults, CallOptions, Store
+from kvstore.backends.store import BatchResults, CallOptions, Store, optional_member
 from kvstore.cluster.model.policies import Policy, PolicyTable
 from kvstore.cluster.runtime.workers import for_each_concurrently, in_batches
 from kvstore.errors import KvstoreError
@@ -87,7 +87,7 @@ class StoreEndpoint:
         self._options = CallOptions("strong", timeout_s=min(ATTEMPT_TIMEOUT_S, timeout_s))
         self._ttl_s_min = TTL_S_MIN
         """The shortest TTL that the store accepts. An engine reports its own minimum when it rejects a shorter TTL."""
-        self._sends_touches = hasattr(store, "history_store")
+        self._sends_touches = optional_member(store, lambda full: full.history_store) is not None
         """Whether a new TTL is copied with a touch. A put would add the value to the history, and thus to a quota."""
         self.after_read: Callable[[Iterable[tuple[str, str]], bool], Awaitable[None]] | None = None
         """Is awaited before pages() or read() returns a result, and can prevent that by raising an error.

@@ -20,7 +20,7 @@ from kvstore import Compare, Fence, Get, Put
 from kvstore.backends.history import HistoryStore
 from kvstore.backends.namespace.history import NamespacedHistory
 from kvstore.backends.namespace.store import NamespacedStore
-from kvstore.backends.store import PrefetchingStore, Store
+from kvstore.backends.store import Store, optional_member
 from tests.support.cluster_harness import wait_until
 
 ODD_NAMES = sorted(["..", "../x", "../../x", ".", "/", "/x", "%2e%2e/x", "..%2Fx", "?a#b", "\x01", "\U0010ffff"])
@@ -142,7 +142,8 @@ def test_closing_a_namespace_ends_only_its_own_objects(db, key):
 async def test_closing_a_client_closes_its_namespaces(client, key):
     async with client.namespace(key) as app:
         await app.put("k", "")
-        assert isinstance(app._store, PrefetchingStore) == isinstance(client._store, PrefetchingStore)
+        readers = [optional_member(each._store, lambda full: full.page_reader) for each in (app, client)]
+        assert (readers[0] is None) == (readers[1] is None)
     app = client.namespace(key)
     watch = await app.namespace("n/").watch()
     lock = app.namespace("n/").lock("job")
