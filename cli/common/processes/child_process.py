@@ -28,7 +28,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from kvstore.cli.common.processes.process_trees import descendants, kill_windows_tree, running_trees
+from kvstore.cli.common.processes.process_trees import descendants, running_trees
 from kvstore.client.relative_paths import absolute_variables
 from kvstore.process.platforms import IS_POSIX
 from kvstore.tools.local.node_process import die_with_parent_hook
@@ -104,10 +104,9 @@ class CommandProcess:
     def send_signal(self, number: signal.Signals) -> None:
         """Send a signal to the command and to every process that it has started. On Windows, any signal kills them."""
         if not IS_POSIX:
-            if self._process.returncode is None:
-                kill_windows_tree(self._process.pid)
+            for pid in self._descendants():
                 with suppress(OSError):
-                    self._process.terminate()
+                    os.kill(pid, signal.SIGTERM)
         elif self.own_group:
             with suppress(ProcessLookupError, PermissionError):  # macOS raises PermissionError for a group of zombies.
                 os.killpg(self._process.pid, number)

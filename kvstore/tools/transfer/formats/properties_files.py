@@ -13,7 +13,6 @@ _SPACES = " \t\f"
 _PROPERTY = re.compile(r"((?:[^\\=: \t\f]++|\\.)*+)([ \t\f]*[=:]?[ \t\f]*)(.*)", re.DOTALL)
 """Matches every logical line. The groups are the key, the separator and the value."""
 _ESCAPE = re.compile(r"\\(u[0-9A-Fa-f]{4}|.)", re.DOTALL)
-_CONTROL_CHARACTERS = {"t": "\t", "n": "\n", "r": "\r", "f": "\f"}
 _BACKSLASH_FIX = r"write \\ for a backslash"
 
 
@@ -40,7 +39,10 @@ def read_properties(source: TextSource) -> Records:
 
 
 def _logical_lines(source: TextSource) -> Iterator[tuple[Position, str]]:
-    """Skip comments and blank lines, and join each line that ends in an unescaped backslash with the next line."""
+    """Skip comments and blank lines, and join each line that ends in an unescaped backslash with the next line.
+
+    javaproperties.parse() does this too, but without a size limit, and in quadratic time for a continued line.
+    """
     parts: list[str] = []
     start = length = backslashes = 0
     for number, line in enumerate(source.lines(), 1):
@@ -67,13 +69,11 @@ def _is_intended_escape(escape: str) -> bool:
 
 
 def _unescape(text: str) -> str:
-    try:  # Java writes a character above U+FFFF as two escapes, which the round trip through UTF-16 joins.
-        return _ESCAPE.sub(_character_of, text).encode("utf-16", "surrogatepass").decode("utf-16")
+    import javaproperties  # noqa: PLC0415 - it loads XML libraries, which the other formats do not need
+
+    try:
+        return javaproperties.unescape(text).encode().decode()
+    except javaproperties.InvalidUEscapeError:
+        raise ValueError(rf"\u is not followed by four hexadecimal digits; {_BACKSLASH_FIX}") from None
     except UnicodeError:
         raise ValueError(r"a \u escape is a lone surrogate, which is not valid text; add its other half") from None
-
-
-def _character_of(escape: re.Match[str]) -> str:
-    if escape[1] == "u":
-        raise ValueError(rf"\u is not followed by four hexadecimal digits; {_BACKSLASH_FIX}")
-    return chr(int(escape[1][1:], 16)) if len(escape[1]) > 1 else _CONTROL_CHARACTERS.get(escape[1], escape[1])

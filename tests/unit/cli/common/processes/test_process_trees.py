@@ -1,19 +1,14 @@
-"""Tests of finding the descendants of a process, through /proc on Linux and through `ps` on macOS."""
+"""Tests of finding the descendants of a process."""
 
 from __future__ import annotations
 
 import os
 import signal
 import subprocess
-import sys
-
-import pytest
 
 from kvstore.cli.common.processes.process_trees import descendants, running_trees
-from tests.support.requirements import require_program
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
 def test_descendants_lists_children_before_grandchildren() -> None:
     with subprocess.Popen(["sh", "-c", "sleep 60 & echo $!; wait"], stdout=subprocess.PIPE) as shell:
         assert shell.stdout is not None
@@ -26,10 +21,15 @@ def test_descendants_lists_children_before_grandchildren() -> None:
             os.kill(sleep_pid, signal.SIGKILL)
 
 
-def test_ps_finds_descendants_only_while_they_run() -> None:
-    require_program("ps")
+def test_descendants_are_found_only_while_they_run() -> None:
     script = "sh -c 'echo $$; read line'; true"
     with subprocess.Popen(["sh", "-c", script], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as shell:
         child = int(shell.stdout.readline())
         assert running_trees([shell.pid]) == [shell.pid, child]
     assert running_trees([shell.pid, child]) == []
+
+
+def test_zombie_does_not_count_as_running() -> None:
+    with subprocess.Popen(["true"]) as child:
+        os.waitid(os.P_PID, child.pid, os.WEXITED | os.WNOWAIT)
+        assert child.pid not in descendants(os.getpid())
