@@ -26,7 +26,7 @@ def table_lines(rows: Sequence[Row], width: int) -> Iterator[str]:
     """
     widths = _fit_columns(rows, width)
     for row in rows:
-        cells = [list(_wrap(cell, size)) for cell, size in zip(row, widths, strict=True)]
+        cells = [_wrap(cell, size) for cell, size in zip(row, widths, strict=True)]
         if len(cells[0]) > 1:
             yield from chop_cells(row[0], width)
             cells[0] = []
@@ -71,19 +71,11 @@ def _pad(text: str, width: int) -> str:
     return text + " " * (width - cell_len(text))
 
 
-def _wrap(text: str, width: int) -> Iterator[str]:
+def _wrap(text: str, width: int) -> list[str]:
     """Split text into pieces of at most `width` cells, breaking between words where possible."""
-    while cell_len(start := _start_wider_than(text, width)) > width:
-        piece = chop_cells(start, width)[0]
-        piece = piece[: piece.rfind(" ") + 1] or piece
-        yield piece
-        text = text[len(piece) :]
-    yield text
+    if cell_len(text) <= width:
+        return [text]
+    from rich.console import Console  # noqa: PLC0415 - slow to import, and most tables fit
+    from rich.text import Text  # noqa: PLC0415
 
-
-def _start_wider_than(text: str, width: int) -> str:
-    """Return a prefix that is wider than `width`, or else the whole text. This avoids measuring a large value."""
-    length = width + 1
-    while length < len(text) and cell_len(text[:length]) <= width:  # Combining characters take no cell.
-        length *= 2
-    return text[:length]
+    return [line.plain for line in Text(text).wrap(Console(), width, overflow="fold")]

@@ -69,3 +69,8 @@ def test_table_without_rows_keeps_its_titles_on_a_narrow_terminal(monkeypatch, c
     monkeypatch.setenv("COLUMNS", "20")
     print_table([], ["prefix", "keep_max", "keep_for"])
     assert capsys.readouterr().out.split() == ["prefix", "keep", "keep", "max", "for"]
+
+
+def test_wrapped_text_is_not_read_as_markup() -> None:
+    text = "[bold]:smile:[/x]\\[" * 3
+    assert "".join(line[3:] for line in table_lines([["k", text]], 30)) == text
