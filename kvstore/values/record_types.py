@@ -5,7 +5,6 @@ and named tuples.
 from __future__ import annotations
 
 import dataclasses
-import sys
 from collections.abc import Callable
 from typing import Any, Final, TypeVar, get_args, get_origin, get_type_hints
 
@@ -109,17 +108,10 @@ def _layout(kind: Any) -> tuple[set[str], dict[str, str], dict[str, Any]]:
     if issubclass(kind, tuple):
         required = set(kind._fields) - set(kind._field_defaults)
         return required, {}, {"array_like": True, "forbid_unknown_fields": True}
-    return {field.name for field in kind.__attrs_attrs__ if field.default is sys.modules["attr"].NOTHING}, {}, {}
+    raise TypeError(f"Invalid type: the attrs class {kind.__name__} contains a pydantic type. Make it a dataclass.")
 
 
 def _create(kind: Any, values: dict[str, Any]) -> Any:
-    if hasattr(kind, "__attrs_attrs__"):
-        fields = [field for field in kind.__attrs_attrs__ if field.name in values]
-        record = kind(**{field.alias: values[field.name] for field in fields if field.init})
-        for field in fields:
-            if not field.init:
-                object.__setattr__(record, field.name, values[field.name])
-        return record
     if not dataclasses.is_dataclass(kind):
         return kind(**values)
     record = object.__new__(kind)  # type: ignore[arg-type]  # Like msgspec, this does not call `__init__()`.

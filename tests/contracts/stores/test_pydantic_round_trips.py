@@ -77,8 +77,6 @@ def containers(kind):
     renamed = msgspec.defstruct("Renamed", [("the_item", kind), ("size", int, 3)], rename="camel", tag=True)
     array = msgspec.defstruct("Array", [("item", kind)], array_like=True)
     row = NamedTuple("Row", [("item", kind)])  # noqa: UP014
-    slots = attrs.make_class("Slots", {"item": attrs.field(type=kind)})
-    slots.__annotations__ = {"item": kind}
     return [
         (list[kind], lambda item: [item, item]),
         (tuple[bytes, kind], lambda item: (b"\xff", item)),
@@ -91,7 +89,6 @@ def containers(kind):
         (renamed, renamed),
         (array, array),
         (row, row),
-        (slots, slots),
         (TypedDict("Typed", {"an-item": kind, "other": NotRequired[int]}), lambda item: {"an-item": item}),
     ]
 
@@ -217,3 +214,13 @@ def test_text_in_a_union_with_bytes_is_never_decoded_as_base64(db, text):
 def test_a_secret_outside_a_model_is_rejected(db):
     with pytest.raises(TypeError, match="get_secret_value"):
         db.put_json("k", [pydantic.SecretStr("hunter2")])
+
+
+def test_attrs_class_with_a_pydantic_type_is_refused_instead_of_left_unchecked(db):
+    @attrs.define
+    class Order:
+        count: PositiveInt
+
+    db.put_json("order", {"count": 0})
+    with pytest.raises(TypeError, match="attrs class Order contains a pydantic type"):
+        db.get_json("order", Order)
