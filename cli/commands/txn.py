@@ -98,12 +98,12 @@ def _read_document(source: str) -> _TxnDocument:
 
 def _check_size(content: bytes, source_name: str) -> None:
     """Raise UsageError for JSON that a node would refuse as too large, because parsing it could fill the memory."""
-    from kvstore.server.http.parsing.json_outline import outline_of  # noqa: PLC0415 - only needed for large input
+    from kvstore.api.parsers.text_files import decode_text  # noqa: PLC0415 - only needed for large input
+    from kvstore.server.http.parsing.json_outline import outline_of  # noqa: PLC0415
     from kvstore.server.http.responses.problems import Problem  # noqa: PLC0415
 
-    encoding = json.detect_encoding(content)
     try:
-        outline_of(content if encoding.startswith("utf-8") else content.decode(encoding).encode())
+        outline_of(decode_text(content).encode())
     except Problem as error:
         raise click.UsageError(f"Invalid transaction JSON in {source_name}. {error.detail}") from None
 

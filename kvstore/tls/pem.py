@@ -22,7 +22,7 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric.types import PrivateKeyTypes
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
-from kvstore.api.parsers.text_files import NotText, read_binary_chunks, read_text, redact_path
+from kvstore.api.parsers.text_files import read_text, redact_path
 
 SERVER_AUTH = ExtendedKeyUsageOID.SERVER_AUTH
 CLIENT_AUTH = ExtendedKeyUsageOID.CLIENT_AUTH
@@ -81,16 +81,17 @@ def _read_key(path: Path) -> PrivateKeyTypes:
 
 def _read_blocks(path: Path, kind: str) -> list[bytes]:
     """Return the PEM blocks of a file whose label ends in `kind`. Raises ValueError if there are none."""
-    try:
-        text = "\n".join(line.strip() for line in _text_of(path).split("\n"))
+    try:  # The comments between the blocks may use any encoding.
+        text = "\n".join(line.strip() for line in read_text(path, FILE_BYTES_MAX, "replace").split("\n"))
     except OSError as error:
         raise ValueError(f"{redact_path(str(path))} cannot be read ({error.strerror})") from None
-    except NotText:
-        raise ValueError(
-            f"{path} is not in PEM format (text with -----BEGIN). Use openssl to convert a DER or PKCS#12 file"
-        ) from None
     except ValueError as error:
         raise ValueError(f"{path} cannot be used: {error}") from None
+    if "-----BEGIN" not in text and "\N{REPLACEMENT CHARACTER}" in text:
+        raise ValueError(
+            f"{path} is not in PEM format (text with -----BEGIN). Use openssl to convert a DER or PKCS#12 file, and "
+            "decompress a gzip file"
+        )
     blocks = list(_BLOCK.finditer(text))
     if len(blocks) != text.count("-----BEGIN"):
         raise ValueError(f"{path} is truncated: an -----END line is missing. Copy the file again")
@@ -98,18 +99,6 @@ def _read_blocks(path: Path, kind: str) -> list[bytes]:
         return wanted
     instead = f", but a {blocks[0][1].lower()}" if blocks else ""
     raise ValueError(f"{path} contains no {kind.lower()}{instead}. Use a PEM file with -----BEGIN {kind}-----")
-
-
-def _text_of(path: Path) -> str:
-    """Read a PEM file as text. Comments between the blocks, such as those written by Windows, may use any encoding."""
-    try:
-        return read_text(path, FILE_BYTES_MAX)
-    except NotText:
-        text = b"".join(read_binary_chunks(path, FILE_BYTES_MAX)).decode("ascii", "replace")
-        text = re.sub(r"\r\n?", "\n", text)
-        if "-----BEGIN" not in text:
-            raise
-        return text
 
 
 def certificates_pem(*certificates: x509.Certificate) -> bytes:

@@ -2,6 +2,7 @@
 
 import gzip
 import json
+import os
 import zlib
 from functools import partial
 from hashlib import sha256
@@ -59,17 +60,21 @@ def read_under(meter, read, expected):
     return None
 
 
-def padded_file(read, text, expected, folder, meter, size, *, is_compressed=False):
-    path = write(folder / "file", text, " ", size, is_compressed=is_compressed)
+def padded(path, text, size):
+    """Write text and spaces. Far beyond every limit, the rest of the file is a hole, which takes no disk space."""
+    os.truncate(write(path, text, " ", min(size, 8 * MIB)), size)
+    return path
+
+
+def padded_file(read, text, expected, folder, meter, size):
+    path = padded(folder / "file", text, size)
     return read_under(meter, lambda: read(path), expected)
 
 
-def certificates(folder, meter, size, *, is_compressed=False):
+def certificates(folder, meter, size):
     cert = Authority(folder).cert
     expected = pem.read_certificates(cert)
-    return padded_file(
-        pem.read_certificates, cert.read_text(), expected, folder, meter, size, is_compressed=is_compressed
-    )
+    return padded_file(pem.read_certificates, cert.read_text(), expected, folder, meter, size)
 
 
 def unfinished_certificates(folder, meter, size):
@@ -117,7 +122,7 @@ def long_history(folder, meter, size):
 
 def manifest_line(folder, meter, size):
     (folder / MANIFEST_PATH).parent.mkdir(exist_ok=True)
-    write(folder / MANIFEST_PATH, '{"file": "a"}', " ", size, is_compressed=True)
+    padded(folder / MANIFEST_PATH, '{"file": "a"}', size)
     return read_under(meter, lambda: [*read_manifest(folder)], ["a"])
 
 
@@ -215,11 +220,8 @@ def imported_keys(folder, meter, size):
     return run(folder, meter, "import", "-", "--dry-run", stdin=path)
 
 
-def text_rows(name, limit, job, refusal="larger than the limit"):
-    return [
-        Row(name, limit, job, refusal),
-        Row(f"{name} in gzip", limit, partial(job, is_compressed=True), refusal, beyond=(limit + 1, GIB)),
-    ]
+def text_row(name, limit, job, refusal="larger than the limit"):
+    return Row(name, limit, job, refusal, beyond=(limit + 1, GIB))
 
 
 def import_row(name, *parts, refusal="too large", limit=MIB):
@@ -231,14 +233,14 @@ def import_row(name, *parts, refusal="too large", limit=MIB):
 
 
 ROWS = [
-    *text_rows(
+    text_row(
         "kvstore/api/parsers/text_files.py:TEXT_BYTES_MAX token",
         TEXT_BYTES_MAX,
         partial(padded_file, read_token, KEY, KEY),
     ),
-    *text_rows("settings", TEXT_BYTES_MAX, partial(padded_file, read_toml, "a = 1", {"a": 1})),
-    *text_rows("kvstore/tls/pem.py:FILE_BYTES_MAX certificates", pem.FILE_BYTES_MAX, certificates),
-    *text_rows(
+    text_row("settings", TEXT_BYTES_MAX, partial(padded_file, read_toml, "a = 1", {"a": 1})),
+    text_row("kvstore/tls/pem.py:FILE_BYTES_MAX certificates", pem.FILE_BYTES_MAX, certificates),
+    text_row(
         "kvstore/tools/backup/encryption.py:KEY_FILE_BYTES_MAX",
         KEY_FILE_BYTES_MAX,
         partial(padded_file, lambda path: read_key_file(path).secret.hex(), KEY, KEY),

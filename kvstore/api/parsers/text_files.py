@@ -1,8 +1,7 @@
 """Reads the text files that users supply, such as settings, access tokens and certificates.
 
-The functions tolerate what editors, Windows and crashed programs leave behind: byte order marks, UTF-16, CRLF line
-endings and a truncated last character. The message of a ValueError is a clause about the file, which the caller appends
-to the file's name.
+A file may be UTF-8 or UTF-16, with a byte order mark and any line endings. The message of a ValueError is a clause
+about the file, which the caller appends to the file's name.
 """
 
 from __future__ import annotations
@@ -18,68 +17,83 @@ import zlib
 from collections.abc import Iterable, Iterator
 from itertools import chain
 from pathlib import Path
-from typing import Any
+from typing import Any, BinaryIO
 
 from kvstore.api.parsers.text_values import BYTE_ORDER_MARK, SECRET_BYTES_MIN, strip_quotes
 
-_GZIP = b"\x1f\x8b"
 TOKEN_CHARACTERS_MAX = 512
 """The maximum length of an access token in a token file."""
 TEXT_BYTES_MAX = 1 << 20
-"""The maximum size of a file with settings, a token or a key, after decompression."""
+"""The maximum size of a file with settings, a token or a key."""
 NESTING_MAX = 100
 """The most levels of tables in TOML, and of arrays and objects in a history."""
 TOO_DEEP = f"more than {NESTING_MAX} levels are nested in each other"
+UNDECODABLE = "\udcff"
+"""The character that replaces invalid bytes, so that a reader can report their line. Valid text never contains it."""
+MARK_UNDECODABLE = "kvstore-mark-undecodable"
+"""The name of the codec error handler that inserts UNDECODABLE."""
+GZIP_ERRORS = (gzip.BadGzipFile, EOFError, zlib.error)
 _CHUNK_BYTES = 1 << 16
 _LONG_DOTTED_KEY = rf"""(?:\.[ \t]*+(?:[\w-]++|"(?:[^"\\\n]|\\.)*+"|'[^'\n]*+')[ \t]*+){{{NESTING_MAX}}}"""
 """Matches a TOML key with too many parts. The memory that tomllib needs grows with the square of their number."""
 
-
-class NotText(ValueError):
-    """The file has bytes that are invalid in its encoding."""
+codecs.register_error(MARK_UNDECODABLE, lambda error: (UNDECODABLE, getattr(error, "end", 0)))
 
 
-def read_text(path: Path, bytes_max: int = TEXT_BYTES_MAX) -> str:
-    """Return the whole text of a file. See read_chunks()."""
-    return "".join(read_chunks(path, bytes_max))
+def decode_text(content: bytes, errors: str = "strict") -> str:
+    """Decode the content of a file that is UTF-8, UTF-16 or UTF-32, with or without a byte order mark."""
+    return content.decode(json.detect_encoding(content), errors)
 
 
-def read_chunks(path: Path, bytes_max: int | None = None) -> Iterator[str]:
-    """Yield the text of a file in pieces, with Unix line endings and without byte order marks.
+def read_text(path: Path, bytes_max: int = TEXT_BYTES_MAX, errors: str = MARK_UNDECODABLE) -> str:
+    """Return the text of a small file with Unix line endings. Pass `errors="replace"` to accept invalid bytes.
 
-    A gzip file is decompressed, and a truncated last character is dropped. Raise OSError if the file cannot be read,
-    and ValueError if it is not text or has more than `bytes_max` bytes.
+    Raise OSError if the file cannot be read, and ValueError if it is not text or has more than `bytes_max` bytes.
     """
-    contents = read_binary_chunks(path, bytes_max)
-    start = next(contents, b"")
-    decoder = codecs.getincrementaldecoder(json.detect_encoding(start))()
-    newlines = io.IncrementalNewlineDecoder(None, translate=True)
-    line, previous = 1, "\n"
-    for content in chain([start], contents, [b""]):
-        try:
-            text = newlines.decode(decoder.decode(content), final=not content)
-        except UnicodeDecodeError as error:
-            line += content.count(b"\n", 0, error.start)
-            raise NotText(f"line {line} has a character that is not UTF-8; save the file as UTF-8") from None
-        # Concatenated files can have a byte order mark in the middle.
-        if text := re.sub(f"\n{BYTE_ORDER_MARK}+", "\n", previous + text)[1:]:
-            line, previous = line + text.count("\n"), text[-1]
-            yield text
-
-
-def read_binary_chunks(path: Path, bytes_max: int | None) -> Iterator[bytes]:
-    """Yield the decompressed content of a file in pieces. Raise OSError or ValueError."""
     with path.open("rb") as file:
-        stream = gzip.GzipFile(fileobj=file) if file.peek(len(_GZIP)).startswith(_GZIP) else file
-        size = 0
-        try:
-            while content := stream.read(_CHUNK_BYTES):
-                size += len(content)
-                if bytes_max is not None and size > bytes_max:
-                    raise ValueError(f"the file is larger than the limit of {bytes_max:,} bytes; check the path")
-                yield content
-        except (gzip.BadGzipFile, EOFError, zlib.error) as error:
-            raise ValueError(f"the file is a corrupt gzip file ({error}); copy it again") from None
+        content = file.read(bytes_max + 1)
+    if len(content) > bytes_max:
+        raise ValueError(f"the file is larger than the limit of {bytes_max:,} bytes; check the path")
+    return _checked_text(re.sub("\r\n?", "\n", decode_text(content, errors)))
+
+
+def read_chunks(path: Path, *, allow_gzip: bool = False) -> Iterator[str]:
+    """Yield the text of a file of any size in pieces, with Unix line endings. Raise OSError or ValueError.
+
+    An invalid last character is dropped, because a program that crashes can leave a part of one.
+    """
+    try:
+        with (
+            path.open("rb") as file,
+            open_stream(file, _CHUNK_BYTES, allow_gzip=allow_gzip) as stream,
+            io.TextIOWrapper(stream, json.detect_encoding(stream.peek()), MARK_UNDECODABLE) as text,
+        ):
+            line, previous, chunk = 1, "\n", text.read(_CHUNK_BYTES)
+            while chunk:
+                following = text.read(_CHUNK_BYTES)
+                yield _checked_text(chunk if following else chunk.removesuffix(UNDECODABLE), line, previous)
+                line, previous, chunk = line + chunk.count("\n"), chunk[-1], following
+    except GZIP_ERRORS as error:
+        raise ValueError(f"the file is a corrupt gzip file ({error}); copy it again") from None
+
+
+def open_stream(file: BinaryIO, peek_bytes: int, *, allow_gzip: bool) -> io.BufferedReader:
+    """Return the content of a buffered file as a stream whose first peek() shows `peek_bytes`, even from a pipe."""
+    stream = io.BufferedReader(file, peek_bytes)  # type: ignore[type-var]
+    if allow_gzip and stream.peek().startswith(b"\x1f\x8b"):
+        return io.BufferedReader(gzip.GzipFile(fileobj=stream), peek_bytes)
+    return stream
+
+
+def _checked_text(text: str, first_line: int = 1, previous: str = "\n") -> str:
+    """Raise ValueError for invalid bytes. Remove the byte order marks that concatenated files have at line starts.
+
+    `previous` is the character before the text.
+    """
+    if (offset := text.find(UNDECODABLE)) >= 0:
+        line = first_line + text.count("\n", 0, offset)
+        raise ValueError(f"line {line} has a character that is not UTF-8; save the file as UTF-8, without compression")
+    return re.sub(f"\n{BYTE_ORDER_MARK}+", "\n", previous + text)[1:]
 
 
 def split_lines(chunks: Iterable[str], characters_max: int) -> Iterator[str]:

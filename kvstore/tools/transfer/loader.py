@@ -231,7 +231,7 @@ class Loader:
         if is_done:
             self._progress.show(text, 1, 1)
         elif self.stored and size:
-            done = min(self._source.raw.bytes_read, size - 1)
+            done = min(self._source.file.tell(), size - 1)
             self._progress.show(f"{text}, {done / size:.0%} of the file read", done, size)
         elif self.stored:
             self._progress.show(text, self.stored, None)

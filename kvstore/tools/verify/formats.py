@@ -53,7 +53,7 @@ def _parse_history(path: Path, format_name: str) -> History:
     notes = []
     nemesis_events = 0
     may_be_cut = False
-    for line, piece, ends_file in split(read_chunks(path)):
+    for line, piece, ends_file in split(read_chunks(path, allow_gzip=True)):
         event = parse(piece, line)
         may_be_cut = ends_file and isinstance(piece, str) and not piece.endswith("}")
         if event is None and may_be_cut:
@@ -78,7 +78,7 @@ def _parse_history(path: Path, format_name: str) -> History:
 def guess_format(path: Path) -> str:
     """Return the name of a history file's format, guessed from its first line."""
     try:
-        start = next(filter(None, map(str.lstrip, read_chunks(path))), "")
+        start = next(filter(None, map(str.lstrip, read_chunks(path, allow_gzip=True))), "")
     except ValueError as error:
         raise HistoryError(f"cannot read {path}: {error}") from None
     first = start.partition("\n")[0]

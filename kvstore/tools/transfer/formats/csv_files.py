@@ -31,8 +31,8 @@ from kvstore.tools.transfer.formats.text_source import RECORD_CHARACTERS_MAX, Te
 from kvstore.tools.transfer.formats.text_tables import Rows, is_text_table, split_text_table
 
 _TOTAL_LABELS = ("total", "totals", "subtotal", "grand total", "sum")
-_RULE = re.compile(r" *(:?-{3,}[-+]*:?)? *")
-"""Matches each cell of the line of dashes under the header of a database's output."""
+_RULE = re.compile(r" *(:?-{3,}:?)? *")
+"""Matches each cell of the line of dashes under a header."""
 _AMBIGUOUS_NUMBER = re.compile(r"[1-9]\d{0,2}[.,]\d{3}")
 """Matches a number such as 1.500, whose separator marks decimals in some countries and thousands in others."""
 _DATABASE_ESCAPE = re.compile(r"\\[\\nrt]|^\\N$")

@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 import codecs
-import gzip
 import io
 import json
 import os
 import stat
-import zlib
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from itertools import count
 
 from kvstore.api.limits import VALUE_BYTES_CEILING
+from kvstore.api.parsers.text_files import GZIP_ERRORS, MARK_UNDECODABLE, UNDECODABLE, open_stream
 from kvstore.api.parsers.text_values import BYTE_ORDER_MARK
 from kvstore.tools.transfer.formats.records import InvalidInput, Position, Warnings
 
@@ -24,11 +24,9 @@ ESCAPE_CHARACTERS_MAX = 5
 RECORD_LINES_MAX = 500_000
 """The most lines of one record. It limits the time for an unclosed quote."""
 TOO_LONG = f"the record is too large: no node accepts a value of more than {VALUE_BYTES_CEILING:,} bytes"
-UNDECODABLE = "\udcff"
-"""The character that replaces invalid bytes, so that a reader can report their line. Valid text never contains it."""
-
-_ERROR_HANDLER = "kvstore-import"
-codecs.register_error(_ERROR_HANDLER, lambda error: (UNDECODABLE, getattr(error, "end", 0)))
+_LONG_READ_MIN = 1 << 22
+"""The least that is added to a very long line at once, so that the line is copied only a few times."""
+_READ_ERRORS = (*GZIP_ERRORS, OSError, UnicodeError)
 
 
 def room_in_record(characters: int, backslashes: int) -> int:
@@ -50,30 +48,6 @@ def _choose_encoding(start: bytes, requested: str | None) -> str:
     return requested
 
 
-def _is_utf_8(start: bytes) -> bool:
-    """Return whether a piece of a file is valid UTF-8 and not just ASCII."""
-    text = codecs.getincrementaldecoder("utf-8")(_ERROR_HANDLER).decode(start)
-    return UNDECODABLE not in text and not text.isascii()
-
-
-class _CountingReader:
-    """A binary stream that counts its bytes, and can show its first bytes in advance even if it is a pipe."""
-
-    def __init__(self, file: io.FileIO) -> None:
-        self._file = file
-        self.bytes_read = 0
-        self.start = b""
-        self.start = self.read(2)
-
-    def read(self, size: int) -> bytes:
-        """Read `size` bytes, or fewer at the end of the stream."""
-        data, self.start = self.start[:size], self.start[size:]
-        while len(data) < size and (more := self._file.read(size - len(data))):
-            data += more
-            self.bytes_read += len(more)
-        return data
-
-
 class TextSource:
     """The text of the file that an import reads. It can be read only once."""
 
@@ -83,30 +57,40 @@ class TextSource:
         self.size = status.st_size if stat.S_ISREG(status.st_mode) else None
         """The size of the file in bytes, or None for a pipe."""
         self.warnings = Warnings()
-        self.raw = _CountingReader(file)
-        is_compressed = self.raw.start == b"\x1f\x8b"
-        self._stream = gzip.GzipFile(fileobj=self.raw, mode="rb") if is_compressed else self.raw  # type: ignore[call-overload]
-        self._newlines = 0
-        start = self._read_bytes()
-        self._encoding = _choose_encoding(start, encoding)
-        self._decoder = codecs.getincrementaldecoder(self._encoding)(_ERROR_HANDLER)
+        self.file = file
+        self._line = 1
+        try:
+            buffered = open(file.fileno(), "rb", closefd=False)  # noqa: SIM115 - the caller closes the descriptor
+            stream = open_stream(buffered, CHUNK_BYTES, allow_gzip=True)
+            start = stream.peek()
+            self._encoding = _choose_encoding(start, encoding)
+            head = codecs.getincrementaldecoder(self._encoding)(MARK_UNDECODABLE).decode(start)
+        except _READ_ERRORS as error:
+            raise self._read_error(error) from None
+        self._text = io.TextIOWrapper(stream, self._encoding, MARK_UNDECODABLE, newline="")
         self._may_be_misread = not codecs.lookup(self._encoding).name.startswith("utf")
         """Whether the first text outside ASCII has yet to show that the file is not UTF-8."""
-        self.head = self._decode(start).lstrip(BYTE_ORDER_MARK)
+        self._reject_misread_utf_8(start)
+        self.head = head.lstrip(BYTE_ORDER_MARK)
         """The first chunk of the text."""
 
     def chunks(self) -> Iterator[str]:
         """Yield the whole text in pieces."""
-        yield self.head
-        while data := self._read_bytes():
-            yield self._decode(data)
-        yield self._decode(b"")
+        while chunk := self._read(self._text.read, CHUNK_BYTES):
+            yield chunk
 
     def lines(self) -> Iterator[str]:
         """Yield each line with its line ending, which is LF, CRLF or CR. Raise InvalidInput for an undecodable line."""
-        for number, line in enumerate(self._split_lines(), 1):
+        for number in count(1):
+            line = piece = self._read(self._text.readline, RECORD_CHARACTERS_MAX + 1)
+            while piece and not piece.endswith(("\n", "\r")):  # Escapes make room for a longer line.
+                if (room := room_in_record(len(line), line.count("\\"))) < 0:
+                    raise InvalidInput(Position(number), TOO_LONG)
+                line += (piece := self._read(self._text.readline, max(room + 1, _LONG_READ_MIN)))
+            if not line:
+                return
             self.check_decoded(Position(number), line)
-            yield line
+            yield line.lstrip(BYTE_ORDER_MARK) if number == 1 else line
 
     def check_decoded(self, position: Position, text: str) -> None:
         """Raise InvalidInput if a piece of the text had bytes that are not valid in the file's encoding."""
@@ -117,43 +101,29 @@ class TextSource:
                 "its encoding, such as --encoding windows-1252 for a file from Excel in Western Europe or America",
             )
 
-    def _split_lines(self) -> Iterator[str]:
-        pending: list[str] = []
-        count = characters = backslashes = 0
-        held = ""
-        for chunk in self.chunks():
-            lines = io.StringIO(held + chunk, newline="").readlines()
-            last = lines.pop() if lines and not lines[-1].endswith("\n") else ""
-            if lines:
-                lines[0] = "".join([*pending, lines[0]])
-                pending, count, characters, backslashes = [], count + len(lines), 0, 0
-                yield from lines
-            held = "\r" if last.endswith("\r") else ""  # The next chunk may start with its LF.
-            pending.append(last.removesuffix("\r"))
-            characters, backslashes = characters + len(last), backslashes + last.count("\\")
-            if room_in_record(characters, backslashes) < 0:
-                raise InvalidInput(Position(count + 1), TOO_LONG)
-        if last := "".join([*pending, held]):
-            yield last
-
-    def _decode(self, data: bytes) -> str:
-        if self._may_be_misread and not data.isascii():
-            self._may_be_misread = False
-            if _is_utf_8(data):
-                cause = f"the file looks like UTF-8, which {self._encoding} would garble; omit --encoding"
-                raise InvalidInput(Position(self._newlines + 1), cause)
+    def _read(self, read: Callable[[int], str], characters_max: int) -> str:
         try:
-            text = self._decoder.decode(data, final=not data)
-        except UnicodeError as error:  # The UTF-16 decoder raises this for a missing byte order mark.
-            raise InvalidInput(Position(self._newlines + 1), f"the text is not {self._encoding}: {error}") from None
-        self._newlines += text.count("\n")
+            text = read(characters_max)
+            if self._may_be_misread:  # The bytes that an encoding lacks are mostly continuation bytes of UTF-8.
+                content = text.replace(UNDECODABLE, "\udc80").encode(self._encoding, "surrogateescape")
+                self._reject_misread_utf_8(content)
+        except _READ_ERRORS as error:
+            raise self._read_error(error) from None
+        self._line += text.count("\n")
         return text
 
-    def _read_bytes(self) -> bytes:
-        try:
-            data: bytes = self._stream.read(CHUNK_BYTES)
-        except (gzip.BadGzipFile, EOFError, zlib.error) as error:
-            raise InvalidInput(Position(self._newlines + 1), f"the gzip data is corrupt ({error})") from None
-        except OSError as error:
-            raise InvalidInput(Position(self._newlines + 1), f"the file cannot be read: {error.strerror}") from None
-        return data
+    def _read_error(self, error: Exception) -> InvalidInput:
+        if isinstance(error, GZIP_ERRORS):
+            return InvalidInput(Position(self._line), f"the gzip data is corrupt ({error})")
+        if isinstance(error, OSError):
+            return InvalidInput(Position(self._line), f"the file cannot be read: {error.strerror}")
+        # The UTF-16 decoder raises UnicodeError for a missing byte order mark.
+        return InvalidInput(Position(self._line), f"the text is not {self._encoding}: {error}")
+
+    def _reject_misread_utf_8(self, content: bytes) -> None:
+        if self._may_be_misread and not content.isascii():
+            self._may_be_misread = False
+            as_utf_8 = codecs.getincrementaldecoder("utf-8")(MARK_UNDECODABLE).decode(content)
+            if UNDECODABLE not in as_utf_8 and not as_utf_8.isascii():
+                cause = f"the file looks like UTF-8, which {self._encoding} would garble; omit --encoding"
+                raise InvalidInput(Position(self._line), cause)

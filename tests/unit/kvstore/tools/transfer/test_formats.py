@@ -5,9 +5,11 @@ from __future__ import annotations
 import gzip
 import io
 import json
+import os
 import subprocess
 import tracemalloc
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -28,7 +30,6 @@ SAMPLES = {
     "single quotes": "'key','value','ttl'\n'a','blü',' '\n'b','',''\n",
     "markdown": "| key | value |\n|---|:---|\n| a | blü |\n| b | |\n",
     "short markdown rule": "key | value\n:-: | -\n| a | blü\nb |\n",
-    "psql": " note | key | value\n------+-----+-------\n      | a   | blü\n      | b   |\n",
     "unnamed first column": "|key|value\n|a|blü\n|b|\n",
     "object": '{\n  "a": "blü",\n  "b": ""\n}\n',
     "array": '[{"key": "a", "value": "blü"}, {"key": "b", "value": ""}]',
@@ -171,6 +172,9 @@ def test_values_are_exact_wherever_a_chunk_ends(
         ("table", "| key | value |\n|---|---|\n| a | || |\n", "line 3", "more cells"),
         ("table", "|key|value|\n|---|---|\n|a|C:\\|\n", "line 3", "may be escaped"),
         ("table", "| key | value |\n|---|---|\n\n| name | age |\n|---|---|\n", "line 4", "second table"),
+        ("table", " key | value\n-----+------\n a   | 1\n", "line 2", "psql --csv"),
+        ("table", "+-----+-------+\n| key | value |\n+-----+-------+\n| a   | 1     |\n", "line 3", "psql --csv"),
+        ("a.csv.gz", gzip.compress(b"key,value\na,1\n", mtime=0)[:-4], "line 1", "gzip data is corrupt"),
         ("a.ini", "[server]\nport=1\n", "line 1", "sections"),
         ("a.toml", "a=1\n[server]\n", "line 2", "sections"),
         ("a.properties", "a=1\\\n2\nb=C:\\users\n", "line 3", "four hexadecimal digits"),
@@ -305,7 +309,7 @@ def test_warnings_beyond_the_limit_are_counted(tmp_path: Path) -> None:
 @pytest.mark.parametrize("start", ["", "#" * 70_000 + "\n"], ids=len)
 def test_utf_8_is_not_read_in_another_encoding(tmp_path: Path, start: str) -> None:
     with pytest.raises(InvalidInput, match="looks like UTF-8"):
-        read(tmp_path / "a.env", f"{start}a=blü", encoding="windows-1252")
+        read(tmp_path / "a.env", f"{start}a=blüÁ", encoding="windows-1252")
 
 
 @pytest.mark.parametrize("value", ["`see #12`", "`a` #b", '"say "hi""', "'it's'", "'a'\\''b'", '"a" b'])
@@ -412,3 +416,17 @@ def test_document_on_one_line_is_not_held_in_memory(tmp_path: Path) -> None:
         assert tracemalloc.get_traced_memory()[1] < path.stat().st_size / 4
     finally:
         tracemalloc.stop()
+
+
+@pytest.mark.parametrize("pack", [bytes, gzip.compress])
+def test_pipe_that_delivers_single_bytes_is_read_like_a_file(pack) -> None:
+    reader, writer = os.pipe()
+
+    def write() -> None:
+        with io.FileIO(writer, "w") as pipe:
+            for byte in pack(SAMPLES["csv"].encode("utf-16")):
+                pipe.write(bytes([byte]))
+
+    with io.FileIO(reader) as pipe, ThreadPoolExecutor() as pool:
+        pool.submit(write)
+        assert "".join(text_source.TextSource(pipe, None).lines()) == SAMPLES["csv"]
