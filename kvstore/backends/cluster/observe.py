@@ -14,24 +14,16 @@ from kvstore.api.paths import OBSERVE
 from kvstore.backends.cluster.nodes import Nodes
 from kvstore.backends.cluster.stream_opener import START_TIMEOUT, StreamOpener, as_read_failure, receive
 from kvstore.backends.store import LeaderReport
-from kvstore.errors import KvstoreError, Unsupported
-from kvstore.scheduling import timers
 from kvstore.values import Leader
-
-OLDER_NODE_TRIES = 7
-"""How often a new observer tries endpoints that do not know the route. A proxy may pick an upgraded node next time."""
-OLDER_NODE_PAUSE_S = 0.4
 
 
 async def leaders(nodes: Nodes, name: str, timeout_s: float) -> AsyncGenerator[LeaderReport]:
     """Yield what Store.leaders() specifies."""
     opener = StreamOpener(nodes, f"{OBSERVE}{quote(name, safe='/')}?timeout={START_TIMEOUT}", timeout_s)
     last_id = ""
-    tries = 0
     while True:
-        tries += 1
         if (stream := await opener.open(last_id)) is None:
-            await _pause(opener, tries)
+            await opener.pause()
         else:
             opener.take_reports()  # The stream has made them obsolete.
             with closing(stream.response), opener.reading(stream):
@@ -41,21 +33,9 @@ async def leaders(nodes: Nodes, name: str, timeout_s: float) -> AsyncGenerator[L
                         opener.note_batch()
                         yield leader
             if not last_id:
-                await _pause(opener, tries)
+                await opener.pause()
         for reason in opener.take_reports():
             yield reason
-
-
-async def _pause(opener: StreamOpener, tries: int) -> None:
-    try:
-        await opener.pause()
-    except KvstoreError as error:
-        if error.status != 404:
-            raise
-        if tries >= OLDER_NODE_TRIES:
-            detail = "Unsupported observer: the nodes run an older release. Upgrade them, or call leader()."
-            raise Unsupported(detail, status=error.status, feature="observe") from error
-        await timers.sleep(OLDER_NODE_PAUSE_S)
 
 
 async def _read_leaders(response: aiohttp.ClientResponse, name: str) -> AsyncGenerator[Leader | None]:

@@ -82,7 +82,7 @@ async def _ask(send: Send, body: CompareBody) -> Comparison | None:
 
 
 async def send_comparison(nodes: Nodes, endpoint: str, prefix: str, body: CompareBody) -> Comparison:
-    """Raise KvstoreError in an outage. Any other refusal, as by an older node or a proxy, declines the comparison."""
+    """Raise KvstoreError in an outage. Any other refusal, as by a proxy, declines the comparison."""
     target = f"{WATCH_COMPARE}?prefix={quote(prefix, safe='')}"
     post = partial(_post, nodes, endpoint, target, msgspec.json.encode(body))
     try:
