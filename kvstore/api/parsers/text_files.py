@@ -17,7 +17,7 @@ import zlib
 from collections.abc import Iterable, Iterator
 from itertools import chain
 from pathlib import Path
-from typing import Any, BinaryIO
+from typing import Any
 
 from kvstore.api.parsers.text_values import BYTE_ORDER_MARK, SECRET_BYTES_MIN, strip_quotes
 
@@ -77,9 +77,9 @@ def read_chunks(path: Path, *, allow_gzip: bool = False) -> Iterator[str]:
         raise ValueError(f"the file is a corrupt gzip file ({error}); copy it again") from None
 
 
-def open_stream(file: BinaryIO, peek_bytes: int, *, allow_gzip: bool) -> io.BufferedReader:
+def open_stream(file: io.BufferedReader, peek_bytes: int, *, allow_gzip: bool) -> io.BufferedReader:
     """Return the content of a buffered file as a stream whose first peek() shows `peek_bytes`, even from a pipe."""
-    stream = io.BufferedReader(file, peek_bytes)  # type: ignore[type-var]
+    stream: io.BufferedReader = io.BufferedReader(file, peek_bytes)
     if allow_gzip and stream.peek().startswith(b"\x1f\x8b"):
         return io.BufferedReader(gzip.GzipFile(fileobj=stream), peek_bytes)
     return stream
