@@ -37,8 +37,8 @@ from kvstore.cluster.link.relay import Relays
 from kvstore.cluster.link.span_recorder import WaitRecorder
 from kvstore.cluster.link.transport import DirectTransport
 from kvstore.cluster.locks.service import ClusterLocks
+from kvstore.cluster.membership.directory_state import COVERED_BY_AGREED_TIME
 from kvstore.cluster.membership.health import NodeHealth
-from kvstore.cluster.membership.remembered_peers import PEERS
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.model.snapshot_entries import RESTORE_KEY
 from kvstore.cluster.monitors.agreed_time import AgreedTime
@@ -158,7 +158,9 @@ class NodeComponents(ABC):
         ceiling_ms = int(self.engine.metadata.get(CLOCK_CEILING, b"0"))
         self.ballots = BallotClock(self.clock, self.node_id, ceiling_ms, self._store_clock_ceiling)
         self.ballots.skew_max_ms = int(2000 * self.clock_offset_max_s)
-        self.agreed_time = AgreedTime(self.clock, self.commits, self.engine.metadata, (CLOCK_CEILING, PEERS))
+        self.agreed_time = AgreedTime(
+            self.clock, self.commits, self.engine.metadata, (CLOCK_CEILING, *COVERED_BY_AGREED_TIME)
+        )
         self.trees = HashTrees(self.topology().partitions, self.engine.leaves)
         self.engine.expect_range_slices(slices_of_digests(self.topology()))
         self.watermarks = PartitionWatermarks(self.trees.partition_of, self.engine.metadata)

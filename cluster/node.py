@@ -20,13 +20,13 @@ from kvstore.cluster.coordination.reading.range_comparison import slices_of_dige
 from kvstore.cluster.coordination.weak_writing.outages import POLL_S
 from kvstore.cluster.dispatch import Handler, RequestDispatcher
 from kvstore.cluster.link.transport import TIMED_OUT, ask_live_nodes
+from kvstore.cluster.membership.directory_state import NEW_DIRECTORY_REASON
 from kvstore.cluster.membership.health import HealthFlag
 from kvstore.cluster.membership.links import BrokenLink
 from kvstore.cluster.membership.sickness import SICKNESS_DESCRIPTIONS, Sickness
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.protocol.messages.repair import PartitionRepaired, RepairPartition
 from kvstore.cluster.protocol.messages.replication import PeerResult, ReadRecord, RecordReply, Unhealthy
-from kvstore.cluster.rebalancing.epoch_metadata import NEW_DIRECTORY_REASON, epoch_metadata
 from kvstore.cluster.runtime.clock import sleep_to_tick
 from kvstore.cluster.runtime.tasks import poll_until
 
@@ -133,8 +133,7 @@ class ClusterNode(NodeComponents):
         if not topology.is_changed or topology.epoch <= before.epoch or topology.cluster_id != before.cluster_id:
             return
         is_new_directory = not (before.is_changed or state_loss.peers.node_ids or self.topology_register.state.record)
-        for name, value in epoch_metadata(topology, self.node_id).items():
-            self.commits.set_metadata(name, value)
+        self.commits.change_metadata(self.services.directory().enter_epoch(topology, self.node_id))
         self.switch_topology(topology)
         self.context.epoch = topology.epoch
         self.engine.expect_range_slices(slices_of_digests(topology))

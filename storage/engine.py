@@ -50,18 +50,6 @@ class StorageBatch(msgspec.Struct, gc=False):
     """The numbers of the hints (writes kept for unreachable replicas) to delete. Never overlaps `hints`."""
 
 
-LOG_TRUNCATED_METADATA = "log_cut_short"
-"""The name of the metadata entry that says, in UTF-8, why the write-ahead log lost commits.
-
-The entry is cleared when the node has recovered its data.
-"""
-
-LOG_IN_DOUBT_METADATA = "log_in_doubt"
-"""The name of the metadata entry that says, in UTF-8, why the write-ahead log may have lost commits.
-
-A power cut that loses nothing can leave the same signs. The entry is removed when the node may vote again.
-"""
-
 MEMBERS_CHANGED_METADATA = "members_changed"
 """The name of the metadata entry that records that the cluster's membership has changed.
 
@@ -294,7 +282,10 @@ class StorageEngine(Protocol):
 
     @property
     def metadata(self) -> Mapping[str, bytes]:
-        """The node's committed metadata entries, by name. Those of the outbox may be missing."""
+        """The node's committed metadata entries, by name. Those of the outbox may be missing.
+
+        They include what `open` found out about lost commits, which LogFinding.load() reads.
+        """
 
     def take_outbox_metadata(self) -> dict[str, bytes]:
         """Return the outbox's metadata entries as open() found them. Call this method only once."""
@@ -379,14 +370,6 @@ class StorageEngine(Protocol):
     @property
     def recent_read_error(self) -> str | None:
         """A sentence about the disk error or corrupt page that a lookup or a scan met in the last minutes, or None."""
-
-    @property
-    def log_truncation_reason(self) -> str | None:
-        """The reason why the write-ahead log lost committed transactions, or None if no loss is known.
-
-        The loss is detected when the engine is opened. It is stored as the metadata entry LOG_TRUNCATED_METADATA, so it
-        survives restarts until that entry is set to an empty value.
-        """
 
     @property
     def leaves(self) -> Mapping[int, int]:

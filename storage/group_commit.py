@@ -187,6 +187,14 @@ class GroupCommit:
         self._pending.drop_metadata.add(name)
         return self._schedule_commit()
 
+    def change_metadata(self, changes: StorageBatch) -> int:
+        """Queue the metadata writes and deletions of `changes`, which commit together. Return the batch number."""
+        for name, value in changes.metadata.items():
+            self.set_metadata(name, value)
+        for name in changes.drop_metadata:
+            self.drop_metadata(name)
+        return self.ticket
+
     def on_durable(self, ticket: int, callback: Callable[[], None]) -> None:
         """Call `callback` when batch number `ticket` is durable, or immediately if it already is.
 

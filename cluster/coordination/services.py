@@ -9,6 +9,7 @@ from functools import partial
 
 from kvstore.cluster.coordination.driver import ProtocolContext
 from kvstore.cluster.link.transport import broadcast, send_request
+from kvstore.cluster.membership.directory_state import DirectoryState
 from kvstore.cluster.membership.health import HealthFlag, NodeHealth
 from kvstore.cluster.membership.sickness import Sickness
 from kvstore.cluster.membership.topology import Topology
@@ -45,6 +46,10 @@ class NodeServices:
     hooks: WriteHooks
     clock_offset_max_s: float
     """The largest tolerated difference between the wall clocks of two nodes."""
+
+    def directory(self) -> DirectoryState:
+        """Return the committed state of this node's data directory."""
+        return DirectoryState(self.engine.metadata)
 
     def holds_partition(self, partition: int) -> bool:
         """Return True if this node has a replica of the partition. An invalid partition number gives False."""

@@ -8,23 +8,17 @@ from collections.abc import Callable
 
 from kvstore.cluster.identity.joining import Joiner
 from kvstore.cluster.identity.settings import IdentitySettings
-from kvstore.cluster.identity.stored_identity import (
-    CLUSTER,
-    MEMBER,
-    load_topology,
-    plan_start,
-    separate_directory_error,
-)
+from kvstore.cluster.identity.stored_identity import load_topology, plan_start, separate_directory_error
 from kvstore.cluster.link.discovery import DiscoveryFailure
 from kvstore.cluster.link.handshake import PROTOCOL_VERSION, HandshakeRejected, NodeIdentity
 from kvstore.cluster.link.tls import TlsProvider
+from kvstore.cluster.membership.directory_state import DirectoryState
 from kvstore.cluster.membership.membership import FORMING, Membership
 from kvstore.cluster.membership.topology import Member, Topology, initial_topology
 from kvstore.cluster.model.addresses import HostPort
 from kvstore.cluster.protocol.versions import REBALANCING_PROTOCOL
-from kvstore.cluster.rebalancing.epoch_metadata import NODE_ID, admission_metadata, epoch_metadata
 from kvstore.cluster.runtime.tasks import Tasks, set_result_once
-from kvstore.storage.engine import DatabasePreview, StorageBatch, StorageEngine
+from kvstore.storage.engine import DatabasePreview, StorageEngine
 from kvstore.storage.file_birth_time import file_birth_time
 from kvstore.storage.group_commit import GroupCommit
 from kvstore.storage.sqlite.data_directory import DATABASE_NAME
@@ -39,7 +33,10 @@ async def check_database(settings: IdentitySettings, tls: TlsProvider | None, pr
 
     birth_time = file_birth_time(settings.data / DATABASE_NAME)
     plan = await plan_start(
-        settings, preview.metadata, birth_time, lambda known, peers: joiner(known).fetch_from_peers(peers)
+        settings,
+        DirectoryState(preview.metadata),
+        birth_time,
+        lambda known, peers: joiner(known).fetch_from_peers(peers),
     )
     if plan.must_reset and not preview.is_empty:
         raise separate_directory_error(settings)
@@ -86,7 +83,6 @@ class MembershipState:
         self._process_id = secrets.token_hex(8)
         self._tls = tls
         self._joiner = Joiner(settings, self.identity, tls)
-        self._ownership = {MEMBER: settings.name.encode(), CLUSTER: settings.cluster_name.encode()}
         self._admission_task: asyncio.Task[None] | None = None
         self._subscribers: list[Callable[[], None]] = []
         self.other_cluster_reason: str | None = None
@@ -113,14 +109,14 @@ class MembershipState:
         settings = self._settings
         engine = self._engine
         if admitted_to is not None:
-            metadata = admission_metadata(admitted_to, admitted_to.by_name[settings.name].node_id)
-            await engine.write(StorageBatch(metadata=self._ownership | metadata))
+            await engine.write(DirectoryState(engine.metadata).admit(settings.name, settings.cluster_name, admitted_to))
         known = admitted_to or await load_topology(settings, engine, directory_identity, now_ms, self._fetch_topology)
         self.is_joining = known is None and bool(settings.join)
         self.is_founding = known is None and not settings.join
         topology, unknown_zones = self._initial_topology() if known is None else (known, set())
         self.membership = Membership(topology, unknown_zones=unknown_zones, on_formed=self._persist)
-        self.node_id = int(engine.metadata.get(NODE_ID) or topology.by_name[settings.name].node_id)
+        stored_id = DirectoryState(engine.metadata).node_id
+        self.node_id = topology.by_name[settings.name].node_id if stored_id is None else stored_id
         if known is None and not unknown_zones:
             self._persist(topology)
         self._update_serving()
@@ -241,8 +237,8 @@ class MembershipState:
         self._persist(topology)
 
     def _persist(self, topology: Topology) -> None:
-        for entry in (self._ownership | epoch_metadata(topology, self.node_id)).items():
-            self._commits.set_metadata(*entry)
+        settings, directory = self._settings, DirectoryState(self._engine.metadata)
+        self._commits.change_metadata(directory.assign(settings.name, settings.cluster_name, topology, self.node_id))
         self._update_serving()
 
     def _update_serving(self) -> None:

@@ -7,7 +7,7 @@ way to another (cluster/membership/founding.py), becomes new again when the sett
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import NamedTuple
 
@@ -17,38 +17,27 @@ from msgspec import structs
 from kvstore.cluster.assembly import CLOCK_CEILING
 from kvstore.cluster.identity.settings import IdentitySettings
 from kvstore.cluster.link.discovery import DiscoveryFailure
-from kvstore.cluster.membership.founding import INFORMANTS, FoundingCheck
+from kvstore.cluster.membership.directory_state import (
+    DirectoryStage,
+    DirectoryState,
+)
 from kvstore.cluster.membership.membership import (
     address_mismatch,
     copies_have_all_writes,
     topology_from_copies,
     zone_mismatch,
 )
-from kvstore.cluster.membership.remembered_peers import PEERS, keep_only_incarnations
-from kvstore.cluster.membership.topology import PeerAddresses, Topology, cluster_id_of, decode_topology, encode_topology
+from kvstore.cluster.membership.topology import PeerAddresses, Topology, cluster_id_of
 from kvstore.cluster.model.addresses import HostPort
-from kvstore.cluster.rebalancing.epoch_metadata import NODE_ID, TOPOLOGY
-from kvstore.cluster.recovery.startup_check import DIRECTORY_IDENTITY, RECOVERY, UNVERIFIED_FROM
 from kvstore.cluster.replica.hash_trees import HashTrees
 from kvstore.cluster.runtime.ballot_clock import RESERVE_MS
-from kvstore.storage.engine import (
-    LOG_IN_DOUBT_METADATA,
-    LOG_TRUNCATED_METADATA,
-    OUTBOX_METADATA,
-    DataDirectoryUnusable,
-    StorageBatch,
-    StorageEngine,
-)
+from kvstore.storage.engine import OUTBOX_METADATA, DataDirectoryUnusable, StorageBatch, StorageEngine
 from kvstore.storage.sqlite.commit_count import COUNT_FILE_METADATA
 
 FetchTopology = Callable[[Topology, list[HostPort]], Awaitable[Topology | DiscoveryFailure]]
 """A function that asks the peers at the given addresses for their cluster topology, and returns the newest one. Its
 first argument is this node's stored topology.
 """
-MEMBER = "member"
-"""The metadata key for the name of the node that owns the data directory."""
-CLUSTER = "cluster"
-"""The metadata key for the name of the cluster that the data directory belongs to."""
 HINTS_PAGE_SIZE = 1_000
 """How many hinted handoff writes are read at a time while --new-cluster converts a copied data directory. The limit
 bounds memory use.
@@ -89,7 +78,7 @@ async def load_topology(
     Raises:
         DataDirectoryUnusable: The data directory does not match the settings. Nothing has been changed.
     """
-    plan = await plan_start(settings, engine.metadata, directory_identity, fetch_topology)
+    plan = await plan_start(settings, DirectoryState(engine.metadata), directory_identity, fetch_topology)
     for warn in plan.warnings:
         warn()
     if plan.must_reset:
@@ -101,19 +90,17 @@ async def load_topology(
 
 async def plan_start(
     settings: IdentitySettings,
-    metadata: Mapping[str, bytes],
+    directory: DirectoryState,
     directory_identity: str,
     fetch_topology: FetchTopology | None,
 ) -> StartPlan:
     """Decide what `load_topology` does, without writing or logging. Raises DataDirectoryUnusable."""
-    _check_owner(settings, metadata.get(MEMBER), settings.name, "node")
+    _check_owner(settings, directory.node_name, settings.name, "node")
     if not settings.new_cluster:
-        _check_owner(settings, metadata.get(CLUSTER), settings.cluster_name, "cluster")
-    if TOPOLOGY not in metadata:
-        return StartPlan(None)
-    known = decode_topology(metadata[TOPOLOGY])
-    if NODE_ID in metadata and int(metadata[NODE_ID]) not in known.by_node_id:
-        return StartPlan(known)  # This node has been removed from the cluster.
+        _check_owner(settings, directory.cluster_name, settings.cluster_name, "cluster")
+    known = directory.topology()
+    if known is None or directory.is_removed_from(known):
+        return StartPlan(known)
     if settings.name not in known.by_name:
         raise DataDirectoryUnusable(
             f"Wrong data directory: {settings.data} belongs to a cluster that has no member named {settings.name}. "
@@ -125,9 +112,7 @@ async def plan_start(
         settings.cluster_name, configured, settings.replicas, settings.partitions, is_of_copies=settings.new_cluster
     )
     is_corrected = bool(settings.join) or configured_id != known.cluster_id
-    has_never_served = metadata.get(UNVERIFIED_FROM) == b"0" and not metadata.get(RECOVERY)
-    has_given_way = bool(FoundingCheck(metadata.get(INFORMANTS)).other_cluster)
-    if is_corrected and not known.is_changed and (has_never_served or has_given_way):
+    if is_corrected and not known.is_changed and (directory.stage is DirectoryStage.NEW or directory.has_given_way):
         return StartPlan(None, must_reset=True)
     warnings: list[Callable[[], None]] = []
     if len(known.members) == len(configured) == 1 and not settings.new_cluster:
@@ -141,7 +126,7 @@ async def plan_start(
         if not settings.new_cluster:
             return StartPlan(known, warnings=warnings)
     if not settings.new_cluster:
-        if _is_relocated(settings.name, known, configured, _is_copy(metadata, directory_identity)):
+        if _is_relocated(settings.name, known, configured, directory.is_copy(directory_identity)):
             await _check_membership_changed(settings, known, configured, fetch_topology)
         difference = address_mismatch(known, configured) or zone_mismatch(known, zones)
         return StartPlan(known, warnings=[*warnings, partial(_warn_of_ignored_settings, settings, known, difference)])
@@ -151,7 +136,7 @@ async def plan_start(
             "changed in the settings. Nothing was changed. Omit the zones or restore their original values, and use "
             "`kvstore cluster zone` to change a zone"
         )
-    topology = _topology_of_copies(settings, metadata, known, configured, directory_identity)
+    topology = _topology_of_copies(settings, directory, known, configured, directory_identity)
     return StartPlan(topology, copy_of=None if topology is known else known)
 
 
@@ -159,9 +144,9 @@ async def _reset(settings: IdentitySettings, engine: StorageEngine) -> None:
     """Make a data directory without records new again. Raises DataDirectoryUnusable if it has taken a write."""
     if any(engine.leaves.values()) or engine.leaves_are_corrupt or (await engine.hints(0, 1, 1)).hints:
         raise separate_directory_error(settings)
-    kept = (CLOCK_CEILING, COUNT_FILE_METADATA, UNVERIFIED_FROM, OUTBOX_METADATA)
+    kept = (CLOCK_CEILING, COUNT_FILE_METADATA, OUTBOX_METADATA)
     dropped = {name for name in engine.metadata if not name.startswith(kept)}
-    await engine.write(StorageBatch(metadata={UNVERIFIED_FROM: b"0"}, drop_metadata=dropped))
+    await engine.write(DirectoryState(engine.metadata).reset(dropped))
 
 
 def separate_directory_error(settings: IdentitySettings) -> DataDirectoryUnusable:
@@ -172,7 +157,7 @@ def separate_directory_error(settings: IdentitySettings) -> DataDirectoryUnusabl
 
 
 def _topology_of_copies(
-    settings: IdentitySettings, metadata: Mapping[str, bytes], known: Topology, configured: PeerAddresses, identity: str
+    settings: IdentitySettings, directory: DirectoryState, known: Topology, configured: PeerAddresses, identity: str
 ) -> Topology:
     """Return the topology of the cluster that --new-cluster creates, which is `known` if it has been created."""
     try:
@@ -182,22 +167,12 @@ def _topology_of_copies(
             f"Cannot use {settings.data} for the new cluster: {reason}. Nothing was changed. Start a copy of every "
             "member, with the original names and --replicas"
         ) from None
-    is_original = identity and metadata.get(DIRECTORY_IDENTITY) == identity.encode()
-    if topology is not known and is_original and address_mismatch(known, configured) is None:
+    if topology is not known and directory.is_original(identity) and address_mismatch(known, configured) is None:
         raise DataDirectoryUnusable(
             f"{settings.data} is an original data directory, not a copy. --new-cluster would permanently detach it "
             "from its cluster. Nothing was changed. Start the node without that flag"
         )
     return topology
-
-
-def _is_copy(metadata: Mapping[str, bytes], directory_identity: str) -> bool:
-    """Return True if the database file is known to be a copy, judging by its creation time.
-
-    Some file systems and older releases do not record that time.
-    """
-    recorded = metadata.get(DIRECTORY_IDENTITY, b"").split()[:1]
-    return bool(directory_identity and recorded) and recorded != [directory_identity.encode()]
 
 
 def _is_relocated(name: str, known: Topology, configured: PeerAddresses, is_copy: bool) -> bool:
@@ -258,10 +233,9 @@ def _warn_of_relocation(stored: Topology, relocated: Topology) -> None:
         )
 
 
-def _check_owner(settings: IdentitySettings, found: bytes | None, expected: str, kind: str) -> None:
+def _check_owner(settings: IdentitySettings, owner: str | None, expected: str, kind: str) -> None:
     """Raise DataDirectoryUnusable if the stored node name or cluster name differs from the configured one."""
-    owner = expected if found is None else found.decode()
-    if owner != expected:
+    if owner not in (None, expected):
         raise DataDirectoryUnusable(
             f"Wrong data directory: {settings.data} belongs to {kind} {owner}, not to {expected}. Nothing was changed. "
             "Give each node its own data directory. A copy must keep its node name, and needs --new-cluster to become "
@@ -288,32 +262,15 @@ def _warn_of_ignored_settings(settings: IdentitySettings, known: Topology, diffe
 async def _convert_copy(
     settings: IdentitySettings, engine: StorageEngine, known: Topology, topology: Topology, now_ms: int
 ) -> None:
-    """Rewrite the metadata of a copied data directory, so that it belongs to the new cluster.
-
-    Each node remembers how far its peers' data had progressed, to detect a peer that has lost data. That information
-    describes the original nodes, so it is discarded. Otherwise copies that were taken at different times would suspect
-    each other of data loss and start recovery again and again.
-    """
-    metadata = engine.metadata
-    ceiling_ms = max(int(metadata.get(CLOCK_CEILING, b"0")), now_ms) + RESERVE_MS
-    batch = StorageBatch(
-        metadata={
-            TOPOLOGY: encode_topology(topology),
-            CLUSTER: settings.cluster_name.encode(),
-            PEERS: keep_only_incarnations(metadata.get(PEERS)),
-            UNVERIFIED_FROM: b"",
-            INFORMANTS: b"",
-            RECOVERY: b"",
-            DIRECTORY_IDENTITY: b"",
-            CLOCK_CEILING: str(ceiling_ms).encode(),
-            LOG_TRUNCATED_METADATA: b"",  # The node may have committed more while its files were being copied.
-        },
-        drop_metadata={LOG_IN_DOUBT_METADATA},
-    )
+    """Rewrite the metadata of a copied data directory, so that it belongs to the new cluster."""
+    recovery_reason = ""
     if not await _is_consistent(engine, known.partitions):
         log.error("incomplete copy: the data directory was copied while its node was writing", data=str(settings.data))
         if topology.n > 1:
-            batch.metadata[RECOVERY] = b"its data directory is an incomplete copy, made while the node was writing"
+            recovery_reason = "its data directory is an incomplete copy, made while the node was writing"
+    batch = DirectoryState(engine.metadata).convert_copy(settings.cluster_name, topology, recovery_reason)
+    ceiling_ms = max(int(engine.metadata.get(CLOCK_CEILING, b"0")), now_ms) + RESERVE_MS
+    batch.metadata[CLOCK_CEILING] = str(ceiling_ms).encode()
     await _filter_hints(topology, engine, batch)
     await engine.write(batch)
     names = [member.name for member in topology.members]

@@ -18,7 +18,7 @@ from kvstore.cluster.link.discovery import DiscoveryFailure, fetch_claim
 from kvstore.cluster.link.handshake import HANDSHAKE_TIMEOUT_S, SEPARATE_CLUSTERS
 from kvstore.cluster.link.outgoing import REJECTED_RETRY_S_MAX
 from kvstore.cluster.link.transport import PeerTransport
-from kvstore.cluster.membership.founding import INFORMANTS, ClusterClaim, FoundingCheck
+from kvstore.cluster.membership.founding import ClusterClaim, FoundingCheck
 from kvstore.cluster.model.addresses import HostPort
 from kvstore.cluster.node import ClusterNode
 from kvstore.cluster.recovery.startup_check import StateIntegrity
@@ -49,7 +49,7 @@ class ClusterSurvey:
         self._transport = transport
         self._now_s = cluster.clock.monotonic_s
         self._startup_check = cluster.state_loss.startup_check
-        self._written = cluster.engine.metadata.get(INFORMANTS, b"")
+        self._written = cluster.services.directory().informants
         self._check = FoundingCheck(self._written)
         self._heard_s: dict[str, float] = {}
         self._questions: dict[str, asyncio.Task[None]] = {}
@@ -196,7 +196,7 @@ class ClusterSurvey:
             check.other_cluster.clear()
         if (packed := check.pack()) != self._written:
             self._written = packed
-            self._cluster.commits.set_metadata(INFORMANTS, packed)
+            self._cluster.commits.change_metadata(self._cluster.services.directory().note_informants(packed))
         reason = self._join_advice()
         if reason != self._state.other_cluster_reason:
             self._state.stay_out(reason)

@@ -19,9 +19,6 @@ from collections.abc import Collection
 
 import msgspec
 
-INFORMANTS = "informants"
-"""The node metadata key for FoundingCheck.other_cluster. The value is empty if there are no such nodes."""
-
 
 class ClusterClaim(msgspec.Struct, frozen=True, array_like=True):
     """What a node says about the cluster that it belongs to."""

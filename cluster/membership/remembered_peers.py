@@ -29,8 +29,6 @@ from msgspec import structs
 
 from kvstore.cluster.protocol.messages.heartbeats import RememberedState
 
-PEERS = "peers"
-"""The node metadata key for each peer's data directory id and count of disk commits."""
 PERSIST_AFTER_COMMITS = 16
 """This node saves a peer's count of disk commits to its own disk only after that count has grown by this much.
 

@@ -7,7 +7,6 @@ Start reading at admin.py, which implements the operator's commands. The other m
 - rebalancer.py advances a change from phase to phase when readiness.py says that the members are ready.
 - stream.py copies partitions to their new replicas, and partition_source.py serves and later drops the old copies.
   throttle.py limits the rate of both, and blocks.py decides what to copy by comparing the replicas' rows.
-- epoch_metadata.py defines what a node stores when it enters an epoch.
 
 The phases themselves are defined in cluster/membership/epochs.py.
 """

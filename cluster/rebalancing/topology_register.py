@@ -47,8 +47,6 @@ VOTES = "next_topology"
 
 The value also holds the epoch that this state belongs to.
 """
-VOTES_LOST = "next_topology_forgotten"
-"""The node metadata key that is non-empty while this member must recover its lost Paxos state for the next topology."""
 PROPOSAL_TIMEOUT_S = 4.0
 """The timeout for a consensus round on the cluster's next topology or on a staged membership change."""
 
@@ -88,7 +86,7 @@ class TopologyRegister:
         self._context = ProtocolContext(transport, shared.ballots, shared.clock, shared.random, shared.peer_health)
         stored = services.engine.metadata.get(VOTES)
         self._epoch, self._state = _decode_votes(stored) if stored else (0, ReplicaState())
-        self.has_lost_votes = bool(services.engine.metadata.get(VOTES_LOST))
+        self.has_lost_votes = services.directory().has_lost_votes
 
     # -- voting ------------------------------------------------------------------------------------------------
 
@@ -227,7 +225,7 @@ class TopologyRegister:
     def mark_votes_lost(self) -> None:
         """Stop voting on the next topology, because this node has lost state and must first recover its votes."""
         self.has_lost_votes = True
-        self._services.commits.set_metadata(VOTES_LOST, b"yes")
+        self._services.commits.change_metadata(self._services.directory().lose_votes())
 
     async def recover_votes(self) -> None:
         """Try once to recover how this member has voted on the next topology, by consensus among the others.
@@ -252,7 +250,7 @@ class TopologyRegister:
             self._store_votes(self._acceptor.restore(self.state, result.record, self._context.ballots.highest).state)
             self._on_chosen(result.record)
         self.has_lost_votes = False
-        self._services.commits.set_metadata(VOTES_LOST, b"")
+        self._services.commits.change_metadata(self._services.directory().recover_votes())
 
 
 class _RegisterTransport:

@@ -33,13 +33,12 @@ from kvstore.cluster.protocol.messages.repair import Inventory, InventoryReply, 
 from kvstore.cluster.protocol.messages.replication import ReadRecord, RecordReply
 from kvstore.cluster.recovery.plan import common_end, plan_recovery, record_identities
 from kvstore.cluster.recovery.rounds import RecoveryRounds
-from kvstore.cluster.recovery.startup_check import RECOVERY, UNVERIFIED_FROM
 from kvstore.cluster.replica.hash_trees import RowPosition, position_of
 from kvstore.cluster.runtime.ballot_clock import RESERVE_MS
 from kvstore.cluster.runtime.workers import batched, for_each_concurrently
 from kvstore.process.redaction import redact_key
 from kvstore.storage.ballot import NONE
-from kvstore.storage.engine import LOG_TRUNCATED_METADATA, RowSummary
+from kvstore.storage.engine import RowSummary
 from kvstore.storage.record import Record
 
 CONCURRENT_PARTITIONS = 4
@@ -108,7 +107,7 @@ class PartitionRecovery:
     def begin(self, reason: str) -> None:
         """Take this node out of service immediately and start a recovery. A running recovery starts over."""
         self._reason = reason
-        self._commits.set_metadata(RECOVERY, reason.encode())
+        self._commits.change_metadata(self._services.directory().begin_recovery(reason))
         self._peer_ballots.clear()
         self._started_s = self._services.context.clock.monotonic_s()
         self._block_all_partitions()
@@ -167,12 +166,12 @@ class PartitionRecovery:
                 if self._recovery_ballot == NONE and not self._must_restart:
                     await self._rounds.safe_ballot()  # A node without partitions has also issued ballots, and voted.
                 if not self._must_restart:
-                    self._commits.set_metadata(RECOVERY, b"")
-                    self._commits.set_metadata(LOG_TRUNCATED_METADATA, b"")
-                    await self._commits.wait(self._commits.set_metadata(UNVERIFIED_FROM, b""))
+                    await self._commits.wait(
+                        self._commits.change_metadata(self._services.directory().finish_recovery())
+                    )
                     if not self._must_restart:
                         break
-                    self._commits.set_metadata(RECOVERY, self._reason.encode())
+                    self._commits.change_metadata(self._services.directory().schedule_recovery(self._reason))
         finally:
             reporter.cancel()
             self._is_running = False

@@ -24,21 +24,6 @@ from kvstore.cluster.membership.topology import Topology, intersects_every_major
 from kvstore.cluster.model.consistency import majority
 from kvstore.cluster.protocol.messages.heartbeats import Heartbeat, HeartbeatReply, RememberedState
 
-UNVERIFIED_FROM = "unverified_from"
-"""The node metadata key for the node's commit count at startup, kept until peers confirm that it has lost no state.
-
-The value is empty after that confirmation. Without it, an out-of-date node could hide its loss: the commits that it
-makes while it waits for its peers could raise its count above the one that the peers have seen.
-"""
-DIRECTORY_IDENTITY = "place"
-"""The node metadata key for the data directory's identity: its disk and creation time, which no copy shares.
-
-If the identity has changed, the directory may be an old copy, and StartupCheck needs replies from more peers. If the
-directory was ever moved or restored from a copy, the previous identity follows after a space.
-"""
-RECOVERY = "recovery"
-"""The node metadata key for the cause of an unfinished recovery. The value is empty if no recovery is needed."""
-
 _NEW_CLUSTER_ADVICE = ", restored from a copy (if all members were restored, start each of them with --new-cluster)"
 
 
@@ -57,11 +42,7 @@ class CountQuality(IntEnum):
     """
 
     UNRELIABLE = 0
-    """The peer's memory of another member's commit count cannot be trusted.
-
-    Either the peer's own data directory may be out of date, or the peer runs an older release that does not say how
-    reliable its memory is.
-    """
+    """The peer's memory cannot be trusted, because its own data directory may be out of date."""
     EXACT = 1
     """The peer remembers the latest count of disk commits that the member reported to it."""
     LOWER_BOUND = 2

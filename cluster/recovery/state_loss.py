@@ -33,23 +33,15 @@ import structlog
 
 from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.membership.health import HealthFlag
-from kvstore.cluster.membership.remembered_peers import PEERS, RememberedPeers
+from kvstore.cluster.membership.remembered_peers import RememberedPeers
 from kvstore.cluster.monitors.agreed_time import AgreedTime
 from kvstore.cluster.protocol.messages.heartbeats import Heartbeat, HeartbeatReply, RememberedState
 from kvstore.cluster.recovery.partition_recovery import PartitionRecovery
 from kvstore.cluster.recovery.quarantine import Quarantine
 from kvstore.cluster.recovery.rounds import RecoveryRounds
 from kvstore.cluster.recovery.scrubber import Scrubber
-from kvstore.cluster.recovery.startup_check import (
-    DIRECTORY_IDENTITY,
-    RECOVERY,
-    UNVERIFIED_FROM,
-    CountQuality,
-    StartupCheck,
-    StateIntegrity,
-)
+from kvstore.cluster.recovery.startup_check import CountQuality, StartupCheck, StateIntegrity
 from kvstore.cluster.runtime.traffic import TrafficMeter
-from kvstore.storage.engine import LOG_IN_DOUBT_METADATA
 
 PERSIST_CHECK_S = 1.0
 """How often a node checks whether to save what it remembers about its peers' data directories and commit counts."""
@@ -96,17 +88,17 @@ class StateLossDetector:
         self._agreed_time = agreed_time
         self._health = services.health
         self._tasks = services.tasks
-        self._directory_identity = directory_identity.encode()
+        self._directory_identity = directory_identity
+        self._directory = services.directory
         self._on_changed = on_changed
         self._on_lost = on_lost
         self.boot_id = self._new_boot_id()
         self._is_storing_verified = False
-        self.peers = RememberedPeers(engine.metadata.get(PEERS))
+        directory = services.directory()
+        self.peers = RememberedPeers(directory.peers)
         self._durable_peers = set(self.peers.node_ids)  # the peers whose record is on disk
-        initial_sequence = engine.commit_sequence
-        if stored := engine.metadata.get(UNVERIFIED_FROM):
-            initial_sequence = min(initial_sequence, int(stored))
-        commits.set_metadata(UNVERIFIED_FROM, str(initial_sequence).encode())
+        initial_sequence = directory.initial_sequence(engine.commit_sequence)
+        commits.change_metadata(directory.begin_check(engine.commit_sequence))
         self._unverified_from: int | None = initial_sequence
         """The node's count of disk commits at startup, which it reports until peers confirm that it lost no state.
 
@@ -117,16 +109,13 @@ class StateLossDetector:
             services.topology,
             incarnation=engine.incarnation,
             initial_sequence=initial_sequence,
-            is_copied=self._is_copied(),
-            log_doubt=engine.metadata.get(LOG_IN_DOUBT_METADATA, b"").decode(),
+            is_copied=directory.is_copy(directory_identity),
+            log_doubt=directory.log.doubt,
             peer_sequences=self.peers.commit_sequences(),
         )
         self._health.awaits_first_check = self.startup_check.is_new
-        if unfinished := engine.metadata.get(RECOVERY):
-            self.startup_check.mark_lost(unfinished.decode())
-        elif engine.log_truncation_reason is not None:
-            self.startup_check.mark_lost(engine.log_truncation_reason)
-            commits.set_metadata(RECOVERY, engine.log_truncation_reason.encode())
+        if directory.loss_reason:
+            self.startup_check.mark_lost(directory.loss_reason)
         self.rounds = RecoveryRounds(services)
         if self.startup_check.is_in_doubt:
             self.rounds.randomize_ballots()
@@ -138,11 +127,6 @@ class StateLossDetector:
         self._holds_partition = services.holds_partition
         services.replica.restorer.leaves.on_mismatch = self._on_stale_rows
         self._health.set_flag(HealthFlag.UNVERIFIED, self.startup_check.waiting_message)
-
-    def _is_copied(self) -> bool:
-        """Return True if the data directory was copied or moved since this node last ran."""
-        stored = self._engine.metadata.get(DIRECTORY_IDENTITY, b"").split()
-        return bool(stored and self._directory_identity) and stored[0] != self._directory_identity
 
     async def start(self) -> None:
         """Start the background tasks, and start a recovery if this node is already known to have lost state."""
@@ -262,9 +246,9 @@ class StateLossDetector:
             # write may never finish. Nothing else is committed then either, so the node can start serving reads.
             if not self._is_storing_verified:
                 self._is_storing_verified = True
-                self._store_directory_identity()
-                self._drop_log_doubt()
-                self._commits.on_durable(self._commits.set_metadata(UNVERIFIED_FROM, b""), self._on_verified)
+                self.startup_check.log_doubt = ""
+                ticket = self._commits.change_metadata(self._directory().pass_check(self._directory_identity))
+                self._commits.on_durable(ticket, self._on_verified)
             elif self._commits.blocked_by:
                 self._start_serving()
         elif is_unverified and integrity is StateIntegrity.UNVERIFIED:
@@ -289,27 +273,16 @@ class StateLossDetector:
         self._durable_peers = set()  # a new set, so that pending commit callbacks update only the old one
         self._store_peers()
         self.recovery.begin(self.startup_check.reason)
-        self._drop_log_doubt()
+        self.startup_check.log_doubt = ""
         self._health.clear_flag(HealthFlag.UNVERIFIED)
         self._on_changed()
 
     def _on_recovered(self) -> None:
         """End a recovery with a new boot id (random for each start), so that peers see this node as restarted."""
         self.boot_id = self._new_boot_id()
-        self._store_directory_identity()
+        self._commits.change_metadata(self._directory().trust_copy(self._directory_identity))
         self.startup_check.mark_recovered()
         self._on_changed()
-
-    def _store_directory_identity(self) -> None:
-        """Store the data directory's disk and creation time, so that a verified copy stops counting as a copy."""
-        identities = self._engine.metadata.get(DIRECTORY_IDENTITY, b"").split()
-        if self._directory_identity and identities[:1] != [self._directory_identity]:
-            self._commits.set_metadata(DIRECTORY_IDENTITY, b" ".join([self._directory_identity, *identities[:1]]))
-
-    def _drop_log_doubt(self) -> None:
-        if self.startup_check.log_doubt:
-            self.startup_check.log_doubt = ""
-            self._commits.drop_metadata(LOG_IN_DOUBT_METADATA)
 
     def _new_boot_id(self) -> int:
         return self._context.random.getrandbits(_BOOT_BITS) or 1
@@ -322,5 +295,5 @@ class StateLossDetector:
 
     def _store_peers(self) -> None:
         node_ids = self.peers.node_ids
-        ticket = self._agreed_time.store_with(PEERS, self.peers.pack())
+        ticket = self._agreed_time.store_with(*self._directory().remember_peers(self.peers.pack()))
         self._commits.on_durable(ticket, partial(self._durable_peers.update, node_ids))

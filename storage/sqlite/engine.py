@@ -16,7 +16,6 @@ from typing import TypeVar
 from kvstore.storage.ballot import EPOCH_MS, NONE, ballot_of
 from kvstore.storage.disk_usage import DiskUsage
 from kvstore.storage.engine import (
-    LOG_TRUNCATED_METADATA,
     OUTBOX_METADATA,
     PURGEABLE_KEYS_MAX,
     CommitFailed,
@@ -135,11 +134,6 @@ class SqliteEngine:
     @property
     def recent_read_error(self) -> str | None:
         return self._reader.recent_read_error if self._reader else None
-
-    @property
-    def log_truncation_reason(self) -> str | None:
-        """The reason why the write-ahead log lost committed transactions, or None if no loss is known."""
-        return self.metadata.get(LOG_TRUNCATED_METADATA, b"").decode("utf-8", "replace") or None
 
     @property
     def legacy_indexes_reason(self) -> str | None:

@@ -14,10 +14,10 @@ from dataclasses import dataclass, replace
 from multiprocessing import get_context
 from zlib import crc32
 
+from kvstore.cluster.membership.directory_state import TOPOLOGY
 from kvstore.cluster.membership.epochs import begin_change
 from kvstore.cluster.membership.steps import Join, Leave, MembershipStep, Replace
 from kvstore.cluster.membership.topology import ChangePhase, Member, Topology, decode_topology
-from kvstore.cluster.rebalancing.epoch_metadata import TOPOLOGY
 from kvstore.cluster.rebalancing.stream import STREAMED
 from kvstore.cluster.rebalancing.topology_register import VOTES, _decode_votes, _value_of
 from kvstore.cluster.runtime.tasks import poll_until

@@ -11,10 +11,11 @@ from collections.abc import Awaitable, Callable
 from random import Random
 from typing import TYPE_CHECKING
 
-from kvstore.cluster.membership.remembered_peers import PEERS, RememberedPeers
+from kvstore.cluster.membership.directory_state import PEERS
+from kvstore.cluster.membership.remembered_peers import RememberedPeers
 from kvstore.cluster.model.consistency import Level, majority
 from kvstore.cluster.model.requests import WriteRequest
-from kvstore.storage.engine import LOG_IN_DOUBT_METADATA
+from kvstore.storage.log_finding import LOG_IN_DOUBT_METADATA
 from tests.simulation.machine import PLENTY_BYTES, RESERVE_BYTES, Machine, NodeProcess
 from tests.support.memory_engine import MemoryDirectory
 

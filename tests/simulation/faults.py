@@ -37,6 +37,7 @@ from kvstore.cluster.history.enforcement import PolicyEnforcer
 from kvstore.cluster.history.policies import Policies
 from kvstore.cluster.link.relay import Relays
 from kvstore.cluster.membership import sickness
+from kvstore.cluster.membership.directory_state import DirectoryState
 from kvstore.cluster.membership.health import PeerHealth
 from kvstore.cluster.membership.topology import MembershipChange, Topology
 from kvstore.cluster.model.changes import Merge, PutChange
@@ -59,7 +60,6 @@ from kvstore.cluster.protocol.writes import retries, witness
 from kvstore.cluster.protocol.writes.proposer import Proposer
 from kvstore.cluster.rebalancing.topology_register import TopologyRegister
 from kvstore.cluster.recovery.startup_check import StartupCheck
-from kvstore.cluster.recovery.state_loss import StateLossDetector
 from kvstore.cluster.repair.tombstone_gc.collector import TombstoneCollector
 from kvstore.cluster.repair.tombstone_gc.fences import FenceRetirer
 from kvstore.cluster.replica.key_filter import KeyFilter
@@ -81,6 +81,7 @@ from kvstore.cluster.watching.log_tailer import LogTailer
 from kvstore.cluster.watching.prefix_cache import PrefixCaches
 from kvstore.cluster.watching.progress import ProgressRounds
 from kvstore.storage.ballot import NONE
+from kvstore.storage.log_finding import LogFinding
 from tests.simulation import (
     coordinator_failures,
     large_sites,
@@ -427,14 +428,14 @@ MUTANTS = (
         "old-folder-asks-only-a-majority",
         "A node on a copied data directory must hear from one peer of every majority that it was part of.",
         "Writes are lost when the only peer that is up has missed them too.",
-        lambda: [patch.object(StateLossDetector, "_is_copied", lambda _: False)],
+        lambda: [patch.object(DirectoryState, "is_copy", lambda *_: False)],
         _HIDDEN_ROLLBACKS,
     ),
     Mutant(
         "doubtful-log-asks-only-a-majority",
         "A node that may have lost its log must hear from one peer of every majority that it was part of.",
         "Writes are lost when the only peer that is up has missed them too.",
-        lambda: [patch("kvstore.cluster.recovery.state_loss.LOG_IN_DOUBT_METADATA", "never stored")],
+        lambda: [patch.object(LogFinding, "doubt", "")],
         replace(_HIDDEN_ROLLBACKS, loses_logs=True),
     ),
     Mutant(

@@ -17,7 +17,6 @@ from kvstore.process.redaction import key_for_error
 from kvstore.storage.ballot import NONE, unix_ms_of
 from kvstore.storage.disk_usage import DiskUsage
 from kvstore.storage.engine import (
-    LOG_TRUNCATED_METADATA,
     OUTBOX_METADATA,
     PURGEABLE_KEYS_MAX,
     CommitFailed,
@@ -80,8 +79,6 @@ class MemoryDirectory:
     """The error text for each key whose row is corrupt. Writing the key again repairs the row."""
     corrupt_hints: dict[int, str] = field(default_factory=dict)
     """The error text for each corrupt hint, by hint number."""
-    log_truncation_reason: str | None = None
-    """A test sets this reason to simulate lost commits. Writing an empty LOG_TRUNCATED_METADATA entry clears it."""
     corruption_reason: str | None = None
     """The reason that was passed to `mark_corrupt`. If it is set, opening the directory fails."""
     bytes_free: int = 1 << 40
@@ -113,8 +110,6 @@ class MemoryDirectory:
         self.metadata.update(batch.metadata)
         for name in batch.drop_metadata:
             self.metadata.pop(name, None)
-        if batch.metadata.get(LOG_TRUNCATED_METADATA) == b"":
-            self.log_truncation_reason = None
         self.commit_sequence += 1
 
     def number_of(self, key: bytes) -> int:
@@ -260,10 +255,6 @@ class MemoryEngine:
     async def displaced_writes(self) -> dict[tuple[bytes, int], Record]:
         self._check_usable()
         return dict(self.directory.displaced_writes)
-
-    @property
-    def log_truncation_reason(self) -> str | None:
-        return self.directory.log_truncation_reason
 
     @property
     def leaves(self) -> Mapping[int, int]:

@@ -7,11 +7,12 @@ from pathlib import Path
 
 import msgspec
 
-from kvstore.cluster.identity.stored_identity import MEMBER
-from kvstore.cluster.membership.topology import Member, Topology, decode_topology
-from kvstore.cluster.rebalancing.epoch_metadata import NODE_ID, TOPOLOGY
+from kvstore.cluster.membership.directory_state import (
+    DirectoryStage,
+    DirectoryState,
+)
+from kvstore.cluster.membership.topology import Member, Topology
 from kvstore.cluster.recovery.quarantine import QUARANTINE
-from kvstore.cluster.recovery.startup_check import RECOVERY
 from kvstore.cluster.replica.hash_trees import LEAVES, HashTrees, digest
 from kvstore.storage.keyspace import hash_of
 from kvstore.storage.sqlite.checking.findings import CorruptionFinding, StoragePart
@@ -62,9 +63,10 @@ def diagnose(data_dir: Path, on_progress: OnProgress) -> Diagnosis:
     inspection = Inspection(data_dir, on_progress)
     with inspection.run():
         metadata = inspection.metadata
+        directory = DirectoryState(metadata)
         findings = inspection.findings
-        topology = decode_topology(metadata[TOPOLOGY]) if TOPOLOGY in metadata else None
-        is_recovering = bool(metadata.get(RECOVERY))
+        topology = directory.topology()
+        is_recovering = directory.stage is DirectoryStage.RECOVERING
         if quarantined := metadata.get(QUARANTINE):
             description = "the node has quarantined this corrupt record and has not repaired it yet"
             findings += [
@@ -72,9 +74,8 @@ def diagnose(data_dir: Path, on_progress: OnProgress) -> Diagnosis:
             ]
         if topology and not is_recovering and all(finding.part is StoragePart.RESERVE for finding in findings):
             findings += _find_lost_rows(inspection, topology.partitions, on_progress)
-    name = metadata.get(MEMBER, b"").decode() or None
-    has_left = topology is not None and NODE_ID in metadata and int(metadata[NODE_ID]) not in topology.by_node_id
-    return Diagnosis(data_dir, name, topology, has_left, is_recovering, inspection.rows, findings)
+    has_left = topology is not None and directory.is_removed_from(topology)
+    return Diagnosis(data_dir, directory.node_name, topology, has_left, is_recovering, inspection.rows, findings)
 
 
 def _find_lost_rows(inspection: Inspection, partitions: int, on_progress: OnProgress) -> list[CorruptionFinding]:

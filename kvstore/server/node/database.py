@@ -9,8 +9,8 @@ import sys
 import structlog
 
 from kvstore.cluster.link.span_recorder import WaitRecorder
+from kvstore.cluster.membership.directory_state import DirectoryState
 from kvstore.cluster.recovery.quarantine import mark_database_corrupt
-from kvstore.cluster.recovery.startup_check import RECOVERY
 from kvstore.server.config.node_config import NodeConfig
 from kvstore.server.node.exits import exit_now, exit_within
 from kvstore.server.stats.disk_timing import CommitTimer, TimedEngine
@@ -21,7 +21,6 @@ from kvstore.storage.engine import (
     DataDirectoryCorrupt,
     DataDirectoryUnusable,
     StaleLog,
-    StorageBatch,
     StorageError,
 )
 from kvstore.storage.filesystem_check import copy_on_write_file_system_of
@@ -143,7 +142,7 @@ class NodeDatabase:
         await self.engine.open()
         # Record the need for recovery at once. Otherwise, if the databases of all nodes were corrupt, their empty
         # data directories would look like those of a new cluster.
-        await self.engine.write(StorageBatch(metadata={RECOVERY: reason.encode()}))
+        await self.engine.write(DirectoryState(self.engine.metadata).schedule_recovery(reason))
 
     def _exit_after_failed_commit(self, error: BaseException) -> None:
         """Exit the process at once after a failed disk commit.

@@ -9,12 +9,8 @@ from __future__ import annotations
 import sqlite3
 from contextlib import suppress
 
-from kvstore.storage.engine import (
-    LOG_IN_DOUBT_METADATA,
-    LOG_TRUNCATED_METADATA,
-    DataDirectoryCorrupt,
-    RetryableWriteError,
-)
+from kvstore.storage.engine import DataDirectoryCorrupt, RetryableWriteError
+from kvstore.storage.log_finding import LOG_IN_DOUBT_METADATA, LOG_TRUNCATED_METADATA
 from kvstore.storage.sqlite.commit_count import (
     COUNT_FILE_METADATA,
     CommitCount,

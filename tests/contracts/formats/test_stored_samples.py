@@ -11,8 +11,8 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from kvstore.cluster.membership.directory_state import TOPOLOGY
 from kvstore.cluster.membership.topology import decode_topology, encode_topology
-from kvstore.cluster.rebalancing.epoch_metadata import TOPOLOGY
 from tests.contracts.formats.make_sample import HERE, Sample, read_sample
 from tests.support.archives import extract
 

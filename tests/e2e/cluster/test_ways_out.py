@@ -15,7 +15,8 @@ from pathlib import Path
 import pytest
 
 import kvstore
-from kvstore.cluster.membership.remembered_peers import PEERS, PERSIST_AFTER_COMMITS, RememberedPeers
+from kvstore.cluster.membership.directory_state import PEERS
+from kvstore.cluster.membership.remembered_peers import PERSIST_AFTER_COMMITS, RememberedPeers
 from kvstore.storage.sqlite.data_directory import LOG_IN_DOUBT_MARKER
 from tests.e2e.cluster.test_forced_recovery import TOKEN, cluster_with_tokens, is_listening
 from tests.support.cli_runner import Cli

@@ -18,6 +18,7 @@ from kvstore.cluster.replica.hash_trees import HashTrees, digest
 from kvstore.storage.ballot import NONE
 from kvstore.storage.engine import CommitFailed, OutOfDiskSpace, StorageBatch, StorageError
 from kvstore.storage.keyspace import hash_of
+from kvstore.storage.log_finding import LogFinding
 from kvstore.storage.record import Hint, Record, ReplicaState
 from kvstore.storage.sqlite.engine import SqliteEngine
 from kvstore.storage.sqlite.journals import leaf_sums
@@ -230,7 +231,7 @@ async def verify_after_full_disk(directory: Path) -> None:
     expected = {key: state for number in range(1, count + 1) for key, state in numbered_batch(number).states.items()}
     assert await engine.load(list(expected)) == expected
     assert dict(engine.leaves) == dict.fromkeys(range(3), count)
-    report(f"found {count}, {engine.log_truncation_reason or 'intact'}")
+    report(f"found {count}, {LogFinding.load(engine.metadata).loss or 'intact'}")
     await engine.close()
 
 

@@ -19,7 +19,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from kvstore.storage.engine import LOG_TRUNCATED_METADATA, DataDirectoryUnusable, StorageBatch
+from kvstore.storage.engine import DataDirectoryUnusable, StorageBatch
+from kvstore.storage.log_finding import LOG_TRUNCATED_METADATA, LogFinding, LogState
 from kvstore.storage.sqlite.data_directory import LOG_TRUNCATED_MARKER
 from kvstore.storage.sqlite.engine import SqliteEngine
 from kvstore.storage.sqlite.log_inspection import inspect_log
@@ -490,18 +491,18 @@ async def test_engine_reports_lost_commits_until_the_metadata_entry_is_cleared(
         engine = SqliteEngine(directory)
         await engine.open()
         assert engine.commit_sequence == 9
-        assert engine.log_truncation_reason is not None
-        assert "at least 11 transactions" in engine.log_truncation_reason
+        assert LogFinding.load(engine.metadata).state is LogState.LOST
+        assert "at least 11 transactions" in LogFinding.load(engine.metadata).loss
         assert await engine.load(list(numbered_batch(9).states)) == numbered_batch(9).states
         assert not (directory / LOG_TRUNCATED_MARKER).exists(), "the reason must have moved into the metadata"
         if restart < 2:
             await engine.close()
     await engine.write(StorageBatch(metadata={LOG_TRUNCATED_METADATA: b""}))
-    assert engine.log_truncation_reason is None
+    assert not LogFinding.load(engine.metadata).loss
     await engine.close()
     engine = SqliteEngine(directory)
     await engine.open()
-    assert engine.log_truncation_reason is None
+    assert not LogFinding.load(engine.metadata).loss
     await engine.close()
 
 
@@ -513,7 +514,7 @@ async def test_truncation_marker_survives_a_crash_before_it_is_stored_as_metadat
     (directory / LOG_TRUNCATED_MARKER).write_text("found before the crash")
     engine = SqliteEngine(directory)
     await engine.open()
-    assert engine.log_truncation_reason == "found before the crash"
+    assert LogFinding.load(engine.metadata).loss == "found before the crash"
     await engine.close()
     assert not (directory / LOG_TRUNCATED_MARKER).exists()
 
@@ -529,7 +530,7 @@ async def test_intact_log_is_applied_and_emptied_at_startup(
     for expected in (BATCHES - 1, BATCHES):
         engine = SqliteEngine(directory)
         await engine.open()
-        assert engine.log_truncation_reason is None
+        assert not LogFinding.load(engine.metadata).loss
         assert engine.commit_sequence == expected
         assert (directory / LOG).stat().st_size == 0
         await engine.write(StorageBatch(metadata={"short": b"transaction"}))
@@ -594,7 +595,7 @@ async def test_inconsistent_indexes_are_rebuilt_after_the_log_was_truncated(tmp_
     assert integrity_check(copy / DATABASE) != "ok"
     engine = SqliteEngine(directory)
     await engine.open()
-    assert engine.log_truncation_reason is not None
+    assert LogFinding.load(engine.metadata).state is LogState.LOST
     assert engine.commit_sequence == 99
     keys = [key for key in numbered_batch(77).states if key != b"last"]
     assert await engine.load(keys) == {key: numbered_batch(77).states[key] for key in keys}

@@ -18,6 +18,7 @@ from kvstore.storage.engine import (
     StorageBatch,
     StorageError,
 )
+from kvstore.storage.log_finding import LogFinding
 from kvstore.storage.record import Record
 from kvstore.storage.sqlite.engine import SqliteEngine
 from tests.integration.storage.database_files import (
@@ -148,7 +149,7 @@ async def test_interrupted_set_aside_is_resumed(
         await open_engine(malformed)
     SqliteEngine.set_aside(malformed)
     engine = await open_engine(malformed)
-    assert engine.log_truncation_reason is None
+    assert not LogFinding.load(engine.metadata).loss
     assert (await engine.rows(0, 1 << 32, None, 1000)).rows == []
     await engine.close()
 

@@ -10,6 +10,7 @@ from random import Random
 import pytest
 
 from kvstore.storage.engine import DataDirectoryUnusable, StaleLog, StorageBatch
+from kvstore.storage.log_finding import LogFinding
 from kvstore.storage.record import ReplicaState
 from kvstore.storage.sqlite.data_directory import COMMIT_COUNT_NAME, DATABASE_NAME, LOG_INDEX_NAME, LOG_NAME
 from kvstore.storage.sqlite.engine import SqliteEngine
@@ -85,7 +86,7 @@ async def test_log_of_the_first_pass_is_refused_until_it_is_removed(
     (copy / LOG_INDEX_NAME).unlink(missing_ok=True)
     engine = await open_engine(copy)
     assert await engine.load(list(final)) == final
-    assert engine.log_truncation_reason is None
+    assert not LogFinding.load(engine.metadata).loss
     await engine.close()
 
 
@@ -140,7 +141,7 @@ async def test_own_log_is_accepted_whichever_pages_a_checkpoint_has_copied(tmp_p
             (directory / COMMIT_COUNT_NAME).unlink()
         engine = await open_engine(directory)
         assert await engine.load(list(STATES)) == expected
-        assert engine.log_truncation_reason is None
+        assert not LogFinding.load(engine.metadata).loss
         await engine.close()
 
 

@@ -12,10 +12,10 @@ import pytest
 
 from kvstore.api.parsers.addresses import parse_address, parse_members
 from kvstore.cluster.identity.settings import IdentitySettings
-from kvstore.cluster.identity.stored_identity import TOPOLOGY, load_topology
-from kvstore.cluster.membership.remembered_peers import PEERS, RememberedPeers
+from kvstore.cluster.identity.stored_identity import load_topology
+from kvstore.cluster.membership.directory_state import DIRECTORY_IDENTITY, PEERS, RECOVERY, TOPOLOGY
+from kvstore.cluster.membership.remembered_peers import RememberedPeers
 from kvstore.cluster.membership.topology import Member, encode_topology, initial_topology
-from kvstore.cluster.recovery.startup_check import DIRECTORY_IDENTITY, RECOVERY
 from kvstore.cluster.replica.hash_trees import HashTrees, digest
 from kvstore.server.config.node_config import NodeConfig
 from kvstore.server.member.identity_settings import identity_settings

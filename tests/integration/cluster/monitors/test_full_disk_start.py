@@ -6,11 +6,11 @@ import asyncio
 
 import pytest
 
+from kvstore.cluster.membership.directory_state import UNVERIFIED_FROM
 from kvstore.cluster.membership.health import HealthFlag
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.requests import ListOk, NoDiskSpace, ReadOk, ReplicasUnavailable, WriteOk
 from kvstore.cluster.protocol.messages.replication import Prepare, ReadRecord, RecordReply, Unhealthy
-from kvstore.cluster.recovery.startup_check import UNVERIFIED_FROM
 from tests.support.in_process_cluster import Cluster, Node, form_cluster, until
 from tests.support.memory_engine import MemoryDirectory
 

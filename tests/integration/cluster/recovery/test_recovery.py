@@ -7,6 +7,7 @@ from copy import deepcopy
 
 import pytest
 
+from kvstore.cluster.membership.directory_state import RECOVERY
 from kvstore.cluster.membership.health import HealthFlag
 from kvstore.cluster.membership.sickness import HUNG_S
 from kvstore.cluster.model.consistency import Level
@@ -24,10 +25,9 @@ from kvstore.cluster.protocol.messages.replication import (
 from kvstore.cluster.rebalancing.partition_source import PartitionSource
 from kvstore.cluster.recovery import partition_recovery
 from kvstore.cluster.recovery.partition_recovery import PartitionRecovery
-from kvstore.cluster.recovery.startup_check import RECOVERY
 from kvstore.cluster.recovery.state_loss import PERSIST_CHECK_S
 from kvstore.storage.ballot import NONE, ballot_of, unix_ms_of
-from kvstore.storage.engine import LOG_IN_DOUBT_METADATA
+from kvstore.storage.log_finding import LOG_IN_DOUBT_METADATA, LOG_TRUNCATED_METADATA, LogFinding
 from kvstore.storage.record import Record
 from tests.integration.cluster.recovery.recovery_helpers import (
     KEYS,
@@ -115,13 +115,13 @@ async def test_truncated_log_triggers_recovery_even_if_no_peer_notices_a_loss() 
     lost = [key for key in KEYS if key in directory.states][5:15]
     for key in lost:
         del directory.states[key]
-    directory.log_truncation_reason = "the log ends in damage"
+    directory.metadata[LOG_TRUNCATED_METADATA] = b"the log ends in damage"
     node = await cluster.start_node(2, directory)
     assert node.health.flags == HealthFlag.RECOVERING
     assert "the log ends in damage" in node.health.reasons[0]
     await wait_until_recovered(node)
     assert all(records(node)[key] == records(cluster.nodes[0])[key] for key in lost)
-    assert directory.log_truncation_reason is None
+    assert not LogFinding.load(directory.metadata).loss
 
 
 async def test_node_in_doubt_does_not_recover_from_peers_that_it_knows_to_be_reverted() -> None:
@@ -172,11 +172,11 @@ async def test_interrupted_recovery_restarts_with_the_node() -> None:
     """The data directory records the unfinished recovery, because the peers can no longer detect the loss."""
     cluster = await filled_cluster()
     directory = await cluster.kill(2)
-    directory.log_truncation_reason = "the log ends in damage"
+    directory.metadata[LOG_TRUNCATED_METADATA] = b"the log ends in damage"
     cluster.network.add_rule(Delivery.SILENT, Inventory, target=0)
     node = await cluster.start_node(2, directory)
     await asyncio.sleep(WAIT_S)
-    directory.log_truncation_reason = None
+    del directory.metadata[LOG_TRUNCATED_METADATA]
     await cluster.kill(2)
     node = await cluster.start_node(2, directory)
     assert node.health.flags == HealthFlag.RECOVERING
@@ -307,7 +307,7 @@ async def test_single_replica_continues_with_the_data_that_it_has() -> None:
     cluster = await form_cluster(1)
     await cluster.put(0, b"key", b"value", needed=1)
     directory = await cluster.kill(0)
-    directory.log_truncation_reason = "the log ends in damage"
+    directory.metadata[LOG_TRUNCATED_METADATA] = b"the log ends in damage"
     node = await cluster.start_node(0, directory)
     await wait_until_recovered(node)
     assert isinstance(await cluster.get(0, b"key"), ReadOk)

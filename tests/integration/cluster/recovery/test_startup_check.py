@@ -6,8 +6,9 @@ import asyncio
 
 import pytest
 
+from kvstore.cluster.membership.directory_state import PEERS, RECOVERY, UNVERIFIED_FROM
 from kvstore.cluster.membership.health import HealthFlag
-from kvstore.cluster.membership.remembered_peers import PEERS, PERSIST_AFTER_COMMITS, RememberedPeers
+from kvstore.cluster.membership.remembered_peers import PERSIST_AFTER_COMMITS, RememberedPeers
 from kvstore.cluster.membership.topology import initial_topology
 from kvstore.cluster.model.changes import READ_BACK
 from kvstore.cluster.model.consistency import Level
@@ -15,13 +16,7 @@ from kvstore.cluster.model.requests import ReadOk, WriteOk
 from kvstore.cluster.monitors.sickness import IDLE_PROBE_S
 from kvstore.cluster.protocol.messages.heartbeats import Heartbeat, HeartbeatReply, RememberedState
 from kvstore.cluster.protocol.messages.replication import Accept, Forward, Prepare, ReadRecord, Unhealthy
-from kvstore.cluster.recovery.startup_check import (
-    RECOVERY,
-    UNVERIFIED_FROM,
-    CountQuality,
-    StartupCheck,
-    StateIntegrity,
-)
+from kvstore.cluster.recovery.startup_check import CountQuality, StartupCheck, StateIntegrity
 from kvstore.cluster.recovery.state_loss import PERSIST_CHECK_S
 from kvstore.storage.ballot import NONE
 from kvstore.storage.record import Record
