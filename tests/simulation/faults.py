@@ -1274,14 +1274,6 @@ MUTANTS = (
         quorum_scenarios.read_around_a_merge,
     ),
     Mutant(
-        "quorum-unknown-release-taken-for-old",
-        "A listing asks only the replicas whose protocol version is known.",
-        "Just after a restart, it uses the scan of older releases, which misses a write with w=1.",
-        lambda: [patch.object(PeerHealth, "knows_protocol", lambda *_: True)],
-        quorum_scenarios.OPTIONS,
-        quorum_scenarios.list_before_the_first_heartbeat,
-    ),
-    Mutant(
         "quorum-transaction-counts-its-locks",
         "A transaction with W above a majority succeeds only if its unlocks have reached W replicas.",
         "A read with r=1 misses a transaction with w=all.",

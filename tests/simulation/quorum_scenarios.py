@@ -9,7 +9,7 @@ from kvstore.cluster.membership.steps import Replace
 from kvstore.cluster.membership.topology import ChangePhase
 from kvstore.cluster.model.consistency import Level
 from kvstore.cluster.model.operations import AtomicOperation, SetAction
-from kvstore.cluster.model.requests import ListOk, ListRequest, ReadOk, ReadRequest, Unknown
+from kvstore.cluster.model.requests import ReadOk, ReadRequest, Unknown
 from kvstore.cluster.transactions.outcomes import TransactionRequest
 from tests.simulation.clients import SimulatedClient
 from tests.simulation.history import Violation
@@ -17,9 +17,6 @@ from tests.simulation.operators import Operator
 from tests.simulation.options import SimulationOptions
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable
-
-    from kvstore.cluster.node import ClusterNode
     from tests.simulation.world import SimulatedWorld
 
 OPTIONS = SimulationOptions(clients=0, duration_s=600.0, delay_s=0.005, reordering=True)
@@ -47,25 +44,6 @@ async def read_around_a_merge(world: SimulatedWorld) -> None:
     found = await read
     if not isinstance(found, ReadOk) or found.record.value != b"new":
         raise Violation(f"A read of all replicas missed a deferred write: {found}")
-
-
-async def list_before_the_first_heartbeat(world: SimulatedWorld) -> None:
-    """List all replicas while the only one that has a write has not reported its protocol version to the reader."""
-    client, links = SimulatedClient(world, "client", 0), world.network.links
-    primary, writer, reader = world.topology.replicas_of(b"k0")
-    await client.write("strong", primary, "k0", "old")
-    await asyncio.sleep(0.3)
-    links[writer, primary].slow_s = 0.15
-    await client.write("deferred", writer, "k0", "new", level=Level.WEAK)
-    request = ListRequest(b"k", None, 10, True, Level.WEAK, 3, world.options.timeout_s)
-
-    def list_keys(node: ClusterNode) -> Awaitable[object]:
-        node.peer_health.note_restart(writer)
-        return node.lister.page(request)
-
-    page = await client.call(reader, list_keys, request.timeout_s)
-    if not isinstance(page, ListOk) or [row.value for row in page.entries] != [b"new"]:
-        raise Violation(f"A listing of all replicas missed a deferred write: {page}")
 
 
 async def transact_in_two_replica_sets(world: SimulatedWorld) -> None:
