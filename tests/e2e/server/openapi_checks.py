@@ -135,7 +135,7 @@ def _has_conflicting_parameters(case: Any, rejected: str | None) -> bool:
         case "/v1/locks/{name}" | "/v1/elections/{name}", "KV-Lock-Token" | None if case.method in ("PUT", "DELETE"):
             in_body = case.body.get("token") if isinstance(case.body, dict) else None
             return len({headers.get("KV-Lock-Token"), in_body} - {None}) != 1
-        case "/v1/policies", "body":
+        case "/v1/policies" | "/v1/policies/harms", "body":
             return all(value is None for value in case.body.values())
         case "/v1/watch/progress", "watches":
             return len({watch.partition("-")[0] for watch in case.body["watches"]}) > 1

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import partial
 from typing import Annotated, Any
 
 from msgspec import UNSET, Meta, Struct, UnsetType, defstruct, to_builtins
@@ -13,6 +14,7 @@ from kvstore.api.bodies.policy_json import settings_json
 from kvstore.api.failures.error_mapping import rfc3339
 from kvstore.api.paths import value_fields
 from kvstore.api.rules import validation
+from kvstore.api.rules.policy_harms import policy_harms
 from kvstore.api.rules.policy_warnings import loss_warning, policy_warnings
 from kvstore.api.rules.validation import invalid_parameter
 from kvstore.cluster.history.policies import LossNotAccepted, NeedsMoreMembers, NotInForce, TooManyPolicies
@@ -69,11 +71,18 @@ PolicyBody = _body_type("PolicyBody", "PUT")
 PolicyUpdateBody = _body_type("PolicyUpdateBody", "PATCH")
 
 
-async def list_policies(context: RequestContext) -> Response:
+async def _read_table(context: RequestContext) -> PolicyTable:
     with _errors("read"):
-        table = PolicyTable.decode(await context.service.cluster.register(POLICIES_KEY).read(context.params.timeout_s))
-    ranges = context.caller.permissions.permitted_ranges
-    visible = [item for item in table.by_prefix.items() if ranges(Permission.ADMIN, item[0]) == [NameRange(item[0])]]
+        return PolicyTable.decode(await context.service.cluster.register(POLICIES_KEY).read(context.params.timeout_s))
+
+
+def _may_list(context: RequestContext, prefix: bytes) -> bool:
+    return context.caller.permissions.permitted_ranges(Permission.ADMIN, prefix) == [NameRange(prefix)]
+
+
+async def list_policies(context: RequestContext) -> Response:
+    table = await _read_table(context)
+    visible = [item for item in table.by_prefix.items() if _may_list(context, item[0])]
     policies = await _describe_with_usage(context, dict(visible))
     if not context.params.details:
         return json_response({"policies": policies})
@@ -98,6 +107,15 @@ async def update_policy(context: RequestContext) -> Response:
     update = validation.policy_update(_given_settings(body), "body")
     context.audit_entries = [{"prefix": context.params.prefix, **to_builtins(body)}]
     return await _store_policy(context, update)
+
+
+async def find_harms(context: RequestContext) -> Response:
+    body = await context.read_json(BODY_BYTES_MAX, lambda body: decode_strictly(body, PolicyUpdateBody))
+    update = validation.policy_update(_given_settings(body), "body")
+    harms = policy_harms(
+        await _read_table(context), context.params.prefix.encode(), update, partial(_may_list, context)
+    )
+    return json_response(to_builtins(harms))
 
 
 def _given_settings(body: Struct) -> dict[PolicySetting, int | None]:

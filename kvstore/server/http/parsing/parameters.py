@@ -256,6 +256,7 @@ def query_parsers(level: Level) -> Mapping[str, QueryParser]:
         "snapshot": QueryParser("a request to drop a snapshot", ("saved",), level),
         "locks": QueryParser("a list of locks", (*page, "details", "timeout"), level, limit=LIST_LIMIT_MAX),
         "policy": QueryParser("a policy", ("prefix", "accept_loss", "timeout"), level, required="prefix"),
+        "harms": QueryParser("the harms of a policy change", ("prefix", "timeout"), level, required="prefix"),
         "policies": QueryParser("a list of policies", ("details", "timeout"), level),
         "history": QueryParser("a history", ("limit", "before", "version", "timeout"), level),
         "erase": QueryParser("a request to erase a history", ("timeout",), level),

@@ -157,14 +157,14 @@ def test_lost_response_is_unknown_until_a_repetition_succeeds(
 ) -> None:
     open_policies(page)
     click(page, "New policy")
-    relay.fail_after_write(http_error(502))
+    relay.fail_after(lambda request: request.startswith(b"PATCH "), http_error(502))
     save(page, keys_max="5")
     expect(card(page, "Outcome unknown")).to_be_focused()
     assert stored(cluster) == {"": {"keys_max": 5}}
     save(page)
     expect_success(page, "Saved the policy of all keys")
     click(page, "Remove")
-    relay.fail_after_write(http_error(504))
+    relay.fail_after(lambda request: request.startswith(b"DELETE "), http_error(504))
     click(page, "Remove the policy")
     expect(card(page, "Outcome unknown")).to_be_focused()
     click(page, "Try again")
@@ -181,7 +181,7 @@ def test_form_has_a_field_for_a_setting_of_a_later_release(page: Page) -> None:
     page.route(re.compile(r"/v1/policies\?details"), add_setting)
     open_policies(page)
     click(page, "New policy")
-    with page.expect_request(lambda request: request.method == "PATCH"):
+    with page.expect_request(lambda request: "/policies/harms" in request.url):
         save(page, Lifetime="1.5h")
     expect(card(page, "The policy was not saved")).to_contain_text("ttl_max")
     page.unroute_all(behavior="wait")

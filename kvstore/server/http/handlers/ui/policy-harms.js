@@ -1,9 +1,9 @@
 // Finds out whether a change of a policy makes writes fail at once. The node itself reports a loss of history.
 
-import { get, timeout } from "./api.js";
+import { get, post, Problem, timeout } from "./api.js";
 import { keyName, p } from "./dom.js";
 import { count, size } from "./format.js";
-import { isAdmin, mayAll } from "./permissions.js";
+import { mayAll } from "./permissions.js";
 import { settingText } from "./policy-settings.js";
 
 /** How long the keys of a prefix are examined. After that, the user is told that the effect is unknown. */
@@ -18,16 +18,21 @@ const REFUSED = { keys_max: "Writes of new keys", bytes_max: "Writes that add da
  */
 export async function findHarms(caller, prefix, changes, { policies, settings }) {
   const before = policies.find((policy) => policy.prefix === prefix) ?? { prefix };
-  const after = [...policies.filter((policy) => policy !== before), { ...before, ...changes }];
-  const change = { caller, prefix, before, changes, settings, policies, after };
-  const harms = await Promise.all([quotaHarms(change), sizeHarm(change), historyHarm(change)]);
+  const change = { caller, prefix, before, changes, settings };
+  const reported = await readHarms(change);
+  const effects = reported
+    ? [sizeHarm(change, reported), reported.turns_history_on && historyHarm()]
+    : [p("The node did not say whether this change makes writes fail.")];
+  const harms = await Promise.all([quotaHarms(change), ...effects]);
   return harms.flat().filter(Boolean);
 }
 
-/** Return the value that a key gets from the longest of the visible prefixes that sets it. */
-function inherited(policies, key, name) {
-  const setting = policies.filter((policy) => key.startsWith(policy.prefix) && policy[name]);
-  return setting.sort((a, b) => b.prefix.length - a.prefix.length)[0]?.[name];
+/** Ask the node, which knows how policies nest. Return null if it or a proxy does not know the route. */
+function readHarms({ prefix, changes }) {
+  return post("/v1/policies/harms", { prefix, timeout }, changes).catch(({ status, message }) => {
+    if (status === 404) return null;
+    throw new Problem(status, message, { outcome: "not-applied" });
+  });
 }
 
 /** Pass the pages of a listing to `isEnough` until that returns true. Return why it is incomplete, or null. */
@@ -74,29 +79,26 @@ async function quotaHarms(change) {
   });
 }
 
-async function sizeHarm(change) {
-  const { caller, prefix, before, policies, after, settings } = change;
-  const setting = settings.find(({ name }) => name === "value_bytes_max");
-  const limitIn = (table, key) => inherited(table, key, setting.name) ?? Infinity;
-  const bytes = limitIn(after, prefix);
+async function sizeHarm(change, { lowered_size_limit: lowered, may_inherit_size_limit: mayInherit }) {
   const effect = "Larger values stay, but writing one fails at once.";
-  if (bytes === Infinity && before[setting.name] && !isAdmin(caller)) {
+  if (mayInherit) {
     return p(`These keys then get the size limit of any enclosing policy, which your token cannot see. ${effect}`);
   }
-  if (bytes >= limitIn(policies, prefix)) return null;
+  if (!lowered) return null;
+  const setting = change.settings.find(({ name }) => name === "value_bytes_max");
   let found;
-  const isRefused = ({ key, size }) => size > limitIn(after, key) && size <= limitIn(policies, key);
+  const isRefused = ({ key, size }) =>
+    size > lowered.new && size <= (lowered.old ?? Infinity) &&
+    !lowered.except_prefixes.some((own) => key.startsWith(own));
   const find = ({ keys }) => (found = keys.find(isRefused));
   const gap = await search(change, "/v1/kv", { limit: PAGE_SIZE }, "after", find);
-  const limit = `${setting.label} will be ${settingText(setting, bytes)}`;
+  const limit = `${setting.label} will be ${settingText(setting, lowered.new)}`;
   if (found) return p(`${limit}, but `, keyName(found.key), ` already has ${size(found.size)}. ${effect}`);
   return gap && p(`${limit}. The present sizes are unknown, because ${gap}. ${effect}`);
 }
 
 /** The statistics do not say which keys were written, so any recent weak write is a reason to ask. */
-async function historyHarm({ prefix, policies, after }) {
-  const hasHistory = (table) => inherited(table, prefix, "keep_versions") ?? inherited(table, prefix, "keep_for");
-  if (hasHistory(policies) || !hasHistory(after)) return null;
+async function historyHarm() {
   const { members } = await get("/v1/stats").catch(() => ({ members: [] }));
   const isWeakWrite = ({ level, operation }) =>
     ["weak", "eventual"].includes(level) && !["get", "head"].includes(operation);

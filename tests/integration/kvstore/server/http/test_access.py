@@ -88,7 +88,7 @@ async def test_every_route_requires_its_documented_permission(
     monkeypatch.setattr(failed_attempts, "UNDELAYED_FAILURES", 1_000)
     queries = dict.fromkeys(("/v1/kv", "/v1/locks", "/v1/count", "/v1/watch", "/v1/replicas"), "?prefix=app/")
     queries |= dict.fromkeys(("/v1/cluster/partitions", "/v1/replicas/values"), "?key=app/x")
-    queries |= dict.fromkeys(("/v1/copy-marks", "/v1/copy-sources"), "?prefix=app/")
+    queries |= dict.fromkeys(("/v1/copy-marks", "/v1/copy-sources", "/v1/policies/harms"), "?prefix=app/")
     queries["/v1/changes"] = queries["/v1/usage"] = queries["/v1/watch/compare"] = "?prefix=app/"
     queries["/v1/history"] = "?prefix=app/&at=2030-01-01T00:00:00Z"
     neighbour = await create_token(
