@@ -13,8 +13,8 @@ from collections.abc import Iterable, Iterator, Mapping
 
 import msgspec
 
-from kvstore.cluster.replica.key_filter import KeyFilter
-from kvstore.cluster.replica.large_values import SMALL_VALUE_BYTES_MAX, LargeValueFilter
+from kvstore.cluster.replica.filters.key_filter import KeyFilter
+from kvstore.cluster.replica.filters.large_values import SMALL_VALUE_BYTES_MAX, LargeValueFilter
 from kvstore.storage.keyspace import hashes_of
 from kvstore.storage.record import EMPTY_STATE, ReplicaState
 

@@ -62,7 +62,7 @@ from kvstore.cluster.rebalancing.topology_register import TopologyRegister
 from kvstore.cluster.recovery.startup_check import StartupCheck
 from kvstore.cluster.repair.tombstone_gc.collector import TombstoneCollector
 from kvstore.cluster.repair.tombstone_gc.fences import FenceRetirer
-from kvstore.cluster.replica.key_filter import KeyFilter
+from kvstore.cluster.replica.filters.key_filter import KeyFilter
 from kvstore.cluster.replica.partition_operations import PartitionOperations
 from kvstore.cluster.replica.record_cache import RecordCache
 from kvstore.cluster.replica.replica import Replica

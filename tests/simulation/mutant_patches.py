@@ -42,7 +42,7 @@ from kvstore.cluster.protocol.writes.proposer import Proposer
 from kvstore.cluster.rebalancing.topology_register import RegisterValue, TopologyRegister
 from kvstore.cluster.recovery.startup_check import StartupCheck
 from kvstore.cluster.repair.tombstone_gc.collector import TombstoneCollector
-from kvstore.cluster.replica.key_filter import KeyFilter
+from kvstore.cluster.replica.filters.key_filter import KeyFilter
 from kvstore.cluster.replica.partition_operations import PartitionOperations
 from kvstore.cluster.replica.replica import Replica
 from kvstore.cluster.routing import RequestRouter

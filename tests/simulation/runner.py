@@ -129,7 +129,7 @@ def _product_patches(world: SimulatedWorld) -> list[Any]:
             patch("kvstore.cluster.repair.tombstone_gc.collector.shortest_purge_after_s", lambda _: 0.0),
         ]
     if options.refills_filters:
-        patches.append(patch.multiple("kvstore.cluster.replica.key_filter", REFILL_KEYS_MIN=1, KEYS_PER_STEP=2))
+        patches.append(patch.multiple("kvstore.cluster.replica.filters.key_filter", REFILL_KEYS_MIN=1, KEYS_PER_STEP=2))
     if options.marker_retention_s:
         patches += [
             patch("kvstore.cluster.outbox.sweeper.RETENTION_MS", int(1000 * options.marker_retention_s)),

@@ -14,7 +14,7 @@ from kvstore.cluster.coordination.driver import SLOW_REPLICA_S
 from kvstore.cluster.coordination.reading.digest_reads import KEYS_MAX
 from kvstore.cluster.coordination.services import NodeServices
 from kvstore.cluster.protocol.messages.replication import DigestRead, DigestReply, Respond
-from kvstore.cluster.replica.large_values import SMALL_VALUE_BYTES_MAX
+from kvstore.cluster.replica.filters.large_values import SMALL_VALUE_BYTES_MAX
 from kvstore.cluster.runtime.tasks import set_result_once
 from kvstore.storage.engine import ScanEntry, StorageError
 

@@ -26,7 +26,7 @@ from kvstore.cluster.coordination.writing.primary import Primary
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.protocol.messages.replication import Accept
 from kvstore.cluster.protocol.prepared import PreparedBallot, PreparedBallots
-from kvstore.cluster.replica.key_filter import KeyFilter
+from kvstore.cluster.replica.filters.key_filter import KeyFilter
 from kvstore.cluster.transactions import service as transaction_service
 from kvstore.cluster.write_path.batch import PendingWrite
 from kvstore.server.http.connections import listener

@@ -5,7 +5,7 @@ from unittest.mock import AsyncMock
 
 from kvstore.cluster.protocol.messages.replication import ReadRecord
 from kvstore.cluster.repair.tombstone_gc.collector import PASS_INTERVAL_S, PURGE_AFTER_S
-from kvstore.cluster.replica import key_filter, large_values, refills
+from kvstore.cluster.replica.filters import key_filter, large_values, refills
 from kvstore.storage.engine import StorageError
 from tests.support.in_process_cluster import form_cluster
 

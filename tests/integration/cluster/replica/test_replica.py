@@ -21,9 +21,9 @@ from kvstore.cluster.protocol.messages.replication import (
     RecordReply,
     Unhealthy,
 )
+from kvstore.cluster.replica.filters.key_filter import KeyFilter
+from kvstore.cluster.replica.filters.large_values import SMALL_VALUE_BYTES_MAX, LargeValueFilter
 from kvstore.cluster.replica.hash_trees import digest
-from kvstore.cluster.replica.key_filter import KeyFilter
-from kvstore.cluster.replica.large_values import SMALL_VALUE_BYTES_MAX, LargeValueFilter
 from kvstore.cluster.replica.record_cache import ENTRY_OVERHEAD_BYTES, STALE_KEYS_MAX, RecordCache
 from kvstore.cluster.runtime.ballot_clock import AHEAD_MS_MAX, BALLOT_MS_SHIFT
 from kvstore.storage.ballot import BALLOT_MAX, NONE

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import asyncio
 
-from kvstore.cluster.replica.refills import RefillSchedule
+from kvstore.cluster.replica.filters.refills import RefillSchedule
 from kvstore.storage.engine import StorageEngine
 from kvstore.storage.keyspace import hash_of, hashes_of
 

@@ -14,7 +14,7 @@ import mmap
 from collections.abc import Collection, Iterable
 from hashlib import blake2b
 
-from kvstore.cluster.replica.refills import RefillSchedule
+from kvstore.cluster.replica.filters.refills import RefillSchedule
 from kvstore.cluster.runtime.workers import batched
 from kvstore.storage.engine import StorageEngine
 from kvstore.storage.keyspace import HASH_BITS, hashes_of
