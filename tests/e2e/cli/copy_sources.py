@@ -8,7 +8,6 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-from tests.e2e.cluster.mixed_cluster import MixedCluster, unpack_release
 from tests.support.cluster_harness import ClusterHarness
 from tests.support.etcd import EtcdCluster, tenant_permissions
 
@@ -45,11 +44,6 @@ class Source:
         self.start()
 
 
-def older_cluster(directory: Path) -> MixedCluster:
-    """Return three nodes that run the last release without marks."""
-    return MixedCluster(directory, unpack_release("32bb0d1", directory), "kvstore")
-
-
 def source_of(cluster: ClusterHarness) -> Source:
     def stop() -> None:
         assert not any(map(cluster.terminate, cluster.names))
@@ -84,9 +78,6 @@ def running_source(kind: str, directory: Path) -> Iterator[Source]:
                 add_users()
                 source.start = start_with_users
             yield source
-    elif kind == "older cluster":
-        with older_cluster(directory) as older:
-            yield source_of(older)
     else:
         nodes = {"node": 1, "cluster": 3}[kind]
         with ClusterHarness(directory, nodes, replicas=nodes) as cluster:

@@ -17,9 +17,8 @@ from kvstore.api.bodies.copy_state import COPIES_MAX
 from tests.e2e.cli.copy_sources import Source, source_of
 from tests.e2e.cli.test_copy import contents, finish, following, write
 from tests.e2e.cli.test_copy_source import MIRROR, accept_flag, cli, main, recommended_command, result_of, standby
-from tests.e2e.cluster.mixed_cluster import MixedCluster, unpack_release
 from tests.support.cli_runner import Cli
-from tests.support.cluster_harness import ClusterHarness, wait_until
+from tests.support.cluster_harness import ClusterHarness
 from tests.support.tiers import quick_first
 from tests.support.tokens import ROOT_TOKEN
 
@@ -150,21 +149,3 @@ def test_rejected_token_names_the_empty_target(cli: Cli, secured: Source, tmp_pa
         secured.erase()
         result = result_of(copy)
     assert (result.code, "TO came back empty" in result.err) == (7, True), result.err
-
-
-@pytest.mark.extended
-@pytest.mark.timeout(300)
-def test_marks_of_a_token_survive_a_rolling_upgrade_and_downgrade(cli: Cli, standby: str, tmp_path: Path) -> None:
-    (tmp_path / "root").write_text(ROOT_TOKEN)
-    release = unpack_release("5c0f149", tmp_path)
-    with MixedCluster(tmp_path, release, "kvstore", flags=["--root-token-file", f"{tmp_path}/root"]) as cluster:
-        store = source_of(cluster)
-        with following(cli, store.address, standby, "--delete", f"--token-file={tmp_path}/root") as copy:
-            for step, name in enumerate(cluster.names * 2):
-                assert cluster.terminate(name) == 0
-                cluster.old ^= {name}
-                cluster.restart(name)
-                with kvstore.connect(store.address, token=ROOT_TOKEN, timeout=60) as client:
-                    client.put(key := f"step {step}", "1")
-                wait_until(lambda key=key: key in contents(standby), "the write to be copied")
-            finish(copy)

@@ -21,7 +21,6 @@ from tests.e2e.cli.test_copy_back import policies
 from tests.e2e.cli.test_copy_metrics import monitored_copy
 from tests.e2e.cli.test_copy_source import cli, main, recommended_command
 from tests.e2e.cli.test_copy_target import target, wait_until_equal
-from tests.e2e.cluster.mixed_cluster import MixedCluster, unpack_release
 from tests.support.cli_runner import Cli, wait_for_stderr
 from tests.support.cluster_harness import ClusterHarness, wait_until
 from tests.support.tiers import quick_first
@@ -169,26 +168,6 @@ def test_follower_outlasts_a_refused_policy(cli: Cli, main: Source, target: Sour
             client.remove_policy("own/0")
             finish(copy)
     assert "jobs/" in policies(target.address)
-
-
-@pytest.mark.extended
-def test_target_without_exemptions_gets_what_fits(cli: Cli, main: Source, tmp_path: Path) -> None:
-    fill(main.writable, "jobs/open/", 20)
-    limit(main.writable, keys_max=20)
-    with MixedCluster(tmp_path, unpack_release("d637f23", tmp_path), "kvstore") as older:
-        arguments = (main.address, address := ",".join(older.endpoints), *STANDBY)
-        assert cli("copy", *arguments).code == 0
-        move_jobs(main.writable, 20)
-        assert cli("copy", *arguments).code == 0
-        limit(main.writable, keys_max=None)
-        fill(main.writable, "jobs/more/", 1)
-        limit(main.writable, keys_max=20)
-        with following(cli, *arguments) as copy:
-            assert "jobs/more/0" not in contents(address)
-            limit(main.writable, keys_max=21)
-            wait_for_stderr(copy, b"caught up;")
-            finish(copy)
-        assert contents(address) == contents(main.address)
 
 
 def test_policy_without_settings_is_left_out(cli: Cli, main: Source, target: Source) -> None:

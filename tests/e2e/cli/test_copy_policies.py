@@ -19,8 +19,7 @@ from kvstore.backends.file.store import FileStore
 from kvstore.backends.store import CallOptions
 from kvstore.cluster.runtime.clock import SystemClock
 from tests.e2e.cli.test_copy import contents, finish, following, write
-from tests.e2e.cluster.mixed_cluster import MixedCluster, unpack_release
-from tests.support.cli_runner import Cli, wait_for_stderr
+from tests.support.cli_runner import Cli
 from tests.support.cluster_harness import ClusterHarness, wait_until
 from tests.support.etcd import EtcdCluster
 from tests.support.scripted_node import Respond, ScriptedNode, problem, serve_nodes
@@ -192,31 +191,6 @@ def test_follower_brings_later_changes_of_the_policies(
         set_policies(old, Policy("last/", 2))
         finish(copy)
     assert (policies(new), contents(new)) == (policies(old), contents(old))
-
-
-@pytest.mark.extended
-def test_keys_keep_arriving_while_the_target_cannot_take_a_policy(
-    cli: Cli, files: tuple[str, str], tmp_path: Path
-) -> None:
-    old = files[0]
-    write(old, Put("first", "1"))
-    with MixedCluster(tmp_path, unpack_release("ac93259", tmp_path), "kvstore") as standby:  # It needs all members.
-        new = ",".join(standby.endpoints[:2])
-        with following(cli, old, new, "--policies") as copy:
-            with kvstore.connect(old) as client:
-                client.set_policy("q/", keys_max=5)
-            wait_for_stderr(copy, b"set the policy of 'q/'")
-            standby.kill("n3")
-            set_policies(old, Policy("a/", 2))
-            wait_for_stderr(copy, b"cannot copy the policies yet")
-            write(old, Put("second", "2"))
-            wait_until(lambda: "second" in contents(new), "the key to arrive")
-            with kvstore.connect(old) as client:
-                client.update_policy("q/", keys_max=100)
-            wait_for_stderr(copy, b"set the policy of 'q/'")
-            standby.restart("n3")
-            finish(copy)
-        assert policies(new) == policies(old)
 
 
 @pytest.mark.extended

@@ -14,7 +14,6 @@ from pathlib import Path
 
 import pytest
 
-import kvstore
 from kvstore import Delete, Put
 from tests.e2e.cli.copy_sources import Source, running_source, source_of
 from tests.e2e.cli.test_copy import contents, finish, following, write
@@ -26,7 +25,7 @@ from tests.support.tiers import quick_first
 from tests.support.tokens import ROOT_TOKEN
 
 WITH_MARKS = ["file", "node", "etcd", "cluster"]
-WITHOUT_MARKS = ["read-only etcd", "older cluster"]
+WITHOUT_MARKS = ["read-only etcd"]
 MIRROR = ("--delete", "--prefix=app/")
 
 
@@ -296,16 +295,3 @@ def test_rolling_upgrade_and_downgrade_of_the_source_do_not_stop_a_copy(cli: Cli
                 write(main.writable, Put("app/step", str(step)))
                 wait_until_copied(main, standby)
             finish(copy)
-
-
-@pytest.mark.extended
-def test_copy_into_an_older_cluster_remembers_its_source_in_the_state_directory(
-    cli: Cli, main: Source, tmp_path: Path
-) -> None:
-    with running_source("older cluster", tmp_path / "target") as target:
-        assert cli("copy", main.address, target.address, *MIRROR).code == 0
-        main.erase()
-        with kvstore.connect(main.writable) as client:
-            assert client.count("") == 0
-        accept_flag(cli("copy", main.address, target.address, *MIRROR))
-        assert contents(target.address).keys() == {"app/a", "app/b"}

@@ -36,7 +36,7 @@ def delete_all_keys(store: Source) -> None:
     write(store.writable, *map(Delete, contents(store.address)))
 
 
-@pytest.mark.parametrize("target", quick_first(1, ["file", "node", "etcd", "older cluster"]), indirect=True)
+@pytest.mark.parametrize("target", quick_first(1, ["file", "node", "etcd"]), indirect=True)
 @pytest.mark.parametrize("lose_data", quick_first(1, [Source.put_back, delete_all_keys, Source.erase]))
 def test_copy_of_an_idle_source_fills_the_target_again(cli: Cli, main: Source, target: Source, lose_data) -> None:
     with following(cli, main.address, target.address) as copy:

@@ -13,7 +13,6 @@ from tempfile import TemporaryFile
 import pytest
 
 import kvstore
-from tests.e2e.cluster.mixed_cluster import MixedCluster, unpack_release
 from tests.support.cli_runner import COMMAND_TIMEOUT_S, Cli, CommandResult, wait_for_stderr
 from tests.support.cluster_harness import ClusterHarness, wait_until
 from tests.support.forked import ForkedProcess
@@ -109,14 +108,6 @@ def test_rollback_warns_that_the_history_of_a_nested_prefix_has_aged_out(local: 
     client.delete("c/brief/k")
     wait_until(lambda: not [*client.history("c/brief/k")], "the entries to age out")
     assert "the plan may be incomplete" in local("rollback", "--prefix", "c/", "--to", time, "--dry-run").err
-
-
-@pytest.mark.extended
-def test_nodes_that_report_no_gaps_are_not_taken_for_complete(tmp_path: Path) -> None:
-    with MixedCluster(tmp_path, unpack_release("f5cd2a7", tmp_path), "kvstore") as cluster:
-        older = Cli(cluster.endpoints)
-        assert older("policy", "set", "c/", "--keep-versions", "5").code == 0
-        assert [gap["reason"] for gap in older("history", "--prefix", "c/").json()["gaps"]] == ["older-release"]
 
 
 @pytest.mark.parametrize(

@@ -119,13 +119,6 @@ def test_promotion_of_a_mistyped_path_creates_no_store(cli: Cli, tmp_path: Path)
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("target", ["older cluster"], indirect=True)
-def test_cluster_of_an_older_release_cannot_be_promoted(cli: Cli, target: Source) -> None:
-    result = cli("promote", target.address)
-    assert (result.code, "Upgrade all nodes" in result.err) == (2, True), result.err
-
-
-@pytest.mark.extended
 def test_recommended_copy_back_writes_to_a_main_store_that_is_promoted(cli: Cli, main: Source, target: Source) -> None:
     assert cli("promote", main.address).code == 0
     main.save()

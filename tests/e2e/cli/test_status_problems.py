@@ -9,7 +9,6 @@ from typing import Any
 import pytest
 
 import kvstore
-from tests.e2e.cluster.mixed_cluster import MixedCluster, unpack_release
 from tests.support.cli_runner import Cli
 from tests.support.cluster_harness import ClusterHarness, wait_until
 from tests.support.tokens import ROOT_TOKEN
@@ -104,15 +103,3 @@ def test_disk_faults_are_listed_until_they_are_mended(cluster: ClusterHarness) -
     for file in cluster.data("n2").glob("*.damaged-*"):
         file.unlink()
     wait_until(lambda: not listed(n1), "the problems to go away", interval_s=0.5)
-
-
-@pytest.mark.extended
-def test_quotas_and_promotion_are_listed_before_and_during_an_upgrade(tmp_path: Path) -> None:
-    with MixedCluster(tmp_path, unpack_release("5c0f149", tmp_path), "kvstore") as nodes:
-        cli = Cli([nodes.url("n1")])
-        for command in ("policy set shop/ --keys-max 1", "put shop/a 1", f"promote {nodes.url('n1')}"):
-            run(cli, command)
-        wait_for(cli, "quota-full shop/", "promoted")
-        nodes.switch_release("n2")
-        wait_for(cli, "quota-full shop/", "promoted", "mixed-versions")
-        assert not [problem for problem in listed(cli) if problem.startswith("list-incomplete")]

@@ -1,4 +1,4 @@
-"""A cluster in which each node runs either an older release or the current code."""
+"""A cluster in which each node runs either the previous release or the current code."""
 
 from __future__ import annotations
 
@@ -12,16 +12,19 @@ import sys
 import tempfile
 from collections.abc import Sequence
 from contextlib import closing
-from functools import cache
+from functools import cache, partial
 from pathlib import Path
 from typing import cast
 
 from kvstore.tools.local.node_process import die_with_parent_hook
-from tests.support.cluster_harness import ClusterHarness, clean_environment
+from tests.support.cluster_harness import ClusterHarness, clean_environment, wait_until
 from tests.support.forked import ForkedProcess
-from tests.support.http_client import JSON, Client, HttpResponse, wait_all_alive
+from tests.support.http_client import JSON, Client, HttpResponse
 from tests.support.repository import ROOT
 from tests.support.requirements import cannot_run
+
+PREVIOUS_RELEASE = "5c0f149"
+"""The commit of release 0.6.0."""
 
 
 class MixedCluster(ClusterHarness):
@@ -34,6 +37,8 @@ class MixedCluster(ClusterHarness):
         self._source = source
         self._module = module
         self.old = set(self.names)
+        self.headers: dict[str, str] = {}
+        """The headers that authenticate a request, if the nodes require a token."""
 
     def spawn(self, name: str) -> None:
         if name not in self.old:
@@ -55,8 +60,12 @@ class MixedCluster(ClusterHarness):
         self.old ^= {name}
         self.restart(name)
         for observer in self.names:
-            with closing(Client(self.http_address(observer))) as client:
-                wait_all_alive({observer: client})
+            with closing(Client(self.http_address(observer), self.tls)) as client:
+                wait_until(partial(self._sees_all, client), f"{observer} to see all members")
+
+    def _sees_all(self, client: Client) -> bool:
+        members = client.call("GET", "/v1/cluster", None, self.headers).json()["members"]
+        return all(member["state"] in ("self", "alive") for member in members)
 
     def call_cluster_api(self, method: str, endpoint: str, **body: object) -> HttpResponse:
         """Send a request for /v1/cluster/ENDPOINT to n1. The keyword arguments become the JSON body."""

@@ -11,7 +11,6 @@ import pytest
 
 import kvstore
 from kvstore.storage.sqlite.data_directory import LOG_TRUNCATED_MARKER, DataDirectory
-from tests.e2e.cluster.mixed_cluster import MixedCluster, unpack_release
 from tests.e2e.cluster.node_status import is_up
 from tests.support.cli_runner import Cli, run_cluster_commands
 from tests.support.cluster_harness import ClusterHarness, wait_until
@@ -128,25 +127,6 @@ def move_directory_beside_dead_member(cluster: ClusterHarness) -> Cli:
     cli = Cli(cluster.endpoints)
     wait_until(lambda: "Waiting for: n3" in str(cluster.unready_reason("n2")), "n1 to reply to n2")
     return cli
-
-
-@pytest.mark.extended
-@pytest.mark.parametrize("older", ["n1", "n2"])
-def test_moved_directory_has_a_way_out_during_an_upgrade(tmp_path: Path, older: str) -> None:
-    cluster = MixedCluster(tmp_path, unpack_release("ac93259", tmp_path), "kvstore")
-    cluster.old = {older}
-    with cluster:
-        cli = move_directory_beside_dead_member(cluster)
-        if older == "n2":
-            refusal = cli("cluster", *RECOVER.split())
-            assert refusal.code == 4
-            assert re.search("Upgrade needed: .*: n2. Nothing was changed", refusal.err)
-            cluster.kill("n2")
-            cluster.old.clear()
-            cluster.spawn("n2")
-            wait_until(lambda: "Waiting for: n3" in str(cluster.unready_reason("n2")), "n1 to reply to n2")
-        assert run_cluster_commands(cli, RECOVER)["forgotten"] == ["n3"]
-        assert int(cli("count", "key/").out) == len(KEYS)
 
 
 @pytest.mark.extended

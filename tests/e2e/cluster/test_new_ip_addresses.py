@@ -15,7 +15,7 @@ import pytest
 
 from kvstore.tls.authority import Authority
 from kvstore.tools.local.node_process import die_with_parent_hook
-from tests.e2e.cluster.mixed_cluster import unpack_release
+from tests.e2e.cluster.mixed_cluster import PREVIOUS_RELEASE, unpack_release
 from tests.support.cluster_harness import ClusterHarness, clean_environment, wait_until
 from tests.support.forked import ForkedProcess
 from tests.support.http_client import Client
@@ -31,12 +31,12 @@ UNUSED_ADDRESS = "127.0.0.4"
 
 
 class NamedCluster(ClusterHarness):
-    """Three members with a cluster secret, each with its own DNS cache. The nodes in `old` run release 0.5.0."""
+    """Three members with a cluster secret, each with its own DNS cache. The nodes in `old` run release 0.6.0."""
 
     def __init__(self, directory: Path, *, old: Collection[str] = (), has_tls: bool = False) -> None:
         (directory / "secret").write_text("a secret that a clone knows, too")
         super().__init__(directory, flags=["--cluster-secret-file", str(directory / "secret"), "--allow-insecure"])
-        self._sources = dict.fromkeys(old, unpack_release("ac93259", directory)) if old else {}
+        self._sources = dict.fromkeys(old, unpack_release(PREVIOUS_RELEASE, directory)) if old else {}
         for name in self.names:
             self.resolve(name, FIRST_ADDRESS, *self.names)
         if has_tls:
@@ -118,19 +118,9 @@ def test_member_moves_again_while_a_clone_takes_its_last_address(tmp_path: Path)
         assert cluster.put_status("n1") == 200
 
 
-@pytest.mark.parametrize(
-    ("old", "address"),
-    [
-        ((), BEHIND_NAT),
-        pytest.param(("n1",), SOURCE_ADDRESS, marks=pytest.mark.extended),
-        pytest.param(("n2",), SOURCE_ADDRESS, marks=pytest.mark.extended),
-    ],
-    ids=["nat", "older-peer", "older-third-node"],
-)
-def test_member_that_a_peer_cannot_find_is_not_ready_until_the_dns_entry_expires(
-    tmp_path: Path, old: Collection[str], address: str
-) -> None:
-    with NamedCluster(tmp_path, old=old) as cluster:
+def test_member_that_a_peer_cannot_find_is_not_ready_until_the_dns_entry_expires(tmp_path: Path) -> None:
+    address = BEHIND_NAT
+    with NamedCluster(tmp_path) as cluster:
         cluster.move_n3(address)
         wait_for_log(cluster, "n3", "a DNS cache may still have the old one")
         wait_until(lambda: "direct link" in str(cluster.unready_reason("n3")), "n3 to pass its startup check")

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from kvstore.tls.authority import Authority
-from tests.e2e.cluster.mixed_cluster import MixedCluster, unpack_release
+from tests.e2e.cluster.mixed_cluster import PREVIOUS_RELEASE, MixedCluster, unpack_release
 from tests.support.cli_runner import Cli, run_cluster_commands
 from tests.support.cluster_harness import wait_until
 from tests.support.http_client import JSON, Client, HttpResponse, until_ok
@@ -20,8 +20,6 @@ from tests.support.tiers import extended
 from tests.support.tls_cluster import enable_tls
 from tests.support.tokens import ROOT_TOKEN
 
-RELEASE = "ac93259"
-"""The last release whose nodes do not tell each other about their clusters."""
 JOIN_ADVICE = "restart it with `--join "
 SECRET = "a secret that all members know"
 
@@ -31,7 +29,7 @@ class Nodes(MixedCluster):
 
     def __init__(self, directory: Path, count: int = 3, old: tuple[str, ...] = ()) -> None:
         (directory / "secret").write_text(SECRET)
-        source = unpack_release(RELEASE, directory) if old else directory
+        source = unpack_release(PREVIOUS_RELEASE, directory) if old else directory
         super().__init__(directory, source, "kvstore", ["--cluster-secret-file", str(directory / "secret")])
         self.names = [f"n{number}" for number in range(1, count + 1)]
         self.old = set(old)
@@ -336,20 +334,13 @@ def test_node_with_another_secret_cannot_stop_a_node_without_data(tmp_path: Path
 # -- two clusters with data ----------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize(
-    ("listed", "old"),
-    [(3, ()), extended(1, ()), extended(3, ("n1", "n2", "n3")), extended(1, ("n1", "n2", "n3"))],
-)
-def test_two_clusters_report_each_other_and_keep_their_data(tmp_path: Path, listed: int, old: tuple[str, ...]) -> None:
-    with running(tmp_path, old=old) as nodes:
+@pytest.mark.parametrize("listed", [3, extended(1)])
+def test_two_clusters_report_each_other_and_keep_their_data(tmp_path: Path, listed: int) -> None:
+    with running(tmp_path) as nodes:
         nodes.found(*nodes.names[:listed], listed=listed)
         nodes.terminate("n1")
         nodes.lose(*nodes.names[1:listed])
         nodes.found_second_cluster(b"new")
-        if old:
-            nodes.kill("n2", "n3")
-            nodes.old.clear()
-            nodes.found("n2", "n3", value=None)
         nodes.launch("n1", listed=listed)
         nodes.wait_for_two_clusters("n1", "n2", "n3")
 

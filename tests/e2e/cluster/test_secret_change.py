@@ -8,7 +8,6 @@ from pathlib import Path
 import pytest
 
 from kvstore.tls.authority import Authority
-from tests.e2e.cluster.mixed_cluster import MixedCluster, unpack_release
 from tests.support.cli_runner import Cli, run_cluster_commands
 from tests.support.cluster_harness import ClusterHarness
 from tests.support.http_client import Client, clients_for, until_ok, wait_all_alive
@@ -115,15 +114,3 @@ def test_new_nodes_found_and_join_a_cluster_through_second_secrets(tmp_path: Pat
             run_cluster_commands(Cli([cluster.url(member)]), f"join {joiner}")
         run_cluster_commands(Cli([cluster.url("n1")]), "commit")
         cluster.wait_ready()
-
-
-@pytest.mark.extended
-@pytest.mark.parametrize("old", [OLD, ""], ids=["change", "add"])
-def test_first_step_can_be_part_of_the_upgrade_from_0_5_0(tmp_path: Path, old: str) -> None:
-    with MixedCluster(tmp_path, unpack_release("ac93259", tmp_path), "kvstore", secret_flags(tmp_path, old)) as cluster:
-        cluster.flags = secret_flags(tmp_path, old, NEW)
-        for name in cluster.names:
-            cluster.switch_release(name)
-        cluster.flags = secret_flags(tmp_path, NEW)
-        restart(cluster, *cluster.names)
-        assert not any(REFUSED in cluster.log(name) for name in cluster.names)

@@ -1,4 +1,4 @@
-"""Tests of rolling upgrades from older releases under load, and of rollbacks to those releases."""
+"""Tests of rolling upgrades from the previous release, of their rollback, and of the refusal of older releases."""
 
 from __future__ import annotations
 
@@ -12,26 +12,22 @@ from pathlib import Path
 import pytest
 
 import kvstore
-from tests.e2e.cluster.mixed_cluster import MixedCluster, unpack_release
+from kvstore.tls.authority import Authority
+from tests.e2e.cluster.mixed_cluster import PREVIOUS_RELEASE, MixedCluster, unpack_release
 from tests.support.cli_runner import Cli
-from tests.support.cluster_harness import clean_environment, wait_until
-from tests.support.http_client import Client
+from tests.support.cluster_harness import ClusterHarness, clean_environment, wait_until
+from tests.support.http_client import JSON, Client, HttpResponse
 from tests.support.repository import ROOT
-from tests.support.steady_load import TIMEOUT_S, SteadyLoad
+from tests.support.steady_load import TIMEOUT_S
+from tests.support.tls_cluster import enable_tls, wait_for_log
+from tests.support.tokens import ROOT_TOKEN
 
-RELEASE = "4faefa2"
-BEFORE_REQUEST_IDS = "4ccdb3c"
-
-
-@pytest.fixture
-def cluster(tmp_path: Path) -> Iterator[MixedCluster]:
-    """Start three nodes that run the older release."""
-    with MixedCluster(tmp_path, unpack_release(RELEASE, tmp_path)) as mixed:
-        yield mixed
+RELEASE_0_5_0 = "ac93259"
+WAY_TO_UPGRADE = "Upgrade all nodes to 0.6.0 first, or stop all nodes"
 
 
 def test_rolling_upgrade_from_the_previous_release_and_its_rollback_keep_all_data(tmp_path: Path) -> None:
-    with MixedCluster(tmp_path, unpack_release("5c0f149", tmp_path), "kvstore") as cluster:
+    with MixedCluster(tmp_path, unpack_release(PREVIOUS_RELEASE, tmp_path), "kvstore") as cluster:
         before = write_every_kind(cluster)
         for name in (*cluster.names, "n1"):
             cluster.switch_release(name)
@@ -40,99 +36,101 @@ def test_rolling_upgrade_from_the_previous_release_and_its_rollback_keep_all_dat
 
 @pytest.mark.extended
 @pytest.mark.timeout(300)
-def test_upgrade_can_be_rolled_back_until_the_first_membership_change(cluster: MixedCluster) -> None:
-    before = write_every_kind(cluster)
-    # The older release does no handoff at shutdown, so requests may fail, and a lock may last until its lease ends.
-    load = SteadyLoad(cluster, lease_s=1.0)
-    with load.running():
-        for name in [*cluster.names, *reversed(cluster.names)]:
-            cluster.switch_release(name)
-            load.wait_for_steps()
-            assert read_every_kind(cluster, name) == before
-    load.assert_nothing_is_lost()
-
-    cluster.switch_release("n1")
-    cluster.switch_release("n2")
-    older_first = Cli(cluster.endpoints[::-1])
-    assert older_first("backup", str(cluster.directory / "backup")).code == older_first("trace", "old/weak").code == 0
-    touched = Cli([cluster.url("n3")])("touch", "old/weak", "--ttl", "1h")
-    assert (touched.code, "older version" in touched.err) == (2, True), "exit code 3 would mean not found"
-    joining = cluster.add("n3")
-    wait_until(
-        lambda: "does not support membership changes" in str(cluster.unready_reason(joining)),
-        "the new node to report why it cannot join",
-    )
-    cluster.kill(joining)
-    cluster.names.remove(joining)
-    staged = cluster.call_cluster_api("POST", "replicas", replicas=2)
-    rejected = cluster.call_cluster_api("POST", "commit") if staged.status == 200 else staged
-    assert rejected.status == 409, rejected
-    assert "n3" in rejected.json()["detail"]
-
-    cluster.switch_release("n3")
-    assert cluster.call_cluster_api("POST", "replicas", replicas=2).status == 200
-    assert (committed := cluster.call_cluster_api("POST", "commit")).status < 300, committed
-    wait_until(lambda: cluster.call_cluster_api("GET", "progress").json()["state"] == "done", "the change to be done")
-
-    assert cluster.terminate("n3") == 0
-    database = (cluster.data("n3") / "kvstore.db").read_bytes()
-    earlier_log = cluster.log("n3")
-    cluster.old.add("n3")
-    cluster.spawn("n3")
-    assert cluster.exit_code("n3") == 1
-    log = cluster.log("n3").removeprefix(earlier_log)
-    assert "schema" in log
-    assert "Traceback" not in log
-    assert (cluster.data("n3") / "kvstore.db").read_bytes() == database
-    cluster.old.clear()
-    cluster.restart("n3")
-    assert read_every_kind(cluster, "n3") == before
-    load.assert_nothing_is_lost()
-
-
-@pytest.mark.extended
-@pytest.mark.timeout(300)
-def test_old_and_new_clients_see_no_error_during_an_upgrade_to_request_ids(tmp_path: Path) -> None:
-    source = unpack_release(BEFORE_REQUEST_IDS, tmp_path)
+def test_upgrade_and_rollback_with_tls_and_tokens_fail_no_call_and_repeat_no_write(tmp_path: Path) -> None:
+    source, ca = unpack_release(PREVIOUS_RELEASE, tmp_path), Authority(tmp_path / "certs")
+    (tmp_path / "root").write_text(ROOT_TOKEN)
+    cluster = MixedCluster(tmp_path, source, "kvstore", ["--root-token-file", str(tmp_path / "root")])
+    cluster.headers = {"Authorization": f"Bearer {ROOT_TOKEN}"}
+    credentials = {"KVSTORE_TOKEN": ROOT_TOKEN, "KVSTORE_CA": str(ca.cert)}
+    first_responses: dict[tuple[str, str], object] = {}
     with (
-        MixedCluster(tmp_path, source, "kvstore") as cluster,
-        default_client_load(cluster, source) as old_errors,
-        default_client_load(cluster, ROOT) as new_errors,
+        enable_tls(cluster, ca),
+        default_client_load(cluster, source, **credentials) as old_errors,
+        default_client_load(cluster, ROOT, **credentials) as new_errors,
     ):
-        for name in cluster.names:
+        for step, name in enumerate(cluster.names * 2):
             assert old_errors() == new_errors() == []
             cluster.switch_release(name)
-        with closing(Client(cluster.http_address("n1"))) as client:
-            wait_until(lambda: "kv-time" in client.call("GET", "/livez").headers, "the node to offer request ids")
-        for _ in range(2):  # In the first round, the new client learns that it can use request ids.
-            assert old_errors() == new_errors() == []
-        # A write that is in doubt during a rollback may stay unknown, but the final check allows none to count twice.
-        cluster.switch_release("n1")
-        assert old_errors() == []
-        assert {kind for _, kind, _ in new_errors()} <= {"OutcomeUnknown"}
-
-
-@pytest.mark.extended
-@pytest.mark.timeout(300)
-@pytest.mark.parametrize("release", ["c600f83", "32bb0d1", "f5cd2a7", "d637f23", "ac93259", "5c0f149"])
-def test_old_and_new_clients_see_no_error_during_an_upgrade_and_its_rollback(tmp_path: Path, release: str) -> None:
-    source = unpack_release(release, tmp_path)
-    with (
-        MixedCluster(tmp_path, source, "kvstore") as cluster,
-        default_client_load(cluster, source) as old_errors,
-        default_client_load(cluster, ROOT) as new_errors,
-    ):
-        for name in (*cluster.names, "n1"):
-            assert old_errors() == new_errors() == []
-            cluster.switch_release(name)
+            expected = 21 if cluster.old else 22
+            for node in cluster.others(*cluster.old):
+                wait_until(lambda: overview(cluster, node)["protocol"] == expected, f"protocol {expected} at {node}")  # noqa: B023
+            for node in cluster.names:
+                for path, body in increments(f"{step}-{node}").items():
+                    first = post(cluster, node, f"{step}-{node}", path, body)
+                    assert first.status == 200, first
+                    first_responses[f"{step}-{node}", path] = first.json()
+            for (key, path), response in first_responses.items():
+                for node in cluster.names:
+                    assert post(cluster, node, key, path, increments(key)[path]).json() == response
         assert old_errors() == new_errors() == []
+        with kvstore.connect(cluster.endpoints, token=ROOT_TOKEN, ca=ca.cert) as client:
+            assert {client.get(f"once/{key}").text for key, _ in first_responses} == {"2"}
+
+
+def increments(key: str) -> dict[str, bytes | None]:
+    """Return the paths and bodies of two requests that each add 1 to one counter."""
+    transaction = {"operations": [{"op": "incr", "key": f"once/{key}"}]}
+    return {f"/v1/incr/once/{key}": None, "/v1/txn": json.dumps(transaction).encode()}
+
+
+def post(cluster: MixedCluster, node: str, key: str, path: str, body: bytes | None) -> HttpResponse:
+    headers = {**cluster.headers, **(JSON if body else {}), "Idempotency-Key": f"{key}-{'txn' if body else 'incr'}"}
+    with closing(Client(cluster.http_address(node), cluster.tls)) as client:
+        return client.call("POST", path, body, headers)
+
+
+def overview(cluster: ClusterHarness, node: str) -> dict:
+    with closing(Client(cluster.http_address(node), cluster.tls)) as client:
+        return client.call("GET", "/v1/cluster", None, {"Authorization": f"Bearer {ROOT_TOKEN}"}).json()
+
+
+@pytest.mark.extended
+def test_node_of_release_0_5_0_is_refused_with_the_way_to_upgrade(tmp_path: Path) -> None:
+    with MixedCluster(tmp_path, unpack_release(RELEASE_0_5_0, tmp_path), "kvstore") as cluster:
+        before = write_every_kind(cluster)
+        joining = cluster.add("n3")
+        wait_for_log(cluster, joining, WAY_TO_UPGRADE)
+        cluster.kill(joining)
+        cluster.names.remove(joining)
+
+        assert cluster.terminate("n1") == 0
+        cluster.old.remove("n1")
+        cluster.spawn("n1")
+        for name in cluster.names:
+            wait_for_log(cluster, name, WAY_TO_UPGRADE)
+        wait_until(lambda: WAY_TO_UPGRADE in str(cluster.unready_reason("n1")), "n1 to say why it is not ready")
+
+        assert cluster.terminate("n2") == 0
+        cluster.old.remove("n2")
+        cluster.restart("n2")
+        wait_for_log(cluster, "n2", WAY_TO_UPGRADE)
+        cluster.wait_ready("n1")
+        status = Cli(cluster.endpoints)("status")
+        assert WAY_TO_UPGRADE in " ".join((status.out.decode() + status.err).split())
+
+        cluster.switch_release("n3")
+        assert read_every_kind(cluster, "n3") == before
+
+
+@pytest.mark.extended
+def test_node_that_restarts_while_a_member_is_down_offers_request_ids_and_new_features(tmp_path: Path) -> None:
+    with ClusterHarness(tmp_path) as cluster:
+        wait_until(lambda: overview(cluster, "n1")["protocol"] == 22, "n1 to hear from all members")
+        cluster.kill("n3")
+        assert cluster.terminate("n1") == 0
+        cluster.restart("n1")
+        assert overview(cluster, "n1")["protocol"] == 22
+        with closing(Client(cluster.http_address("n1"))) as client:
+            wait_until(lambda: "kv-time" in client.call("GET", "/livez").headers, "n1 to offer request ids")
 
 
 @contextmanager
-def default_client_load(cluster: MixedCluster, source: Path) -> Iterator[Callable[[], list[list[str]]]]:
+def default_client_load(
+    cluster: MixedCluster, source: Path, **variables: str
+) -> Iterator[Callable[[], list[list[str]]]]:
     """Run default_client_load.py with the client in `source`. Yield a function that returns its errors so far."""
     command = [sys.executable, "-P", str(Path(__file__).with_name("default_client_load.py")), *cluster.endpoints]
-    environment = clean_environment(PYTHONPATH=str(source))
+    environment = clean_environment(PYTHONPATH=str(source), **variables)
     with subprocess.Popen(command, env=environment, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as load:
 
         def errors() -> list[list[str]]:

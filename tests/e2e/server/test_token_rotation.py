@@ -7,7 +7,6 @@ from pathlib import Path
 import pytest
 
 import kvstore
-from tests.e2e.cluster.mixed_cluster import MixedCluster, unpack_release
 from tests.support.cli_runner import Cli
 from tests.support.cluster_harness import ClusterHarness, wait_until
 from tests.support.consul_gateway import GuardedGateway
@@ -102,34 +101,3 @@ def test_node_that_restarts_without_a_majority_accepts_both_secrets_of_an_offlin
         cluster.spawn("n3")
         wait_until(lambda: "HTTP server is listening" in cluster.log("n3").rpartition("stopped")[2], "n3 to listen")
         wait_until(lambda: statuses(cluster, *secrets, nodes=("n3",)) == {404}, "n3 to accept both secrets")
-
-
-@pytest.mark.extended
-def test_upgrade_and_rollback_lock_out_no_secret(tmp_path: Path, flags) -> None:
-    with MixedCluster(tmp_path, unpack_release("f5cd2a7", tmp_path), "kvstore", flags) as cluster:
-        cli = Cli(cluster.endpoints, AS_ROOT)
-
-        def switch(*names: str) -> None:
-            for name in names:
-                assert cluster.terminate(name) == 0
-                cluster.old ^= {name}
-                cluster.restart(name)
-            cluster.wait_ready()
-
-        first = token_command(cluster, "create", "app", "--allow=read", "--expires=1h")
-        assert "Unsupported feature" in cli("token", "extend", "app", "--expires=90d").err
-        switch("n3")
-        assert "Not supported yet" in Cli([cluster.url("n3")], AS_ROOT)("token", "rotate", "app").err
-        token_command(cluster, "extend", "app", "--expires=never")
-        wait_until(lambda: not call_with_token(cluster, "n1", first, "GET", "/v1/whoami").json()["expires_at"], "n1")
-
-        switch("n1", "n2")
-        secrets = [first, *(token_command(cluster, "rotate", "app") for _ in range(2))]
-        switch(*cluster.names)
-        token_command(cluster, "create", "other")  # The older release rewrites the table.
-        assert statuses(cluster, *secrets) == {404}
-        token_command(cluster, "revoke", "app")
-        wait_until(lambda: statuses(cluster, secrets[-1]) == {401}, "the older release to revoke the newest secret")
-        switch(*cluster.names)
-        token_command(cluster, "revoke", "app")
-        wait_until(lambda: statuses(cluster, *secrets) == {401}, "all secrets to be revoked")
