@@ -10,6 +10,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from functools import partial
 from random import Random
 
 from kvstore.cluster.coordination.coordinator import Coordinator
@@ -40,12 +41,14 @@ from kvstore.cluster.locks.service import ClusterLocks
 from kvstore.cluster.membership.directory_state import COVERED_BY_AGREED_TIME
 from kvstore.cluster.membership.health import NodeHealth
 from kvstore.cluster.membership.topology import Topology
+from kvstore.cluster.membership.upgrade_gate import MEMBER_PROTOCOLS, UpgradeGate
 from kvstore.cluster.model.snapshot_entries import RESTORE_KEY
 from kvstore.cluster.monitors.agreed_time import AgreedTime
 from kvstore.cluster.monitors.clock_skew import ClockSkewMonitor
 from kvstore.cluster.monitors.disk import RESERVE_BYTES, DiskMonitor
 from kvstore.cluster.monitors.sickness import SicknessMonitor
 from kvstore.cluster.outbox.sweeper import MarkerSweeper
+from kvstore.cluster.protocol.versions import LATEST_PROTOCOL
 from kvstore.cluster.quotas.guard import QuotaGuard
 from kvstore.cluster.quotas.ledger import QuotaLedger
 from kvstore.cluster.rebalancing.admin import MembershipAdmin
@@ -122,6 +125,8 @@ class NodeComponents(ABC):
     anti_entropy_interval_s: float = INTERVAL_S
     purge_after_s: float = PURGE_AFTER_S
     move_bytes_per_s: int = BYTES_PER_S
+    protocol: int = LATEST_PROTOCOL
+    """The protocol that the node announces. Tests lower it to get a member of the previous release."""
 
     def __post_init__(self) -> None:
         """Build the components without starting any background task."""
@@ -132,6 +137,8 @@ class NodeComponents(ABC):
         )
         self.transport = self.relays.transport
         self.peer_health = self.relays.peer_health
+        stored, store = self.engine.metadata.get(MEMBER_PROTOCOLS), partial(self.commits.set_metadata, MEMBER_PROTOCOLS)
+        self.gate = UpgradeGate(self.node_id, self.protocol, self.topology, self.transport.is_alive, stored, store)
         self._build_replica()
         self._build_context()
         self._build_writers()
@@ -192,6 +199,7 @@ class NodeComponents(ABC):
             self.node_id,
             self.hooks,
             self.clock_offset_max_s,
+            self.gate,
         )
         self.tracer = Tracer(self.services, self.recorder)
 

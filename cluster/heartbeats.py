@@ -27,7 +27,6 @@ from kvstore.cluster.monitors.sickness import SicknessMonitor
 from kvstore.cluster.protocol.messages.heartbeats import Heartbeat, HeartbeatReply
 from kvstore.cluster.protocol.messages.replication import PeerResult, Respond
 from kvstore.cluster.protocol.prepared import BallotExpiry
-from kvstore.cluster.protocol.versions import LATEST_PROTOCOL
 from kvstore.cluster.recovery.state_loss import StateLossDetector
 from kvstore.cluster.runtime.clock import sleep_to_tick
 from kvstore.cluster.snapshots.restore_status import RestoreStatus
@@ -74,6 +73,7 @@ class Heartbeats:
         self._ballots = self.services.context.ballots
         self._peer_health = self.services.context.peer_health
         self._transport = self.services.context.transport
+        self._gate = self.services.gate
         self._reported_flags: dict[int, int] = {}
         self.unaware_peers_s: dict[int, float] = {}
         """The peers that may not use this node yet, with the time of its start or its last report of STARTING_FLAGS.
@@ -145,6 +145,7 @@ class Heartbeats:
         was_unverified = self._reported_flags.get(heartbeat.node_id, 0) & int(HealthFlag.UNVERIFIED)
         self._reported_flags[heartbeat.node_id] = heartbeat.health_flags
         self._peer_health.note_delays(heartbeat.node_id, heartbeat.delays)
+        self._gate.merge(heartbeat.protocol_generations)
         self._update_peer(heartbeat.node_id, heartbeat.protocol)
         self.restore.merge(heartbeat.restore_state)
         self._ballots.catch_up(heartbeat.expired_until_ms)
@@ -158,7 +159,7 @@ class Heartbeats:
             ballot=self._ballots.highest,
             is_remembered_on_disk=is_recorded and state_loss.startup_check.may_confirm(heartbeat),
             count_quality=state_loss.count_quality(heartbeat),
-            protocol=LATEST_PROTOCOL,
+            protocol=self._gate.own_protocol,
             restore_state=self.restore.state,
             expired_until_ms=self._ballots.floor_ms,
             minority_wait_ms=self.minority_writes.longest_wait_ms(),
@@ -200,7 +201,7 @@ class Heartbeats:
             self.state_loss.on_heartbeat_reply(node_id, reply, sent_s, heartbeat.boot_id)
 
     def _update_peer(self, node_id: int, protocol: int) -> None:
-        self._peer_health.note_protocol(node_id, protocol)
+        self._gate.note_protocol(node_id, protocol)
         self._peer_health.note_flags(node_id, self._reported_flags[node_id] | self.clock_monitor.peer_flags(node_id))
 
     def _new_heartbeat(self) -> Heartbeat:
@@ -212,10 +213,11 @@ class Heartbeats:
             node_id=self.services.node_id,
             incarnation=self.services.engine.incarnation,
             boot_id=boot,
-            protocol=LATEST_PROTOCOL,
+            protocol=self._gate.own_protocol,
             restore_state=self.restore.state,
             expired_until_ms=self._ballots.floor_ms,
             delays=self.sickness_monitor.delays(),
+            protocol_generations=self._gate.generations,
         )
 
     @property

@@ -136,6 +136,7 @@ class ClusterNode(NodeComponents):
         self.commits.change_metadata(self.services.directory().enter_epoch(topology, self.node_id))
         self.switch_topology(topology)
         self.context.epoch = topology.epoch
+        self.gate.on_new_topology()
         self.engine.expect_range_slices(slices_of_digests(topology))
         self.fast_path.unprepared.topology_changed()
         self.fast_path.ballot_expiry.set_members(topology.by_node_id)

@@ -14,18 +14,17 @@ from kvstore.cluster.membership.health import HealthFlag, NodeHealth
 from kvstore.cluster.membership.sickness import Sickness
 from kvstore.cluster.membership.topology import Topology
 from kvstore.cluster.membership.unhealthy_members import describe_unhealthy
+from kvstore.cluster.membership.upgrade_gate import UpgradeGate
 from kvstore.cluster.model.usage import describe_absent_members
 from kvstore.cluster.protocol.messages.replication import Change, ChangeOutcome, PeerRequest, PeerResult
 from kvstore.cluster.replica.hash_trees import HashTrees
 from kvstore.cluster.replica.replica import Replica
 from kvstore.cluster.replica.watermarks import PartitionWatermarks
-from kvstore.cluster.runtime.tasks import Tasks, await_callback, poll_until
+from kvstore.cluster.runtime.tasks import Tasks, await_callback
 from kvstore.cluster.write_path.hooks import WriteHooks
 from kvstore.storage.engine import StorageEngine
 from kvstore.storage.group_commit import GroupCommit
 
-PROTOCOL_WAIT_S = 0.5
-"""How long a request waits for live members to report their protocol versions, for example just after startup."""
 DISK_TOO_SLOW = "this node's disk did not finish a commit before the request's timeout"
 
 
@@ -46,6 +45,7 @@ class NodeServices:
     hooks: WriteHooks
     clock_offset_max_s: float
     """The largest tolerated difference between the wall clocks of two nodes."""
+    gate: UpgradeGate
 
     def directory(self) -> DirectoryState:
         """Return the committed state of this node's data directory."""
@@ -97,16 +97,6 @@ class NodeServices:
     def are_all_members_up(self) -> bool:
         return not self.down_members(self.topology())
 
-    def older_members(self, protocol: int) -> list[int]:
-        return self.context.peer_health.older_members(self.topology().by_node_id.keys(), protocol)
-
-    async def settled_older_members(self, protocol: int) -> tuple[tuple[str, ...], tuple[str, ...]]:
-        """Name the older members, and the live ones that have not reported their version after a short wait."""
-        protocols = self.context.peer_health.protocols
-        await poll_until(lambda: protocols.keys() >= set(self.older_members(protocol)), PROTOCOL_WAIT_S)
-        members, names = set(self.older_members(protocol)), self.topology().names
-        return names(members & protocols.keys()), names(members - protocols.keys())
-
     async def ballots_durable(self) -> None:
         """Wait until the Paxos ballots issued so far may be sent, because an upper bound on them is stored on disk."""
         durable = asyncio.Event()
@@ -124,11 +114,6 @@ class NodeServices:
         peer_health = self.context.peer_health
         is_sick = bool(peer_health.own_sickness)
         return is_sick and peer_health.primary_of(self.topology().replicas_of(key)) not in (None, self.node_id)
-
-    def can_serve(self, node_id: int, protocol: int) -> bool:
-        """Return True if the node seems alive and has reported at least this protocol version."""
-        context = self.context
-        return context.peer_health.protocols.get(node_id, 0) >= protocol and context.transport.is_alive(node_id)
 
     async def send(self, node_id: int, request: PeerRequest, timeout_s: float) -> PeerResult:
         """Send a request to a node, and return its reply, or NoReply after the timeout."""

@@ -17,7 +17,9 @@ import msgspec
 
 from kvstore.cluster.link.handshake import HandshakeRejected, encode_handshake
 from kvstore.cluster.link.tls import TlsLayer
-from kvstore.cluster.protocol.messages.replication import PeerReply, PeerRequest
+from kvstore.cluster.protocol.messages.relays import Relay
+from kvstore.cluster.protocol.messages.replication import PeerReply, PeerRequest, UnderEpoch
+from kvstore.cluster.protocol.versions import FIRST_NEW_TAG
 from kvstore.cluster.runtime.ticks import TickScheduler
 
 FRAME_BYTES_MAX = 64 * 1024 * 1024
@@ -82,6 +84,18 @@ decode_requests = msgspec.msgpack.Decoder(RequestFrame).decode
 decode_replies = msgspec.msgpack.Decoder(ReplyFrame).decode
 decode_request: Callable[[bytes], PeerRequest] = msgspec.msgpack.Decoder(PeerRequest).decode
 decode_reply: Callable[[bytes], PeerReply] = msgspec.msgpack.Decoder(PeerReply).decode
+
+
+def needs_latest_protocol(request: PeerRequest) -> bool:
+    """Return True if the previous release cannot decode the request, or the one that it wraps.
+
+    Only the tags of requests are checked. A new type inside the field of an old request is not detected.
+    """
+    if type(request) is Relay and request.request:
+        return needs_latest_protocol(decode_request(request.request))
+    if type(request) is UnderEpoch:
+        return needs_latest_protocol(request.request)
+    return cast(int, request.__struct_config__.tag) >= FIRST_NEW_TAG
 
 
 class FramedConnection(asyncio.Protocol):

@@ -73,7 +73,8 @@ class LocalNode:
     The arguments are the peer's node id, its boot id (random for each process start) and its count of disk commits.
     """
     on_peer_restart: Callable[[int], None] = lambda node_id: None
-    """Receives the node id of a peer that has restarted, before any message is exchanged with its new process."""
+    on_protocol: Callable[[int, int], None] = lambda node_id, protocol: None
+    """Receives the node id and the protocol version of a peer, before a new connection carries a request to it."""
     on_identity: Callable[[int, NodeIdentity], None] = lambda node_id, identity: None
     """Receives the node id and the verified identity of a peer after each handshake."""
     on_topology: Callable[[Topology], None] = lambda topology: None

@@ -22,6 +22,7 @@ from kvstore.cluster.link.frames import (
     SendBuffer,
     decode_replies,
     encode,
+    needs_latest_protocol,
 )
 from kvstore.cluster.link.handshake import (
     HANDSHAKE_TIMED_OUT,
@@ -49,6 +50,7 @@ from kvstore.cluster.protocol.messages.replication import (
     WrongEpoch,
     has_more,
 )
+from kvstore.cluster.protocol.versions import LATEST_PROTOCOL
 from kvstore.cluster.runtime.backoff import BackoffSchedule
 from kvstore.cluster.runtime.tasks import call_safely
 
@@ -335,6 +337,7 @@ class _OutgoingConnection(DiallingConnection):
         self._sent_topology: Topology | None = None
         self.is_ready = False
         self._is_retired = False
+        self._is_previous_release = False
         self.heard_s = self._local.clock.monotonic_s()
         """The monotonic time at which data last arrived from the peer."""
         self.ready: asyncio.Future[None] = loop.create_future()
@@ -373,6 +376,8 @@ class _OutgoingConnection(DiallingConnection):
         reason = reason or dialler._on_up(dialler.peer.node_id, identity)
         if reason is not None:
             raise PeerProtocolError(reason)
+        self._is_previous_release = protocol < LATEST_PROTOCOL
+        self._local.on_protocol(self._node_id, protocol)
         dialler.rejection = ""
         self.is_ready = True
         self.ready.set_result(None)
@@ -420,8 +425,10 @@ class _OutgoingConnection(DiallingConnection):
         asyncio.get_running_loop().call_later(SILENCE_S_MAX if self._in_flight else 0, self.fail, _REPLACED)
 
     def enqueue(self, request: PeerRequest, on_reply: OnReply) -> bool:
-        """Queue a request for the next frame. Return False if the connection is not ready or is overloaded."""
+        """Queue a request for the next frame. Return False if the connection or the peer cannot take it."""
         if not self.is_ready or not self.is_writable or len(self._in_flight) >= IN_FLIGHT_MAX:
+            return False
+        if self._is_previous_release and needs_latest_protocol(request):
             return False
         self._last_number = number = self._last_number + 1
         local = self._local

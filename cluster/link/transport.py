@@ -367,10 +367,8 @@ class PeerTransport:
         reason = None if has_changed_membership else self.local.check_peer(identity.name, identity.zone)
         if reason is not None:
             return reason
-        if node_id in self.identities and not identity.is_same_process(self.identities[node_id]):
-            self.local.on_peer_restart(node_id)
-            if node_id in self._diallers:
-                self._diallers[node_id].forget_address()
+        if node_id in self._diallers and not identity.is_same_process(self.identities.get(node_id, identity)):
+            self._diallers[node_id].forget_address()
         self.identities[node_id] = identity
         self.local.on_identity(node_id, identity)
         return None

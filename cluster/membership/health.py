@@ -8,13 +8,12 @@ A sick member (sickness.py) is only slow. It rejects nothing, and comes last in 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Sequence, Set
+from collections.abc import Callable, Collection, Iterable, Sequence
 from enum import IntFlag
 
 from kvstore.cluster.membership.distances import Distances
 from kvstore.cluster.membership.sickness import Sickness
 from kvstore.cluster.protocol.messages.heartbeats import Delays
-from kvstore.cluster.protocol.versions import LATEST_PROTOCOL, REQUEST_LOG_PROTOCOL
 
 
 class HealthFlag(IntFlag):
@@ -120,7 +119,7 @@ class NodeHealth:
 
 
 class PeerHealth:
-    """Chooses which nodes to send requests to, based on their liveness, health, distance and protocol versions."""
+    """Chooses which nodes to send requests to, based on their liveness, health and distance."""
 
     def __init__(self, is_alive: Callable[[int], bool], own_id: int, own: NodeHealth) -> None:
         self._is_alive = is_alive
@@ -132,9 +131,9 @@ class PeerHealth:
         self.flags: dict[int, HealthFlag] = {}
         """The most recent health flags of each peer, by node id."""
         self.delays: dict[int, Delays | None] = {}
-        """The most recent delays of each peer, by node id. A peer of an older release reports None."""
+        """The most recent delays of each peer, by node id."""
         self.has_read_errors: dict[int, bool] = {}
-        """Whether a disk read has recently failed on each peer, by node id. Older releases do not report this."""
+        """Whether a disk read has recently failed on each peer, by node id."""
         self.highest_ballots: dict[int, int] = {}
         """The highest ballot that each peer has generated or seen, by node id."""
         self.has_hidden_member = False
@@ -143,53 +142,10 @@ class PeerHealth:
         """The members that only some others can reach, mostly through relays. They come last as primaries."""
         self.sick: dict[int, Sickness] = {}
         """The members that are sick, which may include this node."""
-        self.protocols = {own_id: LATEST_PROTOCOL}
-        """The highest protocol version that each node has reported, by node id."""
         self.last_heartbeat_s: dict[int, float] = {}
         """When each peer's latest heartbeat arrived. A firewall can let those in although the peer counts as down."""
         self.is_unreachable = False
         """True if no peer that this node reaches can connect to it. It then follows their choice of primary."""
-        self._restarted: set[int] = set()
-        """The peers that have restarted since they last reported their protocol version, which may therefore be
-        outdated.
-        """
-
-    def note_restart(self, node_id: int) -> None:
-        """Record that a peer has restarted. It may run an older release now, which only its next heartbeat shows."""
-        self._restarted.add(node_id)
-
-    def note_protocol(self, node_id: int, protocol: int) -> None:
-        """Record the protocol version from a peer's heartbeat."""
-        self.protocols[node_id] = protocol
-        self._restarted.discard(node_id)
-
-    def knows_protocol(self, node_id: int) -> bool:
-        """Return True if the node's current process has reported its protocol version."""
-        return node_id in self.protocols and node_id not in self._restarted
-
-    def supports_protocol(self, node_id: int, protocol: int) -> bool:
-        """Return True if the node's current process has reported at least this protocol version."""
-        return self.protocols.get(node_id, 0) >= protocol and node_id not in self._restarted
-
-    def older_members(self, members: Set[int], protocol: int) -> list[int]:
-        """Return the members whose protocol version is below `protocol`, or unknown although they are up."""
-        protocols = self.protocols
-        if protocols.keys() >= members and min(protocols.values()) >= protocol:
-            return []
-        return [
-            node_id
-            for node_id in members
-            if (protocols[node_id] < protocol if node_id in protocols else self._is_alive(node_id))
-        ]
-
-    def keeps_request_logs(self, node_id: int) -> bool:
-        """Return True if the node is known to store the request ids that make retries idempotent. Older releases drop
-        them.
-        """
-        return self.supports_protocol(node_id, REQUEST_LOG_PROTOCOL)
-
-    def supports_rebalancing(self, node_id: int) -> bool:
-        return self.is_reporting(node_id)
 
     def is_reporting(self, node_id: int) -> bool:
         """Return True if the node appears to be alive, and this node has had a heartbeat with its health flags."""

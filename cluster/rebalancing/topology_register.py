@@ -240,7 +240,7 @@ class TopologyRegister:
         others = tuple(node_id for node_id in topology.voters if node_id != own)
         needed = size - majority(size) + 1 if own in topology.voters else majority(size)
         if others:
-            if sum(map(peer_health.supports_rebalancing, peer_health.writable(others, needs_space=False))) < needed:
+            if sum(map(peer_health.is_reporting, peer_health.writable(others, needs_space=False))) < needed:
                 return
             above = max(peer_health.highest_ballots.values(), default=NONE)
             proposer = self._proposer(topology, READ_BACK, needed, above)
@@ -267,7 +267,7 @@ class _RegisterTransport:
             asyncio.get_running_loop().call_soon(on_answer, node_id, NOT_SENT)
 
     def is_alive(self, node_id: int) -> bool:
-        return self._context.peer_health.supports_rebalancing(node_id)
+        return self._context.peer_health.is_reporting(node_id)
 
     def is_quiet(self, node_id: int) -> bool:
         return self._context.transport.is_quiet(node_id)

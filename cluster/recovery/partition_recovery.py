@@ -320,7 +320,7 @@ class PartitionRecovery:
         source = sources[partition % len(sources)]
         remaining = list(to_fetch)
         changed: list[bytes] = []
-        while remaining and self._services.context.peer_health.supports_rebalancing(source):
+        while remaining and self._services.context.peer_health.is_reporting(source):
             reply = await self._rounds.send(source, FetchStates(partition, remaining, FETCH_BYTES))
             if not isinstance(reply, FetchStatesReply) or not (states := reply.decode_states()):
                 break

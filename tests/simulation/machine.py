@@ -20,6 +20,7 @@ from kvstore.cluster.link.handshake import PROTOCOL_VERSION, HandshakeRejected, 
 from kvstore.cluster.link.local_node import LocalNode
 from kvstore.cluster.membership.topology import Member, Topology
 from kvstore.cluster.node import ClusterNode
+from kvstore.cluster.protocol.versions import LATEST_PROTOCOL
 from kvstore.cluster.runtime.ballot_clock import LEAD_MS_MAX
 from kvstore.cluster.runtime.tasks import Tasks
 from kvstore.server.config.node_config import NodeConfig, load_config
@@ -185,6 +186,7 @@ class NodeProcess:
         commits = self._commits
         self.node = ClusterNode(
             node_id=self.node_id,
+            protocol=self.machine.protocol,
             topology=lambda: self.topology,
             engine=self.engine,
             commits=commits,
@@ -277,6 +279,8 @@ class Machine:
         self.joins = self.name not in first_topology.by_name
         """Whether the node is started with --join instead of the list of founding members."""
         self.stays_dead = False
+        self.protocol = LATEST_PROTOCOL
+        """The protocol that the node announces from its next start on. Lower it to imitate a rollback."""
         drift = (random.random() * 2 - 1) * options.drift
         skew_ms = (random.random() * 2 - 1) * options.skew_s * 1000
         self.clock = SimulatedClock(network.loop, skew_ms, drift, random.random() * 1e6)

@@ -29,7 +29,14 @@ from typing import Any, Protocol
 
 from kvstore.cluster.link import handshake
 from kvstore.cluster.link.discovery import DISCOVERY_TIMEOUT_S, DiscoveryFailure
-from kvstore.cluster.link.frames import ReplyFrame, RequestFrame, decode_replies, decode_requests, encode
+from kvstore.cluster.link.frames import (
+    ReplyFrame,
+    RequestFrame,
+    decode_replies,
+    decode_requests,
+    encode,
+    needs_latest_protocol,
+)
 from kvstore.cluster.link.handshake import NodeIdentity
 from kvstore.cluster.link.local_node import LocalNode
 from kvstore.cluster.link.outgoing import (
@@ -59,6 +66,7 @@ from kvstore.cluster.protocol.messages.replication import (
     WrongEpoch,
     has_more,
 )
+from kvstore.cluster.protocol.versions import LATEST_PROTOCOL
 from kvstore.cluster.runtime.clock import Clock
 from kvstore.cluster.runtime.tasks import call_safely
 from tests.simulation.loop import Lifetime, SimulationLoop
@@ -267,6 +275,9 @@ class SimulatedConnection:
 
     def send(self, request: PeerRequest, on_reply: OnReply) -> None:
         """Queue the request. All requests that are queued in one event loop iteration leave in one frame."""
+        if self._target.node.protocol < LATEST_PROTOCOL and needs_latest_protocol(request):
+            self._network.loop.call_soon(on_reply, self._node_id, NOT_SENT)
+            return
         self._last_number += 1
         self._in_flight[self._last_number] = on_reply
         if not self._requests:
@@ -501,6 +512,7 @@ class SimulatedTransport:
             self._dial_later(node_id)
             return
         self._dials.pop(node_id, None)
+        self.process.node.gate.note_protocol(node_id, target.node.protocol)
         self._connections[node_id] = SimulatedConnection(network, self, target, node_id)
         self._backoff_s[node_id] = RETRY_S_MIN
         self.note_activity(node_id)

@@ -19,6 +19,7 @@ from types import MappingProxyType
 from typing import TypeVar
 
 from kvstore.cluster.coordination.driver import DEADLINE_CHECK_S
+from kvstore.cluster.link.frames import needs_latest_protocol
 from kvstore.cluster.link.outgoing import OnReply
 from kvstore.cluster.membership.health import HealthFlag
 from kvstore.cluster.membership.topology import Topology, initial_topology
@@ -50,6 +51,7 @@ from kvstore.cluster.protocol.messages.replication import (
     Unhealthy,
     is_safe_with_bad_clock,
 )
+from kvstore.cluster.protocol.versions import LATEST_PROTOCOL
 from kvstore.cluster.runtime.tasks import Tasks
 from kvstore.storage.ballot import NONE
 from kvstore.storage.group_commit import GroupCommit
@@ -196,7 +198,9 @@ class FakeTransport:
         rule = self._network.rule_for(self._node_id, node_id, request)
         if rule.on_match is not None:
             rule.on_match()
-        if rule.delivery in (Delivery.UNSENT, Delivery.LOST):
+        if node.protocol < LATEST_PROTOCOL and needs_latest_protocol(request):
+            loop.call_soon(on_reply, node_id, NoReply(sent=False))
+        elif rule.delivery in (Delivery.UNSENT, Delivery.LOST):
             loop.call_soon(on_reply, node_id, NoReply(sent=rule.delivery is Delivery.LOST))
         elif (reason := node.rejection_reason(self._node_id)) is not None and not is_safe_with_bad_clock(request):
             loop.call_soon(on_reply, node_id, Unhealthy(reason))
@@ -235,6 +239,8 @@ class Cluster:
         self.network = Network()
         self.nodes = self.network.nodes
         self.starts = 0
+        self.protocols: dict[int, int] = {}
+        """The protocol that a node announces from its next start on, by node id. The default is the latest."""
         self.anti_entropy_interval_s = ANTI_ENTROPY_OFF_S
         """The anti-entropy interval of the nodes that are added from now on."""
 
@@ -256,6 +262,7 @@ class Cluster:
         commits.start()
         node = Node(
             node_id=node_id,
+            protocol=self.protocols.get(node_id, LATEST_PROTOCOL),
             topology=lambda: self.topology,
             engine=engine,
             commits=commits,
@@ -403,6 +410,7 @@ async def form_cluster(
     partitions: int = PARTITIONS,
     anti_entropy_interval_s: float = ANTI_ENTROPY_OFF_S,
     directories: Mapping[int, MemoryDirectory] = MappingProxyType({}),
+    protocols: Mapping[int, int] = MappingProxyType({}),
 ) -> Cluster:
     """Start a cluster of `count` nodes.
 
@@ -413,6 +421,7 @@ async def form_cluster(
     """
     addresses = {f"n{node_id}": ("127.0.0.1", 7100 + node_id) for node_id in range(count)}
     cluster = Cluster(initial_topology("test", addresses, {}, replicas, partitions))
+    cluster.protocols.update(protocols)
     cluster.anti_entropy_interval_s = anti_entropy_interval_s
     for node_id in range(count):
         await cluster.add(node_id, directory=directories.get(node_id), wall_step_ms=wall_steps_ms.get(node_id, 0))

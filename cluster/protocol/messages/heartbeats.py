@@ -98,3 +98,5 @@ class Heartbeat(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=10):
     expired_until_ms: int = 0
     """A listing has skipped values that expired up to this Unix time, so the receiver's clock must catch up with it."""
     delays: Delays | None = None
+    protocol_generations: dict[int, int] = {}
+    """What the sender knows about each member's protocol (membership/upgrade_gate.py). Protocol 21 leaves it out."""

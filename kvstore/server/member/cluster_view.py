@@ -70,7 +70,7 @@ class MemberView(msgspec.Struct, frozen=True):
     unfit: tuple[str, ...] = ()
     """The reasons why the member is unhealthy: those that it reported, and any clock skew that this node measured."""
     protocol: int | None = None
-    """The highest peer protocol version that the member supports, or None until the member has reported it."""
+    """The member's last known peer protocol version, or None if this node has not learned it yet."""
     sickness: SicknessView | None = None
     """Set while the member is sick. `unfit` has the description too, so that older clients avoid the member."""
     last_http: str | None = None
@@ -105,11 +105,13 @@ class ClusterView:
         self.node_name = config.name
         self.cluster_name = config.cluster_name
         self._started_s = float("inf")
+        self.gate = cluster.gate
         self.restore_status = cluster.restore_status
         self.cluster_time_ms = cluster.ballots.cluster_time_ms
         store = partial(cluster.commits.set_metadata, HTTP_ADDRESSES)
         self._addresses = KnownAddresses(cluster.engine.metadata.get(HTTP_ADDRESSES), state.topology, store)
         transport.local.on_identity = self._addresses.record
+        transport.local.on_protocol = cluster.gate.note_protocol
         state.subscribe(self._follow_topology)
 
     def _follow_topology(self) -> None:
@@ -188,7 +190,7 @@ class ClusterView:
             state=self._state(node_id),
             incarnation=identity.data_dir_incarnation if identity is not None else None,
             unfit=(*self._health_problems(node_id), *([sickness.description] if sickness else [])),
-            protocol=self._cluster.peer_health.protocols.get(node_id),
+            protocol=self.gate.protocols.get(node_id),
             sickness=sickness,
         )
 

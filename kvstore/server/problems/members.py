@@ -79,7 +79,7 @@ def _mixed_versions(overview: Overview) -> Iterator[StoreProblem]:
     if older := ", ".join(f"{name} ({protocol})" for name, protocol in protocols.items() if protocol < newest):
         yield Kind.MIXED_VERSIONS.problem(
             f"Mixed versions: some members support peer protocol {newest}, but not {older}; "
-            "upgrade those members before you change the membership"
+            "new features stay off until those members are upgraded"
         )
 
 

@@ -168,3 +168,9 @@ def version_lost_problem(
 
 def _required_replicas(count: int) -> str:
     return "1 required replica" if count == 1 else f"{count} required replicas"
+
+
+def require_upgraded_members(view: ClusterView, feature: str) -> None:
+    """Raise Problem unless all members have the latest protocol. `feature` is a noun, such as "a token lease"."""
+    if not view.gate.is_open:
+        raise Problem("not-yet-supported", view.gate.refusal(feature))

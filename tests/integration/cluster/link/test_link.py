@@ -47,6 +47,7 @@ from kvstore.cluster.membership.founding import ClusterClaim
 from kvstore.cluster.membership.topology import Member, Topology, initial_topology
 from kvstore.cluster.model.changes import Merge, PutChange
 from kvstore.cluster.protocol.messages.heartbeats import Heartbeat
+from kvstore.cluster.protocol.messages.relays import Relay
 from kvstore.cluster.protocol.messages.replication import (
     Accept,
     Accepted,
@@ -64,6 +65,7 @@ from kvstore.cluster.protocol.messages.replication import (
     Unhealthy,
     WrongEpoch,
 )
+from kvstore.cluster.protocol.versions import FIRST_NEW_TAG, PREVIOUS_PROTOCOL
 from kvstore.cluster.runtime.clock import SystemClock
 from kvstore.cluster.runtime.tasks import Tasks
 from kvstore.cluster.runtime.ticks import TickScheduler
@@ -582,6 +584,22 @@ async def test_handshake_succeeds_only_between_nodes_that_share_a_secret(
     pair.listener = PeerListener(local, _accept)
     result = await fetch_topology(HOST, await pair.listen(), _identity("new"), dialling)
     assert result == (TOPOLOGY if set(listening) & set(dialling) else DiscoveryFailure(WRONG_SECRET))
+
+
+class NewRequest(msgspec.Struct, array_like=True, tag=FIRST_NEW_TAG):
+    """A request that the listener cannot decode."""
+
+
+async def test_new_request_is_not_sent_to_the_previous_release(pair: LinkedPair, monkeypatch) -> None:
+    monkeypatch.setattr("kvstore.cluster.link.incoming.LATEST_PROTOCOL", PREVIOUS_PROTOCOL)
+    monkeypatch.setattr("kvstore.cluster.link.frames.decode_request", msgspec.msgpack.Decoder(NewRequest).decode)
+    dialler = await pair.connect()
+    replies: list[PeerResult] = []
+    for request in (NewRequest(), Relay(2, 0, 1, 0, encode(NewRequest())), READ):
+        dialler.send(request, lambda _, reply: replies.append(reply))
+    await until(lambda: len(replies) == 2 and bool(pair.requests))
+    assert replies == [NoReply(sent=False)] * 2
+    assert ([request for request, *_ in pair.requests], pair.downs) == ([READ], [])
 
 
 @pytest.mark.parametrize("old", ["a", "b"])

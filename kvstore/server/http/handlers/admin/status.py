@@ -14,6 +14,7 @@ from aiohttp import hdrs
 from msgspec import to_builtins
 from msgspec.structs import asdict
 
+from kvstore.cluster.protocol.versions import LATEST_PROTOCOL, PREVIOUS_PROTOCOL
 from kvstore.process.redaction import redact_key
 from kvstore.server.auth.visibility import series_filter
 from kvstore.server.http.access.authorization import TOKENS_UNCONFIRMED
@@ -97,6 +98,7 @@ def describe_cluster(service: HttpService) -> dict[str, Any]:
         "epoch": view.topology.epoch,
         "n": view.topology.n,
         "partitions": view.topology.partitions,
+        "protocol": LATEST_PROTOCOL if view.gate.is_open else PREVIOUS_PROTOCOL,
         "members": list(view.members),
         "broken_links": view.broken_links,
         "candidates": [

@@ -1,0 +1,61 @@
+"""Pins what a node stores and sends about the protocols of the members, and the tags of the previous release."""
+
+from typing import get_args
+
+import msgspec
+
+from kvstore.cluster.link.frames import decode_request
+from kvstore.cluster.link.handshake import HandshakeReady, decode_handshake
+from kvstore.cluster.membership.topology import initial_topology
+from kvstore.cluster.membership.upgrade_gate import MEMBER_PROTOCOLS, UpgradeGate
+from kvstore.cluster.protocol.messages.replication import PeerRequest
+from kvstore.cluster.protocol.versions import FIRST_NEW_TAG
+
+PREVIOUS_REQUEST_TAGS = {
+    *range(1, 20),
+    *range(41, 58),
+    *range(60, 66),
+    *range(70, 74),
+    80,
+    85,
+    90,
+    95,
+    100,
+    102,
+    *range(110, 118),
+    121,
+    130,
+}
+
+
+def topology_of(count: int):
+    return initial_topology("c", {f"n{number}": ("h", number) for number in range(count)}, {}, 3, 4)
+
+
+def test_pinned_generations_are_decoded_and_written() -> None:
+    topologies, written = [topology_of(3)], []
+    gate = UpgradeGate(0, 22, lambda: topologies[-1], lambda _: True, b'{"0":1,"1":3,"2":2}', written.append)
+    assert (MEMBER_PROTOCOLS, gate.protocols, gate.is_open) == ("member_protocols_22", {0: 22, 1: 22, 2: 21}, False)
+    gate.merge({2: 3})
+    assert (written[-1], gate.is_open) == (b'{"0":1,"1":3,"2":4}', False), "the member is up, and has not said so"
+    gate.note_protocol(2, 22)
+    topologies.append(topology_of(4))
+    gate.on_new_topology()
+    assert (written[-1], gate.is_open) == (b'{"0":1,"1":3,"2":5,"3":1}', True)
+    gate.note_protocol(3, 21)
+    assert (written[-1], gate.is_open) == (b'{"0":1,"1":3,"2":5,"3":2}', False)
+    topologies.append(topology_of(3))
+    gate.on_new_topology()
+    assert (written[-1], gate.is_open) == (b'{"0":1,"1":3,"2":5}', True)
+
+
+def test_pinned_messages_announce_the_protocols() -> None:
+    assert decode_handshake(bytes.fromhex("9304c400c0")).protocol == 21
+    assert decode_handshake(bytes.fromhex("9404c400c016")) == HandshakeReady(b"", None, 22)
+    heartbeat = decode_request(msgspec.msgpack.encode([10, 1, 2, 0, 1, "i", 7, 22, 0, 0, None, {1: 3}]))
+    assert (heartbeat.protocol, heartbeat.protocol_generations) == (22, {1: 3})
+
+
+def test_every_new_request_has_a_tag_that_keeps_it_from_the_previous_release() -> None:
+    tags = {request.__struct_config__.tag for request in get_args(PeerRequest)}
+    assert {tag for tag in tags if tag < FIRST_NEW_TAG} == PREVIOUS_REQUEST_TAGS
